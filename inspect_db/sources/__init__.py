@@ -1,4 +1,4 @@
-"""Open a path that the user names, and recognise which kind of evidence it is.
+"""Open a path that the user names, and recognise which kind of input ("evidence") it is.
 
 Every command that reads evidence calls :func:`open_source`, and gets a :class:`Source` of one kind:
 
@@ -12,13 +12,9 @@ Every command that reads evidence calls :func:`open_source`, and gets a :class:`
 A path can continue inside an archive, as in ``logs.tar.gz/node2/data``. Messages and databases use
 such paths, and never the private directory into which the archive is unpacked.
 
-``archives`` reads archives, ``extract`` writes their members, ``folders`` finds the evidence in a
-directory, ``archive_origin`` says how it was archived, and ``reports`` decodes reports.
-docs/database.md describes the rules for users.
-
-*Evidence* is whatever a command inspects. A ``place`` is a path that may hold evidence, with the
-archives that were unpacked to reach it. Its ``location`` has the ``path`` to read and the ``name``
-to show.
+A :class:`Candidate` is a path that is not recognised yet, with the archives that were unpacked to
+reach it. Its ``location`` has the ``path`` to read and the ``name`` to show. docs/database.md
+describes the rules for users.
 """
 
 from __future__ import annotations
@@ -56,61 +52,63 @@ __all__ = [
 Named = str | Sequence[str]
 #: A zip from a ticket system often contains the tarball that somebody has attached.
 MAX_NESTING: Final = 2
-_FIRST_NAMES: Final = 20
-_SAVE_IT: Final = "Save the data to a file (COMMAND > FILE), and name that file"
+_MAX_FILES_CHECKED_FOR_SPLIT: Final = 20
+_SAVE_TO_FILE_ADVICE: Final = "Save the data to a file (COMMAND > FILE), and name that file"
 
 
 @contextmanager
-def open_source(named: Named | Source) -> Iterator[Source]:
+def open_source(user_path: Named | Source) -> Iterator[Source]:
     """Open and recognise the evidence, and remove any unpacked copy at the end.
 
     A :class:`Source` that is already open is passed through. Raises :class:`Failure`.
     """
-    if isinstance(named, Source):
-        yield named
+    if isinstance(user_path, Source):
+        yield user_path
         return
-    paths = [named] if isinstance(named, str) else list(named)
+    paths = [user_path] if isinstance(user_path, str) else list(user_path)
     with ExitStack() as stack:
         for path in paths:
             _refuse_pipe(path)
             if not UNIX and not _is_database(path):
                 require_unix(f"{path} is not a database, and other evidence", Failure)
-        if len(paths) == 1:
-            yield _recognise_source(_resolve_path(paths[0], stack), stack)
-            return
         if not paths:
             raise Failure("the log directory is not given")
-        places = [_resolve_path(path, stack) for path in paths]
-        for place in places:
-            _refuse_split_part(place.location)
-            if os.path.isdir(place.location.path) or _detect_type(place.location) not in {
-                "json",
-                None,
-            }:
-                raise Failure(
-                    f"{place.location.name} is not a JSON report. Only reports of "
-                    "`cursus-storage` can be named together"
-                )
-        yield folders.source_from_reports([place.location for place in places], places[0].archive)
+        if len(paths) == 1:
+            yield _recognise_source(_resolve_path(paths[0], stack), stack)
+        else:
+            yield _open_reports([_resolve_path(path, stack) for path in paths])
+
+
+def _open_reports(candidates: Sequence[Candidate]) -> Source:
+    """Combine several paths, which must all be JSON reports."""
+    locations = [candidate.location for candidate in candidates]
+    for location in locations:
+        _refuse_split_part(location)
+        if os.path.isdir(location.path) or _detect_type(location) not in {"json", None}:
+            raise Failure(
+                f"{location.name} is not a JSON report. Only reports of "
+                "`cursus-storage` can be named together"
+            )
+    return folders.source_from_reports(locations, candidates[0].archive)
 
 
 @contextmanager
-def open_single_file(named: str) -> Iterator[Location]:
+def open_single_file(user_path: str) -> Iterator[Location]:
     """Find one file, which may be inside an archive. Raises :class:`Failure`."""
-    _refuse_pipe(named)
+    _refuse_pipe(user_path)
     with ExitStack() as stack:
-        place = _resolve_path(named, stack)
-        if _is_archive(place.location.path):
+        candidate = _resolve_path(user_path, stack)
+        if _is_archive(candidate.location.path):
             raise Failure(
-                f"{named} is an archive. Name one file in it, as in {named}/FOLDER/FILE. "
+                f"{user_path} is an archive. Name one file in it, as in {user_path}/FOLDER/FILE. "
                 "`inspect-db inventory` lists the files"
             )
-        yield place.location if place.archive else Location(named, named)
+        yield candidate.location if candidate.archive else Location(user_path, user_path)
 
 
-def find_enclosing_archive(named: str) -> str | None:
+def find_enclosing_archive(user_path: str) -> str | None:
     """Return the archive that a path names or leads into, or ``None``. Nothing is unpacked."""
-    path = _existing_prefix(_absolute(named))
+    path = _existing_prefix(_make_absolute(user_path))
     return path if _is_archive(path) else None
 
 
@@ -120,40 +118,37 @@ _exit_stack: Final = ExitStack()
 atexit.register(_exit_stack.close)
 
 
-def open_cached_source(named: str) -> Source:
+def open_cached_source(user_path: str) -> Source:
     """Like :func:`open_source`, for a server: an archive is unpacked once, and removed at exit."""
     with _cache_lock:
-        source = _cached_sources.get(key := _absolute(named)) or _exit_stack.enter_context(
-            open_source(named)
-        )
+        key = _make_absolute(user_path)
+        source = _cached_sources.get(key) or _exit_stack.enter_context(open_source(user_path))
         if source.archive is not None:
             _cached_sources[key] = source
         return source
 
 
-def _recognise_source(place: Candidate, stack: ExitStack) -> Source:
-    """Recognise the evidence at ``place``, and descend into archives and directories as needed."""
-    location = place.location
+def _recognise_source(candidate: Candidate, stack: ExitStack) -> Source:
+    """Recognise the evidence at ``candidate``, descending into archives and directories."""
+    location = candidate.location
     if not os.path.isfile(location.path):
         try:
-            source_or_inner = folders.find_source(place)
+            source_or_inner = folders.find_source(candidate)
         except Failure:
-            _raise_specific_error(place)
+            _raise_specific_error(candidate)
             raise
-        return (
-            _add_archive_details(source_or_inner, place)
-            if isinstance(source_or_inner, Source)
-            else _recognise_source(source_or_inner, stack)
-        )
+        if isinstance(source_or_inner, Source):
+            return _add_archive_details(source_or_inner, candidate)
+        return _recognise_source(source_or_inner, stack)
     kind = _detect_type(location)
     if kind in ARCHIVES:
-        return _recognise_source(_unpack_archive(place, stack), stack)
-    if kind == "database" and place.archive is None:
+        return _recognise_source(_unpack_archive(candidate, stack), stack)
+    if kind == "database" and candidate.archive is None:
         return Source("database", location)
     if os.path.basename(location.name) == layout.MANIFEST:
         raise Failure(f"{location.name} is the manifest. Name the log directory that contains it")
     if kind == "json" or location.name.lower().endswith(".json"):
-        return folders.source_from_reports([location], place.archive)
+        return folders.source_from_reports([location], candidate.archive)
     if kind == "database":
         raise Failure(f"{location.name} is a database. Unpack it first")
     _refuse_split_part(location)
@@ -167,83 +162,86 @@ def _recognise_source(place: Candidate, stack: ExitStack) -> Source:
     )
 
 
-def _add_archive_details(source: Source, place: Candidate) -> Source:
+def _add_archive_details(source: Source, candidate: Candidate) -> Source:
     """Add what the archive around the evidence says about it."""
-    if place.unpacked is None or source.kind == "reports":
+    if candidate.unpacked is None or source.kind == "reports":
         return source
     from inspect_db.sources import archive_origin
 
-    for reason in _list_skipped_reasons(place):
-        raise Failure(f"{place.archive} {reason}")
+    if reason := _describe_skipped_member(candidate):
+        raise Failure(f"{candidate.archive} {reason}")
     location = replace(
-        source.location, archived=archive_origin.describe_archiving(source.location, place.unpacked)
+        source.location,
+        archived=archive_origin.describe_archiving(source.location, candidate.unpacked),
     )
-    return replace(source, location=location, plain_tar=place.plain_tar)
+    return replace(source, location=location, plain_tar=candidate.plain_tar)
 
 
-def _list_skipped_reasons(place: Candidate) -> list[str]:
-    """Return the error messages for the links and devices that were not unpacked.
+def _describe_skipped_member(candidate: Candidate) -> str | None:
+    """Return the error for a link or device at, above or below this path that was not unpacked."""
+    if candidate.unpacked is None:
+        return None
+    here = candidate.location.path
+    for path, reason in candidate.unpacked.skipped.items():
+        if os.path.commonpath([path, here]) in {path, here}:
+            return reason
+    return None
 
-    Only those at, above or below ``place`` count.
-    """
-    here = place.location.path
-    skipped = place.unpacked.left_out.items() if place.unpacked else ()
-    return [reason for path, reason in skipped if os.path.commonpath([path, here]) in {path, here}]
 
-
-def _raise_specific_error(place: Candidate) -> None:
+def _raise_specific_error(candidate: Candidate) -> None:
     """Raise a more specific error for a directory without evidence, if there is one."""
-    if place.unpacked is not None and not folders.has_log_directory(place):
-        here = f"{place.location.path}/"
-        if any(path.startswith(here) for path in place.unpacked.omitted):
+    if candidate.unpacked is not None and not folders.has_log_directory(candidate):
+        here = f"{candidate.location.path}/"
+        if any(path.startswith(here) for path in candidate.unpacked.omitted):
             raise Failure(
-                f"{place.archive} is an incremental archive that has no file of a log directory. "
-                "Ask for the full archive and all later incremental archives"
+                f"{candidate.archive} is an incremental archive that has no file of a log "
+                "directory. Ask for the full archive and all later incremental archives"
             )
-        for reason in _list_skipped_reasons(place):
-            raise Failure(f"{place.archive} has no log directory, but {reason}")
+        if reason := _describe_skipped_member(candidate):
+            raise Failure(f"{candidate.archive} has no log directory, but {reason}")
     with suppress(OSError):
-        for name in sorted(names_in(place.location.path))[:_FIRST_NAMES]:
-            if _is_archive((file := place.below(name).location).path):
+        for name in sorted(names_in(candidate.location.path))[:_MAX_FILES_CHECKED_FOR_SPLIT]:
+            file = candidate.join(name).location
+            if _is_archive(file.path):
                 _refuse_split_part(file)
 
 
 def _refuse_split_part(file: Location) -> None:
     """Raise :class:`Failure` with advice if ``file`` is one part of a split archive."""
-    if advice := split_archives.advice(file):
+    if advice := split_archives.advise_on_joining(file):
         raise Failure(f"{file.name} {advice}") from None
 
 
-def _refuse_pipe(named: str) -> None:
+def _refuse_pipe(user_path: str) -> None:
     # Evidence is read more than once, and a database must be able to name it.
     with suppress(OSError, ValueError):
-        if stat.S_IFMT(os.stat(named).st_mode) in {stat.S_IFIFO, stat.S_IFSOCK}:
-            raise Failure(f"{named} is a pipe. {_SAVE_IT}")
-    if named == "-" and not os.path.lexists(named):
-        raise Failure(f"standard input is not read. {_SAVE_IT}")
+        if stat.S_IFMT(os.stat(user_path).st_mode) in {stat.S_IFIFO, stat.S_IFSOCK}:
+            raise Failure(f"{user_path} is a pipe. {_SAVE_TO_FILE_ADVICE}")
+    if user_path == "-" and not os.path.lexists(user_path):
+        raise Failure(f"standard input is not read. {_SAVE_TO_FILE_ADVICE}")
 
 
-def _resolve_path(named: str, stack: ExitStack) -> Candidate:
+def _resolve_path(user_path: str, stack: ExitStack) -> Candidate:
     """Follow a path, and unpack each archive through which it leads."""
-    path = _absolute(named)
+    path = _make_absolute(user_path)
     return _follow_archives(Candidate(Location(path, path)), stack)
 
 
-def _follow_archives(place: Candidate, stack: ExitStack) -> Candidate:
-    """Unpack each archive in the path of ``place``, and return the place inside the last one."""
-    path = _existing_prefix(place.location.path)
-    rest = place.location.path.removeprefix(path)
-    name = place.location.name.removesuffix(rest)
-    if rest and _is_archive(path):
-        archive = _unpack_archive(replace(place, location=Location(path, name)), stack)
-        return _follow_archives(archive.below(rest.lstrip("/")), stack)
-    if rest and place.archive is not None:
-        for reason in _list_skipped_reasons(place):
-            raise Failure(f"{place.archive} {reason}")
+def _follow_archives(candidate: Candidate, stack: ExitStack) -> Candidate:
+    """Unpack each archive in the path of ``candidate``, and return the path inside the last one."""
+    path = _existing_prefix(candidate.location.path)
+    missing_suffix = candidate.location.path.removeprefix(path)
+    name = candidate.location.name.removesuffix(missing_suffix)
+    if missing_suffix and _is_archive(path):
+        archive = _unpack_archive(replace(candidate, location=Location(path, name)), stack)
+        return _follow_archives(archive.join(missing_suffix.lstrip("/")), stack)
+    if missing_suffix and candidate.archive is not None:
+        if reason := _describe_skipped_member(candidate):
+            raise Failure(f"{candidate.archive} {reason}")
         names = ", ".join(sorted(os.listdir(path))[:10]) if os.path.isdir(path) else ""
-        missing = rest.split("/")[1]
+        missing = missing_suffix.split("/")[1]
         raise Failure(f"{name} contains no {missing}" + (f"; it has {names}" if names else ""))
-    return place
+    return candidate
 
 
 def _existing_prefix(path: str) -> str:
@@ -253,46 +251,46 @@ def _existing_prefix(path: str) -> str:
     return path
 
 
-def _unpack_archive(place: Candidate, stack: ExitStack) -> Candidate:
-    """Unpack the archive at ``place`` into a private directory, which ``stack`` removes."""
+def _unpack_archive(candidate: Candidate, stack: ExitStack) -> Candidate:
+    """Unpack the archive at ``candidate`` into a private directory, which ``stack`` removes."""
     import logging
 
     from inspect_db.sources import archives, extract
 
-    location = place.location
-    if place.depth == MAX_NESTING:
+    location = candidate.location
+    if candidate.depth == MAX_NESTING:
         raise Failure(f"{location.name} is inside {MAX_NESTING} other archives. Unpack it first")
     try:
         root = os.path.join(stack.enter_context(extract.private_folder()), "unpacked")
     except OSError as error:
         raise Failure(f"{location.name} cannot be unpacked: {error.strerror}; set TMPDIR") from None
-    form = str(_detect_type(location))
+    archive_format = str(_detect_type(location))
     try:
-        unpacked = archives.unpack(location.path, location.name, form, root)
+        unpacked = archives.unpack(location.path, location.name, archive_format, root)
     except Failure:
         _refuse_split_part(location)
         raise
-    if form == "tar":
+    if archive_format == "tar":
         # Unless a program has set up logging, this goes to stderr. So no command can forget it.
         logging.getLogger("inspect_db.sources").warning(
             "note: %s: %s", safe_text(location.name), PLAIN_TAR
         )
     return Candidate(
         Location(root, location.name),
-        place.archive or location.name,
-        unpacked,
-        place.depth + 1,
-        plain_tar=form == "tar",
+        archive=candidate.archive or location.name,
+        unpacked=unpacked,
+        depth=candidate.depth + 1,
+        plain_tar=archive_format == "tar",
     )
 
 
-def _absolute(named: str) -> str:
-    if not named.strip():
+def _make_absolute(user_path: str) -> str:
+    if not user_path.strip():
         raise Failure("the log directory is not given")
     try:
-        return layout.absolute(named)
+        return layout.absolute(user_path)
     except OSError as error:
-        raise Failure(f"{named}: {error.strerror}") from None
+        raise Failure(f"{user_path}: {error.strerror}") from None
 
 
 def _detect_type(location: Location) -> str | None:

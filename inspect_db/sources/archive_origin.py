@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from cursus import layout
 from cursus.evidence.fs.location import Archived, Location
@@ -17,20 +17,29 @@ from cursus.layout import FileKind
 from inspect_db.sources.extract import Unpacked
 
 _SECOND: Final = 10**9
-#: A broker that was stopped for the copy can have written this shortly before, so it is no proof.
-_JUST_BEFORE: Final = 2 * _SECOND
+#: A write this close to the end of the archiving hints at a running broker. It is no proof, because
+#: the broker may have been stopped just before the copy.
+_RECENT_WRITE_WINDOW: Final = 2 * _SECOND
 #: Nobody archives one directory for longer than this. A larger difference has another cause.
 _MAX_ARCHIVING_TIME: Final = 3600 * _SECOND
 #: A broker neither needs nor reads these files.
 _IRRELEVANT: Final = frozenset({layout.FileClass.LOCK, layout.FileClass.TEMPORARY})
 
 
+class _WrittenFile(NamedTuple):
+    """A file of the log directory. Files sort by their modification time."""
+
+    mtime_ns: int
+    path: str
+    kind: FileKind
+
+
 def describe_archiving(location: Location, archive: Unpacked) -> Archived:
     """Describe how the log directory or topic directory at ``location`` got into ``archive``."""
-    top = (location.topic,) if location.topic else ()
+    topic_prefix = (location.topic,) if location.topic else ()
 
     def relative_parts(path: str) -> tuple[str, ...]:
-        return (*top, *os.path.relpath(path, location.path).split("/"))
+        return (*topic_prefix, *os.path.relpath(path, location.path).split("/"))
 
     omitted = sorted(
         "/".join(relative_parts(path))
@@ -38,23 +47,23 @@ def describe_archiving(location: Location, archive: Unpacked) -> Archived:
         if path.startswith(f"{location.path}/")
         and _is_relevant(relative_parts(path), directory=directory)
     )
-    # ``newest`` is the modification time and the path of the most recently written file.
-    proof, newest = "", (0, "")
-    for folder, files in _walk_mtimes(location.path):
-        times = {
-            "/".join(parts): (layout.classify(parts, directory=False).kind, mtime_ns)
-            for path, mtime_ns in files.items()
-            if _is_relevant(parts := relative_parts(path), directory=False)
-        }
-        newest = max([newest, *((mtime_ns, path) for path, (_, mtime_ns) in times.items())])
+    proof = ""
+    newest = _WrittenFile(mtime_ns=0, path="", kind=FileKind.UNKNOWN)
+    for folder, mtimes in _walk_mtimes(location.path):
+        files = []
+        for path, mtime_ns in mtimes.items():
+            parts = relative_parts(path)
+            if _is_relevant(parts, directory=False):
+                kind = layout.classify(parts, directory=False).kind
+                files.append(_WrittenFile(mtime_ns, "/".join(parts), kind))
+        newest = max([newest, *files])
         # Only a directory with its own member in the archive has its original time.
         if folder in archive.folders and not proof:
-            proof = _find_concurrent_write(times, os.lstat(folder).st_mtime_ns)
+            proof = _find_concurrent_write(files, os.lstat(folder).st_mtime_ns)
     hint = ""
-    # ``archive.ended`` is the modification time of the archive file.
-    if newest[1] and abs(archive.ended - newest[0]) <= _JUST_BEFORE:
-        hint = f"{newest[1]} was written within 2 seconds of the end of the archiving"
-    return Archived(tuple(omitted), proof or hint, bool(proof))
+    if newest.path and abs(archive.archive_mtime_ns - newest.mtime_ns) <= _RECENT_WRITE_WINDOW:
+        hint = f"{newest.path} was written within 2 seconds of the end of the archiving"
+    return Archived(tuple(omitted), written=proof or hint, proven=bool(proof))
 
 
 def _is_relevant(parts: tuple[str, ...], *, directory: bool) -> bool:
@@ -70,18 +79,18 @@ def _walk_mtimes(root: str) -> Iterator[tuple[str, dict[str, int]]]:
         yield folder, {path: os.lstat(path).st_mtime_ns for path in paths}
 
 
-def _find_concurrent_write(times: dict[str, tuple[FileKind, int]], directory_mtime: int) -> str:
+def _find_concurrent_write(files: list[_WrittenFile], directory_mtime: int) -> str:
     """Describe a checkpoint that a broker wrote after the archiver had recorded its directory.
 
     Return an empty string if there is none. A broker renames each checkpoint into place, so at rest
     the directory is never older than the checkpoint. An editor or ``cp`` can leave one newer file,
     so a log must be newer too.
     """
-    later = {
+    newer_by_kind = {
         kind: path
-        for path, (kind, mtime_ns) in times.items()
+        for mtime_ns, path, kind in files
         if directory_mtime < mtime_ns < directory_mtime + _MAX_ARCHIVING_TIME
     }
-    if FileKind.HWM not in later or FileKind.SEGMENT_LOG not in later:
+    if FileKind.HWM not in newer_by_kind or FileKind.SEGMENT_LOG not in newer_by_kind:
         return ""
-    return f"{later[FileKind.HWM]} was replaced after the archive had recorded its folder"
+    return f"{newer_by_kind[FileKind.HWM]} was replaced after the archive had recorded its folder"

@@ -48,21 +48,27 @@ _TRUNCATED: Final = f"ends too early, so files may be missing. {_ASK_AGAIN}"
 _IF_SPLIT: Final = "If it is the first of several parts, join them with cat"
 _TOO_LARGE: Final = "cannot be read here, because a header is too large. Unpack it first"
 #: ``tarfile`` and ``zipfile`` read names and lists of any announced size into memory.
-_HEADER_PART_BYTES: Final = 64 << 10
-_HEADER_BYTES: Final = 4 << 20
+_MAX_HEADER_READ_BYTES: Final = 64 << 10
+_MAX_HEADER_BYTES: Final = 4 << 20
 #: An incremental archive lists all names of a directory in one header.
-_LISTING_BYTES: Final = 32 << 20
-_ZIP_LIST_BYTES: Final = 64 << 20
+_MAX_LISTING_BYTES: Final = 32 << 20
+_MAX_ZIP_LIST_BYTES: Final = 64 << 20
 #: tar pads an archive to a multiple of its record size, which is 10 KiB unless ``-b`` is given.
 #: Larger records are accepted if they divide one of these: powers of two, the default times a power
 #: of two, and the 126 blocks of tapes. Accepting every size would hide most truncations.
 _RECORD_SIZES: Final = (tarfile.RECORDSIZE << 13, 126 * tarfile.BLOCKSIZE)
-_END_BYTES: Final = 2 * tarfile.BLOCKSIZE
+_END_MARK_BYTES: Final = 2 * tarfile.BLOCKSIZE
 #: The member types of GNU tar that ``tarfile`` does not know.
 _DUMPDIR, _LABEL, _CONTINUED = b"D", b"V", b"M"
-_PAX_RECORD: Final = re.compile(rb"([1-9][0-9]{0,9}) (GNU\.dumpdir=)?")
-# The zip code for "created on Unix".
-_UNIX: Final = 3
+_PAX_RECORD: Final = re.compile(rb"(?P<length>[1-9][0-9]{0,9}) (?P<listing_key>GNU\.dumpdir=)?")
+_TAR_NAME_FIELD: Final = slice(0, 100)
+_TAR_MAGIC_FIELD: Final = slice(257, 265)
+_MAX_MTIME_SECONDS: Final = Decimal(1 << 40)
+_ZIP_CREATED_ON_UNIX: Final = 3
+_ZIP_FLAG_ENCRYPTED: Final = 0x1
+_ZIP_FLAG_UTF8_NAME: Final = 0x800
+_ZIP_TAG_UNIX_TIME: Final = 0x5455
+_ZIP_TAG_NTFS: Final = 0x000A
 # 1970-01-01 as an NTFS time, which counts units of 100 ns since 1601.
 _NTFS_1970: Final = 116_444_736_000_000_000
 
@@ -80,13 +86,13 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
                 zipfile.ZipFile(zip_file) as archive,
                 _show_progress(zip_file),
             ):
-                return extract.unpack(_zip_members(archive), root, archive_mtime)
+                return extract.unpack(_read_zip_members(archive), root, archive_mtime)
         with (
             open(path, "rb", opener=open_untouched) as file,
             closing(OPENERS[form](file)) as stream,
             _show_progress(file),
         ):
-            return extract.unpack(_tar_members(_TarStream(stream)), root, archive_mtime)
+            return extract.unpack(_read_tar_members(_TarStream(stream)), root, archive_mtime)
     except Refused as error:
         reason = str(error)
     except EOFError:
@@ -119,18 +125,17 @@ def _show_progress(file: IO[bytes]) -> AbstractContextManager[None]:
 class _TarStream:
     """A forward-only file object for a tar archive, which limits the size of headers.
 
-    ``tarfile`` reads the headers with :meth:`read`, and we read the data with :meth:`take`.
-    ``last`` is the last header block. ``listing`` is the list of names that an incremental archive
-    stores for the current directory.
+    ``tarfile`` reads the headers with :meth:`read`, and we read the data with :meth:`read_exactly`.
+    ``listing`` has the names that an incremental archive stores for the current directory.
     """
 
     def __init__(self, stream: IO[bytes]) -> None:
-        self.last = b""
+        self.last_header = b""
         self._stream = stream
         self._position = 0
         self._header_bytes = 0
         # The records of a pax header, which the next ``read`` returns.
-        self._records: bytes | None = None
+        self._pending_pax_records: bytes | None = None
         self.listing = b""
 
     def tell(self) -> int:
@@ -139,44 +144,46 @@ class _TarStream:
     def seek(self, position: int) -> None:
         if not 0 <= position - self._position <= CHUNK_BYTES:  # only padding is skipped
             raise tarfile.ReadError("a member has a wrong size")
-        self.take(position - self._position)
+        self.read_exactly(position - self._position)
 
     def read(self, size: int) -> bytes:
-        if self._records is not None:
-            records, self._records = self._records, None
+        if self._pending_pax_records is not None:
+            records, self._pending_pax_records = self._pending_pax_records, None
             return records
         self._count_header_bytes(size)
-        self.last = self._stream.read(size)
-        self._position += len(self.last)
-        return self.last
+        self.last_header = self._stream.read(size)
+        self._position += len(self.last_header)
+        return self.last_header
 
     def _count_header_bytes(self, size: int) -> None:
         """Count ``size`` bytes towards the limits for headers."""
         self._header_bytes += size
         if size < 0:
             raise tarfile.ReadError("a header has a negative size")
-        if size > _HEADER_PART_BYTES or self._header_bytes > _HEADER_BYTES:
+        if size > _MAX_HEADER_READ_BYTES or self._header_bytes > _MAX_HEADER_BYTES:
             raise Refused(_TOO_LARGE)
 
-    def take_listing(self, size: int) -> bytes:
-        if not 0 <= size <= _LISTING_BYTES:
+    def read_listing(self, size: int) -> bytes:
+        if not 0 <= size <= _MAX_LISTING_BYTES:
             raise Refused(_TOO_LARGE)
-        return self.take(size)
+        return self.read_exactly(size)
 
-    def split_extended(self, size: int) -> None:
+    def read_pax_header(self, size: int) -> None:
         """Read a pax header. Keep its listing, and leave the rest for the next :meth:`read`."""
-        data, position = self.take_listing(size + -size % tarfile.BLOCKSIZE), 0
-        while position < _HEADER_PART_BYTES and (record := _PAX_RECORD.match(data, position)):
-            end = position + int(record[1])
-            # This record is the listing.
-            if record[2]:
-                self.listing, data = data[record.end() : end - 1], data[:position] + data[end:]
+        padding = -size % tarfile.BLOCKSIZE
+        data = self.read_listing(size + padding)
+        position = 0
+        while position < _MAX_HEADER_READ_BYTES and (record := _PAX_RECORD.match(data, position)):
+            end = position + int(record["length"])
+            if record["listing_key"]:
+                self.listing = data[record.end() : end - 1]
+                data = data[:position] + data[end:]
                 break
             position = end
         self._count_header_bytes(len(data))
-        self._records = data
+        self._pending_pax_records = data
 
-    def take(self, size: int) -> bytes:
+    def read_exactly(self, size: int) -> bytes:
         """Read exactly ``size`` bytes, or raise ``EOFError``."""
         data = self._stream.read(size)
         self._position += len(data)
@@ -185,30 +192,37 @@ class _TarStream:
         return data
 
     def begin_header(self) -> None:
-        self._header_bytes, self.listing = 0, b""
+        self._header_bytes = 0
+        self.listing = b""
 
-    def finish(self) -> None:
-        """Verify the end of the archive, because ``tarfile`` also stops silently at a damaged
-        header.
+    def verify_end(self) -> None:
+        """Verify that only the end mark (two blocks of zeros) and padding follow the last member.
+
+        ``tarfile`` also stops silently at a damaged header.
         """
-        if len(self.last) < tarfile.BLOCKSIZE:
+        if len(self.last_header) < tarfile.BLOCKSIZE:
             raise EOFError
-        rest, start, zeros = self.last, self._position - tarfile.BLOCKSIZE, 0
-        # The decompressor compares its checksum after the last byte.
-        while rest and zeros <= _END_BYTES + max(_RECORD_SIZES):
-            if rest.count(0) < len(rest):
-                if zeros + len(rest) - len(rest.lstrip(b"\0")) >= _END_BYTES:
+        chunk = self.last_header
+        start = self._position - tarfile.BLOCKSIZE
+        zero_count = 0
+        # Read to the end, because the decompressor compares its checksum after the last byte.
+        while chunk and zero_count <= _END_MARK_BYTES + max(_RECORD_SIZES):
+            has_data = chunk.count(0) < len(chunk)
+            if has_data:
+                leading_zeros = len(chunk) - len(chunk.lstrip(b"\0"))
+                if zero_count + leading_zeros >= _END_MARK_BYTES:
                     raise Refused(
                         f"has more data after the end mark at byte {start:,}. Either several "
                         "archives were joined, or zeros have replaced a part. Unpack it first "
                         "with tar --ignore-zeros, and compare its sha256sum with the sender's"
                     )
                 raise tarfile.ReadError(f"no valid header at byte {start:,}")
-            zeros += len(rest)
-            rest = self._stream.read(CHUNK_BYTES)
-        # The largest accepted record size of which the archive's length is a multiple.
-        record = max(math.gcd(start + zeros, size) for size in _RECORD_SIZES)
-        if zeros >= _END_BYTES + max(tarfile.RECORDSIZE, record):
+            zero_count += len(chunk)
+            chunk = self._stream.read(CHUNK_BYTES)
+        archive_size = start + zero_count
+        # Padding is shorter than one record, and the record size divides the size of the archive.
+        largest_record_size = max(math.gcd(archive_size, size) for size in _RECORD_SIZES)
+        if zero_count >= _END_MARK_BYTES + max(tarfile.RECORDSIZE, largest_record_size):
             raise Refused(
                 f"ends with more zeros than tar writes, from byte {start:,} on. An interrupted "
                 f"download can look like this, so files may be missing. {_ASK_AGAIN}. If it was "
@@ -221,46 +235,47 @@ class _Header(tarfile.TarInfo):
 
     def _proc_member(self, archive: tarfile.TarFile) -> Any:
         stream = cast("_TarStream", archive.fileobj)
-        if stream.last[257:265] == tarfile.GNU_MAGIC:
+        if stream.last_header[_TAR_MAGIC_FIELD] == tarfile.GNU_MAGIC:
             # GNU tar stores two times where POSIX has the beginning of a long name.
-            self.name = os.fsdecode(stream.last[:100].partition(b"\0")[0])
+            self.name = os.fsdecode(stream.last_header[_TAR_NAME_FIELD].partition(b"\0")[0])
         if self.type == tarfile.XHDTYPE:
-            stream.split_extended(self.size)
+            stream.read_pax_header(self.size)
         return super()._proc_member(archive)  # type: ignore[misc]
 
 
-def _tar_members(stream: _TarStream) -> Iterator[Member]:
+def _read_tar_members(stream: _TarStream) -> Iterator[Member]:
     try:
         archive = tarfile.TarFile(fileobj=cast("IO[bytes]", stream), tarinfo=_Header)
     except tarfile.ReadError:
-        if stream.tell() <= tarfile.BLOCKSIZE and not _begins_tar(stream.last):
+        if stream.tell() <= tarfile.BLOCKSIZE and not _begins_tar(stream.last_header):
             raise Refused("is compressed, but is not a tar archive. Decompress it first") from None
         raise
     with archive:
         while (info := archive.next()) is not None:
             vars(archive)["members"].clear()  # tarfile would keep every header
-            listing = stream.take_listing(info.size) if info.type == _DUMPDIR else stream.listing
+            listing = stream.read_listing(info.size) if info.type == _DUMPDIR else stream.listing
             stream.begin_header()
             if info.type == _LABEL:
                 continue
             kind = _tar_type(info)
             # pax headers have nanoseconds, which a float cannot hold.
             seconds = Decimal(info.pax_headers.get("mtime", info.mtime))
+            seconds = max(min(seconds, _MAX_MTIME_SECONDS), -_MAX_MTIME_SECONDS)
             yield Member(
                 info.name,
                 kind,
                 info.mode,
-                int(max(min(seconds, Decimal(1 << 40)), Decimal(-1 << 40)) * 10**9),
-                info.size if kind == "file" else 0,
-                info.linkname,
-                _tar_chunks(stream, info),
-                listing,
+                mtime_ns=int(seconds * 10**9),
+                size=info.size if kind == "file" else 0,
+                target=info.linkname,
+                chunks=_read_tar_chunks(stream, info),
+                listing=listing,
             )
-        stream.finish()
+        stream.verify_end()
 
 
 def _begins_tar(block: bytes) -> bool:
-    return block[257:262] == b"ustar" or is_tar_header(block)
+    return block[_TAR_MAGIC_FIELD].startswith(b"ustar") or is_tar_header(block)
 
 
 def _tar_type(info: tarfile.TarInfo) -> MemberType:
@@ -281,10 +296,12 @@ def _tar_type(info: tarfile.TarInfo) -> MemberType:
     raise Refused(f"contains an entry of an unknown type: {info.name[:200]}. Unpack it first")
 
 
-def _tar_chunks(stream: _TarStream, info: tarfile.TarInfo) -> Iterator[tuple[int, bytes]]:
+def _read_tar_chunks(stream: _TarStream, info: tarfile.TarInfo) -> Iterator[tuple[int, bytes]]:
     ranges = cast("list[tuple[int, int]] | None", info.sparse)
+    if ranges is None:  # the file is not sparse
+        ranges = [(0, info.size)]
     end = 0
-    for start, size in [(0, info.size)] if ranges is None else ranges:
+    for start, size in ranges:
         if not size:
             continue
         if not end <= start < start + size <= info.size:
@@ -292,7 +309,7 @@ def _tar_chunks(stream: _TarStream, info: tarfile.TarInfo) -> Iterator[tuple[int
         end = start + size
         for position in range(start, end, CHUNK_BYTES):
             tick()
-            yield position, stream.take(min(CHUNK_BYTES, end - position))
+            yield position, stream.read_exactly(min(CHUNK_BYTES, end - position))
 
 
 # -- zip -------------------------------------------------------------------------------
@@ -305,42 +322,43 @@ class _ZipSource(io.BufferedReader):
         super().__init__(io.FileIO(path, opener=open_untouched))
 
     def read(self, size: int | None = -1, /) -> bytes:
-        if size is not None and size > _ZIP_LIST_BYTES:
-            raise Refused(f"has a list of files above the limit of {_ZIP_LIST_BYTES >> 20} MiB")
+        if size is not None and size > _MAX_ZIP_LIST_BYTES:
+            raise Refused(f"has a list of files above the limit of {_MAX_ZIP_LIST_BYTES >> 20} MiB")
         return super().read(size)
 
 
-def _zip_members(archive: zipfile.ZipFile) -> Iterator[Member]:
+def _read_zip_members(archive: zipfile.ZipFile) -> Iterator[Member]:
     budget = Budget()
     for info in archive.infolist():
         budget.spend(info.filename, info.file_size)
-        if info.flag_bits & 1:
+        if info.flag_bits & _ZIP_FLAG_ENCRYPTED:
             raise Refused("is encrypted. Unpack it with its password, and name the log directory")
         # zipfile does not limit the memory of the other methods.
         if info.compress_type not in {zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED}:
             raise Refused("uses another compression than deflate. Unpack it first")
     for info in archive.infolist():
-        name, mode, mtime_ns = _zip_name(info), info.external_attr >> 16, _zip_time(info)
+        name = _decode_zip_name(info)
+        mode = info.external_attr >> 16
+        mtime_ns = _decode_zip_mtime(info)
         if name.endswith("/") or stat.S_ISDIR(mode):
             yield Member(name, "directory", mode or 0o700, mtime_ns)
         elif stat.S_ISLNK(mode):
             with archive.open(info) as link:
                 yield Member(name, "symlink", mode, mtime_ns, target=os.fsdecode(link.read(4096)))
         else:
-            chunks = _zip_chunks(archive, info)
+            chunks = _read_zip_chunks(archive, info)
             yield Member(name, "file", mode or 0o600, mtime_ns, info.file_size, chunks=chunks)
 
 
-def _zip_name(info: zipfile.ZipInfo) -> str:
-    if info.create_system != _UNIX:
+def _decode_zip_name(info: zipfile.ZipInfo) -> str:
+    if info.create_system != _ZIP_CREATED_ON_UNIX:
         return info.filename.replace("\\", "/")  # Compress-Archive of PowerShell 5
-    # Bit 11 says that the name is UTF-8.
-    if info.flag_bits & 0x800 or info.filename != info.orig_filename:
+    if info.flag_bits & _ZIP_FLAG_UTF8_NAME or info.filename != info.orig_filename:
         return info.filename
     return os.fsdecode(info.filename.encode("cp437"))  # zip stores the bytes of the name
 
 
-def _zip_time(info: zipfile.ZipInfo) -> int:
+def _decode_zip_mtime(info: zipfile.ZipInfo) -> int:
     """Return the modification time in nanoseconds.
 
     The extra fields are preferred, because the standard field has no time zone (APPNOTE 4.5, 4.6).
@@ -349,15 +367,18 @@ def _zip_time(info: zipfile.ZipInfo) -> int:
     while len(extra) >= 4:
         tag, size = struct.unpack_from("<HH", extra)
         field, extra = extra[4 : 4 + size], extra[4 + size :]
-        # 0x5455 is the Unix timestamp field, and 0x000A the NTFS field.
-        if tag == 0x5455 and len(field) >= 5 and field[0] & 1:
+        if tag == _ZIP_TAG_UNIX_TIME and len(field) >= 5 and field[0] & 1:  # bit 0: has an mtime
             return int.from_bytes(field[1:5], "little") * 10**9
-        if tag == 0x000A and len(field) >= 16 and field[4:6] == b"\1\0":
+        if (
+            tag == _ZIP_TAG_NTFS and len(field) >= 16 and field[4:6] == b"\1\0"
+        ):  # attribute 1: times
             return (int.from_bytes(field[8:16], "little") - _NTFS_1970) * 100
     return int(time.mktime((*info.date_time, 0, 0, -1))) * 10**9
 
 
-def _zip_chunks(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> Iterator[tuple[int, bytes]]:
+def _read_zip_chunks(
+    archive: zipfile.ZipFile, info: zipfile.ZipInfo
+) -> Iterator[tuple[int, bytes]]:
     position = 0
     with archive.open(info) as source:
         while data := source.read(CHUNK_BYTES):

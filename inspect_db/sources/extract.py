@@ -37,6 +37,8 @@ CHUNK_BYTES: Final = 1 << 20
 _PREFIX: Final = "inspect-db-private-"
 _BLOCK: Final = 4096
 _ZEROS: Final = bytes(CHUNK_BYTES)
+#: An entry of a GNU dumpdir: a letter, a name and a NUL.
+_LISTING_ENTRY: Final = re.compile(rb"(?<![^\0])(?P<letter>[ND])(?P<name>[^\0/]+)\0")
 _APPLE_DOUBLE: Final = b"\x00\x05\x16\x07"
 _UNPACK_YOURSELF: Final = "If you trust the archive, unpack it yourself and name the log directory"
 
@@ -70,16 +72,16 @@ class Member:
 class Unpacked:
     """Information about an unpacked archive that its files do not show. All paths are absolute.
 
-    ``folders`` are the directories that have their own member in the archive. ``left_out`` maps
+    ``folders`` are the directories that have their own member in the archive. ``skipped`` maps
     each link or device that was not created to the error message for a log directory that contains
     it. ``omitted`` maps each entry that an incremental archive only lists to whether it is a
-    directory. ``ended`` is the modification time of the archive, in nanoseconds.
+    directory.
     """
 
     folders: frozenset[str] = frozenset()
-    left_out: dict[str, str] = field(default_factory=dict)
+    skipped: dict[str, str] = field(default_factory=dict)
     omitted: dict[str, bool] = field(default_factory=dict)
-    ended: int = 0
+    archive_mtime_ns: int = 0
 
 
 class Budget:
@@ -95,14 +97,14 @@ class Budget:
         if size < 0:
             raise Refused(f"is damaged: {_shorten(name)} has a negative size")
         if size > MAX_FILE_BYTES:
-            what = f"a file of more than {MAX_FILE_BYTES >> 30} GiB ({_shorten(name)})"
+            excess = f"a file of more than {MAX_FILE_BYTES >> 30} GiB ({_shorten(name)})"
         elif self._bytes > MAX_BYTES:
-            what = f"more than {MAX_BYTES >> 30} GiB"
+            excess = f"more than {MAX_BYTES >> 30} GiB"
         elif self._entries > MAX_ENTRIES:
-            what = f"more than {MAX_ENTRIES:,} entries"
+            excess = f"more than {MAX_ENTRIES:,} entries"
         else:
             return
-        raise Refused(f"contains {what}, which is the limit. {_UNPACK_YOURSELF}")
+        raise Refused(f"contains {excess}, which is the limit. {_UNPACK_YOURSELF}")
 
 
 @contextmanager
@@ -110,16 +112,17 @@ def private_folder() -> Iterator[str]:
     """Create a temporary directory that only this user can open, and remove it afterwards."""
     _remove_abandoned()
     path = os.path.realpath(tempfile.mkdtemp(prefix=_PREFIX))
-    owner, lock = os.getpid(), -1
+    owner_pid = os.getpid()
+    lock = None
     try:
         lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         with suppress(OSError):  # without locks, no other process removes the directory either
             fcntl.flock(lock, fcntl.LOCK_EX)
         yield path
     finally:
-        if os.getpid() == owner:  # a forked child leaves its parent's directory alone
+        if os.getpid() == owner_pid:  # a forked child leaves its parent's directory alone
             shutil.rmtree(path, ignore_errors=True)
-        if lock >= 0:
+        if lock is not None:
             os.close(lock)
 
 
@@ -141,11 +144,8 @@ def _remove_abandoned() -> None:
                     os.close(lock)
 
 
-def unpack(members: Iterable[Member], root: str, ended: int) -> Unpacked:
-    """Create the directory ``root`` with all members. Raises :class:`Refused` and ``OSError``.
-
-    ``ended`` is the modification time of the archive, in nanoseconds.
-    """
+def unpack(members: Iterable[Member], root: str, archive_mtime_ns: int) -> Unpacked:
+    """Create the directory ``root`` with all members. Raises :class:`Refused` and ``OSError``."""
     os.mkdir(root, 0o700)
     tree = _TreeWriter(root)
     for member in members:
@@ -157,9 +157,9 @@ def unpack(members: Iterable[Member], root: str, ended: int) -> Unpacked:
 
     return Unpacked(
         frozenset(map(absolute_path, tree.directories)),
-        {absolute_path(path): reason for path, reason in tree.left_out.items()},
-        {absolute_path(path): directory for path, directory in tree.omitted()},
-        ended,
+        {absolute_path(path): reason for path, reason in tree.skipped.items()},
+        {absolute_path(path): directory for path, directory in tree.list_omitted()},
+        archive_mtime_ns,
     )
 
 
@@ -169,10 +169,10 @@ class _TreeWriter:
     def __init__(self, root: str) -> None:
         self.root = root
         self.directories: dict[str, Member] = {}
-        self.left_out: dict[str, str] = {}
-        self._listed: dict[str, bool] = {}
+        self.skipped: dict[str, str] = {}
+        self._listed_is_directory: dict[str, bool] = {}
         self._types: dict[str, MemberType] = {"": "directory"}
-        self._links: dict[str, Member] = {}
+        self._symlinks: dict[str, Member] = {}
         self._budget = Budget()
         self._bytes_since_check = 0
 
@@ -183,10 +183,10 @@ class _TreeWriter:
             return
         self._make_parents(path)
         real_path = os.path.join(self.root, path)
-        if member.type == "hardlink" and (
-            link := self._links.get(_safe_relative_path(member.target))
-        ):
-            member = replace(link, name=member.name)
+        if member.type == "hardlink":
+            symlink = self._symlinks.get(_safe_relative_path(member.target))
+            if symlink:  # a hard link to a symbolic link becomes a copy of it
+                member = replace(symlink, name=member.name)
         kind: MemberType = "file" if member.type == "hardlink" else member.type
         existing_type = self._types.get(path)
         if existing_type not in {None, kind}:
@@ -207,9 +207,9 @@ class _TreeWriter:
                 if existing_type is None:
                     os.mkdir(real_path, 0o700)
             case "symlink":
-                self._links[path] = member
+                self._symlinks[path] = member
             case "device":
-                self.left_out[path] = (
+                self.skipped[path] = (
                     f"contains a device: {_shorten(member.name)}. {_UNPACK_YOURSELF}"
                 )
             case "hardlink":
@@ -227,14 +227,17 @@ class _TreeWriter:
         """Record the names that an incremental archive lists for the directory ``path``."""
         # "N" marks a file that is left out, and "D" a directory. A file with "Y" is only missing
         # if it was removed during the copy, or is a socket.
-        for match in re.finditer(rb"(?<![^\0])([ND])([^\0/]+)\0", listing):
-            if len(self._listed) > MAX_ENTRIES:
+        for match in _LISTING_ENTRY.finditer(listing):
+            if len(self._listed_is_directory) > MAX_ENTRIES:
                 raise Refused(f"lists more than {MAX_ENTRIES:,} entries, which is the limit")
-            self._listed[os.path.join(path, os.fsdecode(match[2]))] = match[1] == b"D"
+            listed_path = os.path.join(path, os.fsdecode(match["name"]))
+            self._listed_is_directory[listed_path] = match["letter"] == b"D"
 
-    def omitted(self) -> Iterator[tuple[str, bool]]:
+    def list_omitted(self) -> Iterator[tuple[str, bool]]:
         """Yield each path that is listed but has no member, and whether it is a directory."""
-        return (item for item in self._listed.items() if item[0] not in self._types)
+        for path, is_directory in self._listed_is_directory.items():
+            if path not in self._types:
+                yield path, is_directory
 
     def _make_parents(self, path: str) -> None:
         parent = os.path.dirname(path)
@@ -267,28 +270,34 @@ class _TreeWriter:
 
     def finish(self) -> None:
         """Create the symbolic links that stay inside ``root``, and set the remaining attributes."""
-        for path, member in list(self._links.items()):
+        for path, member in list(self._symlinks.items()):
             target = os.path.normpath(os.path.join(os.path.dirname(path), member.target))
             # The target is absolute, or is above the root.
             if target.partition("/")[0] in {"", ".."}:
-                self.left_out[path] = _describe_escaping_link(self._links.pop(path))
+                self.skipped[path] = _describe_escaping_link(self._symlinks.pop(path))
             else:
                 os.symlink(member.target, os.path.join(self.root, path))
         # Each link of a chain can stay inside, while the chain leads out. Without one link, the
         # others can resolve differently, so they are tested again.
         for path in self._find_escaping_links():
             os.unlink(os.path.join(self.root, path))
-            self.left_out[path] = _describe_escaping_link(self._links.pop(path))
-        for path in self._find_escaping_links():
-            raise Refused(_describe_escaping_link(self._links[path]))
-        for path, member in self._links.items():
+            self.skipped[path] = _describe_escaping_link(self._symlinks.pop(path))
+        if still_escaping := self._find_escaping_links():
+            raise Refused(_describe_escaping_link(self._symlinks[still_escaping[0]]))
+        for path, member in self._symlinks.items():
             _set_attributes(os.path.join(self.root, path), member)
         for path, member in self.directories.items():
             _set_attributes(os.path.join(self.root, path), member)
 
     def _find_escaping_links(self) -> list[str]:
-        ends = {path: os.path.realpath(os.path.join(self.root, path)) for path in self._links}
-        return [path for path in ends if os.path.commonpath([self.root, ends[path]]) != self.root]
+        resolved = {
+            path: os.path.realpath(os.path.join(self.root, path)) for path in self._symlinks
+        }
+        return [
+            path
+            for path in resolved
+            if os.path.commonpath([self.root, resolved[path]]) != self.root
+        ]
 
 
 NO_SPACE: Final = "does not fit into the temporary folder. Set TMPDIR to a place with more space"
@@ -316,9 +325,10 @@ def _nonzero_ranges(data: bytes) -> Iterator[tuple[int, int]]:
     """Yield the ranges of ``data`` that must be written. Blocks of zeros become holes."""
     if _ZEROS.startswith(data):
         return
-    start, empty = 0, _ZEROS[:_BLOCK]
+    zero_block = _ZEROS[:_BLOCK]
+    start = 0
     for position in range(0, len(data), _BLOCK):
-        if data.startswith(empty, position):
+        if data.startswith(zero_block, position):
             if start < position:
                 yield start, position
             start = position + _BLOCK

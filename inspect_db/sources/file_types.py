@@ -11,6 +11,7 @@ from typing import Final
 from cursus.evidence.fs.files import read_head
 
 ARCHIVES: Final = ("tar", "gz", "bz2", "xz", "zst", "zip")
+_TAR_CHECKSUM_RANGE: Final = (148, 156)
 _SIGNATURES: Final = {
     "database": rb"SQLite format 3\0",
     "tar": rb".{257}ustar",
@@ -32,8 +33,11 @@ _SIGNATURES: Final = {
 
 def is_tar_header(block: bytes) -> bool:
     """Is this a tar header? Tests the checksum: labels and ``--format=v7`` have no signature."""
-    stored = re.fullmatch(rb" *([0-7]+)[ \0]*", block[148:156])
-    return stored is not None and int(stored[1], 8) == sum(block[:148] + b" " * 8 + block[156:])
+    start, end = _TAR_CHECKSUM_RANGE
+    octal = re.fullmatch(rb" *([0-7]+)[ \0]*", block[start:end])
+    # The checksum is the sum of all bytes, with spaces in place of its own field.
+    computed = sum(block[:start] + b" " * (end - start) + block[end:])
+    return octal is not None and int(octal[1], 8) == computed
 
 
 def file_type(path: str) -> str | None:
@@ -41,4 +45,6 @@ def file_type(path: str) -> str | None:
     head = read_head(path, 512)
     if is_tar_header(head):
         return "tar"
-    return next((name for name, sign in _SIGNATURES.items() if re.match(sign, head, re.S)), None)
+    return next(
+        (name for name, signature in _SIGNATURES.items() if re.match(signature, head, re.S)), None
+    )

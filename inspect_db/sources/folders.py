@@ -4,10 +4,9 @@
 used as it is, because a broker would do the same. In an archive, the directories above the log
 directory only show where somebody ran ``tar``, so they are skipped.
 
-A ``place`` is the directory to examine; its ``location`` has the ``path`` to read and the ``name``
-to show. ``detected`` says what the directory looks like. Its kind is ``above`` if log directories
-are below it, and ``mistake`` explains why it is not a log directory. *Reports* are saved JSON
-output of ``cursus-storage``.
+A ``location`` has the ``path`` to read and the ``name`` to show, which differ in an archive.
+``detect.Folder`` says what a directory looks like. Its kind is ``above`` if log directories are
+below it, and ``mistake`` explains why it is not one. Reports are saved ``cursus-storage`` output.
 """
 
 from __future__ import annotations
@@ -35,34 +34,42 @@ _SAMPLES: Final = 16
 _MAX_LISTED: Final = 10
 
 
-def find_source(place: Candidate) -> Source | Candidate:
-    """Return the evidence in a directory, or a deeper place to search. Raises :class:`Failure`."""
-    if place.archive is None:
-        detected = detect.recognise(place.location.path)
+def find_source(directory: Candidate) -> Source | Candidate:
+    """Return the evidence in a directory, or a deeper path to search. Raises :class:`Failure`."""
+    if directory.archive is None:
+        detected = detect.recognise(directory.location.path)
     else:
-        detected = _recognise_in_archive(place)
-        if inner := _descend(place, detected):
+        detected = _recognise_in_archive(directory)
+        if inner := _descend(directory, detected):
             return inner
     if detected.kind == "topic":
-        location = replace(place.location, topic=_topic_name(place.location, detected))
-        within = detected.log_dirs[0] if detected.log_dirs else None
-        return Source("topic", location, place.archive, None, str(detected.mistake), within)
-    if detected.kind == "other" and (files := _list_reports(place, names_in(place.location.path))):
-        _warn_of_unread(place, files)
-        return source_from_reports(files, place.archive, place.location)
+        location = replace(directory.location, topic=_find_topic_name(directory.location, detected))
+        enclosing_log_dir = detected.log_dirs[0] if detected.log_dirs else None
+        return Source(
+            "topic",
+            location,
+            directory.archive,
+            topic_only_error=str(detected.mistake),
+            within=enclosing_log_dir,
+        )
+    if detected.kind == "other" and (
+        files := _list_reports(directory, names_in(directory.location.path))
+    ):
+        _warn_of_unread(directory, files)
+        return source_from_reports(files, directory.archive, directory.location)
     if detected.mistake is not None:
         raise Failure(detected.mistake)
-    return Source("directory", place.location, place.archive)
+    return Source("directory", directory.location, directory.archive)
 
 
-def has_log_directory(place: Candidate) -> bool:
+def has_log_directory(directory: Candidate) -> bool:
     """Is there a log directory in or around this directory of an archive?"""
-    return bool(_recognise_in_archive(place).log_dirs)
+    return bool(_recognise_in_archive(directory).log_dirs)
 
 
-def _recognise_in_archive(place: Candidate) -> detect.Folder:
+def _recognise_in_archive(directory: Candidate) -> detect.Folder:
     return detect.recognise_tree(
-        place.location.name, lambda name: _list_entries(_locate(place, name))
+        directory.location.name, lambda name: _list_entries(_locate(directory, name))
     )
 
 
@@ -79,8 +86,8 @@ def source_from_reports(
     return Source("reports", common or files[0], archive, reports)
 
 
-def _descend(place: Candidate, detected: detect.Folder) -> Candidate | None:
-    """Return the one place below a directory of an archive that has the evidence, if any."""
+def _descend(directory: Candidate, detected: detect.Folder) -> Candidate | None:
+    """Return the one path below a directory of an archive that has the evidence, if any."""
     if detected.kind == "empty":  # on disk, this is the volume of a new broker
         raise Failure(f"{detected.path} contains no log directory: it has no files")
     if detected.kind == "above" and len(detected.log_dirs) == 1:
@@ -89,42 +96,43 @@ def _descend(place: Candidate, detected: detect.Folder) -> Candidate | None:
                 f"{detected.path} has too many folders to search them all. If you mean the log "
                 f"directory {detected.log_dirs[0]}, name it"
             )
-        return _locate(place, detected.log_dirs[0])
-    members = place.unpacked.folders if place.unpacked else ()
-    if detected.kind == "log_directory" and place.location.path not in members:
+        return _locate(directory, detected.log_dirs[0])
+    has_own_member = (
+        directory.unpacked is not None and directory.location.path in directory.unpacked.folders
+    )
+    if detected.kind == "log_directory" and not has_own_member:
         # `tar -c orders` packs a topic directory, and not a log directory without a manifest.
-        entries = _list_entries(place)
-        folders = [name for name in entries if entries[name]]
+        entries = _list_entries(directory)
+        folders = [name for name, is_directory in entries.items() if is_directory]
         root_files = {layout.MANIFEST, layout.MANIFEST_TEMP, layout.JOURNAL, layout.LOG_DIR_LOCK}
         if len(folders) == 1 and root_files.isdisjoint(entries):
-            return place.below(folders[0])
-    return _find_reports_or_archive(place) if detected.kind == "other" else None
+            return directory.join(folders[0])
+    return _find_reports_or_archive(directory) if detected.kind == "other" else None
 
 
-def _find_reports_or_archive(place: Candidate) -> Candidate | None:
-    """Find the one nested archive or set of reports below ``place``. Several are an error."""
+def _find_reports_or_archive(directory: Candidate) -> Candidate | None:
+    """Find the one nested archive or set of reports below ``directory``. Several are an error."""
     archives, reports = [], []
-    for path, folders, names in os.walk(place.location.path):
+    for path, folders, names in os.walk(directory.location.path):
         folders.sort()
-        here = place.below(os.path.relpath(path, place.location.path))
+        here = directory.join(os.path.relpath(path, directory.location.path))
         for name in sorted(names):
             with suppress(OSError):
                 if file_type(os.path.join(path, name)) in ARCHIVES and _is_named_as_archive(name):
-                    archives.append(here.below(name))
+                    archives.append(here.join(name))
         if _list_reports(here, names):
             reports.append(here)
     candidates = [*archives, *reports]
-    if reports and reports[0] == place and len(candidates) == 1:
-        return None
+    if reports == [directory] and not archives:
+        return None  # the only reports are in this directory, so there is no need to descend
     if len(candidates) > 1:
         names = [item.location.name for item in candidates]
-        if place in reports:  # its own name would lead here again
-            names[candidates.index(place)] = _list_reports(place, names_in(place.location.path))[
-                0
-            ].name
+        if directory in reports:  # its own name would lead here again
+            first_report = _list_reports(directory, names_in(directory.location.path))[0]
+            names[candidates.index(directory)] = first_report.name
         more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
         raise Failure(
-            f"{place.location.name} contains no log directory, but several archives or sets of "
+            f"{directory.location.name} contains no log directory, but several archives or sets of "
             f"reports. Name one of these: {', '.join(names[:_MAX_LISTED])}{more}"
         )
     return candidates[0] if candidates else None
@@ -135,58 +143,61 @@ def _is_named_as_archive(name: str) -> bool:
     return ".tar" in name or name.lower().endswith((".tgz", ".txz", ".tzst", ".tbz2", ".zip"))
 
 
-def _list_reports(place: Candidate, names: Sequence[str]) -> list[Location]:
+def _list_reports(directory: Candidate, names: Sequence[str]) -> list[Location]:
     from inspect_db.sources.reports import is_report
 
-    files = (place.below(name).location for name in sorted(names))
+    files = (directory.join(name).location for name in sorted(names))
     return [item for item in files if is_report(item)]
 
 
-def _warn_of_unread(place: Candidate, read: Sequence[Location]) -> None:
+def _warn_of_unread(directory: Candidate, read_files: Sequence[Location]) -> None:
     """Warn of unread files that may be reports, because the result would silently lack them."""
     import logging
 
     from inspect_db.sources.reports import explain_unread
 
-    for name in sorted(names_in(place.location.path)):
-        file = place.below(name).location
-        if file in read or layout.is_litter(name, directory=False):
+    for name in sorted(names_in(directory.location.path)):
+        file = directory.join(name).location
+        if file in read_files or layout.is_litter(name, directory=False):
             continue
-        if doubt := explain_unread(file):
+        if reason := explain_unread(file):
             logging.getLogger("inspect_db.sources.folders").warning(
-                "note: not read: %s", safe_text(doubt)
+                "note: not read: %s", safe_text(reason)
             )
 
 
-def _locate(place: Candidate, name: str) -> Candidate:
-    """Return the place below ``place`` that has the displayed path ``name``."""
-    return place.below(os.path.relpath(name, place.location.name))
+def _locate(directory: Candidate, name: str) -> Candidate:
+    """Return the path below ``directory`` that has the displayed path ``name``."""
+    return directory.join(os.path.relpath(name, directory.location.name))
 
 
-def _list_entries(place: Candidate) -> dict[str, bool]:
-    return entries_at(place.location.path) if os.path.isdir(place.location.path) else {}
+def _list_entries(directory: Candidate) -> dict[str, bool]:
+    return entries_at(directory.location.path) if os.path.isdir(directory.location.path) else {}
 
 
-def _topic_name(location: Location, detected: detect.Folder) -> str:
+def _find_topic_name(location: Location, detected: detect.Folder) -> str:
     """Return the name of a topic, from its records if the directory may have been renamed."""
     directory_name = os.path.basename(location.name)
     if not detected.log_dirs:
         logs = [name for name in names_in(location.path) if layout.is_log_name(name)]
-        recorded = {_first_topic(os.path.join(location.path, name)) for name in logs[:_SAMPLES]}
+        recorded = {
+            _read_first_topic(os.path.join(location.path, name)) for name in logs[:_SAMPLES]
+        }
         topics = [name for name in recorded if layout.is_topic_name(name)]
         if len(topics) == 1:
             return topics[0]
     return directory_name if layout.is_topic_name(directory_name) else "unknown"
 
 
-def _first_topic(path: str) -> str:
+def _read_first_topic(path: str) -> str:
     """Return the topic of the first record of a segment, or an empty string."""
     try:
         with open_file(path) as file:
             length = int.from_bytes(file.pread(4, 0), "big")
             data = file.pread(min(length, record.MAX_RECORD_BYTES), 4)
-        # Try the formats of older releases first. The result is (layout, record), or ``None``.
-        older = older_records.decode_alone(data)
-        return os.fsdecode((older[1] if older else later_records.decode(data)).topic)
+        if older := older_records.decode_alone(data):
+            _layout, older_record = older
+            return os.fsdecode(older_record.topic)
+        return os.fsdecode(later_records.decode(data).topic)
     except (OSError, FormatError):
         return ""

@@ -6,8 +6,7 @@ rules. A report has no byte positions, so its records get negative positions, wh
 order.
 
 A *report* is saved output of that tool, and the *inventory* is the report that lists all topics and
-segments. A finding's ``step`` is the startup step that it belongs to: 1 for the manifest, 2 for the
-topics' files, and 3 for the consumer metadata.
+segments.
 """
 
 from __future__ import annotations
@@ -34,6 +33,10 @@ from cursus.replay.rows.records import ScannedRecord
 from inspect_db.sources import reports
 from inspect_db.sources.reports import Reports
 
+#: The steps of a broker's startup to which findings belong.
+_MANIFEST_STEP: Final = 1
+_TOPIC_FILES_STEP: Final = 2
+_CONSUMER_STEP: Final = 3
 _BATCH_RECORDS: Final = 10_000
 _SEGMENT_KEY: Final = attrgetter("log_partition", "segment_state", "segment_base")
 
@@ -53,7 +56,7 @@ class Replayed:
 
 def replay(combined: Reports) -> Replayed:
     """Replay the consumer records of the reports, and collect all findings."""
-    findings = list(_reported_findings(combined))
+    findings = list(_list_reported_findings(combined))
     batches: list[RowBatch] = []
     consumers = None
     if combined.records is not None:
@@ -62,60 +65,66 @@ def replay(combined: Reports) -> Replayed:
         except (FormatError, UnicodeError) as error:
             text = f"groups are not shown, because this release cannot read a record: {error}"
             findings.append(
-                finding("reported_problem", layout.INTERNAL_TOPIC, message=text, step=3)
+                finding(
+                    "reported_problem", layout.INTERNAL_TOPIC, message=text, step=_CONSUMER_STEP
+                )
             )
         else:
             consumers = _replay_consumers(combined, batches)
             findings += (
-                replace(item, position=None, length=None, step=item.step or 3)
+                replace(item, position=None, length=None, step=item.step or _CONSUMER_STEP)
                 for item in consumers.findings
             )
     names = ", ".join(map(os.path.basename, combined.names))
-    cause = finding(
+    reports_only_finding = finding(
         partial.REPORTS,
-        "",
+        path="",
         message=f"only JSON reports were read ({names}), and no file of the log directory",
         inventory=combined.has_inventory,
         declared=combined.declared is not None,
         topics=combined.topics is not None,
         records=consumers is not None,
     )
-    return Replayed(batches, consumers, (cause, *findings))
+    return Replayed(batches, consumers, (reports_only_finding, *findings))
 
 
-def _reported_findings(combined: Reports) -> Iterator[Finding]:
+def _list_reported_findings(combined: Reports) -> Iterator[Finding]:
     """Yield the problems that the reports list, and those that their lists of topics imply."""
-    logs = {topic for topic, partition in combined.partitions() if partition.segments}
+    topics_with_logs = {topic for topic, partition in combined.partitions() if partition.segments}
     if combined.has_inventory and combined.declared is None:
-        if logs:
+        if topics_with_logs:
             text = "the inventory lists topics with logs, but no manifest"
-            yield finding("reported_problem", layout.MANIFEST, message=text, step=1)
+            yield finding("reported_problem", layout.MANIFEST, message=text, step=_MANIFEST_STEP)
     else:
-        for name in sorted(logs.difference(combined.declared or ())):
+        for name in sorted(topics_with_logs.difference(combined.declared or ())):
             yield finding("undeclared_persisted_topic", name, topic=name)
-    for name in sorted(set(combined.declared or ()) - logs):
+    for name in sorted(set(combined.declared or ()) - topics_with_logs):
         text = f'the manifest declares topic "{name}", but the inventory lists no log of it'
         yield finding("reported_problem", name, message=text)
     for item in dict.fromkeys(combined.problems):
         internal = item.path.startswith(f"{layout.INTERNAL_TOPIC}/")
         yield finding(
-            "reported_problem", item.path, message=item.message, step=3 if internal else 2
+            "reported_problem",
+            item.path,
+            message=item.message,
+            step=_CONSUMER_STEP if internal else _TOPIC_FILES_STEP,
         )
 
 
 def _replay_consumers(combined: Reports, batches: Sequence[RowBatch]) -> ConsumerResult:
-    damaged = {item.path.partition("/")[0] for item in combined.problems}
+    damaged_topics = {item.path.partition("/")[0] for item in combined.problems}
     partitions = {(topic, item.id): item for topic, item in combined.partitions()}
-    numbers = [number for topic, number in partitions if topic == layout.INTERNAL_TOPIC]
-    numbers += [batch.segment.partition for batch in batches]
-    consumers = ConsumerReplay(max(INTERNAL_PARTITIONS, max(numbers, default=0) + 1))
+    internal_partitions = [number for topic, number in partitions if topic == layout.INTERNAL_TOPIC]
+    internal_partitions += [batch.segment.partition for batch in batches]
+    partition_count = max(INTERNAL_PARTITIONS, max(internal_partitions, default=0) + 1)
+    consumers = ConsumerReplay(partition_count)
     for batch in batches:
         consumers.visit(batch)
     return consumers.finish(
         bounds={
-            key: (item.segments[0].base_offset, log_end(item))
-            for key, item in partitions.items()
-            if item.segments and key[0] not in damaged
+            (topic, number): (item.segments[0].base_offset, log_end(item))
+            for (topic, number), item in partitions.items()
+            if item.segments and topic not in damaged_topics
         }
     )
 
@@ -132,15 +141,24 @@ def _build_batches(records: Sequence[reports.Record]) -> Iterator[RowBatch]:
         name = layout.segment_log(partition, base)
         deleted = state == "deleted"
         path = layout.topic_file(layout.INTERNAL_TOPIC, layout.deleted(name) if deleted else name)
-        # The size is 0, the segment is not active, and gaps in its offsets are allowed.
         segment = SegmentRef(
-            path, layout.INTERNAL_TOPIC, partition, base, 0, False, deleted, True, internal=True
+            path,
+            layout.INTERNAL_TOPIC,
+            partition,
+            base,
+            size=0,
+            active=False,
+            deleted=deleted,
+            gaps_allowed=True,
+            internal=True,
         )
         entries = list(segment_records)
         for start in range(0, len(entries), _BATCH_RECORDS):
-            numbered = enumerate(entries[start : start + _BATCH_RECORDS], start - len(entries))
+            first_position = start - len(entries)  # negative, so it is no real byte position
+            numbered = enumerate(entries[start : start + _BATCH_RECORDS], first_position)
             scanned = [
-                ScannedRecord(position, 1, _encode_record(entry)) for position, entry in numbered
+                ScannedRecord(position, length=1, record=_encode_record(entry))
+                for position, entry in numbered
             ]
             yield Batch(segment, scanned, reachable=True).to_rows(aggregates=False)
 

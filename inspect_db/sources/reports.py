@@ -33,27 +33,27 @@ from inspect_db.sources.file_types import file_type
 
 MAX_BYTES: Final = 512 << 20
 #: Larger reports are decoded with less memory, but their errors have no line numbers.
-_EXPLAINED_BYTES: Final = 8 << 20
+_MAX_BYTES_WITH_LINE_NUMBERS: Final = 8 << 20
 #: The names that the runbook gives to the reports.
 NAMES: Final = ("inventory.json", "consumer-records.json", "orphans.json")
 _DESCRIPTION: Final = "a report of `cursus-storage`"
-_BEGINNING: Final = re.compile(
+_REPORT_START: Final = re.compile(
     r'\ufeff*\s*\{\s*"(manifest_present|consumer_metadata_records|records|topics|problems)"'
 )
 #: A report can follow the output of a shell or of kubectl.
-_ANYWHERE: Final = re.compile(_BEGINNING.pattern.removeprefix(r"\ufeff*\s*"))
+_EMBEDDED_REPORT_START: Final = re.compile(_REPORT_START.pattern.removeprefix(r"\ufeff*\s*"))
 
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 _Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 _Signed = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
-#: msgspec has no upper bound above 2**63-1, so :class:`_Checked` tests it.
+#: msgspec has no upper bound above 2**63-1, so :class:`_ValidatedStruct` tests it.
 _Unsigned = Annotated[int, Meta(ge=0)]
 _State = Literal["active", "deleted"]
 _T = TypeVar("_T")
 
 
-class _Checked(Struct, frozen=True, omit_defaults=True):
+class _ValidatedStruct(Struct, frozen=True, omit_defaults=True):
     """A struct that rejects numbers above 64 bits and strings with surrogates."""
 
     def __post_init__(self) -> None:
@@ -64,7 +64,7 @@ class _Checked(Struct, frozen=True, omit_defaults=True):
                 raise ValueError("a text is not valid Unicode")
 
 
-class Segment(_Checked, frozen=True):
+class Segment(_ValidatedStruct, frozen=True):
     base_offset: _Unsigned
     path: str
     size: _Count
@@ -76,7 +76,7 @@ class Segment(_Checked, frozen=True):
     record_count: Annotated[int, Meta(ge=0, le=2**40)]
 
 
-class Partition(_Checked, frozen=True, kw_only=True):
+class Partition(_ValidatedStruct, frozen=True, kw_only=True):
     id: _Count
     segments: tuple[Segment, ...] | None
     deleted_segments: tuple[Segment, ...] | None = None
@@ -98,18 +98,18 @@ class Topic(Struct, frozen=True):
         _require_unique("partition", [item.id for item in self.partitions or ()])
 
 
-class Offset(_Checked, frozen=True):
+class Offset(_ValidatedStruct, frozen=True):
     partition: _Signed
     offset: _Unsigned
 
 
-class InitialOffsets(_Checked, frozen=True):
+class InitialOffsets(_ValidatedStruct, frozen=True):
     topic: str
     revision: _Unsigned
     offsets: tuple[Offset, ...] | None
 
 
-class Record(_Checked, frozen=True):
+class Record(_ValidatedStruct, frozen=True):
     """A record of ``__consumer_offsets``, without its time, key and position."""
 
     segment_state: _State
@@ -127,7 +127,7 @@ class Record(_Checked, frozen=True):
     initial_offsets: tuple[InitialOffsets, ...] | None = None
 
 
-class Problem(_Checked, frozen=True):
+class Problem(_ValidatedStruct, frozen=True):
     path: str
     message: str
 
@@ -149,8 +149,8 @@ class _Document(Struct, frozen=True, omit_defaults=True):
         for name in (*names, *(self.manifest_topics or ())):
             if not layout.is_topic_name(name):
                 raise ValueError(f'"{name[:100]}" is not a valid topic name')
-        parts = (item for topic in topics for item in topic.partitions or ())
-        _require_unique("segment", [item.path for part in parts for item in part.all_segments])
+        partitions = (item for topic in topics for item in topic.partitions or ())
+        _require_unique("segment", [item.path for part in partitions for item in part.all_segments])
 
 
 def _require_unique(what: str, names: Sequence[object]) -> None:
@@ -199,8 +199,12 @@ def is_report(file: Location) -> bool:
         text = head.decode(detect_encoding(head), "replace")
         if name in NAMES:
             return bool(text.strip("\ufeff \r\n"))
-        match = _BEGINNING.match(text)
-        return match is not None and (match[1] == "manifest_present" or bool(_read_document(file)))
+        match = _REPORT_START.match(text)
+        if match is None:
+            return False
+        if match[1] != "manifest_present":  # only an inventory has this key
+            _read_document(file)  # raises if the file is no report
+        return True
     except OSError:
         return name in NAMES
     except Failure:
@@ -213,7 +217,7 @@ def explain_unread(file: Location) -> str | None:
         with open_file(file.path) as source:
             head = source.pread(1024, 0)
         text = head.decode(detect_encoding(head), "replace").strip("\ufeff \r\n")
-        if text[:1] in {"", "{"} or _ANYWHERE.search(text):
+        if text[:1] in {"", "{"} or _EMBEDDED_REPORT_START.search(text):
             _read_document(file)
             return f"{file.name}: it does not begin like a report. Name the file itself"
         if file_type(file.path) is not None:
@@ -231,10 +235,10 @@ def read_reports(files: Sequence[Location]) -> Reports:
 
     def require_same(subject: str, name: str, value: _T) -> _T:
         """Return ``value``, or raise if an earlier report had another value for ``subject``."""
-        first, known = first_seen.setdefault(subject, (name, value))
-        if known != value:
+        first_file, first_value = first_seen.setdefault(subject, (name, value))
+        if first_value != value:
             raise Failure(
-                f"{first} and {name} list different {subject}, so they show different log "
+                f"{first_file} and {name} list different {subject}, so they show different log "
                 "directories or moments. Name one of them; an inventory contains the other reports"
             )
         return value
@@ -245,7 +249,7 @@ def read_reports(files: Sequence[Location]) -> Reports:
     for file in files:
         name, document = file.name, _read_document(file)
         problems = require_same("problems", name, document.problems or ())
-        if document.manifest_present is not UNSET:
+        if document.manifest_present is not UNSET:  # an inventory, which includes the other two
             inventory = require_same("contents", name, document)
             topics = document.topics or ()
             records = require_same(
@@ -259,13 +263,15 @@ def read_reports(files: Sequence[Location]) -> Reports:
             records = require_same("consumer records", name, document.records)
         else:
             orphans = require_same("orphans", name, document.topics or ())
-            topics = orphans if inventory is None else topics
+            if inventory is None:
+                topics = orphans
+    manifest_topics = None
+    if inventory and inventory.manifest_present:
+        manifest_topics = inventory.manifest_topics or ()
     return Reports(
         names=tuple(item.name for item in files),
         inventory=_format_inventory(inventory) if inventory else None,
-        declared=(inventory.manifest_topics or ())
-        if inventory and inventory.manifest_present
-        else None,
+        declared=manifest_topics,
         topics=topics,
         records=records,
         problems=problems,
@@ -279,7 +285,7 @@ def _format_inventory(inventory: _Document) -> bytes:
 
 
 def _decode_document(data: bytes) -> _Document:
-    if len(data) <= _EXPLAINED_BYTES:
+    if len(data) <= _MAX_BYTES_WITH_LINE_NUMBERS:
         return user_json.decode(data, _Document, _DESCRIPTION)
     try:
         return msgspec.json.decode(decode_user_text(data), type=_Document)
@@ -290,8 +296,10 @@ def _decode_document(data: bytes) -> _Document:
 def _ends_inside_character(data: bytes) -> bool:
     decoder = codecs.getincrementaldecoder(detect_encoding(data))("ignore")
     # The last few characters are enough. Those of UTF-16 and UTF-32 are aligned.
-    decoder.decode(data[max(len(data) // 4 - 2, 0) * 4 :])
-    return bool(decoder.getstate()[0])
+    tail_start = max(len(data) // 4 - 2, 0) * 4
+    decoder.decode(data[tail_start:])
+    undecoded_bytes, _ = decoder.getstate()
+    return bool(undecoded_bytes)
 
 
 def _read_document(file: Location) -> _Document:
@@ -313,8 +321,9 @@ def _read_document(file: Location) -> _Document:
         document = _decode_document(data)
     except (OSError, ValueError) as error:
         raise Failure(f"{file.name}: {getattr(error, 'strerror', None) or error}") from None
-    if (document.topics is UNSET) == (document.records is UNSET) or (
-        document.manifest_present is not UNSET and document.topics is UNSET
-    ):
+    has_topics = document.topics is not UNSET
+    has_records = document.records is not UNSET
+    is_inventory = document.manifest_present is not UNSET
+    if has_topics == has_records or (is_inventory and not has_topics):
         raise Failure(f'{file.name}: not {_DESCRIPTION}: a report has either "topics" or "records"')
     return document

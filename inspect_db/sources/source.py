@@ -1,7 +1,7 @@
 """The values that describe the user's input: a recognised source, and a path still to examine.
 
 ``sources`` follows a path as a :class:`Candidate` through directories and archives, until it finds
-evidence. Commands receive the result as a :class:`Source`.
+something to inspect. Commands receive the result as a :class:`Source`.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ PLAIN_TAR: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Recognised evidence.
+    """An input whose kind is known, and the location at which a command can read it.
 
     ``archive`` is the user's archive, if the evidence comes from one, and ``reports`` the content
-    of JSON reports. For the directory of one topic, ``instead`` tells the user which path to name
-    to get a verdict, and ``within`` is the log directory around it, if there is one. ``plain_tar``
-    means that the warning :data:`PLAIN_TAR` applies.
+    of JSON reports. For the directory of one topic, ``topic_only_error`` is the message of commands
+    that need a whole log directory, and ``enclosing_log_dir`` is the one around it, if any.
+    ``plain_tar`` means that the warning about an archive without a checksum applies.
     """
 
     kind: Literal["directory", "topic", "reports", "database"]
     location: Location
     archive: str | None = None
     reports: Reports | None = None
-    instead: str = ""
+    topic_only_error: str = ""
     within: str | None = None
     plain_tar: bool = False
 
@@ -51,7 +51,7 @@ class Source:
         """Return the location of a whole log directory. Raises :class:`Failure` otherwise."""
         if self.kind == "topic":
             hint = "" if self.within else ". findings, build and salvage also read one topic"
-            raise Failure(self.instead + hint)
+            raise Failure(self.topic_only_error + hint)
         return self.files()
 
     def files(self) -> Location:
@@ -80,10 +80,10 @@ class Candidate:
     depth: int = 0
     plain_tar: bool = False
 
-    def below(self, path: str) -> Candidate:
+    def join(self, path: str) -> Candidate:
         """Return the candidate at the relative ``path``."""
-        real = os.path.join(self.location.path, path)
+        real_path = os.path.join(self.location.path, path)
         if self.archive is not None:
-            real = os.path.realpath(real)  # no link leads out of an unpacked archive
+            real_path = os.path.realpath(real_path)  # no link leads out of an unpacked archive
         name = os.path.normpath(os.path.join(self.location.name, path))
-        return replace(self, location=Location(os.path.normpath(real), name))
+        return replace(self, location=Location(os.path.normpath(real_path), name))

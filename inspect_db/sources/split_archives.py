@@ -1,8 +1,7 @@
 """Detect an archive that was split into parts, and tell the user how to join them.
 
-``sources`` calls :func:`advice` for a file that it cannot read, because the first part alone would
-look damaged. The name of a part is a *stem* followed by a *counter*, as in ``logs.tar.`` and
-``aa``.
+``sources`` calls this for a file that it cannot read, because the first part alone would look
+damaged. The name of a part is a stem followed by a counter, as in ``logs.tar.`` and ``aa``.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import count, islice, product
+from itertools import count, product
 from typing import Final, NamedTuple
 
 from cursus.console.shell import quote
@@ -29,16 +28,55 @@ _MAX_COUNTER_LENGTH: Final = 10
 _SPLIT_ZIP: Final = re.compile(r"(?s)(.*)\.(zip|z[0-9]{2,})")
 
 
+class _FixedWidth(NamedTuple):
+    """Counters of one length, such as ``000`` to ``999``."""
+
+    digit_glob: str
+    width: int
+
+    def list_globs(self) -> list[str]:
+        return [self.digit_glob * self.width]
+
+    def iter_counters(self) -> Iterator[str]:
+        return map("".join, product(_DIGITS[self.digit_glob], repeat=self.width))
+
+
+class _GrowingWidth(NamedTuple):
+    """The counters of GNU ``split``: ``00`` to ``89``, ``9000`` to ``9899``, ``990000`` and so on.
+
+    Each step adds the highest digit to a fixed prefix, and one more digit after the prefix.
+    """
+
+    digit_glob: str
+
+    def list_globs(self) -> list[str]:
+        highest = _DIGITS[self.digit_glob][-1]
+        steps = range(_MAX_COUNTER_LENGTH // 2)
+        return [highest * step + self.digit_glob * (step + 2) for step in steps]
+
+    def iter_counters(self) -> Iterator[str]:
+        digits = _DIGITS[self.digit_glob]
+        for step in count():
+            prefix = digits[-1] * step
+            for first in digits[:-1]:
+                for rest in product(digits, repeat=step + 1):
+                    yield prefix + first + "".join(rest)
+
+
+#: How parts are numbered. The globs of the counters also work as regular expressions.
+_Numbering = _FixedWidth | _GrowingWidth
+
+
 class _Split(NamedTuple):
-    """A series of parts. ``globs`` match their counters, and ``gap`` is the first missing one."""
+    """A series of parts. ``globs`` match their counters."""
 
     stem: str
     globs: list[str]
-    parts: int
-    gap: str | None
+    part_count: int
+    first_missing: str | None
 
 
-def advice(file: Location) -> str | None:
+def advise_on_joining(file: Location) -> str | None:
     """Return advice if ``file`` is one of several parts. The text follows the name of the file."""
     folder, name = os.path.split(file.path)
     try:
@@ -47,51 +85,44 @@ def advice(file: Location) -> str | None:
         return None
     if (match := _SPLIT_ZIP.fullmatch(name)) and f"{match[1]}.z01" in names:
         return "is one part of a split zip. Unpack it first with 7-Zip, which reads all parts"
-    candidates = []
-    for stem, digit, width in _parse_part_name(name):
-        globs = [
-            pattern for pattern in _globs(digit, width) if _filter_names(names, stem, [pattern])
-        ]
-        counters = [item.removeprefix(stem) for item in _filter_names(names, stem, globs)]
-        paths = [os.path.join(folder, stem + item) for item in counters]
-        if _is_counting_up(counters) and _is_one_archive(paths):
-            gap = _first_gap(counters, _DIGITS[digit], width)
-            candidates.append(_Split(stem, globs, len(counters), gap))
+    # A name can be read in several ways. The one that explains the most files wins.
+    candidates = list(_find_splits(folder, name, names))
     if not candidates:
         return None
-    stem, globs, parts, gap = max(candidates, key=lambda split: (split.parts, split.gap is None))
-    message = f"is one of {parts:,} parts of an archive"
-    if gap is not None:
+    stem, globs, part_count, first_missing = max(
+        candidates, key=lambda split: (split.part_count, split.first_missing is None)
+    )
+    message = f"is one of {part_count:,} parts of an archive"
+    if first_missing is not None:
         message += (
-            f", and the part {stem}{gap} is missing. Without it, the archive is damaged there"
+            f", and the part {stem}{first_missing} is missing. "
+            "Without it, the archive is damaged there"
         )
-    if file.is_copy:
+    if file.is_copy:  # the parts were unpacked from another archive
         return f"{message}. Unpack the archive around them, and join them with cat"
-    start = quote(re.sub("^-", "./-", os.path.join(folder, stem)))
-    words = " ".join(start + glob for glob in globs)
-    return f"{message}. Join them, and name the new file: (set -C; cat {words} > joined)"
+    quoted_stem = quote(re.sub("^-", "./-", os.path.join(folder, stem)))
+    cat_arguments = " ".join(quoted_stem + glob for glob in globs)
+    return f"{message}. Join them, and name the new file: (set -C; cat {cat_arguments} > joined)"
 
 
-def _parse_part_name(name: str) -> Iterator[tuple[str, str, int | None]]:
-    """Yield each way to read a name as a stem and a counter: the stem, digit pattern and width.
+def _find_splits(folder: str, name: str, names: list[str]) -> Iterator[_Split]:
+    """Yield each series of parts among ``names`` to which ``name`` may belong."""
+    for stem, numbering in _parse_part_name(name):
+        globs = [glob for glob in numbering.list_globs() if _filter_names(names, stem, [glob])]
+        counters = [part.removeprefix(stem) for part in _filter_names(names, stem, globs)]
+        paths = [os.path.join(folder, stem + counter) for counter in counters]
+        if _is_counting_up(counters) and _is_one_archive(paths):
+            yield _Split(stem, globs, len(counters), _find_first_missing(counters, numbering))
 
-    The width is ``None`` for the counter of GNU ``split``, which grows when it runs out. It goes
-    from ``89`` to ``9000``, and from ``yz`` to ``zaaa``.
-    """
-    for digit in _DIGITS:
+
+def _parse_part_name(name: str) -> Iterator[tuple[str, _Numbering]]:
+    """Yield the stem and the numbering for each way to read the end of a name as a counter."""
+    for digit_glob in _DIGITS:
         for length in range(min(_MAX_COUNTER_LENGTH, len(name)), 0, -1):
-            for width in (length, None):
-                if any(re.fullmatch(glob, name[-length:]) for glob in _globs(digit, width)):
-                    yield name[:-length], digit, width
-
-
-def _globs(digit: str, width: int | None) -> list[str]:
-    """Return the patterns of all counters, in order. They work as globs and for ``re``."""
-    if width is not None:
-        return [digit * width]
-    return [
-        _DIGITS[digit][-1] * step + digit * (2 + step) for step in range(_MAX_COUNTER_LENGTH // 2)
-    ]
+            stem, counter = name[:-length], name[-length:]
+            for numbering in (_FixedWidth(digit_glob, length), _GrowingWidth(digit_glob)):
+                if any(re.fullmatch(glob, counter) for glob in numbering.list_globs()):
+                    yield stem, numbering
 
 
 def _filter_names(names: list[str], stem: str, globs: list[str]) -> list[str]:
@@ -99,23 +130,15 @@ def _filter_names(names: list[str], stem: str, globs: list[str]) -> list[str]:
     return [name for pattern in patterns for name in names if pattern.fullmatch(name)]
 
 
-def _first_gap(counters: list[str], digits: str, width: int | None) -> str | None:
+def _find_first_missing(counters: list[str], numbering: _Numbering) -> str | None:
     """Return the first counter that is missing before the last one."""
-    if width is not None:
-        all_counters = map("".join, product(digits, repeat=width))
-    else:
-        # The choices for each position: ``n`` times the last digit, any other digit, and ``n + 1``
-        # free digits.
-        digit_choices = ([*digits[-1] * n, digits[:-1], *[digits] * (n + 1)] for n in count())
-        all_counters = map(
-            "".join, (counter for choices in digit_choices for counter in product(*choices))
-        )
-    # Skip the counter 0 if the parts are numbered from 1.
-    expected = islice(all_counters, int(counters[0].endswith("1")), None)
-    return next(
-        (counter for actual, counter in zip(counters, expected, strict=False) if actual != counter),
-        None,
-    )
+    expected_counters = numbering.iter_counters()
+    if counters[0].endswith("1"):  # the parts are numbered from 1
+        next(expected_counters)
+    for actual, expected in zip(counters, expected_counters, strict=False):
+        if actual != expected:
+            return expected
+    return None
 
 
 def _is_counting_up(counters: list[str]) -> bool:
@@ -127,10 +150,13 @@ def _is_one_archive(paths: list[str]) -> bool:
     """Does only the first file begin an archive, and do the sizes fit one run of ``split``?"""
     with suppress(OSError, ValueError):
         *sizes, last = map(os.path.getsize, paths)
-        if max(sizes) - min(sizes) <= 1 and last <= sizes[0] + len(paths):
-            first, *others = map(file_type, paths)
-            # A part of a plain tar archive can begin with a header by chance.
-            return first in ARCHIVES and (
-                first not in others or (first == "tar" and None in others)
-            )
+        # ``split -n`` spreads the remainder over the parts, or adds it to the last one.
+        has_equal_parts = max(sizes) - min(sizes) <= 1 and last <= sizes[0] + len(paths)
+        if has_equal_parts:
+            first_type, *other_types = map(file_type, paths)
+            # A part of a plain tar archive can begin with a header by chance, so one part of
+            # an unknown type is enough.
+            if first_type == "tar" and None in other_types:
+                return True
+            return first_type in ARCHIVES and first_type not in other_types
     return False

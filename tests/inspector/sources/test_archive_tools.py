@@ -31,19 +31,19 @@ def shell(command):
 @pytest.fixture(autouse=True)
 def data(request, tmp_path, monkeypatch):
     """A healthy log directory that has not changed for a long time."""
-    found = help_.log_dir("small-healthy")  # before the temporary folder changes
+    original = help_.log_dir("small-healthy")  # before the temporary folder changes
     request.getfixturevalue("private")
     monkeypatch.chdir(tmp_path)
-    shell(f"cp -a {found} data; chmod -R u+w data; find data -exec touch -d @{LONG_AGO} {{}} +")
+    shell(f"cp -a {original} data; chmod -R u+w data; find data -exec touch -d @{LONG_AGO} {{}} +")
     return tmp_path / "data"
 
 
-def contents(folder):
+def read_all_files(folder):
     files = (item for item in folder.rglob("*") if item.is_file() and item.suffix != ".index")
     return {str(item.relative_to(folder)): item.read_bytes() for item in files}
 
 
-def refusal(*names):
+def catch_refusal(*names):
     with pytest.raises(Failure) as caught, sources.open_source(names):
         pass
     return str(caught.value)
@@ -72,10 +72,10 @@ def refusal(*names):
 def test_a_whole_archive_is_read(command, data):
     shell(command)
     with sources.open_source("sent") as source:
-        assert contents(data.parent / source.location.path) == contents(data)
-        judged = judgement.judge(source)
-    assert (judged.verdict, judged.in_use) == ("starts_clean", None)
-    assert judged.findings == judgement.judge("data").findings
+        assert read_all_files(data.parent / source.location.path) == read_all_files(data)
+        verdict = judgement.judge(source)
+    assert (verdict.verdict, verdict.in_use) == ("starts_clean", None)
+    assert verdict.findings == judgement.judge("data").findings
 
 
 def test_a_link_that_leads_out_is_never_created(data):
@@ -83,12 +83,12 @@ def test_a_link_that_leads_out_is_never_created(data):
     with sources.open_source("both") as source:
         assert os.listdir(f"{source.location.path}/../var") == []
     for name in ("link", "both/var/cursus", "both/var/cursus/orders"):
-        assert "a link that leads out of it: var/cursus" in refusal(name)
+        assert "a link that leads out of it: var/cursus" in catch_refusal(name)
     shell("ln -s /elsewhere data/moved; tar -Sczf inside data")
-    assert "a link that leads out of it: data/moved" in refusal("inside")
+    assert "a link that leads out of it: data/moved" in catch_refusal("inside")
 
 
-def two_levels(form):
+def make_incremental_archives(form):
     """Sunday's full archive, and Monday's with only the last segment of one partition."""
     last = max(name for name in os.listdir("data/orders") if re.match(r"partition_0.*log", name))
     time.sleep(0.02)  # tar compares with the change time, whose clock ticks coarsely
@@ -101,19 +101,19 @@ def two_levels(form):
 
 @pytest.mark.parametrize("form", ["gnu", "pax"])
 def test_an_incremental_archive_is_a_part_and_its_advice_gives_the_whole(form, data, capsys):
-    two_levels(form)
+    make_incremental_archives(form)
     code, out, _ = run_inspector(capsys, "verdict", "monday", "--json")
-    judged = json.loads(out)
-    assert (code, judged["way_out"], judged["actions"]) == (6, None, [])
-    (only,) = judged["findings"]
+    verdict = json.loads(out)
+    assert (code, verdict["way_out"], verdict["actions"]) == (6, None, [])
+    (only,) = verdict["findings"]
     assert only["code"] == "incremental_archive"
     command = re.search("`(tar .*)`", only["action"])[1].replace("DIRECTORY", "new")
     shell(f"mkdir new; for day in sunday monday; do {command.replace('ARCHIVE', '$day')}; done")
-    assert contents(data.parent / "new/data") == contents(data)
+    assert read_all_files(data.parent / "new/data") == read_all_files(data)
 
 
 def test_no_command_takes_an_incremental_archive_for_the_whole(data, capsys):
-    two_levels("pax")
+    make_incremental_archives("pax")
     for words in (("salvage", "-o", "all"), ("salvage", "--topic", "orders", "-o", "one")):
         code, _, err = run_inspector(capsys, words[0], "monday", *words[1:])
         report = json.loads((data.parent / words[-1] / "salvage.json").read_text())
@@ -140,26 +140,28 @@ def test_no_command_takes_an_incremental_archive_for_the_whole(data, capsys):
 def test_the_listing_of_a_folder_can_be_large(form, data):
     for number in range(400):
         (data / "orders" / f"{number:0200}").touch()
-    two_levels(form)
+    make_incremental_archives(form)
     assert judgement.judge("sunday").verdict == "starts_clean"
     assert judgement.judge("monday").verdict == "undetermined"
 
 
 def test_the_times_show_a_broker_that_wrote_during_the_copy(data):
-    def archived():
+    def detect_concurrent_write():
         with sources.open_source("sent") as source:
             codes = [item.code for item in judgement.judge(source).findings]
             return source.location.archived.written, "archived_while_written" in codes
 
     shell("tar -Sczf sent data")
-    assert archived() == ("", False)
+    assert detect_concurrent_write() == ("", False)
     shell(f"touch -d @{LONG_AGO + 1} sent")
-    assert archived()[0].endswith("was written within 2 seconds of the end of the archiving")
-    assert not archived()[1]
+    assert detect_concurrent_write()[0].endswith(
+        "was written within 2 seconds of the end of the archiving"
+    )
+    assert not detect_concurrent_write()[1]
     shell(f"touch -d @{LONG_AGO + 1} data/orders/partition_0.hwm; tar -Sczf sent data")
-    assert archived() == ("", False)  # an editor does this too
+    assert detect_concurrent_write() == ("", False)  # an editor does this too
     shell(f"touch -d @{LONG_AGO + 1} data/orders/*.log; tar -Sczf sent data")
-    assert archived() == (
+    assert detect_concurrent_write() == (
         "orders/partition_0.hwm was replaced after the archive had recorded its folder",
         True,
     )
@@ -170,7 +172,7 @@ def test_the_advice_for_split_parts_gives_the_archive(split, data):
     shell(f"tar -Sczf whole data; mkdir 'my parts'; split {split}")
     parts = sorted(map(str, (data.parent / "my parts").iterdir()))
     named = ([parts[0]], [parts[1]], parts, ["my parts"])
-    (command,) = {refusal(*names).partition("name the new file: ")[2] for names in named}
+    (command,) = {catch_refusal(*names).partition("name the new file: ")[2] for names in named}
     shell(command)
     assert (data.parent / "joined").read_bytes() == (data.parent / "whole").read_bytes()
 
@@ -181,17 +183,19 @@ def test_the_advice_names_all_parts_when_the_counter_grows(digits, count, data):
     shell("seq 400000 > data/filler; tar -Scf whole data; mkdir parts")
     shell(f"split {digits} -b {whole.stat().st_size // count} whole parts/x.")
     parts = sorted((data.parent / "parts").iterdir())
-    (said,) = {refusal(str(it)).partition(" is one of ")[2] for it in (parts[0], parts[-1])}
-    assert said.startswith(f"{len(parts)} parts of an archive. Join")
-    shell(said.partition("name the new file: ")[2])
+    (message,) = {
+        catch_refusal(str(it)).partition(" is one of ")[2] for it in (parts[0], parts[-1])
+    }
+    assert message.startswith(f"{len(parts)} parts of an archive. Join")
+    shell(message.partition("name the new file: ")[2])
     assert (data.parent / "joined").read_bytes() == whole.read_bytes()
     parts[-2].unlink()
-    assert f"the part {parts[-2].name} is missing" in refusal(str(parts[0]))
+    assert f"the part {parts[-2].name} is missing" in catch_refusal(str(parts[0]))
 
 
 def test_numbered_archives_are_not_parts():
     shell("tar -Sc data | zstd > whole; head -c 5000 whole | tee day1 > day2")
-    assert "ends too early" in refusal("day1")
+    assert "ends too early" in catch_refusal("day1")
 
 
 @pytest.mark.parametrize(
@@ -205,4 +209,4 @@ def test_numbered_archives_are_not_parts():
 )
 def test_a_refusal_has_the_true_cause(command, reason):
     shell(command)
-    assert reason in refusal("sent")
+    assert reason in catch_refusal("sent")

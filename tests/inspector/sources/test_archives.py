@@ -27,11 +27,11 @@ MANIFEST = "__topic_metadata.json"
 
 @pytest.fixture(autouse=True)
 def logs(request):
-    found = help_.log_dir(SMALL)  # before the temporary folder changes
+    log_dir = help_.log_dir(SMALL)  # before the temporary folder changes
     if "name" in request.fixturenames:
         help_.log_dir(request.getfixturevalue("name"))
     request.getfixturevalue("private")
-    return found
+    return log_dir
 
 
 def member(name, kind=tarfile.REGTYPE, **values):
@@ -42,13 +42,13 @@ def member(name, kind=tarfile.REGTYPE, **values):
     return info
 
 
-def headers(path, *members):
+def write_header_only_tar(path, *members):
     """A tar archive that has only headers."""
     path.write_bytes(b"".join(item.tobuf() for item in members) + bytes(1024))
     return path
 
 
-def refusal(path):
+def catch_refusal(path):
     with pytest.raises(Failure) as caught, sources.open_source(str(path)):
         pass
     assert str(caught.value).startswith(str(path))
@@ -64,12 +64,16 @@ def test_a_capture_has_the_same_verdict_in_a_tarball_and_a_zip(name, tmp_path, c
     code, out, _ = run_inspector(capsys, "verdict", folder, *options)
     tarball = write_tar(tmp_path / "logs.tar.gz", {INNER: folder}, "w:gz")
     for archive in (tarball, write_zip(tmp_path / "logs.zip", {INNER: folder})):
-        found = run_inspector(capsys, "verdict", archive, *options)
-        assert found[0] == code
-        judged = json.loads(found[1])
-        assert not any(step["command"] for step in judged["way_out"])
-        own = {"log_dir": f"{archive}/{INNER}", "in_use": None, "way_out": judged["way_out"]}
-        assert judged == json.loads(out) | own
+        archive_code, archive_out, _ = run_inspector(capsys, "verdict", archive, *options)
+        assert archive_code == code
+        verdict = json.loads(archive_out)
+        assert not any(step["command"] for step in verdict["way_out"])
+        archive_specific = {
+            "log_dir": f"{archive}/{INNER}",
+            "in_use": None,
+            "way_out": verdict["way_out"],
+        }
+        assert verdict == json.loads(out) | archive_specific
 
 
 @pytest.mark.parametrize("form", ["tar", "gz", "bz2", "xz", "zst"])
@@ -81,36 +85,36 @@ def test_the_content_decides_the_format_and_a_cut_is_noticed(logs, tmp_path, for
     if form != "tar":
         module = {"gz": "gzip", "bz2": "bz2", "xz": "lzma", "zst": "zstd"}[form]
         data = getattr(decompress, module).compress(data)
-    sent = tmp_path / "attachment"
-    sent.write_bytes(data)
-    assert judgement.judge(str(sent)).findings == judgement.judge(str(folder)).findings
+    archive_path = tmp_path / "attachment"
+    archive_path.write_bytes(data)
+    assert judgement.judge(str(archive_path)).findings == judgement.judge(str(folder)).findings
     for size in (len(data) // 2, len(data) - 2) if form != "tar" else (len(data) // 2,):
-        sent.write_bytes(data[:size])
-        assert "Ask for the archive again" in refusal(sent)
+        archive_path.write_bytes(data[:size])
+        assert "Ask for the archive again" in catch_refusal(archive_path)
 
 
 def test_a_tar_that_stops_between_two_members_is_refused(logs, tmp_path):
-    sent = write_tar(tmp_path / "logs.tar", {"logs": logs})
-    with tarfile.open(sent) as archive:
-        at = archive.getmembers()[-5].offset
-    data = sent.read_bytes()
-    sent.write_bytes(data[:at])
-    assert "ends too early" in refusal(sent)
+    archive_path = write_tar(tmp_path / "logs.tar", {"logs": logs})
+    with tarfile.open(archive_path) as archive:
+        position = archive.getmembers()[-5].offset
+    data = archive_path.read_bytes()
+    archive_path.write_bytes(data[:position])
+    assert "ends too early" in catch_refusal(archive_path)
     for block in (b"x" * 512, bytes(512)):
-        sent.write_bytes(data[:at] + block + data[at + 512 :])
-        assert "is damaged" in refusal(sent)
+        archive_path.write_bytes(data[:position] + block + data[position + 512 :])
+        assert "is damaged" in catch_refusal(archive_path)
 
 
 def test_a_wrong_checksum_is_refused(logs, tmp_path):
-    sent = write_tar(tmp_path / "logs.tgz", {"logs": logs}, "w:gz")
-    data = bytearray(sent.read_bytes())
+    archive_path = write_tar(tmp_path / "logs.tgz", {"logs": logs}, "w:gz")
+    data = bytearray(archive_path.read_bytes())
     data[-6] ^= 1
-    sent.write_bytes(data)
-    assert "CRC" in refusal(sent)
-    with zipfile.ZipFile(sent, "w") as archive:
+    archive_path.write_bytes(data)
+    assert "CRC" in catch_refusal(archive_path)
+    with zipfile.ZipFile(archive_path, "w") as archive:
         archive.writestr(MANIFEST, "original")
-    sent.write_bytes(sent.read_bytes().replace(b"original", b"ORIGINAL"))
-    assert "CRC" in refusal(sent)
+    archive_path.write_bytes(archive_path.read_bytes().replace(b"original", b"ORIGINAL"))
+    assert "CRC" in catch_refusal(archive_path)
 
 
 @pytest.mark.parametrize(
@@ -156,14 +160,17 @@ def test_zips_of_windows_and_macos(logs, tmp_path):
 
 @pytest.mark.slow
 def test_several_log_directories_are_listed_and_one_can_be_named(logs, tmp_path, capsys):
-    sent = write_tar(tmp_path / "all.tar", {"a/data": logs, "b/data": logs})
-    assert f"Name one of these: {sent}/a/data, {sent}/b/data" in refusal(sent)
+    archive_path = write_tar(tmp_path / "all.tar", {"a/data": logs, "b/data": logs})
+    assert f"Name one of these: {archive_path}/a/data, {archive_path}/b/data" in catch_refusal(
+        archive_path
+    )
     assert (
-        run_inspector(capsys, "verdict", sent / "b/data")[0]
+        run_inspector(capsys, "verdict", archive_path / "b/data")[0]
         == run_inspector(capsys, "verdict", logs)[0]
     )
     assert (
-        f"{sent} contains no c; it has a, b" in run_inspector(capsys, "verdict", sent / "c/data")[2]
+        f"{archive_path} contains no c; it has a, b"
+        in run_inspector(capsys, "verdict", archive_path / "c/data")[2]
     )
 
 
@@ -175,29 +182,35 @@ def test_a_tarball_in_a_zip_is_read_but_nothing_deeper(logs, tmp_path):
     name = judgement.judge(str(tmp_path / "ticket.zip")).log_dir
     assert name == f"{tmp_path}/ticket.zip/files/logs.tar/data"
     deeper = write_tar(tmp_path / "deeper.tar", {"ticket.zip": tmp_path / "ticket.zip"})
-    assert "inside 2 other archives" in refusal(deeper)
+    assert "inside 2 other archives" in catch_refusal(deeper)
 
 
 @pytest.mark.slow
 def test_every_command_names_the_archive(logs, tmp_path, capsys):
-    sent, database = write_zip(tmp_path / "logs.zip", {INNER: logs}), tmp_path / "logs.db"
-    assert run_inspector(capsys, "findings", sent) == run_inspector(capsys, "findings", logs)
+    archive_path, database = write_zip(tmp_path / "logs.zip", {INNER: logs}), tmp_path / "logs.db"
+    assert run_inspector(capsys, "findings", archive_path) == run_inspector(
+        capsys, "findings", logs
+    )
     paths = [
-        row["path"] for row in json.loads(run_inspector(capsys, "inventory", sent, "--json")[1])
+        row["path"]
+        for row in json.loads(run_inspector(capsys, "inventory", archive_path, "--json")[1])
     ]
     assert paths == sorted(str(item.relative_to(logs)) for item in logs.rglob("*"))
-    assert run_inspector(capsys, "dump", sent / INNER / MANIFEST) == run_inspector(
+    assert run_inspector(capsys, "dump", archive_path / INNER / MANIFEST) == run_inspector(
         capsys, "dump", logs / MANIFEST
     )
-    assert f"{sent}/{INNER} is a directory" in run_inspector(capsys, "dump", sent / INNER)[2]
-    assert "Name one file in it" in run_inspector(capsys, "dump", sent)[2]
-    for name, given in (("a", sent), ("b", logs)):
-        run_inspector(capsys, "salvage", given, "-o", tmp_path / name)
+    assert (
+        f"{archive_path}/{INNER} is a directory"
+        in run_inspector(capsys, "dump", archive_path / INNER)[2]
+    )
+    assert "Name one file in it" in run_inspector(capsys, "dump", archive_path)[2]
+    for name, source in (("a", archive_path), ("b", logs)):
+        run_inspector(capsys, "salvage", source, "-o", tmp_path / name)
     assert (tmp_path / "a/salvage.json").read_text() == (tmp_path / "b/salvage.json").read_text()
 
-    inspect_db.build(sent, database, jobs=2)
-    assert run_inspector(capsys, "build", sent, "-o", database, "--update")[0] == 0
-    assert help_.rows(database, "select log_dir from build") == [(f"{sent}/{INNER}",)]
+    inspect_db.build(archive_path, database, jobs=2)
+    assert run_inspector(capsys, "build", archive_path, "-o", database, "--update")[0] == 0
+    assert help_.rows(database, "select log_dir from build") == [(f"{archive_path}/{INNER}",)]
     assert b"inspect-db-private" not in database.read_bytes()
     inspect_db.build(logs, tmp_path / "plain.db")
     assert (
@@ -205,7 +218,7 @@ def test_every_command_names_the_archive(logs, tmp_path, capsys):
         == run_inspector(capsys, "digest", tmp_path / "plain.db")[1]
     )
     sql = "select payload(file_id, position) from records order by path, position limit 5"
-    read = run_inspector(capsys, "query", database, "--sql", sql, "--evidence", sent)
+    read = run_inspector(capsys, "query", database, "--sql", sql, "--evidence", archive_path)
     assert read == run_inspector(
         capsys, "query", tmp_path / "plain.db", "--sql", sql, "--evidence", logs
     )
@@ -213,11 +226,11 @@ def test_every_command_names_the_archive(logs, tmp_path, capsys):
 
 
 def test_no_delete_command_is_printed_for_an_archive(logs, tmp_path, capsys):
-    sent = write_tar(tmp_path / "logs.tar", {"data": logs})
-    for given in (sent, sent / "data"):
-        code, out, err = run_inspector(capsys, "bootstrap-plan", given)
+    archive_path = write_tar(tmp_path / "logs.tar", {"data": logs})
+    for source in (archive_path, archive_path / "data"):
+        code, out, err = run_inspector(capsys, "bootstrap-plan", source)
         assert (code, out) == (1, "")
-        assert f"{sent} is an archive" in err
+        assert f"{archive_path} is an archive" in err
 
 
 def link(name, target, kind=tarfile.SYMTYPE):
@@ -250,7 +263,7 @@ def link(name, target, kind=tarfile.SYMTYPE):
 def test_guards(tmp_path, members, reason):
     for item in members:
         item.name, item.linkname = item.name.format(tmp_path), item.linkname.format(tmp_path)
-    assert reason in refusal(headers(tmp_path / "sent.tar", *members))
+    assert reason in catch_refusal(write_header_only_tar(tmp_path / "sent.tar", *members))
     assert sorted(os.listdir(tmp_path)) == ["private-tmp", "sent.tar"]
 
 
@@ -260,7 +273,7 @@ def test_a_zip_has_the_same_guards(tmp_path):
     for name, reason in (("../outside", "a path"), (symlink, "a link")):
         with zipfile.ZipFile(tmp_path / "sent.zip", "w") as archive:
             archive.writestr(name, "../outside")
-        assert f"{reason} that leads out" in refusal(tmp_path / "sent.zip")
+        assert f"{reason} that leads out" in catch_refusal(tmp_path / "sent.zip")
 
 
 @pytest.mark.parametrize(
@@ -275,25 +288,25 @@ def test_limits(logs, tmp_path, monkeypatch, limit, value, reason):
     monkeypatch.setattr(extract, limit, value)
     usage = shutil.disk_usage(tmp_path)._replace(free=0)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    assert reason in refusal(write_tar(tmp_path / "logs.tar", {"data": logs}))
-    assert reason in refusal(write_zip(tmp_path / "logs.zip", {"data": logs}))
+    assert reason in catch_refusal(write_tar(tmp_path / "logs.tar", {"data": logs}))
+    assert reason in catch_refusal(write_zip(tmp_path / "logs.zip", {"data": logs}))
 
 
 def test_links_and_pipes_inside_are_evidence(tmp_path):
-    sent = headers(
+    archive_path = write_header_only_tar(
         tmp_path / "sent.tar",
         member("copy"),
         link(MANIFEST, "copy"),
         link("same", "copy", tarfile.LNKTYPE),
         member("__transaction_state.journal", tarfile.FIFOTYPE),
     )
-    found = {(item.code, item.path) for item in judgement.judge(str(sent)).findings}
-    assert {("manifest_not_regular_file", MANIFEST), ("unknown_file", "same")} <= found
+    findings = {(item.code, item.path) for item in judgement.judge(str(archive_path)).findings}
+    assert {("manifest_not_regular_file", MANIFEST), ("unknown_file", "same")} <= findings
 
 
 def test_a_compressed_file_is_no_archive(tmp_path):
     (tmp_path / "broker.log.gz").write_bytes(gzip.compress(b"text\n" * 500))
-    assert "is not a tar archive" in refusal(tmp_path / "broker.log.gz")
+    assert "is not a tar archive" in catch_refusal(tmp_path / "broker.log.gz")
 
 
 def test_the_copy_of_a_killed_command_is_removed_but_not_one_in_use(private):
@@ -308,20 +321,22 @@ def test_the_copy_of_a_killed_command_is_removed_but_not_one_in_use(private):
 
 
 def test_a_tar_that_was_cut_and_filled_with_zeros_is_refused(logs, tmp_path):
-    sent = write_tar(tmp_path / "logs.tar", {"logs": logs})
-    with tarfile.open(sent) as archive:
+    archive_path = write_tar(tmp_path / "logs.tar", {"logs": logs})
+    with tarfile.open(archive_path) as archive:
         last = archive.getmembers()[-1]
     for cut, records in ((last.offset, 300), (last.offset - 700, 3)):
-        os.truncate(sent, cut)
-        os.truncate(sent, (cut // 10240 + records | 1) * 10240)
-        assert "ends with more zeros than tar writes" in refusal(sent)
+        os.truncate(archive_path, cut)
+        os.truncate(archive_path, (cut // 10240 + records | 1) * 10240)
+        assert "ends with more zeros than tar writes" in catch_refusal(archive_path)
 
 
 @pytest.mark.parametrize("blocks", [1, 20, 80, 126, 512, 8192])
 def test_the_padding_of_a_large_blocking_factor_is_accepted(blocks, logs, tmp_path):
-    sent = tmp_path / "logs.tar"
-    subprocess.run(["tar", "-b", str(blocks), "-cf", sent, "-C", logs, MANIFEST], check=True)
-    with sources.open_source(str(sent)) as source:
+    archive_path = tmp_path / "logs.tar"
+    subprocess.run(
+        ["tar", "-b", str(blocks), "-cf", archive_path, "-C", logs, MANIFEST], check=True
+    )
+    with sources.open_source(str(archive_path)) as source:
         assert source.kind == "directory"
 
 
@@ -329,10 +344,13 @@ def test_the_padding_of_a_large_blocking_factor_is_accepted(blocks, logs, tmp_pa
 @pytest.mark.parametrize("name", ["small-healthy"])
 @pytest.mark.parametrize("mode", ["w", "w:gz"])
 def test_only_a_plain_tar_comes_with_a_reservation(name, mode, tmp_path, capsys, caplog):
-    sent, plain = write_tar(tmp_path / "sent", {"logs": help_.log_dir(name)}, mode), mode == "w"
-    run_inspector(capsys, "verdict", sent)
-    assert (f"{sent}: a plain tar archive has no checksum" in caplog.text) == plain
-    code, _, err = run_inspector(capsys, "salvage", sent, "-o", tmp_path / "saved")
+    archive_path, plain = (
+        write_tar(tmp_path / "sent", {"logs": help_.log_dir(name)}, mode),
+        mode == "w",
+    )
+    run_inspector(capsys, "verdict", archive_path)
+    assert (f"{archive_path}: a plain tar archive has no checksum" in caplog.text) == plain
+    code, _, err = run_inspector(capsys, "salvage", archive_path, "-o", tmp_path / "saved")
     assert code == 0
     assert ("complete only if the archive is whole" in err) == plain
     assert ("complete: all records" in err) != plain

@@ -17,7 +17,7 @@ from inspect_db.failure import Failure
 from inspect_db.sql.catalogue import named_queries
 
 SMALL = "small-healthy"
-LACKS = "so it does not include .* Build one from the whole log directory"
+MISSING_DATA_MESSAGE = "so it does not include .* Build one from the whole log directory"
 PATH = "(select path from files as f where f.file_id = t.file_id)"
 #: What docs/spec/manifest.md, section 8.2, puts into the reports, and what follows from it.
 REPORTED = {
@@ -52,43 +52,45 @@ def reports(name):
 
 
 @cache
-def built(*paths):
+def build_database(*paths):
     target = help_.temporary_folder("cursus-parts-") / "part.db"
     inspect_db.build(paths, target, payload_bytes=0)
     return target
 
 
-def table(database, sql):
+def select_sorted(database, sql):
     return sorted(help_.rows(database, f"select {sql}"), key=repr)
 
 
-def known(rows, columns):
+def select_columns(rows, columns):
     return sorted(([row[name] for name in columns] for row in rows), key=repr)
 
 
-def same_answers(part, whole, wanted=lambda row: True):
+def compare_query_results(part, whole, row_filter=lambda row: True):
     """Compare every named query that ``part`` answers. Return the names of these queries."""
-    given = {"key": "quote-0001", "group": "billing", "moment": "2026-09-08", "text": "a"}
+    sample_values = {"key": "quote-0001", "group": "billing", "moment": "2026-09-08", "text": "a"}
     answered = set()
-    with inspect_db.open(part) as ours, inspect_db.open(whole) as theirs:
+    with inspect_db.open(part) as partial_db, inspect_db.open(whole) as whole_db:
         for name, query in named_queries().items():
-            values = {it.name: given.get(it.name, whole) for it in query.parameters if it.required}
+            values = {
+                it.name: sample_values.get(it.name, whole) for it in query.parameters if it.required
+            }
             try:
-                rows = ours.query(name, **values).dicts()
+                rows = partial_db.query(name, **values).dicts()
             except Failure as refusal:
-                assert re.search(f"{LACKS}|needs payloads", str(refusal)), name  # noqa: PT017
+                assert re.search(f"{MISSING_DATA_MESSAGE}|needs payloads", str(refusal)), name  # noqa: PT017
                 continue
             answered.add(name)
             if name in {"findings_by_code", "recovery_steps"} or "limit" in query.sql:
                 continue
-            expected = list(filter(wanted, theirs.query(name, **values).dicts()))
+            expected = list(filter(row_filter, whole_db.query(name, **values).dicts()))
             assert len(rows) == len(expected), name
             for row in expected if name == "offset_losses" else ():
                 # Reports lack the epochs of topics, so they show only the group's deletion.
                 row["cause"] = re.sub("^topic_.*", "group_deleted", row["cause"])
             columns = [key for key in (rows or [{}])[0] if any(it[key] for it in rows)]
             columns = [key for key in columns if key != "position"]
-            assert known(rows, columns) == known(expected, columns), name
+            assert select_columns(rows, columns) == select_columns(expected, columns), name
     return answered
 
 
@@ -99,17 +101,19 @@ def same_answers(part, whole, wanted=lambda row: True):
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", [it for it in CAPTURES if "legacy" not in it])
 def test_the_reports_of_a_capture_give_the_tables_of_its_directory(name):
-    part, whole = built(*reports(name)), help_.built(name)
+    part, whole = build_database(*reports(name)), help_.built(name)
     for subject, sql in REPORTED.items():
-        assert table(part, sql) == table(whole, sql), subject
-    assert {"offset_history", "orphan_directories"} <= same_answers(part, whole)
-    assert table(part, "verdict from build") == [("undetermined",)]
+        assert select_sorted(part, sql) == select_sorted(whole, sql), subject
+    assert {"offset_history", "orphan_directories"} <= compare_query_results(part, whole)
+    assert select_sorted(part, "verdict from build") == [("undetermined",)]
 
 
 def test_the_reports_of_the_original_broker_are_read(capsys):
     folder = help_.ROOT / SMALL
-    part = built(folder / "inventory.json", folder / "orphans.json")
-    assert table(part, REPORTED["snapshots"]) == table(help_.built(SMALL), REPORTED["snapshots"])
+    part = build_database(folder / "inventory.json", folder / "orphans.json")
+    assert select_sorted(part, REPORTED["snapshots"]) == select_sorted(
+        help_.built(SMALL), REPORTED["snapshots"]
+    )
     with inspect_db.open(part) as database:
         (stored,) = database.sql("select inventory from build").rows[0]
     assert stored == (folder / "inventory.json").read_bytes()
@@ -121,15 +125,21 @@ def test_one_report_knows_only_its_part(tmp_path):
     shutil.copytree(logs / "visits", logs / "stray")
     _, records, orphans = write_reports(logs, tmp_path / "reports")
     inspect_db.build(logs, tmp_path / "whole.db")
-    assert "offset_history" in same_answers(built(records), tmp_path / "whole.db")
-    assert "orphan_directories" in same_answers(built(orphans), tmp_path / "whole.db")
-    both = same_answers(built(records, orphans), tmp_path / "whole.db")
+    assert "offset_history" in compare_query_results(build_database(records), tmp_path / "whole.db")
+    assert "orphan_directories" in compare_query_results(
+        build_database(orphans), tmp_path / "whole.db"
+    )
+    both = compare_query_results(build_database(records, orphans), tmp_path / "whole.db")
     assert {"offset_history", "orphan_directories"} <= both
-    assert table(built(orphans), "topic, files from orphan_directories") == [("stray", None)]
-    assert table(built(records), "distinct place from committed_offsets") == [(None,)]
+    assert select_sorted(build_database(orphans), "topic, files from orphan_directories") == [
+        ("stray", None)
+    ]
+    assert select_sorted(build_database(records), "distinct place from committed_offsets") == [
+        (None,)
+    ]
     for part, absent in ((records, "segments"), (orphans, "offset_history")):
-        with pytest.raises(sqlite3.OperationalError, match=LACKS):
-            table(built(part), f"count(*) from {absent}")
+        with pytest.raises(sqlite3.OperationalError, match=MISSING_DATA_MESSAGE):
+            select_sorted(build_database(part), f"count(*) from {absent}")
 
 
 @pytest.mark.parametrize(
@@ -145,23 +155,25 @@ def test_one_report_knows_only_its_part(tmp_path):
     ],
 )
 def test_sql_that_needs_more_says_so(capsys, sql):
-    code, out, err = run_inspector(capsys, "query", built(*reports(SMALL)), "--sql", sql)
+    code, out, err = run_inspector(capsys, "query", build_database(*reports(SMALL)), "--sql", sql)
     assert (code, out) == (1, "")
-    assert re.match(f"error: This database was built from JSON reports, {LACKS}", err)
+    assert re.match(
+        f"error: This database was built from JSON reports, {MISSING_DATA_MESSAGE}", err
+    )
 
 
 @pytest.mark.slow
 def test_reports_as_powershell_saves_and_zips_them(tmp_path, capsys):
     write_reports(help_.log_dir("damaged-cut-at-4096"), tmp_path / "ticket", "utf-16")
     sent = write_zip(tmp_path / "ticket.zip", {"case/17": tmp_path / "ticket"})
-    for given in (tmp_path / "ticket", tmp_path / "ticket/orphans.json", sent):
-        code, out, _ = run_inspector(capsys, "verdict", given)
+    for source in (tmp_path / "ticket", tmp_path / "ticket/orphans.json", sent):
+        code, out, _ = run_inspector(capsys, "verdict", source)
         assert code == 6
         assert out.startswith("UNDETERMINED: the evidence is only a part")
         assert "truncated record payload" in out
         assert not re.search("passed|clean|complete|safe", out, re.IGNORECASE)
     assert run_inspector(capsys, "build", sent, "-o", tmp_path / "r.db")[0] == 0
-    assert table(tmp_path / "r.db", "log_dir from build") == [(f"{sent}/case/17",)]
+    assert select_sorted(tmp_path / "r.db", "log_dir from build") == [(f"{sent}/case/17",)]
     for word in ("findings", "inventory"):
         assert run_inspector(capsys, word, tmp_path / "r.db") == run_inspector(capsys, word, sent)
     assert run_inspector(capsys, "digest", tmp_path / "r.db")[0] == 0
@@ -197,9 +209,9 @@ def test_a_bad_report_is_refused(tmp_path, capsys, change, reason):
 def test_records_of_an_unknown_version_give_no_groups(tmp_path):
     text = reports(SMALL)[0].read_text().replace('"version": 1', '"version": 9', 1)
     (tmp_path / "inventory.json").write_text(text)
-    with inspect_db.open(built(tmp_path / "inventory.json")) as database:
+    with inspect_db.open(build_database(tmp_path / "inventory.json")) as database:
         assert "cannot read a record" in database.judgement.findings[1].message
-        with pytest.raises(Failure, match=LACKS):
+        with pytest.raises(Failure, match=MISSING_DATA_MESSAGE):
             database.query("group_lives")
 
 
@@ -211,25 +223,25 @@ def test_records_of_an_unknown_version_give_no_groups(tmp_path):
 def test_a_topic_folder_gives_the_records_and_the_damage_of_its_topic(name):
     case = json.loads((help_.ROOT / name / "expected.json").read_text())
     topic = (case.get("fault") or {"file": "orders"})["file"].partition("/")[0]
-    part, whole = built(help_.log_dir(name) / topic), help_.built(name)
+    part, whole = build_database(help_.log_dir(name) / topic), help_.built(name)
     sql = f"path, position, record_offset, state, key from records where topic = '{topic}'"
-    assert table(part, sql) == table(whole, sql) != []
-    answered = same_answers(
+    assert select_sorted(part, sql) == select_sorted(whole, sql) != []
+    answered = compare_query_results(
         part, whole, lambda row: (row.get("topic") or row["path"].partition("/")[0]) == topic
     )
     assert {"damage", "records_of_key"} <= answered
     assert not {"unread", "open_transactions", "files_to_back_up"} & answered
     sql = f"code, path, position from findings where path glob '{topic}/*' and step <> 4"
-    assert table(part, sql) == table(whole, sql)
-    assert table(part, "verdict from build") == [("undetermined",)]
-    assert table(part, f"code from findings where path not glob '{topic}*'") == []
+    assert select_sorted(part, sql) == select_sorted(whole, sql)
+    assert select_sorted(part, "verdict from build") == [("undetermined",)]
+    assert select_sorted(part, f"code from findings where path not glob '{topic}*'") == []
 
 
 def test_the_offsets_topic_alone_gives_the_groups():
-    part = built(help_.log_dir(SMALL) / "__consumer_offsets")
+    part = build_database(help_.log_dir(SMALL) / "__consumer_offsets")
     sql = "group_name, topic, partition, committed_offset, committed_at from committed_offsets"
-    assert table(part, sql) == table(help_.built(SMALL), sql)
-    assert table(part, "distinct place, unread from committed_offsets") == [(None, None)]
+    assert select_sorted(part, sql) == select_sorted(help_.built(SMALL), sql)
+    assert select_sorted(part, "distinct place, unread from committed_offsets") == [(None, None)]
 
 
 @pytest.mark.slow
@@ -244,7 +256,7 @@ def test_the_offsets_topic_alone_is_not_compared_with_a_missing_manifest(name, c
     logs = help_.log_dir(name)
     alone = codes(logs / "__consumer_offsets")
     assert alone - (codes(logs) - {"group_topic_missing"}) == {"only_one_topic"}
-    stored = table(built(logs / "__consumer_offsets"), "code from findings")
+    stored = select_sorted(build_database(logs / "__consumer_offsets"), "code from findings")
     assert {code for (code,) in stored} == alone
 
 
@@ -267,9 +279,9 @@ def test_a_topic_is_salvaged_under_any_name_but_never_as_complete(tmp_path, caps
         write_tar(tmp_path / "named.tar", {"var/lib/cursus/visits": logs / "visits"}),
         write_tar(tmp_path / "bare.tar", {".": logs / "visits"}),
     ]
-    for number, given in enumerate(forms):
+    for number, source in enumerate(forms):
         out = tmp_path / str(number)
-        code, _, err = run_inspector(capsys, "salvage", given, "-o", out)
+        code, _, err = run_inspector(capsys, "salvage", source, "-o", out)
         assert code == 3
         assert "only the folder of topic visits was read" in err
         assert {item.name: item.read_bytes() for item in out.glob("*.jsonl")} == expected != {}
@@ -292,13 +304,13 @@ def test_nothing_is_written_beside_a_topic_of_a_log_directory(capsys):
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("part", ["inventory", "records", "orphans", "topic"])
 def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):
-    given = dict(zip(("inventory", "records", "orphans"), reports(SMALL), strict=True)).get(part)
+    source = dict(zip(("inventory", "records", "orphans"), reports(SMALL), strict=True)).get(part)
     evidence = {}
-    if given is None:
-        given = evidence["part"] = write_tar(
+    if source is None:
+        source = evidence["part"] = write_tar(
             tmp_path / "t.tar", {"visits": help_.log_dir(SMALL) / "visits"}
         )
-    with server.open_or_build([str(given)], None) as path:
+    with server.open_or_build([str(source)], None) as path:
         site = Site({"part": path}, evidence)
         waiting, seen = ["/-/cursus/part"], {}
         while waiting:
@@ -308,15 +320,17 @@ def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):
                 continue
             answer = site.get(address)
             seen[shape] = answer.text
-            assert answer.status_code == 200 or re.search(LACKS, answer.text), address
+            assert answer.status_code == 200 or re.search(MISSING_DATA_MESSAGE, answer.text), (
+                address
+            )
             assert not re.search("JSON path|will not start|inspect-db-private", answer.text), (
                 address
             )
             if address.startswith("/-/cursus/"):
                 waiting += re.findall(r'href="(/(?:-/cursus/)?part[^"#&]*)', answer.text)
         assert "UNDETERMINED" in seen["/-/cursus/part"]
-        assert re.search(LACKS, site.get("/part/transactions").text)
-        assert re.search(LACKS, site.refusal("part", "select * from journal_frames"))
+        assert re.search(MISSING_DATA_MESSAGE, site.get("/part/transactions").text)
+        assert re.search(MISSING_DATA_MESSAGE, site.refusal("part", "select * from journal_frames"))
         if part == "inventory":
             sql = "select count(*) from snapshots where committed_at > '2026'"
             assert "not include values for the column committed_at" in site.refusal("part", sql)

@@ -4,10 +4,8 @@ This module deletes nothing. The plan lists the files that belong to the old sto
 files, and has the commands that save the data, empty the directory and restore the data. It marks
 the directory as safe to empty only if all checks pass.
 
-A *salvage* saves the readable records, and takes (*borrows*) lost ones from backups. The
-*expectations* are the topics and groups to create again. A *danger* is a reason not to empty the
-directory. ``owners`` says which entries belong to the broker (``ours``) and which do not.
-*Positions* are the committed offsets of consumer groups.
+The salvage saves the readable records, and takes lost ones from backups. ``Ownership`` says which
+entries of the directory belong to the broker.
 
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """
@@ -36,15 +34,21 @@ from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db import sources
 from inspect_db.bootstrap.definitions import expectations_of
-from inspect_db.bootstrap.steps import Step, Target, owner_step, route, steps
+from inspect_db.bootstrap.steps import (
+    Step,
+    Target,
+    build_offsets_step,
+    list_manual_steps,
+    list_script_steps,
+)
 from inspect_db.check.renames import with_renames_reverted
 from inspect_db.failure import Failure
 from inspect_db.salvage import DirectorySalvage, open_backups, policies
 
-_UNRESOLVED: Final = re.compile(r"[$*?\[\]{}`]|^~")
+_UNEXPANDED_SHELL_SYNTAX: Final = re.compile(r"[$*?\[\]{}`]|^~")
 
 
-class Part(msgspec.Struct, frozen=True):
+class TopLevelEntry(msgspec.Struct, frozen=True):
     """An entry at the top level of the log directory, with the number and size of its files."""
 
     name: str
@@ -54,33 +58,33 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class BootstrapPlan(msgspec.Struct, frozen=True):
-    """The contents of the directory, the reasons not to empty it, and the eight steps.
-
-    ``unit`` lists the files that belong to the broker and are removed together. ``others`` lists
-    all other files. ``doubts`` says which settings of ``expectations`` the operator must check.
-    ``litter`` has the paths, such as ``lost+found``, that the commands leave alone.
-    ``older_release`` is the approximate date of an older release that wrote the directory, and
-    ``never_stored`` says what no salvage of it can contain. ``route`` has the commands of ``steps``
-    that change something, and ends with ``owner_step``, which restores the consumer offsets.
-    ``without_positions`` says for each group that it cannot move why its offsets are unknown.
-    ``access`` has the topics of ``expectations`` whose new settings are less protective than
-    before.
-    """
+    """The contents of the directory and the steps. The field names are the keys of ``--json``."""
 
     log_dir: str
+    #: ``log_dir`` as an absolute path without symbolic links.
     resolved: str
-    unit: tuple[Part, ...]
-    others: tuple[Part, ...]
+    #: The entries that belong to the broker and are removed together, and all other entries.
+    unit: tuple[TopLevelEntry, ...]
+    others: tuple[TopLevelEntry, ...]
+    #: The reasons not to empty the directory.
     dangers: tuple[str, ...]
+    #: The text and the commands of each of the eight steps.
     steps: tuple[tuple[str, tuple[str, ...]], ...]
+    #: The topics and groups to create again, and what the operator must check in them.
     expectations: Expectations
     doubts: tuple[str, ...]
+    #: Unrelated paths, such as ``lost+found``, that the commands leave alone.
     litter: tuple[str, ...] = ()
+    #: The approximate date of an older release that wrote the directory, and what it did not store.
     older_release: str | None = None
     never_stored: tuple[str, ...] = ()
+    #: For scripts: only the steps that change something, followed by ``owner_step``.
     route: tuple[Step, ...] = ()
+    #: The step that restores the consumer offsets.
     owner_step: Step | None = None
+    #: For each group whose offsets cannot be restored, the reason.
     without_positions: dict[str, str] = {}
+    #: The topics whose new settings are less protective than before.
     access: tuple[Risk, ...] = ()
 
     @property
@@ -107,7 +111,7 @@ def plan(
     """
     if not log_dir:
         raise Failure("the path of the directory is empty; is a variable not set?")
-    if _UNRESOLVED.search(log_dir) and not os.path.isdir(log_dir):
+    if _UNEXPANDED_SHELL_SYNTAX.search(log_dir) and not os.path.isdir(log_dir):
         raise Failure(f"{log_dir} has a variable or a wildcard in it; pass the directory itself")
     if archive := sources.find_enclosing_archive(log_dir):
         raise Failure(
@@ -115,8 +119,8 @@ def plan(
             "directory: run this command on the broker's machine"
         )
     resolved = os.path.realpath(log_dir)
-    if why := ownership.forbidden_place(resolved):
-        raise Failure(why)
+    if reason := ownership.forbidden_place(resolved):
+        raise Failure(reason)
     expect = None if expect is None else _resolve_outside(resolved, expect)
     backup_dir = _choose_backup_dir(resolved, backup_dir)
     try:
@@ -124,15 +128,15 @@ def plan(
     except LogDirectoryError as error:
         raise Failure.of(error) from None
     with evidence, stage("checking"):
-        checked = startup.plan(evidence)
+        startup_plan = startup.plan(evidence)
         with (
-            with_renames_reverted(evidence, checked) as (view, reverted_plan, _),
-            open_backups(fill_from, view, reverted_plan) as copies,
+            with_renames_reverted(evidence, startup_plan) as (view, reverted_plan, _),
+            open_backups(fill_from, view, reverted_plan) as backups,
         ):
             return _build_plan(
                 evidence,
-                checked,
-                DirectorySalvage(view, reverted_plan, copies, settings=settings),
+                startup_plan,
+                DirectorySalvage(view, reverted_plan, backups, settings=settings),
                 settings,
                 name=log_dir,
                 expect=expect,
@@ -143,31 +147,33 @@ def plan(
 
 def obstacles(
     evidence: Evidence,
-    checked: Plan,
+    startup_plan: Plan,
     salvage: DirectorySalvage,
     settings: Mapping[str, Any] | None,
     *,
     delete_later_release: bool = False,
 ) -> Iterator[str]:
-    """The reasons not to empty a directory on disk. ``checked`` is its startup check.
+    """Yield the reasons not to empty a directory on disk.
 
     ``salvage`` reads the directory as it would be without renames. A broker that may be running is
     no such reason: the recovery steps stop it first, and ``cursus replace`` takes the lock itself.
     """
-    resolved, owners = os.path.realpath(evidence.log_dir), ownership.ownership(evidence, checked)
-    yield from filter(None, [ownership.forbidden_place(resolved)])
+    resolved = os.path.realpath(evidence.log_dir)
+    owners = ownership.ownership(evidence, startup_plan)
+    if reason := ownership.forbidden_place(resolved):
+        yield reason
     yield from _check_contents(evidence, owners)
     yield from _check_configured_directory(resolved, settings or {})
-    for copy in (item.copy for item in salvage.named):
-        if is_inside(copy.name, resolved):
-            yield f"the backup {copy.name} is inside the log directory, so it would be deleted"
+    for backup in (item.copy for item in salvage.named):
+        if is_inside(backup.name, resolved):
+            yield f"the backup {backup.name} is inside the log directory, so it would be deleted"
     if (later := ownership.later_formats(salvage.plan, owners)) and not delete_later_release:
         yield ownership.later_danger(later)
 
 
 def _build_plan(
     evidence: Evidence,
-    checked: Plan,
+    startup_plan: Plan,
     salvage: DirectorySalvage,
     settings: Mapping[str, Any] | None,
     *,
@@ -176,25 +182,17 @@ def _build_plan(
     backup_dir: str,
     delete_later_release: bool,
 ) -> BootstrapPlan:
-    resolved, reverted_plan = os.path.realpath(evidence.log_dir), salvage.plan
-    owners = ownership.ownership(evidence, checked)
+    resolved = os.path.realpath(evidence.log_dir)
+    reverted_plan = salvage.plan
+    owners = ownership.ownership(evidence, startup_plan)
     parts = tuple(_list_top_level(evidence, owners))
     dangers = [
         *_check_not_in_use(evidence),
-        *obstacles(evidence, checked, salvage, settings, delete_later_release=delete_later_release),
+        *obstacles(
+            evidence, startup_plan, salvage, settings, delete_later_release=delete_later_release
+        ),
     ]
-    doubts: list[str] = []
-    known_settings = salvage.settings_of_topics
-    expectations = expectations_of(
-        salvage.evidence, doubts, known=known_settings, borrowed_groups=salvage.borrowed_groups
-    )
-    new_policies = expectations.policies
-    policies_by_source = policies.by_source(salvage.evidence, reverted_plan, salvage.named)
-    access = find_risks(
-        new_policies, policies_by_source, new_policies.keys() - known_settings.keys()
-    )
-    doubts += _describe_access_risks(access)
-    doubts += salvage.about_borrowed()
+    expectations, access, doubts = _derive_definitions(salvage)
     groups = salvage.positions.groups
     if later_formats := ownership.later_formats(reverted_plan, owners):
         doubts.append(
@@ -209,7 +207,7 @@ def _build_plan(
         has_records=any(topic != layout.INTERNAL_TOPIC for topic, _ in reverted_plan.partitions),
         later_release=bool(later_formats),
         fill_from=[item.copy.name for item in salvage.named],
-        has_positions=any(any(group.offsets.values()) for group in groups),
+        has_consumer_offsets=any(any(group.offsets.values()) for group in groups),
     )
     return BootstrapPlan(
         name,
@@ -217,17 +215,35 @@ def _build_plan(
         unit=tuple(part for part in parts if part.name in owners.ours),
         others=tuple(part for part in parts if part.name not in owners.ours),
         dangers=tuple(dangers),
-        steps=steps(target, safe=not dangers),
+        steps=list_manual_steps(target, safe=not dangers),
         expectations=expectations,
         doubts=tuple(doubts),
         litter=tuple(owners.litter),
         older_release=reverted_plan.release.date or None,
         never_stored=reverted_plan.release.never_stored,
-        route=() if dangers else route(target),
-        owner_step=None if dangers else owner_step(target),
+        route=() if dangers else list_script_steps(target),
+        owner_step=None if dangers else build_offsets_step(target),
         without_positions={group.group: group.doubt for group in groups if group.doubt},
         access=access,
     )
+
+
+def _derive_definitions(
+    salvage: DirectorySalvage,
+) -> tuple[Expectations, tuple[Risk, ...], list[str]]:
+    """Return the topics and groups to create, their access risks, and what to check in them."""
+    doubts: list[str] = []
+    known_settings = salvage.settings_of_topics
+    expectations = expectations_of(
+        salvage.evidence, doubts, known=known_settings, borrowed_groups=salvage.borrowed_groups
+    )
+    new_policies = expectations.policies
+    old_policies = policies.by_source(salvage.evidence, salvage.plan, salvage.named)
+    topics_without_settings = new_policies.keys() - known_settings.keys()
+    access = find_risks(new_policies, old_policies, topics_without_settings)
+    doubts += _describe_access_risks(access)
+    doubts += salvage.about_borrowed()
+    return expectations, access, doubts
 
 
 def _describe_access_risks(access: Sequence[Risk]) -> Iterator[str]:
@@ -256,7 +272,7 @@ def _choose_backup_dir(log_dir: str, requested: str | None) -> str:
     return _resolve_outside(log_dir, requested)
 
 
-def _list_top_level(evidence: Evidence, owners: Ownership) -> Iterator[Part]:
+def _list_top_level(evidence: Evidence, owners: Ownership) -> Iterator[TopLevelEntry]:
     files: Counter[str] = Counter()
     sizes: Counter[str] = Counter()
     for entry in evidence.entries:
@@ -266,7 +282,7 @@ def _list_top_level(evidence: Evidence, owners: Ownership) -> Iterator[Part]:
             sizes[top] += entry.size
     for entry in evidence.children(""):
         kind = entry.kind if entry.path in owners.ours else FileKind.UNKNOWN
-        yield Part(entry.path, str(kind), files[entry.path], sizes[entry.path])
+        yield TopLevelEntry(entry.path, str(kind), files[entry.path], sizes[entry.path])
 
 
 def _check_not_in_use(evidence: Evidence) -> Iterator[str]:

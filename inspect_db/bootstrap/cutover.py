@@ -5,7 +5,6 @@ numbering. The step that restores the consumer offsets has ``owner`` set, becaus
 the consumers must agree to it.
 
 A *salvage* saves the readable records of the old directory, from which the new one is built.
-*Positions* are the committed offsets of consumer groups.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ _REMOVE_TOPIC: Final = (
     "remove the topic's lines from the file, which step 2 writes, before you run this command. "
     "Its groups then reprocess the whole topic"
 )
-#: Earlier offsets would revive such a group, or make a new one of its name skip records.
+#: Older offsets would revive a deleted group, or make a new group with its name skip records.
 _IF_DELETED: Final = " If you have since deleted a group, first remove it from the file."
 #: Lines of JSON with binary values need a third more than the log, and so does a new log for the
 #: short records of older releases.
-_GROWTH: Final = 1.35
+_SIZE_FACTOR: Final = 1.35
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,12 +54,12 @@ class RecoveryPaths:
     new_dir: str
 
     @classmethod
-    def unused(cls, wanted: str) -> RecoveryPaths:
-        """``wanted``, or else ``wanted-2`` and so on, so that nothing has to be overwritten.
+    def unused(cls, new_dir: str) -> RecoveryPaths:
+        """Return the paths for ``new_dir``, or else ``new_dir-2`` and so on, to overwrite nothing.
 
         An unfinished recovery does not use up a name, because the next one removes it.
         """
-        choices = (cls(f"{wanted}-{n}" if n > 1 else wanted) for n in count(1))
+        choices = (cls(f"{new_dir}-{n}" if n > 1 else new_dir) for n in count(1))
         return next(
             paths
             for paths in choices
@@ -110,19 +109,18 @@ class RecoveryPaths:
 
 def saved_size(size: int) -> int:
     """An estimate of the bytes that the salvage of logs with ``size`` bytes needs."""
-    return int(size * _GROWTH)
+    return int(size * _SIZE_FACTOR)
 
 
 def recovery_size(entries: Iterable[Entry]) -> int:
     """An estimate of the bytes that the salvage and the new directory need together."""
-    sizes = (
-        entry.size
-        for entry in entries
-        if entry.path.endswith((".log", ".log.deleted"))
-        or layout.file_class(entry.kind) is FileClass.CLIENT_DATA
-        if entry.topic != layout.INTERNAL_TOPIC
-    )
-    return 2 * saved_size(sum(sizes))
+    data_bytes = 0
+    for entry in entries:
+        is_log = entry.path.endswith((".log", ".log.deleted"))
+        is_snapshot = layout.file_class(entry.kind) is FileClass.CLIENT_DATA
+        if (is_log or is_snapshot) and entry.topic != layout.INTERNAL_TOPIC:
+            data_bytes += entry.size
+    return 2 * saved_size(data_bytes)
 
 
 def recover_command(
@@ -149,22 +147,24 @@ def replace_command(
     """Return the ``replace`` command. With ``config``, it forecasts what retention deletes."""
     paths = f"--log-dir {quote(log_dir)} --with {quote(source)} --archive {quote(archive)}"
     options = f" --config {quote(config)}" if config else ""
-    return f"cursus replace {paths}{options}{' --execute' * execute}"
+    if execute:
+        options += " --execute"
+    return f"cursus replace {paths}{options}"
 
 
 @dataclass(frozen=True, slots=True)
 class Offsets:
     """How many records the groups need not reprocess if their offsets are restored.
 
-    ``exact`` counts those of groups whose last offsets are known, and ``earlier`` those of groups
-    that continue from older commits, which ``dated`` describes. Each is a sum of offsets in the new
-    directory, where each offset is one record; old offsets would also count markers and deleted
-    records. ``outrun`` lists the topics with a log that ends before a committed offset.
+    Some groups get their exact last offsets. Others get older ones, which ``fallback`` describes.
+    Each count is a sum of offsets in the new directory, where each offset is one record; old
+    offsets would also count markers and deleted records.
     """
 
     exact: int = 0
     earlier: int = 0
     dated: DatedPositions | None = None
+    #: The topics with a log that ends before a committed offset.
     outrun: Sequence[str] = ()
 
     @property
@@ -214,33 +214,36 @@ def list_steps_after_replace(
     offset_steps: Iterable[Step], *, older_release: bool = False
 ) -> list[Step]:
     """Return the steps that follow ``cursus replace``, including ``offset_steps``."""
-    # The unit of the service may still name the older program.
-    current = Step("Start the current broker, not the older one, for example:", START.command)
-    return [current if older_release else START, *offset_steps, START_APPLICATIONS, NEW_BACKUP]
+    # The systemd unit may still name the older program.
+    start_current = Step("Start the current broker, not the older one, for example:", START.command)
+    return [
+        start_current if older_release else START,
+        *offset_steps,
+        START_APPLICATIONS,
+        NEW_BACKUP,
+    ]
 
 
 def build_offsets_step(
     file: str,
     settings: Mapping[str, Any],
-    without: str,
+    if_skipped: str,
     origin: str = "",
     short_topics: Sequence[str] = (),
 ) -> Step:
     """Return the step that restores the consumer offsets in ``file``.
 
-    ``without`` says what happens if the step is skipped. ``origin`` is a sentence about the source
-    of the offsets, if some of them are not exact. ``short_topics`` have a log that ends before a
-    committed offset.
+    ``origin`` is a sentence about the source of the offsets, if some of them are not exact.
+    ``short_topics`` have a log that ends before a committed offset.
     """
     notes = f" {origin}{_IF_DELETED}" if origin else ""
-    notes += (
-        f" {positions.warn_of_new_records(short_topics, _REMOVE_TOPIC)}." if short_topics else ""
-    )
+    if short_topics:
+        notes += f" {positions.warn_of_new_records(short_topics, _REMOVE_TOPIC)}."
     return Step(
         f"{RESTORE_OFFSETS} {ASK_CONSUMER_TEAM}{notes}" + advise_on_connection(settings),
         reset_command(file, settings),
         owner=True,
-        without=without,
+        without=if_skipped,
     )
 
 
@@ -255,8 +258,11 @@ def _describe_origin(offsets: Offsets) -> str:
         return ""
     # A group that does not continue from its last readable commit gets its offsets from a backup.
     from_backup = any(item.group not in dated.last_readable for item in dated.groups)
-    sources = [f"the {dated.date} backup"] * from_backup
-    sources += ["the last readable commits"] * bool(dated.last_readable)
+    sources = []
+    if from_backup:
+        sources.append(f"the {dated.date} backup")
+    if dated.last_readable:
+        sources.append("the last readable commits")
     return (
         f"{'Some' if offsets.exact else 'The'} offsets come from {' and '.join(sources)}, so they "
         "may not be the latest."
@@ -265,7 +271,8 @@ def _describe_origin(offsets: Offsets) -> str:
 
 def reset_command(file: str, settings: Mapping[str, Any]) -> str:
     """Return the command that commits the consumer offsets in ``file``."""
-    return f"cursus offset reset{addresses(settings)[0]} --from {quote(file)} --execute"
+    broker_options = addresses(settings).broker
+    return f"cursus offset reset{broker_options} --from {quote(file)} --execute"
 
 
 def advise_on_connection(settings: Mapping[str, Any]) -> str:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -25,9 +25,17 @@ from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.survey.survey import survey
 from inspect_db.salvage.policies import UNREADABLE, remaining_policy, written_topics
 
-#: Which record describes a group, among those of one epoch. A snapshot names only one of the topics
-#: that match the pattern of its group, so it counts only if the registration is lost.
+#: Within one epoch, the record with the highest rank describes a group. A snapshot has rank 0,
+#: because it names only one of the topics that match the pattern of its group.
 _RANK: Final = {"group_registration": 1, "group_tombstone": 2}
+
+
+class _GroupRecord(NamedTuple):
+    """A record about a group. ``topic`` is ``None`` if the record deletes the group."""
+
+    epoch_and_rank: tuple[int, int]
+    topic: str | None
+    partition_count: object
 
 
 def expectations_of(
@@ -46,12 +54,16 @@ def expectations_of(
     backups.
     """
     by_name = {
-        it.group: _make_group(it.group, it.topic, it.partitions or None) for it in borrowed_groups
+        item.group: _make_group(item.group, item.topic, item.partitions or None)
+        for item in borrowed_groups
     }
-    by_name |= {item.group: item for item in (_list_groups(evidence) if with_groups else ())}
+    if with_groups:
+        by_name |= {item.group: item for item in _list_groups(evidence)}
     groups = tuple(by_name[name] for name in sorted(by_name))
-    first = next((item.topic for item in groups if item.group == DEFAULT_GROUP), None)
-    topics = sorted(_list_topics(evidence, doubts, known), key=lambda item: item.topic != first)
+    default_group_topic = next((item.topic for item in groups if item.group == DEFAULT_GROUP), None)
+    topics = sorted(
+        _list_topics(evidence, doubts, known), key=lambda item: item.topic != default_group_topic
+    )
     return Expectations(tuple(topics), groups)
 
 
@@ -60,54 +72,56 @@ def _list_topics(
 ) -> Iterator[ExpectedTopic]:
     """Yield each topic from the best source: the salvage, a damaged manifest, or the file names."""
     from_file_names = {item.topic: item for item in _list_topics_from_file_names(evidence)}
-    manifest_entries, has_tail = written_topics(evidence)
-    from_damaged: list[str] = []
-    by_default: list[str] = []
+    manifest_entries, has_trailing_text = written_topics(evidence)
+    from_damaged_manifest: list[str] = []
+    with_default_settings: list[str] = []
     for name in dict.fromkeys([*manifest_entries, *salvaged, *from_file_names]):
         if name == layout.INTERNAL_TOPIC:
             continue
-        declared = (
-            _parse_manifest_entry(manifest_entries[name]) if name in manifest_entries else None
-        )
-        topic = (
-            _parse_manifest_entry(msgspec.to_builtins(salvaged[name]))
-            if name in salvaged
-            else declared
-        )
+        entry = manifest_entries.get(name)
+        declared = None if entry is None else _parse_manifest_entry(entry)
+        on_disk = from_file_names.get(name)
+        if name in salvaged:
+            topic = _parse_manifest_entry(msgspec.to_builtins(salvaged[name]))
+        else:
+            topic = declared
+            if topic is not None:
+                from_damaged_manifest.append(name)
         if topic is None:
-            topic = _guess_from_files(from_file_names.get(name), manifest_entries.get(name, {}))
-            is_open = topic is None or topic.auth_policy == "open"
-            (by_default if is_open else from_damaged).append(name)
-        elif name not in salvaged:
-            from_damaged.append(name)
+            topic = _guess_from_files(on_disk, entry or {})
+            if topic is None or topic.auth_policy == "open":
+                with_default_settings.append(name)
+            else:
+                from_damaged_manifest.append(name)
         if topic is None:
             continue
-        count = from_file_names[name].partitions if name in from_file_names else 0
-        if declared is not None and count > declared.partitions:
+        partitions_on_disk = on_disk.partitions if on_disk else 0
+        if declared is not None and partitions_on_disk > declared.partitions:
             doubts.append(f"{name} has files of more partitions than the manifest declares")
-        yield msgspec.structs.replace(topic, partitions=max(topic.partitions, count))
-    if from_damaged:
-        fault = "has extra text after its end" if has_tail else "is damaged"
+        yield msgspec.structs.replace(topic, partitions=max(topic.partitions, partitions_on_disk))
+    if from_damaged_manifest:
+        names = ", ".join(from_damaged_manifest)
+        fault = "has extra text after its end" if has_trailing_text else "is damaged"
         doubts.append(
-            f"the manifest {fault}, so the settings of {', '.join(from_damaged)} may be wrong or "
+            f"the manifest {fault}, so the settings of {names} may be wrong or "
             "outdated, including who has access"
         )
-    if by_default:
+    if with_default_settings:
         reason = "the manifest has no valid settings"
         if evidence.get(layout.MANIFEST) is None:
             reason = "without a manifest, there are no settings"
-        names = ", ".join(by_default)
+        names = ", ".join(with_default_settings)
         doubts.append(f"{reason} for {names}; the default settings give everyone access")
 
 
 def _guess_from_files(
-    stored: ExpectedTopic | None, entry: Mapping[str, Any]
+    on_disk: ExpectedTopic | None, entry: Mapping[str, Any]
 ) -> ExpectedTopic | None:
     """The topic that file names show. An invalid ``entry`` may still have a valid policy."""
-    if stored is None:
+    if on_disk is None:
         return None
     return _parse_manifest_entry(
-        {**stored.definition(), "name": stored.topic, "policy": entry.get("policy")}
+        {**on_disk.definition(), "name": on_disk.topic, "policy": entry.get("policy")}
     )
 
 
@@ -140,8 +154,7 @@ def _list_topics_from_file_names(evidence: Evidence) -> tuple[ExpectedTopic, ...
 
 def _list_groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
     """The groups in the records of the internal topic. Deleted groups and offsets are omitted."""
-    # For each group: (epoch, rank), the topic (``None`` if deleted) and the partition count.
-    latest: dict[str, tuple[tuple[int, int], str | None, object]] = {}
+    latest: dict[str, _GroupRecord] = {}
 
     def visit(batch: RecordBatch) -> None:
         for item in batch:
@@ -155,9 +168,9 @@ def _list_groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
             topic = None if deleted else document.get("topic")
             if not isinstance(group, str) or not (deleted or isinstance(topic, str)):
                 continue
-            order = (epoch if isinstance(epoch, int) else 0, _RANK.get(kind, 0))
-            if group not in latest or order >= latest[group][0]:
-                latest[group] = order, topic, document.get("partition_count")
+            epoch_and_rank = (epoch if isinstance(epoch, int) else 0, _RANK.get(kind, 0))
+            if group not in latest or epoch_and_rank >= latest[group].epoch_and_rank:
+                latest[group] = _GroupRecord(epoch_and_rank, topic, document.get("partition_count"))
 
     for partition in survey(evidence).partitions:
         if partition.internal:
@@ -170,5 +183,7 @@ def _list_groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
 
 def _make_group(name: str, topic: str, partitions: object) -> ExpectedGroup:
     # Only a group that subscribes to a pattern needs its own partition count.
-    known = partitions if is_pattern(topic) and isinstance(partitions, int) else msgspec.UNSET
-    return ExpectedGroup(name, topic, known)
+    partition_count = (
+        partitions if is_pattern(topic) and isinstance(partitions, int) else msgspec.UNSET
+    )
+    return ExpectedGroup(name, topic, partition_count)

@@ -5,7 +5,6 @@ archive is begun only after the salvage has succeeded, and the deletion requires
 
 A *clean bootstrap* empties a log directory and refills it through a new broker. The *salvage* saves
 the readable records first, and ``fill_from`` are the backups from which it takes lost ones.
-*Positions* are the committed offsets of consumer groups.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import count
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -23,7 +21,9 @@ from cursus.console.display import safe_text
 from cursus.console.shell import quote as quote
 from cursus.formats.recovery import positions
 
-_ENDINGS: Final = ("saved", "archive", "expected.json")
+_OUTPUT_SUFFIXES: Final = ("saved", "archive", "expected.json")
+#: ``salvage`` and ``restore`` exit with 3 if they have left something out, and have named it.
+_ACCEPT_INCOMPLETE: Final = " || [ $? -eq 3 ]"
 Steps = tuple[tuple[str, tuple[str, ...]], ...]
 
 
@@ -42,7 +42,7 @@ class Target:
     has_records: bool
     later_release: bool
     fill_from: Sequence[str] = ()
-    has_positions: bool = False
+    has_consumer_offsets: bool = False
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -58,63 +58,75 @@ class _Commands(NamedTuple):
 
     save: list[str]
     remove: list[str]
-    fill: list[str]
+    restore: list[str]
     check: str
-    positions: str | None
+    reset_offsets: str | None
 
 
 def _build_commands(target: Target) -> _Commands:
     log_dir = quote(target.log_dir)
-    paths = new_paths(target.log_dir, target.backup_dir, _ENDINGS, target.expect)
-    saved, archive, default_expect = map(quote, paths)
-    expect = quote(target.expect) if target.expect else default_expect
-    later = " --delete-later-release" * target.later_release
-    check = f"inspect-db bootstrap-plan {log_dir}{later}"
+    salvage_path, archive_path, default_expect = new_paths(
+        target.log_dir, target.backup_dir, _OUTPUT_SUFFIXES, target.expect
+    )
+    salvage_dir = quote(salvage_path)
+    archive = quote(archive_path)
+    expect = quote(target.expect or default_expect)
+    later_flag = " --delete-later-release" if target.later_release else ""
     backup_options = "".join(f" --fill-from {quote(path)}" for path in target.fill_from)
-
-    save = [] if target.expect else [f"{check}{backup_options} --expect {expect} >/dev/null"]
-    if target.has_records:
-        # Exit code 3 is usual for damaged storage. The archive keeps what salvage cannot read.
-        save.append(
-            f"{{ inspect-db salvage {log_dir}{backup_options} -o {saved} || [ $? -eq 3 ]; }}"
-        )
-    replace = f"cursus replace --log-dir {log_dir} --archive {archive}{later}"
-    save.append(f"{replace} --archive-only --execute")
-    remove = [f"test -d {archive}", f"{replace} --execute"]
     broker, url_options = addresses(target.settings)
-    fill = [f"cursus {noun}{broker} --from {expect}" for noun in ("topic create", "group register")]
+    replace = f"cursus replace --log-dir {log_dir} --archive {archive}{later_flag}"
+
+    save = []
+    if not target.expect:
+        plan = f"inspect-db bootstrap-plan {log_dir}{later_flag}{backup_options}"
+        save.append(f"{plan} --expect {expect} >/dev/null")
     if target.has_records:
-        fill = [f"cursus restore {saved}{broker} --expect {expect} --execute"]
-    file = quote(os.path.join(paths[0], positions.FILE_NAME))
-    apply = f"cursus offset reset{broker} --from {file} --execute"
+        # Damaged storage is seldom complete. The archive keeps what salvage cannot read.
+        salvage = f"inspect-db salvage {log_dir}{backup_options} -o {salvage_dir}"
+        save.append(f"{{ {salvage}{_ACCEPT_INCOMPLETE}; }}")
+        restore = [f"cursus restore {salvage_dir}{broker} --expect {expect} --execute"]
+    else:
+        restore = [
+            f"cursus topic create{broker} --from {expect}",
+            f"cursus group register{broker} --from {expect}",
+        ]
+    save.append(f"{replace} --archive-only --execute")
+
+    reset_offsets = None
+    if target.has_records and target.has_consumer_offsets:
+        offsets_file = quote(os.path.join(salvage_path, positions.FILE_NAME))
+        reset_offsets = f"cursus offset reset{broker} --from {offsets_file} --execute"
     return _Commands(
-        save,
-        remove,
-        fill,
-        f"inspect-db bootstrap-check{broker}{url_options} --expect {expect}",
-        apply if target.has_records and target.has_positions else None,
+        save=save,
+        remove=[f"test -d {archive}", f"{replace} --execute"],
+        restore=restore,
+        check=f"inspect-db bootstrap-check{broker}{url_options} --expect {expect}",
+        reset_offsets=reset_offsets,
     )
 
 
-def route(target: Target) -> tuple[Step, ...]:
+def list_script_steps(target: Target) -> tuple[Step, ...]:
     """Return only the steps that change something, for scripts. They need no terminal."""
     commands = _build_commands(target)
-    # Exit code 3 means that the restore has left something out, and has named it.
-    fill = " && ".join(commands.fill) + " || [ $? -eq 3 ]" * target.has_records
-    copies = " and fill their gaps" * bool(target.fill_from)
-    return (
+    restore = " && ".join(commands.restore)
+    if target.has_records:
+        restore += _ACCEPT_INCOMPLETE
+    and_fill = " and fill their gaps" if target.fill_from else ""
+    steps = [
         Step("Stop the applications and the broker.", "systemctl stop cursus"),
-        Step(f"Save the records{copies}, and archive the directory.", " && ".join(commands.save)),
+        Step(f"Save the records{and_fill}, and archive the directory.", " && ".join(commands.save)),
         Step("Empty the directory. All data in it will be gone.", " && ".join(commands.remove)),
         Step("Start the broker.", "systemctl start cursus"),
-        Step(f"Restore the topics, groups and records.{_advise_on_access(target)}", fill),
-        *filter(None, [owner_step(target)]),
-    )
+        Step(f"Restore the topics, groups and records.{_advise_on_access(target)}", restore),
+    ]
+    if offsets_step := build_offsets_step(target):
+        steps.append(offsets_step)
+    return tuple(steps)
 
 
-def owner_step(target: Target) -> Step | None:
+def build_offsets_step(target: Target) -> Step | None:
     """Return the step that restores the consumer offsets, or ``None`` if no group has any."""
-    command = _build_commands(target).positions
+    command = _build_commands(target).reset_offsets
     text = "Restore the consumer offsets before you start any consumer."
     text += warn_of_address(target.settings) + advise_on_client_access(target.settings)
     return None if command is None else Step(text, command, owner=True)
@@ -130,9 +142,10 @@ def advise_on_client_access(settings: Mapping[str, Any]) -> str:
     return text
 
 
-def steps(target: Target, *, safe: bool) -> Steps:
+def list_manual_steps(target: Target, *, safe: bool) -> Steps:
     """Return the text and the commands of each step."""
-    log_dir, commands = quote(target.log_dir), _build_commands(target)
+    log_dir = quote(target.log_dir)
+    commands = _build_commands(target)
     withheld = ("# this command is shown only if all checks pass",)
     return (
         ("Stop the broker and every application that can write here.", ("systemctl stop cursus",)),
@@ -153,7 +166,7 @@ def steps(target: Target, *, safe: bool) -> Steps:
             "file and unrelated files remain.",
             (" && ".join(commands.remove), f"ls -A {log_dir}") if safe else withheld,
         ),
-        (_describe_restore_step(target), ("systemctl start cursus", *commands.fill)),
+        (_describe_restore_step(target), ("systemctl start cursus", *commands.restore)),
         (_describe_check_step(target.settings), (commands.check,)),
         (
             "Restart the broker when the check asks for it. The check then verifies a test commit.",
@@ -162,10 +175,20 @@ def steps(target: Target, *, safe: bool) -> Steps:
     )
 
 
-def addresses(settings: Mapping[str, Any]) -> tuple[str, str]:
-    """Return the options for the broker's address, and those for its health and metrics URLs."""
+class AddressOptions(NamedTuple):
+    """Command-line options, each with a leading space."""
+
+    broker: str
+    health_and_metrics: str
+
+
+def addresses(settings: Mapping[str, Any]) -> AddressOptions:
+    """Return the options with which a client reaches the broker that has these settings."""
     host = str(settings.get("host") or "")
-    host = "localhost" if host in {"", "0.0.0.0", "::"} else f"[{host}]" if ":" in host else host
+    if host in {"", "0.0.0.0", "::"}:
+        host = "localhost"
+    elif ":" in host:
+        host = f"[{host}]"
     port = settings.get("broker_port", 9000)
     address = f"{host}:{port}"
     # The certificate has the name that clients use, and seldom the address of the interface.
@@ -176,19 +199,16 @@ def addresses(settings: Mapping[str, Any]) -> tuple[str, str]:
     # Without a configuration, the operator's profile or CURSUS_BROKER knows the address best.
     broker = f" --broker {quote(address)}" if settings else ""
     broker += " --tls" if settings.get("use_tls") else ""
-    url_options = "".join(
-        f" {flag} {quote(f'http://{host}:{settings[key]}/{page}')}"
-        for flag, key, page in (
-            ("--health", "health_check_port", "ready"),
-            ("--metrics", "exporter_port", "metrics"),
-        )
-        if key in settings
-    )
-    return broker, url_options
+    url_options = ""
+    if "health_check_port" in settings:
+        url_options += " --health " + quote(f"http://{host}:{settings['health_check_port']}/ready")
+    if "exporter_port" in settings:
+        url_options += " --metrics " + quote(f"http://{host}:{settings['exporter_port']}/metrics")
+    return AddressOptions(broker, url_options)
 
 
 def warn_of_address(settings: Mapping[str, Any]) -> str:
-    """The warning that :func:`addresses` may lead to another broker, with a space before it."""
+    """Return a warning, with a leading space, if the commands may reach another broker."""
     if not settings:
         return " Add --broker HOST:PORT, or this goes to your default broker, often localhost:9000."
     if "broker_port" not in settings:
@@ -232,7 +252,10 @@ def new_paths(
     """Return an unused path in ``folder`` for each ending, so that no earlier output is changed."""
     name = re.sub(r"[^A-Za-z0-9_.-]+", "_", os.path.basename(log_dir))[:100].lstrip(".-")
     stem = os.path.join(folder, name or "cursus")
-    choices = ([f"{stem}{f'-{n}' if n > 1 else ''}-{end}" for end in endings] for n in count(1))
-    return next(
-        paths for paths in choices if not any(map(os.path.lexists, paths)) and taken not in paths
-    )
+    number = 1
+    while True:
+        prefix = stem if number == 1 else f"{stem}-{number}"
+        paths = [f"{prefix}-{ending}" for ending in endings]
+        if not any(map(os.path.lexists, paths)) and taken not in paths:
+            return paths
+        number += 1

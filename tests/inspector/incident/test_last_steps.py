@@ -10,7 +10,7 @@ from support.rides import CARTS, FIRST, SECOND, copy, follow, swap, verdict_docu
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from inspect_db.bootstrap import cutover
-from inspect_db.bootstrap.steps import Target, steps
+from inspect_db.bootstrap.steps import Target, list_manual_steps
 from inspect_db.cli.program import run
 
 
@@ -117,5 +117,5 @@ def test_the_markers_of_an_orphan_are_not_counted_as_its_records(logs, history):
 )
 def test_the_bootstrap_check_asks_for_each_address_that_is_unknown(tmp_path, settings, hints):
     target = Target("logs", str(tmp_path), None, settings, has_records=True, later_release=False)
-    text, _ = steps(target, safe=True)[6]
+    text, _ = list_manual_steps(target, safe=True)[6]
     assert [word for word in text.split() if word.startswith("--")] == hints

@@ -37,7 +37,7 @@ _EXCLUDED_TABLES: Final = {
 }
 #: Row IDs, which can differ between databases. They are used only for sorting.
 _ROW_NUMBERS: Final = {"finding_id", "action_id", "gap_id", "index_finding_id"}
-_CONDITIONS: Final = {
+_ROW_FILTERS: Final = {
     "findings": f"code not in ({', '.join(map(repr, sorted(codes_with(Trait.NOT_IN_DIGEST))))})",
     "recovery_actions": "kind <> 'expire_transaction'",
 }
@@ -46,17 +46,16 @@ _CONDITIONS: Final = {
 def table_digests(connection: apsw.Connection) -> Iterator[tuple[str, int, str]]:
     """The name, number of rows and digest of each table, sorted by name."""
     with connect_as_stored(connection) as stored:
-        for table, columns in sorted(_covered_tables(stored).items()):
+        for table, columns in sorted(_list_covered_tables(stored).items()):
             try:
                 yield (table, *_digest_table(stored, table, columns))
             except apsw.SQLError as error:
-                if (
-                    missing_evidence_message(error) is None
-                ):  # otherwise, the evidence had nothing for this view
+                # A database of a part of a directory has views that raise if their data is absent.
+                if missing_evidence_message(error) is None:
                     raise
 
 
-def _covered_tables(connection: apsw.Connection) -> dict[str, list[str]]:
+def _list_covered_tables(connection: apsw.Connection) -> dict[str, list[str]]:
     """Return the tables that the digest covers, with their columns, as the file defines them."""
     rows = connection.execute(
         "select type, name, sql from sqlite_schema where name not like 'sqlite_%'"
@@ -68,9 +67,9 @@ def _covered_tables(connection: apsw.Connection) -> dict[str, list[str]]:
         if (kind == "table" or name in {"records", *PACKED_TABLES}) and name not in _EXCLUDED_TABLES
     }
     if connection.pragma("user_version") == 2:
-        names = "select name from pragma_table_info(?)"
+        columns_sql = "select name from pragma_table_info(?)"
         columns = {
-            table: [str(column) for (column,) in connection.execute(names, (table,))]
+            table: [str(column) for (column,) in connection.execute(columns_sql, (table,))]
             for table in statements
         }
         # Schema 2 hashed the records under this name.
@@ -108,7 +107,7 @@ def _digest_table(connection: apsw.Connection, table: str, columns: list[str]) -
         sha256.update(repr(row).encode("utf-8", "surrogatepass"))
         count += 1
         if not count % 1024:
-            tick()
+            tick()  # updates the progress display
     return count, sha256.hexdigest()
 
 
@@ -134,10 +133,9 @@ def _export_rows(
     if table == "files":
         expressions.append("case type when 'file' then size end")
     row_ids = [column for column in columns if column in _ROW_NUMBERS]
-    order_by = (
-        ", ".join(row_ids) if row_ids else ", ".join(str(n + 1) for n in range(len(expressions)))
-    )
-    condition = _CONDITIONS.get(table, "1")
+    column_numbers = [str(number) for number in range(1, len(expressions) + 1)]
+    order_by = ", ".join(row_ids or column_numbers)
+    condition = _ROW_FILTERS.get(table, "true")
     return connection.execute(
         f"select {', '.join(expressions)} from {table} as t where {condition} order by {order_by}"
     )

@@ -18,8 +18,7 @@ The checks are done in this order:
 
 If a check fails, :class:`ReadRefused` is raised.
 
-The parameter ``rows`` is a connection to the database. ``from_name`` and ``from_number`` convert
-stored values back to text and integers. A *frame* is a record with its 4-byte length prefix.
+A *frame* is a record with its 4-byte length prefix.
 """
 
 from __future__ import annotations
@@ -42,10 +41,12 @@ from inspect_db.failure import Failure
 from inspect_db.schema import Rows as Rows
 from inspect_db.values import from_name, from_number, name_or_none
 
+_PREFIX_BYTES: Final = 4
+_REBUILD_ADVICE: Final = "build the database again to see the current content"
 #: Default limit for the size of a result, in bytes.
 DEFAULT_LIMIT: Final = 64 << 10
 #: Maximum size of a result: the longest record with its length prefix.
-MAX_LIMIT: Final = codec.MAX_RECORD_BYTES + 4
+MAX_LIMIT: Final = codec.MAX_RECORD_BYTES + _PREFIX_BYTES
 
 
 class ReadRefused(ValueError):
@@ -126,9 +127,9 @@ class KnownFile:
         return safe_text(self.path, 200)
 
 
-def find_file(rows: Rows, file_id: int) -> KnownFile | None:
+def find_file(connection: Rows, file_id: int) -> KnownFile | None:
     """The row of a file, or ``None`` if the database has no regular file with this ID."""
-    row = rows.execute(
+    row = connection.execute(
         "select f.path, f.kind, f.size, f.ctime_ns, f.device, f.inode, s.file_id is not null "
         "from files as f left join segments as s on s.file_id = f.file_id "
         "where f.file_id = ? and f.type = 'file'",
@@ -171,55 +172,56 @@ class Excerpt:
 
 
 def read(
-    rows: Rows, reader: EvidenceReader, file_id: int, position: int, length: int
+    connection: Rows, reader: EvidenceReader, file_id: int, position: int, length: int
 ) -> Excerpt | None:
     """Read at most ``length`` bytes of a file. Raises :class:`ReadRefused`.
 
     Bytes that were appended after the build are not read. Returns ``None`` if the file had no bytes
     at this position when the database was built.
     """
-    file = find_file(rows, file_id)
+    file = find_file(connection, file_id)
     if file is None or not 0 <= position < file.size:
         return None
     with reader.open(file.path) as source:
-        return _read_excerpt(rows, file, source, position, length)
+        return _read_excerpt(connection, file, source, position, length)
 
 
-def read_frame(rows: Rows, reader: EvidenceReader, file_id: int, position: int) -> Excerpt | None:
+def read_frame(
+    connection: Rows, reader: EvidenceReader, file_id: int, position: int
+) -> Excerpt | None:
     """Read the frame of the record at ``position``, including the length prefix.
 
     Returns ``None`` if there is no complete frame at this position. Bytes that were appended after
     the build are not read. Raises :class:`ReadRefused`.
     """
-    file = find_file(rows, file_id)
-    if file is None or not file.segment or not 0 <= position <= file.size - 4:
+    file = find_file(connection, file_id)
+    if file is None or not file.segment or not 0 <= position <= file.size - _PREFIX_BYTES:
         return None
     with reader.open(file.path) as source:
-        length_prefix = _read_excerpt(rows, file, source, position, 4)
+        length_prefix = _read_excerpt(connection, file, source, position, _PREFIX_BYTES)
         length = int.from_bytes(length_prefix.data, "big")
-        if not 0 < length <= min(file.size - position - 4, codec.MAX_RECORD_BYTES):
+        if not 0 < length <= min(file.size - position - _PREFIX_BYTES, codec.MAX_RECORD_BYTES):
             return None
-        excerpt = _read_excerpt(rows, file, source, position, 4 + length)
+        excerpt = _read_excerpt(connection, file, source, position, _PREFIX_BYTES + length)
     if excerpt.grown and not excerpt.proven:
-        _check_against_row(rows, excerpt)
+        _check_against_row(connection, excerpt)
     return excerpt
 
 
 def _read_excerpt(
-    rows: Rows, file: KnownFile, source: EvidenceFile, position: int, length: int
+    connection: Rows, file: KnownFile, source: EvidenceFile, position: int, length: int
 ) -> Excerpt:
     """Read a range of an open file, and check that it has not changed since the build."""
     length = min(length, file.size - position)
-    grown, proven = _check_size(file, source), False
+    grown = _check_size(file, source)
     try:
-        blocks = rows.execute(
+        blocks = connection.execute(
             "select position, length, sha256 from _file_blocks where file_id = ? "
             "and position + length > ? and position < ? order by block",
             (file.file_id, position, position + length),
         ).fetchall()
         if blocks:
             data = _read_verified(file, source, blocks, position, length)
-            proven = True
         else:
             _check_same_file(file, source, grown)
             data = read_fully(source, length, position)
@@ -228,7 +230,7 @@ def _read_excerpt(
         raise ReadRefused(f"{file.shown}: {error.strerror or error}") from None
     if len(data) != length:
         raise ReadRefused(f"{file.shown} became shorter while it was being read")
-    return Excerpt(file, position, data, proven, grown)
+    return Excerpt(file, position, data, proven=bool(blocks), grown=grown)
 
 
 def _check_size(file: KnownFile, source: EvidenceFile) -> bool:
@@ -240,9 +242,6 @@ def _check_size(file: KnownFile, source: EvidenceFile) -> bool:
             f"({size:,} of {file.size:,} bytes are left); {_REBUILD_ADVICE}"
         )
     return size > file.size
-
-
-_REBUILD_ADVICE: Final = "build the database again to see the current content"
 
 
 def _check_same_file(file: KnownFile, source: EvidenceFile, grown: bool) -> None:
@@ -266,7 +265,8 @@ def _read_verified(
     file: KnownFile, source: EvidenceFile, blocks: Sequence[Any], position: int, length: int
 ) -> bytes:
     """Read whole blocks, check their digests, and return the requested bytes."""
-    next_position, parts = position, []
+    next_position = position
+    parts = []
     for start, size, digest in blocks:
         if start > next_position or not 0 < size <= MAX_LIMIT:
             break
@@ -296,9 +296,9 @@ def read_fully(source: EvidenceFile, length: int, position: int) -> bytes:
     return b"".join(parts)
 
 
-def _check_against_row(rows: Rows, excerpt: Excerpt) -> None:
+def _check_against_row(connection: Rows, excerpt: Excerpt) -> None:
     """Check that a record in a file that has grown still matches its row in the database."""
-    row = rows.execute(
+    row = connection.execute(
         "select length, record_offset, coalesce(key, shared_key), payload_bytes "
         "from _record_rows left join _record_headers using (header_id) "
         "where file_id = ? and position = ?",
@@ -306,18 +306,24 @@ def _check_against_row(rows: Rows, excerpt: Excerpt) -> None:
     ).fetchone()
     if row is None:
         return
+    length, offset, key, payload_bytes = row
+    body = excerpt.data[_PREFIX_BYTES:]
+    record = None
     try:
-        record = codec.decode(excerpt.data[4:])
+        record = codec.decode(body)
     except FormatError:
-        # Try the formats of older releases. The result is (layout, record), or ``None``.
-        older = older_records.decode_alone(excerpt.data[4:])
-        record = older[1] if older else codec.Record(offset=-1)
-        if older and older[0] == older_records.A:  # this layout does not store the offset
-            # Expect 0 as the offset, which is the second column.
-            row = (row[0], 0, *row[2:])
-    actual = (len(excerpt.data), record.offset, name_or_none(record.key), len(record.payload))
-    length, offset, key, size = row
-    if actual != (length, from_number(offset), key, size):
+        if older := older_records.decode_alone(body):
+            older_layout, record = older
+            if older_layout == older_records.A:  # this layout stores no offset, so it decodes as 0
+                offset = 0
+    is_same_record = (
+        record is not None
+        and len(excerpt.data) == length
+        and record.offset == from_number(offset)
+        and name_or_none(record.key) == key
+        and len(record.payload) == payload_bytes
+    )
+    if not is_same_record:
         raise ReadRefused(
             f"{excerpt.file.shown} was changed since the database was built: another record is "
             f"at byte {excerpt.position:,}; {_REBUILD_ADVICE}"

@@ -30,7 +30,7 @@ NAMES = (
 DAY = 86_400 * 10**9
 
 
-def copy(name: str, place: Path) -> Path:
+def copy_fixture(name: str, place: Path) -> Path:
     place.mkdir(parents=True)
     return fixtures.materialise(database_help.FIXTURES[name], place)
 
@@ -45,7 +45,7 @@ def tables_of(path: Path) -> dict[str, str]:
         return {table: value for table, _, value in digest.table_digests(connection)}
 
 
-def make(log_dir: Path, target: Path, as_of: int) -> Path:
+def build_database(log_dir: Path, target: Path, as_of: int) -> Path:
     load.build(str(log_dir), str(target), load.BuildOptions(as_of))
     return target
 
@@ -54,13 +54,13 @@ def make(log_dir: Path, target: Path, as_of: int) -> Path:
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_copy_elsewhere_on_another_day_has_the_same_digest(name: str, tmp_path: Path) -> None:
-    log_dir = copy(name, tmp_path / "another place" / "deeper")
+    log_dir = copy_fixture(name, tmp_path / "another place" / "deeper")
     for folder, directories, files in os.walk(log_dir):
         for item in (*directories, *files):
             os.utime(Path(folder, item), ns=(DAY, 400 * DAY), follow_symlinks=False)
     as_of = database_help.FIXTURES[name].as_of
-    for at, later in enumerate((0, DAY, 400 * DAY)):
-        other = make(log_dir, tmp_path / f"{at}.db", as_of + later)
+    for index, later in enumerate((0, DAY, 400 * DAY)):
+        other = build_database(log_dir, tmp_path / f"{index}.db", as_of + later)
         assert tables_of(other) == tables_of(database_help.built(name))
         assert digest_of(other) == digest_of(database_help.built(name))
 
@@ -69,20 +69,20 @@ def test_a_plain_copy_has_the_same_digest(tmp_path: Path) -> None:
     log_dir = tmp_path / "copied"
     shutil.copytree(database_help.log_dir("small-healthy"), log_dir)
     as_of = database_help.FIXTURES["small-healthy"].as_of
-    built = make(log_dir, tmp_path / "broker.db", as_of)
+    built = build_database(log_dir, tmp_path / "broker.db", as_of)
     assert digest_of(built) == digest_of(database_help.built("small-healthy"))
 
 
 @pytest.mark.slow
 def test_jobs_and_the_command_change_nothing(tmp_path: Path, size) -> None:
     log_dir = str(database_help.log_dir("small-healthy"))
-    said = set()
+    digests = set()
     for jobs in ("1", "2", "7")[: size(2, 3)]:
         target = str(tmp_path / f"{jobs}.db")
-        made = CliRunner().invoke(cli, ["build", log_dir, "-o", target, "--jobs", jobs])
-        assert made.exit_code == 0, made.output
-        said.add(CliRunner().invoke(cli, ["digest", target]).stdout.strip())
-    assert said == {digest_of(database_help.built("small-healthy"))}
+        result = CliRunner().invoke(cli, ["build", log_dir, "-o", target, "--jobs", jobs])
+        assert result.exit_code == 0, result.output
+        digests.add(CliRunner().invoke(cli, ["digest", target]).stdout.strip())
+    assert digests == {digest_of(database_help.built("small-healthy"))}
 
 
 def segments_with_payload(log_dir: Path) -> list[Path]:
@@ -93,13 +93,13 @@ def flip_payload(path: Path, which: int) -> bool:
     """Change the last byte of one payload; nothing else of the record. Markers have none."""
     data = bytearray(path.read_bytes())
     frames = []
-    at = 0
-    while at < len(data):
-        length = int.from_bytes(data[at : at + 4], "big")
-        record = codec.decode(bytes(data[at + 4 : at + 4 + length]))
+    position = 0
+    while position < len(data):
+        length = int.from_bytes(data[position : position + 4], "big")
+        record = codec.decode(bytes(data[position + 4 : position + 4 + length]))
         if record.payload:
-            frames.append((at + 4, length, record.payload))
-        at += 4 + length
+            frames.append((position + 4, length, record.payload))
+        position += 4 + length
     if not frames:
         return False
     start, length, payload = frames[which]
@@ -114,15 +114,19 @@ def flip_payload(path: Path, which: int) -> bool:
 @pytest.mark.parametrize("which", [0, -1])
 def test_one_byte_of_a_payload_changes_it(which: int, tmp_path: Path) -> None:
     name = "small-healthy"
-    log_dir = copy(name, tmp_path / "evidence")
+    log_dir = copy_fixture(name, tmp_path / "evidence")
     tried = 0
-    firsts = {path.parent: path for path in reversed(segments_with_payload(log_dir))}
-    for at, path in enumerate(firsts.values()):
+    first_segment_by_topic = {
+        path.parent: path for path in reversed(segments_with_payload(log_dir))
+    }
+    for index, path in enumerate(first_segment_by_topic.values()):
         before = path.read_bytes()
         if not flip_payload(path, which):
             continue
         tried += 1
-        changed = make(log_dir, tmp_path / f"{at}.db", database_help.FIXTURES[name].as_of)
+        changed = build_database(
+            log_dir, tmp_path / f"{index}.db", database_help.FIXTURES[name].as_of
+        )
         assert digest_of(changed) != digest_of(database_help.built(name)), path.name
         assert tables_of(changed)["files"] != tables_of(database_help.built(name))["files"]
         path.write_bytes(before)
@@ -135,11 +139,13 @@ def test_a_payload_counts_without_rows_for_records(
     records: load.RecordsMode, tmp_path: Path
 ) -> None:
     name = "small-healthy"
-    log_dir = copy(name, tmp_path / "evidence")
+    log_dir = copy_fixture(name, tmp_path / "evidence")
     options = load.BuildOptions(database_help.FIXTURES[name].as_of, records=records)
     load.build(str(log_dir), str(tmp_path / "before.db"), options)
-    user = [p for p in segments_with_payload(log_dir) if not p.parent.name.startswith("__")]
-    assert flip_payload(user[0], 0)
+    application_logs = [
+        p for p in segments_with_payload(log_dir) if not p.parent.name.startswith("__")
+    ]
+    assert flip_payload(application_logs[0], 0)
     load.build(str(log_dir), str(tmp_path / "after.db"), options)
     assert digest_of(tmp_path / "before.db") != digest_of(tmp_path / "after.db")
 
@@ -148,19 +154,21 @@ def test_a_payload_counts_without_rows_for_records(
 def test_any_other_file_that_a_start_reads_counts(tmp_path: Path) -> None:
     """A file of the same size with one other byte, of every kind that is there."""
     name = "small-healthy"
-    log_dir = copy(name, tmp_path / "evidence")
+    log_dir = copy_fixture(name, tmp_path / "evidence")
     reference = digest_of(database_help.built(name))
     seen = set()
     with LogDirectory.at(str(log_dir)) as evidence:
         entries = [entry for entry in evidence.entries if entry.type == "file" and entry.size]
-    for at, entry in enumerate(entries):
+    for index, entry in enumerate(entries):
         if entry.kind in seen:
             continue
         seen.add(entry.kind)
         path = log_dir / entry.path
         before = path.read_bytes()
         path.write_bytes(before[:-1] + bytes([before[-1] ^ 1]))
-        changed = make(log_dir, tmp_path / f"{at}.db", database_help.FIXTURES[name].as_of)
+        changed = build_database(
+            log_dir, tmp_path / f"{index}.db", database_help.FIXTURES[name].as_of
+        )
         assert digest_of(changed) != reference, entry.kind
         path.write_bytes(before)
     assert len(seen) > 3

@@ -54,6 +54,9 @@ from inspect_db.failure import Failure
 #: Maximum size in bytes of files that are read all at once, such as checkpoints.
 MAX_WHOLE_FILE: Final = 256 << 20
 _MAX_SHOWN_BYTES: Final = 60
+#: The profiles of ``scan_journal``, which select the versions that it accepts.
+_CURRENT_JOURNAL_VERSIONS: Final = "A"
+_ALSO_LATER_JOURNAL_VERSIONS: Final = "B"
 
 #: The kind whose format a deleted or temporary file has.
 _FORMAT_OF_KIND: Final = {
@@ -125,8 +128,8 @@ def to_json_value(value: Any) -> Any:
 
 def _format_value(value: Any) -> str:
     if isinstance(value, bytes):
-        tail = f" ({len(value)} bytes)" if len(value) > _MAX_SHOWN_BYTES else ""
-        return f'"{safe_bytes(value[:_MAX_SHOWN_BYTES])}"{"…" if tail else ""}{tail}'
+        tail = f"… ({len(value)} bytes)" if len(value) > _MAX_SHOWN_BYTES else ""
+        return f'"{safe_bytes(value[:_MAX_SHOWN_BYTES])}"{tail}'
     if isinstance(value, str):
         return safe_text(value, _MAX_SHOWN_BYTES)
     if isinstance(value, (Mapping, list, tuple)):
@@ -184,7 +187,8 @@ def dump(
     def filter_and_emit(item: Row | Finding) -> None:
         nonlocal problems, rows, last_position
         if isinstance(item, Finding):
-            problems += item.severity != "info"
+            if item.severity != "info":
+                problems += 1
         else:
             last_position = item.position
             if last_position < start or (strict and not item.reachable):
@@ -202,10 +206,10 @@ def dump(
         else:
             _dump_whole_file(source, path, kind, filter_and_emit)
         # A valid checkpoint or index may have no entries.
-        may_be_empty = kind not in {FileKind.SEGMENT_LOG, FileKind.JOURNAL} and not (
-            kind_is_explicit and problems
-        )
-        if source.size and last_position is None and not strict and not may_be_empty:
+        needs_rows = kind in {FileKind.SEGMENT_LOG, FileKind.JOURNAL}
+        may_be_wrong_kind = kind_is_explicit and problems > 0
+        decoded_nothing = source.size > 0 and last_position is None
+        if decoded_nothing and not strict and (needs_rows or may_be_wrong_kind):
             raise DumpError(f"{path}: nothing in this file can be read as {kind.value}")
         if start and not rows:
             raise DumpError(
@@ -233,7 +237,7 @@ def _dump_segment(source: EvidenceFile, path: Path, name: layout.Name, emit: Emi
             if batch.estimated:
                 values["offset"] = None
             if ref.internal:
-                values |= _consumer_values(item.record)
+                values |= _decode_consumer_record(item.record)
             emit(Row(item.position, item.length, "record", values, batch.reachable))
 
     for item in scan_segment(source, ref, visit).findings:
@@ -247,22 +251,22 @@ def _build_segment_ref(path: Path, name: layout.Name, size: int) -> SegmentRef:
     """
     topic = name.topic or path.absolute().parent.name
     deleted = name.kind is FileKind.DELETED_LOG
-    following = None if deleted or name.base is None else _find_next_base(path, name)
+    next_base = None if deleted or name.base is None else _find_next_base(path, name)
     marker = path.with_name(layout.compaction_marker(path.name, size))
     # A renamed segment may come from a compacted log, which has gaps.
-    gaps = name.base is None or (following is not None and marker.is_file())
+    gaps_allowed = name.base is None or (next_base is not None and marker.is_file())
     return SegmentRef(
         path=path.name,
         topic=topic,
         partition=name.partition or 0,
         base=name.base or 0,
         size=size,
-        active=following is None and not deleted,
+        active=next_base is None and not deleted,
         deleted=deleted,
-        gaps_allowed=gaps,
+        gaps_allowed=gaps_allowed,
         internal=topic == layout.INTERNAL_TOPIC,
         in_use=is_path_in_use(str(path.absolute().parent.parent)),
-        following=following,
+        following=next_base,
         later_formats=True,
     )
 
@@ -274,39 +278,44 @@ def _adapt_to_older_format(source: EvidenceFile, path: Path, ref: SegmentRef) ->
     if head[4:7] == b"CDM":
         return ref
     length = min(int.from_bytes(head[:4], "big"), OLDER_MAX_RECORD_BYTES)
-    # The layout and the content of the first record, or ``None``.
-    first = older_records.decode_alone(read_fully(source, length, 4))
-    # The partition and the segment number, or ``None``.
-    numbered = layout.numbered_segment(path.name)
-    if first is not None:
+    stores_offsets = True
+    if decoded := older_records.decode_alone(read_fully(source, length, 4)):
+        older_layout, first_record = decoded
+        stores_offsets = older_layout != older_records.A
         # Older records are recognised by their topic and partition, and the directory may have been
         # renamed.
-        ref = replace(ref, topic=first[1].topic.decode(), partition=first[1].partition)
+        ref = replace(ref, topic=first_record.topic.decode(), partition=first_record.partition)
+    numbered = layout.numbered_segment(path.name)
     if numbered is None:
-        # Layout A stores no offsets, so they are unknown without the segment's number.
-        renamed = first is not None and first[0] == older_records.A
-        return replace(ref, number=0, estimated=True) if renamed else ref
-    ref = replace(ref, partition=numbered[0], number=numbered[1], gaps_allowed=False)
+        # Without the segment's number, offsets that are not stored cannot be counted either.
+        return ref if stores_offsets else replace(ref, number=0, estimated=True)
+    partition, number = numbered
+    ref = replace(ref, partition=partition, number=number, gaps_allowed=False)
     return _with_base_offset(path, ref)
 
 
 def _with_base_offset(path: Path, ref: SegmentRef) -> SegmentRef:
     """Find the first offset of a numbered segment from the files before it."""
-    refs, active = [ref], True
+    refs = [ref]
+    continues_in_current_format = False
     with suppress(PermissionError):
         for name in names_in(str(path.absolute().parent)):
-            numbered, other = layout.numbered_segment(name), path.with_name(name)
-            if numbered and numbered[0] == ref.partition and name != path.name and other.is_file():
-                refs.append(replace(ref, path=name, number=numbered[1], size=other.stat().st_size))
-            active &= name != layout.segment_log(ref.partition, 0)
+            if name == layout.segment_log(ref.partition, 0):
+                continues_in_current_format = True
+            elif name != path.name and (numbered := layout.numbered_segment(name)):
+                partition, number = numbered
+                sibling = path.with_name(name)
+                if partition == ref.partition and sibling.is_file():
+                    refs.append(replace(ref, path=name, number=number, size=sibling.stat().st_size))
     refs.sort(key=lambda item: item.number or 0)
-    refs = [replace(item, active=active and item is refs[-1]) for item in refs]
+    active_ref = None if continues_in_current_format else refs[-1]
+    refs = [replace(item, active=item is active_ref) for item in refs]
 
-    def read(other: SegmentRef) -> SegmentScan:
+    def scan_file(other: SegmentRef) -> SegmentScan:
         with _open(path.with_name(other.path)) as source:
             return scan_segment(source, other)
 
-    return next(item for item in with_bases(refs, read) if item.path == ref.path)
+    return next(item for item in with_bases(refs, scan_file) if item.path == ref.path)
 
 
 def _find_next_base(path: Path, name: layout.Name) -> int | None:
@@ -333,7 +342,7 @@ def _record_values(record: Record) -> dict[str, Any]:
     return values | {"payload": record.payload}
 
 
-def _later_consumer_values(stored: Record) -> dict[str, Any]:
+def _decode_later_consumer_record(stored: Record) -> dict[str, Any]:
     """Decode a consumer record of versions 2 to 7. Return no values for any other record."""
     try:
         record = later_consumer_records.decode(stored.payload)
@@ -343,12 +352,12 @@ def _later_consumer_values(stored: Record) -> dict[str, Any]:
     return {"consumer": json.loads(stored.payload), "consumer_problem": problem}
 
 
-def _consumer_values(stored: Record) -> dict[str, Any]:
+def _decode_consumer_record(stored: Record) -> dict[str, Any]:
     try:
         record = consumer_metadata.decode(stored.payload)
     except FormatError as error:
         refusal = {"consumer_code": error.code, "consumer_message": error.message}
-        return refusal | _later_consumer_values(stored)
+        return refusal | _decode_later_consumer_record(stored)
     return {
         "consumer": {
             "type": record.type,
@@ -363,20 +372,21 @@ def _consumer_values(stored: Record) -> dict[str, Any]:
 
 
 def _dump_journal(source: EvidenceFile, path: Path, emit: Emit) -> None:
-    # Profile "A" reads what this broker reads. "B" also accepts the versions of later releases.
-    scan = scan_journal(source, source.size, "A")
+    scan = scan_journal(source, source.size, _CURRENT_JOURNAL_VERSIONS)
     if scan.problem is not None and scan.problem.code == "journal_version_unsupported":
         emit(replace(problem_finding(scan), path=path.name))
-        scan = scan_journal(source, source.size, "B")
-    last = {position: scan.latest[name] for name, position in scan.positions.items()}
+        scan = scan_journal(source, source.size, _ALSO_LATER_JOURNAL_VERSIONS)
+    transactions_by_last_frame = {
+        position: scan.latest[name] for name, position in scan.positions.items()
+    }
     # ``salvage`` has the frames after damage, which no broker reads.
     for frame in (*scan.frames, *scan.salvage):
-        emit(_frame_row(frame, last.get(frame.position)))
+        emit(_build_frame_row(frame, transactions_by_last_frame.get(frame.position)))
     if scan.problem is not None:
         emit(replace(problem_finding(scan), path=path.name))
 
 
-def _frame_row(frame: JournalFrame, state: Transaction | None) -> Row:
+def _build_frame_row(frame: JournalFrame, state: Transaction | None) -> Row:
     """Create the row of a journal frame.
 
     If this is the last frame of a transaction, ``state`` is the transaction. The row then includes
@@ -401,7 +411,7 @@ def _frame_row(frame: JournalFrame, state: Transaction | None) -> Row:
             }
             for item in state.messages
         ]
-    return Row(frame.position, frame.length, "frame", values, not frame.salvage)
+    return Row(frame.position, frame.length, "frame", values, reachable=not frame.salvage)
 
 
 def _format_timestamp(value: int) -> str:
@@ -539,7 +549,11 @@ def _dump_later_snapshots(data: bytes, path: Path, emit: Emit) -> None:
 def _emit_unfinished_tail(data: bytes, end: int, emit: Emit) -> None:
     """Emit a row for the bytes after the last complete entry, if there are any."""
     if end < len(data):
-        emit(Row(end, len(data) - end, "unfinished", {"bytes": data[end : end + 64]}, False))
+        emit(
+            Row(
+                end, len(data) - end, "unfinished", {"bytes": data[end : end + 64]}, reachable=False
+            )
+        )
 
 
 _READERS: Final[Mapping[FileKind, Callable[[bytes, Path, Emit], None]]] = {

@@ -4,8 +4,7 @@ The rows come from the directory, from a database or from JSON reports. The *ref
 a different document, the JSON that ``cursus-storage manifest inspect`` prints; the web interface
 serves it from a database.
 
-*JSON reports* are saved output of ``cursus-storage``. The parameter ``rows`` is a connection to a
-database, and the ``from_`` functions convert its stored values back to text and integers.
+JSON reports are saved output of ``cursus-storage``.
 """
 
 from __future__ import annotations
@@ -40,24 +39,35 @@ def inventory(path: sources.Named | sources.Source) -> list[dict[str, Any]]:
     """
     with sources.open_source(path) as source:
         if source.kind == "database":
-            with read_connection(source.name) as rows:
-                return list(stored_entries(rows))
+            with read_connection(source.name) as connection:
+                return list(_list_from_database(connection))
         if source.reports is not None:
-            return _reported_entries(source.reports)
+            return _list_from_reports(source.reports)
         with open_directory(source.location) as evidence:
             return list(entries(evidence))
 
 
-def _reported_entries(reports: Reports) -> list[dict[str, Any]]:
+def _list_from_reports(reports: Reports) -> list[dict[str, Any]]:
     if not reports.has_inventory:
         raise Failure("the files are listed in the output of `cursus-storage manifest inspect`")
     rows = []
     for topic, partition in reports.partitions():
         for item in partition.all_segments:
             kind = FileKind.DELETED_LOG if item.state == "deleted" else FileKind.SEGMENT_LOG
-            file = (item.path, "file", kind.value, file_class(kind).value, item.size)
-            rest = (item.modified_unix_nano, None, topic, partition.id, item.base_offset)
-            rows.append(dict(zip(COLUMNS, file + rest, strict=True)))
+            rows.append(
+                {
+                    "path": item.path,
+                    "type": "file",
+                    "kind": kind.value,
+                    "class": file_class(kind).value,
+                    "size": item.size,
+                    "mtime_ns": item.modified_unix_nano,
+                    "mode": None,
+                    "topic": topic,
+                    "partition": partition.id,
+                    "base_offset": item.base_offset,
+                }
+            )
     return sorted(rows, key=itemgetter("path"))
 
 
@@ -79,9 +89,9 @@ def entries(evidence: LogDirectory) -> Iterator[dict[str, Any]]:
         }
 
 
-def stored_entries(rows: Rows) -> Iterator[dict[str, Any]]:
+def _list_from_database(connection: Rows) -> Iterator[dict[str, Any]]:
     """Yield the same rows as :func:`entries`, but from a database."""
-    for path, type_, kind, class_, size, mtime, mode, topic, partition, base in rows.execute(
+    for path, type_, kind, class_, size, mtime, mode, topic, partition, base in connection.execute(
         "select path, type, kind, class, size, mtime_ns, mode, topic, partition, base_offset "
         "from files order by cast(path as blob)"
     ):
@@ -106,19 +116,20 @@ def _decode_name_number(value: int | str | None) -> int | None:
     return int(value) if len(value) > DIGITS else from_number(value)
 
 
-def reference_inventory(rows: Rows, *, most: int | None = None) -> bytes | None:
+def reference_inventory(connection: Rows, *, most: int | None = None) -> bytes | None:
     """Return the output of ``cursus-storage manifest inspect``, or ``None`` if that command fails.
 
-    Raises :class:`Failure` if ``__consumer_offsets`` has more than ``most`` bytes of records that
+    Raises :class:`Failure` if ``__consumer_offsets`` has more than ``max_bytes`` of records that
     the stored document lacks.
     """
-    document: bytes | None = rows.execute("select inventory from build").fetchone()[0]
+    document: bytes | None = connection.execute("select inventory from build").fetchone()[0]
     if not isinstance(document, bytes) or _WITHOUT_RECORDS not in document:
         return document
     sql = "select total(record_bytes) from segments where topic = ?"
-    if most is not None and rows.execute(sql, (INTERNAL_TOPIC,)).fetchone()[0] > most:
+    if most is not None and connection.execute(sql, (INTERNAL_TOPIC,)).fetchone()[0] > most:
         raise Failure(
-            f"the inventory is too large, because {INTERNAL_TOPIC} has more than {most >> 20} MiB; "
+            f"the inventory is too large, because {INTERNAL_TOPIC} has more than "
+            f"{most >> 20} MiB; "
             "`cursus-storage manifest inspect` prints it"
         )
     from inspect_db.load.tables.stored_inventory import (
@@ -126,6 +137,6 @@ def reference_inventory(rows: Rows, *, most: int | None = None) -> bytes | None:
     )
 
     try:
-        return add_consumer_records(rows, document)
+        return add_consumer_records(connection, document)
     except (ValueError, TypeError, AttributeError, LookupError) as error:
         raise Failure(f"the stored inventory is damaged ({error})") from None

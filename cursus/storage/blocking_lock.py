@@ -16,12 +16,11 @@ engine's state and of its locks, and nobody can know yet which of them will go o
 So the child of a daemon can continue, a parent is never refused because of its children, and of
 several workers only one writes. Reading and closing never take write access from another process.
 
-The record exists from the start, because a fork from C gives no notice. Its lock is taken only once
-a fork is known.
+The record exists from the start, because a fork from C runs none of Python's fork handlers. Until
+a fork is known, the first process counts its calls without the record's file lock (*solo* mode).
 
 The *engine* is the storage of one log directory, and a *copy* is its state in the memory of one
-process. The record's *solo* mode lasts until a child uses the engine; until then, the first process
-counts its calls without the file lock.
+process.
 """
 
 from __future__ import annotations
@@ -41,6 +40,8 @@ from cursus.system import SAME_PROCESS, call_after_fork, detect_fork
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
+#: A count of calls that never matches the record, so that the copy is always outdated.
+_UNUSABLE_COPY: Final = -1
 _OPEN_LOCKS: Final[WeakValueDictionary[int, EngineLock]] = WeakValueDictionary()
 
 
@@ -63,9 +64,10 @@ class EngineLock:
         if inheritable:
             with suppress(OSError):  # without a record, a child is refused
                 self._record = LastWriterRecord()
-        #: The number of writing calls that this copy includes (-1 if the copy is unusable), and the
-        #: number of forks between the process that started the engine and this one.
-        self._seen_calls = self._fork_depth = 0
+        #: The number of writing calls whose results this copy includes.
+        self._seen_calls = 0
+        #: The number of forks between the process that started the engine and this one.
+        self._fork_depth = 0
         #: True from the moment the old state is dropped until the new one is complete.
         self._reopening = False
         self._create_thread_locks()
@@ -74,7 +76,7 @@ class EngineLock:
     def _create_thread_locks(self) -> None:
         self._lock = RLock()
         #: The next thread waits in here, so that a busy thread cannot overtake it for ever.
-        self._gate = Lock()
+        self._turnstile = Lock()
         #: True while this process holds the lock of the shared record.
         self._holds_file_lock = False
         #: Does the calling thread hold the lock?
@@ -85,16 +87,19 @@ class EngineLock:
         if not SAME_PROCESS:
             detect_fork()
         lock = self._lock
-        if self._gate.locked() or not lock.acquire(False):
+        if self._turnstile.locked() or not lock.acquire(False):
             self._acquire_fairly()
         try:
             record = self._record
-            if self._holds_file_lock or (
-                not self.forked and (record is None or record.count_solo())
-            ):
+            if self._holds_file_lock:  # a nested call
+                return work(*arguments)
+            is_only_process = not self.forked and (record is None or record.count_solo())
+            if is_only_process:
                 return work(*arguments)
             self.forked = True
-            return self._in_file_lock(partial(self._claim, partial(work, *arguments)))
+            return self._call_with_file_lock(
+                partial(self._take_over_and_call, partial(work, *arguments))
+            )
         finally:
             lock.release()
 
@@ -103,37 +108,37 @@ class EngineLock:
         if not SAME_PROCESS:
             detect_fork()
         lock = self._lock
-        if self._gate.locked() or not lock.acquire(False):
+        if self._turnstile.locked() or not lock.acquire(False):
             self._acquire_fairly()
         try:
             if self._record is not None and self._record.is_shared:
                 self.forked = True
-            if (
-                self.forked
-                and not self._holds_file_lock
-                and (self._reopening or self._needs_reopening())
-            ):
+            may_be_outdated = self.forked and not self._holds_file_lock
+            if may_be_outdated and (self._reopening or self._needs_reopening()):
                 return self.write(work, *arguments)
             return work(*arguments)
         finally:
             lock.release()
 
     def close(
-        self, close: Callable[[], None], abandon: Callable[[], None], *, changes: bool = True
+        self,
+        close: Callable[[], None],
+        abandon: Callable[[], None],
+        *,
+        outdates_other_copies: bool = True,
     ) -> None:
         """Call ``close`` if this copy is current and no other writer is alive, or else ``abandon``.
 
-        ``abandon`` must close the files without writing. ``changes`` is False if other copies
-        remain valid after ``close``.
+        ``abandon`` must close the files without writing.
         """
 
-        def decide(record: LastWriterRecord) -> None:
-            last = record.read()
-            if last.calls != self._seen_calls or record.is_other_alive(last):
+        def close_or_abandon(record: LastWriterRecord) -> None:
+            last_writer = record.read()
+            if last_writer.calls != self._seen_calls or record.is_other_alive(last_writer):
                 abandon()
                 return
-            if changes:
-                self._seen_calls = self._count_call(record, last)
+            if outdates_other_copies:
+                self._seen_calls = self._count_call(record, last_writer)
             close()
 
         detect_fork()
@@ -145,7 +150,7 @@ class EngineLock:
             elif self._record is None:
                 abandon()
             else:
-                self._in_file_lock(decide)
+                self._call_with_file_lock(close_or_abandon)
         finally:
             lock.release()
 
@@ -168,7 +173,7 @@ class EngineLock:
         if self.is_held_by_caller():
             self._lock.acquire()
             return
-        with self._gate:
+        with self._turnstile:
             self._lock.acquire()
 
     # -- processes -------------------------------------------------------------------------
@@ -177,10 +182,12 @@ class EngineLock:
         """Has another process written and then finished, so that a read must reopen the engine?"""
         if self._record is None or not (self.has_written and self.reopen):
             return False
-        last = self._record.read()
-        return last.calls != self._seen_calls and not self._record.is_other_alive(last)
+        last_writer = self._record.read()
+        return last_writer.calls != self._seen_calls and not self._record.is_other_alive(
+            last_writer
+        )
 
-    def _in_file_lock(self, step: Callable[[LastWriterRecord], T]) -> T:
+    def _call_with_file_lock(self, step: Callable[[LastWriterRecord], T]) -> T:
         """Call ``step`` while this process holds the lock of the shared record."""
         record = self._record
         if record is None:
@@ -188,41 +195,43 @@ class EngineLock:
         with record:
             # If the first process has written in solo mode since the fork, this copy is outdated.
             if self._fork_depth and not record.end_solo():
-                self._seen_calls = -1
+                self._seen_calls = _UNUSABLE_COPY
             self._holds_file_lock = True
             try:
                 return step(record)
             finally:
                 self._holds_file_lock = False
 
-    def _claim(self, work: Callable[[], T], record: LastWriterRecord) -> T:
+    def _take_over_and_call(self, work: Callable[[], T], record: LastWriterRecord) -> T:
         """Become the last writer, reopen the engine if this copy is outdated, and call ``work``."""
-        last = record.read()
+        last_writer = record.read()
         reopen = None
-        if last.calls != self._seen_calls:
+        if last_writer.calls != self._seen_calls:
             reopen = self.reopen
-            if reopen is None or (last.depth <= self._fork_depth and record.is_other_alive(last)):
-                raise _outdated_error(last)
-        calls = self._count_call(record, last)
+            writer_has_priority = last_writer.fork_depth <= self._fork_depth
+            if reopen is None or (writer_has_priority and record.is_other_alive(last_writer)):
+                raise _outdated_error(last_writer)
+        calls = self._count_call(record, last_writer)
         if reopen is not None:
             self._reopening = True
             reopen()
             self._reopening = False
-        self._seen_calls, self.has_written = calls, True
+        self._seen_calls = calls
+        self.has_written = True
         return work()
 
-    def _count_call(self, record: LastWriterRecord, last: LastWriter) -> int:
+    def _count_call(self, record: LastWriterRecord, last_writer: LastWriter) -> int:
         """Count a call before it writes, because its process can be killed at any time."""
-        record.write(last.calls + 1, self._fork_depth)
-        return last.calls + 1
+        record.write(last_writer.calls + 1, self._fork_depth)
+        return last_writer.calls + 1
 
     def _before_fork(self) -> None:
         if self.inheritable and self._record is not None:
             self.forked = True  # so that the reads of this process outdate no copy
 
     def _after_fork_in_child(self) -> None:
-        if self.is_held_by_caller() or not self._lock.acquire(False):
-            self._seen_calls = -1  # this copy was made in the middle of a call
+        if self.is_held_by_caller() or not self._lock.acquire(blocking=False):
+            self._seen_calls = _UNUSABLE_COPY  # this copy was made in the middle of a call
         if not self.inheritable:
             self._record = None
         self._create_thread_locks()
@@ -230,8 +239,8 @@ class EngineLock:
         self.forked, self.has_written = True, False
 
 
-def _outdated_error(last: LastWriter) -> StoreError:
-    return forked_error(f"process {last.pid} has written to this engine since the fork")
+def _outdated_error(last_writer: LastWriter) -> StoreError:
+    return forked_error(f"process {last_writer.pid} has written to this engine since the fork")
 
 
 def writing(method: F) -> F:
@@ -258,11 +267,11 @@ def read_only(method: F) -> F:
     return cast(F, locked)
 
 
-def _for_each(step: Callable[[EngineLock], None]) -> None:
+def _for_each_open_lock(step: Callable[[EngineLock], None]) -> None:
     for reference in _OPEN_LOCKS.valuerefs():  # a copy, because other threads can start engines
         if (engine_lock := reference()) is not None:
             step(engine_lock)
 
 
-os.register_at_fork(before=partial(_for_each, EngineLock._before_fork))
-call_after_fork(partial(_for_each, EngineLock._after_fork_in_child))
+os.register_at_fork(before=partial(_for_each_open_lock, EngineLock._before_fork))
+call_after_fork(partial(_for_each_open_lock, EngineLock._after_fork_in_child))

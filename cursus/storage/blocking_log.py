@@ -39,7 +39,8 @@ class BlockingLog:
 
     def __init__(self, loop: CallersLoop, inner: PartitionLog) -> None:
         self.inner = inner
-        self._loop, self._engine_lock = loop, loop.engine_lock
+        self._loop = loop
+        self._engine_lock = loop.engine_lock
 
     @classmethod
     def open(
@@ -63,14 +64,14 @@ class BlockingLog:
         """
         loop = CallersLoop()
         context = LogContext(
-            loop,
-            inline_executor,
-            fs,
-            os.fspath(log_dir),
-            clock,
-            lock,
-            compact_copies,
-            OpenLogs(loop),
+            loop=loop,
+            executor=inline_executor,
+            fs=fs,
+            log_dir=os.fspath(log_dir),
+            clock=clock,
+            lock=lock,
+            compact=compact_copies,
+            open_logs=OpenLogs(loop),
         )
         log = cls(loop, PartitionLog(context, enum_text(topic), partition, settings, found))
         loop.run(log.inner.open())
@@ -222,7 +223,10 @@ class BlockingLog:
                 self._loop.run(self.inner.close())
 
         log = self.inner
-        self._engine_lock.close(close, log.abandon_without_writing, changes=log.next != log.hwm)
+        has_unwritten_records = log.next != log.hwm
+        self._engine_lock.close(
+            close, log.abandon_without_writing, outdates_other_copies=has_unwritten_records
+        )
 
     def __enter__(self) -> Self:
         return self

@@ -48,7 +48,8 @@ def _ignore_destroyed_tasks(loop: asyncio.AbstractEventLoop, context: dict[str, 
 
     Newer Pythons do not list the tasks from before a fork, so they cannot be silenced one by one.
     """
-    if "exception" in context or "task" not in context:
+    is_destroyed_task = "task" in context and "exception" not in context
+    if not is_destroyed_task:
         loop.default_exception_handler(context)
 
 
@@ -80,7 +81,7 @@ class CallersLoop(asyncio.BaseEventLoop):
 
         def run_locked() -> T:
             nonlocal started
-            self.require_free()
+            self.require_runnable()
             started = True
             return self.run_until_complete(work)
 
@@ -93,8 +94,8 @@ class CallersLoop(asyncio.BaseEventLoop):
     def read(self, begin: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run the coroutine from ``begin``, which only reads.
 
-        After a fork, the loop can have writes that belong to another process. So it runs only if
-        the read has to wait for something.
+        Running the loop counts as a write, and after a fork it can have queued writes of another
+        process. So it then runs only for this process's own work, or if the read has to wait.
         """
         engine_lock = self.engine_lock
         if engine_lock.forked and not (engine_lock.is_last_writer and self._has_work()):
@@ -108,7 +109,7 @@ class CallersLoop(asyncio.BaseEventLoop):
             work.close()
         return engine_lock.write(lambda: self.run(begin()))
 
-    def require_free(self) -> None:
+    def require_runnable(self) -> None:
         """Raise an error if the loop is closed, or if the calling thread already runs a loop."""
         if self.is_closed():
             raise StoreError("storage_closed")
@@ -148,7 +149,7 @@ class CallersLoop(asyncio.BaseEventLoop):
         Raises the error that the callback gets. Unlike :meth:`run`, this creates no task, so a
         single request takes half the time. The caller must hold the engine lock.
         """
-        self.require_free()
+        self.require_runnable()
         self._check_running()  # type: ignore[attr-defined]
         outcomes: list[BaseException | None] = []
         events._set_running_loop(self)

@@ -9,9 +9,9 @@ never change, so another process can copy them. The broker then replaces the seg
 The child inherits only stdin and stdout. It ends when its parent ends. Otherwise it could still
 write copies during the next startup of the broker.
 
-An ``Extent`` lists the segments by their base offsets (``bases``); ``gaps`` are those that were
-compacted before. The last record of each *known* producer is kept. In the response, the key
-``read`` stands for a ``ReadError``, and ``system`` for an ``OSError``.
+An ``Extent`` lists the segments by their base offsets (``bases``). The last record of each producer
+that the broker still knows is kept. In the response, the key ``read`` stands for a ``ReadError``,
+and ``system`` for an ``OSError``.
 
 Source: docs/spec/segments.md, section 13.
 """
@@ -63,7 +63,7 @@ def compact_in_a_child(
         "parent": os.getpid(),
         "place": [paths.log_dir, paths.topic, paths.partition],
         "bases": extent.bases,
-        "gaps": sorted(extent.gaps),
+        "gaps": sorted(extent.compacted_bases),
         "active_bytes": extent.active_bytes,
         "settings": asdict(settings),
         "known": None if known_producers is None else [name.hex() for name in known_producers],
@@ -89,7 +89,8 @@ def compact_in_a_child(
 
 def _read_output(descriptor: int, should_stop: ShouldStop) -> bytes:
     """Read the whole output of the child."""
-    poller, output = select.poll(), b""
+    poller = select.poll()
+    output = b""
     poller.register(descriptor, select.POLLIN)
     while True:
         if poller.poll(_POLL_MS):
@@ -107,9 +108,8 @@ def _parse_response(response: dict[str, Any]) -> tuple[CompactionResult, list[Re
         raise ReadError(**response["read"])
     if "system" in response:
         raise OSError(*response["system"])
-    return CompactionResult(**response["result"]), [
-        RewrittenSegment(**item) for item in response["copies"]
-    ]
+    copies = [RewrittenSegment(**fields) for fields in response["copies"]]
+    return CompactionResult(**response["result"]), copies
 
 
 def main() -> None:
@@ -117,7 +117,8 @@ def main() -> None:
     request = json.loads(sys.stdin.buffer.readline())
     _exit_with_parent(request["parent"])
     extent = Extent(tuple(request["bases"]), frozenset(request["gaps"]), request["active_bytes"])
-    paths, settings = PartitionPaths(*request["place"]), LogSettings(**request["settings"])
+    paths = PartitionPaths(*request["place"])
+    settings = LogSettings(**request["settings"])
     names = request.pop("known")
     known_producers = None if names is None else frozenset(map(bytes.fromhex, names))
     response: dict[str, Any]

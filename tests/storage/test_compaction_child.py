@@ -126,7 +126,7 @@ def test_a_child_that_starts_after_its_parent_ended_writes_nothing(tmp_path: Pat
         "parent": 0,
         "place": [str(tmp_path), TOPIC, 0],
         "bases": log.extent.bases,
-        "gaps": sorted(log.extent.gaps),
+        "gaps": sorted(log.extent.compacted_bases),
         "active_bytes": log.extent.active_bytes,
         "settings": asdict(log.settings),
     }

@@ -42,8 +42,8 @@ from cursus.storage.errors import reason
 _SMALL_FILE_BYTES: Final = 64 << 10
 _MAX_MEMORY_BYTES: Final = 64 << 20
 
-#: What a job will change: only the status of a file, its name, or its size to this number.
-Change = Literal["status", "name"] | int
+#: What a job is about to do to a path. An append changes only the status (the size).
+Change = Literal["change_status", "rename_or_remove", "truncate"]
 Opener = Callable[[str], ReadableFile]
 
 
@@ -78,9 +78,9 @@ class Cut:
     ) -> None:
         self._files = files
         self._root = os.path.join(log_dir, "")
-        self._open = opener or files.open_read
-        self._running = running
-        self._descriptors = self._free_descriptors = descriptors
+        self._open_file = opener or files.open_read
+        self._broker_is_running = running
+        self._max_descriptors = self._free_descriptors = descriptors
         self._free_memory = _MAX_MEMORY_BYTES
         self._lock = Lock()
         #: The status of each path at the moment of the cut, or ``None`` if it did not exist.
@@ -89,17 +89,18 @@ class Cut:
         self._preserved: dict[str, ReadableFile | bytes] = {}
         #: The files that :meth:`take` has not returned yet, as an ordered set.
         self._remaining: dict[str, None] = {}
-        #: For each file that :meth:`take` has returned: is it safe from later changes?
-        self._taken: dict[str, bool] = {}
+        #: The files that :meth:`take` has returned, and those of them that no change can harm now.
+        self._taken: set[str] = set()
+        self._safe: set[str] = set()
         #: Directories of deleted topics that could not be removed.
-        self.leftover: Collection[str] = ()
+        self.excluded_directories: Collection[str] = ()
         #: Why the cut has ended, or ``None``.
-        self.ended: str | None = None
+        self.end_reason: str | None = None
 
     @property
-    def crowded(self) -> bool:
+    def is_low_on_descriptors(self) -> bool:
         """Has the cut used half of its descriptors?"""
-        return self.ended is None and 2 * self._free_descriptors < self._descriptors
+        return self.end_reason is None and 2 * self._free_descriptors < self._max_descriptors
 
     def close(self) -> None:
         """Release everything. You can call this twice."""
@@ -107,30 +108,29 @@ class Cut:
             self._end("the cut is closed")
 
     def _end(self, why: str) -> None:
-        self.ended = self.ended or why
+        self.end_reason = self.end_reason or why
         while self._preserved:
-            content = self._preserved.popitem()[1]
+            _, content = self._preserved.popitem()
             if not isinstance(content, bytes):
                 content.close()
 
     # -- for the broker --------------------------------------------------------------------
 
-    def before(self, full_path: str, change: Change) -> None:
-        """Save what a change would destroy. A number is the new size. This never raises."""
+    def prepare_for_change(self, full_path: str, change: Change, new_size: int = 0) -> None:
+        """Save what a change would destroy. This never raises."""
         path = full_path.removeprefix(self._root)
         with self._lock:
-            if self.ended is not None or self._taken.get(path):
+            if self.end_reason is not None or path in self._safe:
                 return
             try:
                 status = self._record_status(path)
                 if status is None or status.type != "file" or path in self._preserved:
                     return
-                # The file is about to be renamed or removed.
-                if change == "name" and path in self._taken:
-                    self._taken[path] = True  # the reader has it open, and no job can reach it now
-                elif change == "name":
+                if change == "rename_or_remove" and path in self._taken:
+                    self._safe.add(path)  # the reader has it open, and no job can reach it now
+                elif change == "rename_or_remove":
                     self._preserve(path, status.size, in_place=False)
-                elif isinstance(change, int) and change < status.size:
+                elif change == "truncate" and new_size < status.size:
                     self._preserve(path, status.size, in_place=True)
             except OSError as error:
                 self._end(f"the broker could not keep {path}: {reason(error)}")
@@ -140,25 +140,21 @@ class Cut:
         if path not in self._statuses:
             is_included = self._is_included(path)
             status = self._files.status(self._root + path) if is_included else None
-            # Such a file vanishes when the broker closes it. A topic can have the same name.
-            is_transient = self._running and os.path.basename(path).startswith(
-                layout.DELETED_WHILE_OPEN
-            )
-            self._statuses[path] = (
-                None if is_transient and status and status.type == "file" else status
-            )
+            if self._broker_is_running and status and _is_deleted_but_open(path, status):
+                status = None
+            self._statuses[path] = status
         return self._statuses[path]
 
     def _is_included(self, path: str) -> bool:
         parts = tuple(path.split("/"))
         kind = layout.classify(parts, directory=False).kind
         # A backup writes its own checksum list.
-        if kind is FileKind.CHECKSUM_LIST or parts[0] in self.leftover:
+        if kind is FileKind.CHECKSUM_LIST or parts[0] in self.excluded_directories:
             return False
         file_class = layout.file_class(kind)
         # This one temporary file announces the truncation of a topic, which startup continues.
         if file_class is FileClass.TEMPORARY and kind is not FileKind.LIFECYCLE_EPOCH_TEMP:
-            return not self._running
+            return not self._broker_is_running
         return file_class is not FileClass.LOCK
 
     def _preserve(self, path: str, size: int, *, in_place: bool) -> None:
@@ -166,22 +162,19 @@ class Cut:
 
         ``in_place`` means that the file itself will be truncated, so a descriptor would not help.
         """
-        if (
-            (in_place or size <= _SMALL_FILE_BYTES)
-            and size <= self._free_memory
-            and path not in self._taken
-        ):
-            with self._open(self._root + path) as file:
+        prefers_memory = in_place or size <= _SMALL_FILE_BYTES
+        if prefers_memory and size <= self._free_memory and path not in self._taken:
+            with self._open_file(self._root + path) as file:
                 self._preserved[path] = content = file.pread(size, 0)
             self._free_memory -= len(content)
         elif in_place:
             self._end(f"the broker shortened {path}")
         elif self._free_descriptors:
-            self._preserved[path] = self._open(self._root + path)
+            self._preserved[path] = self._open_file(self._root + path)
             self._free_descriptors -= 1
         else:
             self._end(
-                f"the broker removed more than the {self._descriptors} files that it can keep "
+                f"the broker removed more than the {self._max_descriptors} files that it can keep "
                 "open; raise its limit of open files"
             )
 
@@ -200,7 +193,11 @@ class Cut:
             statuses = {path: item for path, item in self._statuses.items() if item is not None}
         parents = {os.path.dirname(path) for path in statuses}
         # Sort the entries, and drop the ignored directories in which nothing is listed.
-        statuses = {p: statuses[p] for p in sorted(statuses) if p in parents or not _is_ignored(p)}
+        statuses = {
+            path: statuses[path]
+            for path in sorted(statuses)
+            if path in parents or not _is_ignored(path)
+        }
         self._remaining = {
             path: None for path in reversed(statuses) if statuses[path].type == "file"
         }
@@ -217,8 +214,7 @@ class Cut:
             if isinstance(error, PermissionError) and not _is_ignored(directory):
                 raise
             names = []
-        # ``persisted_partition`` is true for the name of a segment file.
-        if _is_ignored(directory) and not any(map(layout.persisted_partition, names)):
+        if _is_ignored(directory) and not _has_segment_file(names):
             return []  # lost+found or the snapshots of a file system, and not a topic of that name
         subdirectories = []
         for path in (os.path.join(directory, name) for name in names):
@@ -231,7 +227,7 @@ class Cut:
     def take(self) -> CutFile | None:
         """Hand out the next file, or ``None`` after the last one. The caller closes the file.
 
-        Kept files come first, because they use the broker's resources. Raises ``OSError`` and
+        Preserved files come first, because they use the broker's resources. Raises ``OSError`` and
         :class:`CutLostError`.
         """
         with self._lock:
@@ -239,19 +235,18 @@ class Cut:
             if not self._remaining:
                 return None
             content: ReadableFile | bytes
-            kept = bool(self._preserved)
-            if kept:
+            if self._preserved:
                 path, content = self._preserved.popitem()
+                self._safe.add(path)  # memory and removed files cannot change
                 del self._remaining[path]
                 if isinstance(content, bytes):
                     self._free_memory += len(content)
                 else:
                     self._free_descriptors += 1
             else:
-                path = self._remaining.popitem()[0]
-                content = self._open(self._root + path)
-            # Memory and removed files cannot change, so later changes of the name do not matter.
-            self._taken[path] = kept
+                path, _ = self._remaining.popitem()
+                content = self._open_file(self._root + path)
+            self._taken.add(path)
             status = self._statuses[path]
             assert status is not None
             return CutFile(path, status, content)
@@ -260,16 +255,26 @@ class Cut:
         """Confirm that these files were intact until now. Raises :class:`CutLostError`."""
         with self._lock:
             self._require_not_lost()
-            self._taken.update((path, True) for path in paths if path in self._taken)
+            self._safe.update(self._taken.intersection(paths))
 
     def _require_not_lost(self) -> None:
-        if self.ended is not None:
-            raise CutLostError(self.ended)
+        if self.end_reason is not None:
+            raise CutLostError(self.end_reason)
+
+
+def _is_deleted_but_open(path: str, status: FileStatus) -> bool:
+    """Is this a file system's stand-in for a deleted file, which vanishes when it is closed?"""
+    # The directory of a topic can have such a name too.
+    return status.type == "file" and os.path.basename(path).startswith(layout.DELETED_WHILE_OPEN)
 
 
 def _is_ignored(path: str) -> bool:
     """Is this a directory that the broker ignores, such as ``lost+found``?"""
     return layout.is_litter(path, directory=True)
+
+
+def _has_segment_file(names: list[str]) -> bool:
+    return any(map(layout.persisted_partition, names))
 
 
 class _CurrentJob(local):
@@ -291,23 +296,23 @@ class Cuts:
     def __init__(self, files: FileSystem, executor: Executor) -> None:
         self._executor = executor
         self._job = _CurrentJob()
-        self._open: tuple[Cut, ...] = ()
+        self._open_cuts: tuple[Cut, ...] = ()
         self.files: FileSystem = _WatchedFiles(files, self._job)
 
     def begin(self, cut: Cut) -> None:
         """Make now the moment of ``cut``. It can be listed when the running jobs have ended."""
-        self._open = (*self._open, cut)
+        self._open_cuts = (*self._open_cuts, cut)
 
     @property
-    def crowded(self) -> bool:
+    def is_low_on_descriptors(self) -> bool:
         """Should the removal of old segments wait, so that no cut is lost?"""
-        return any(cut.crowded for cut in self._open)
+        return any(cut.is_low_on_descriptors for cut in self._open_cuts)
 
     def submit(self, job: Job, done: DoneCallback) -> None:
         """Pass a job to the executor. The job reports its changes to all cuts that are open now."""
-        if self._open:
-            self._open = tuple(cut for cut in self._open if cut.ended is None)
-            job = partial(self._job.run, self._open, job)
+        if self._open_cuts:
+            self._open_cuts = tuple(cut for cut in self._open_cuts if cut.end_reason is None)
+            job = partial(self._job.run, self._open_cuts, job)
         self._executor(job, done)
 
 
@@ -318,45 +323,45 @@ class _WatchedFiles:
         self._files = files
         self._job = job
 
-    def before(self, path: str, change: Change) -> None:
+    def prepare_for_change(self, path: str, change: Change, new_size: int = 0) -> None:
         for cut in self._job.cuts:
-            cut.before(path, change)
+            cut.prepare_for_change(path, change, new_size)
 
     def create(self, path: str) -> WritableFile:
-        self.before(path, "status")
+        self.prepare_for_change(path, "change_status")
         return _WatchedFile(self._files.create(path), self)
 
     def open(self, path: str) -> WritableFile:
         return _WatchedFile(self._files.open(path), self)
 
     def replace_file(self, path: str, temporary: str, content: bytes) -> None:
-        self.before(temporary, "name")
-        self.before(path, "name")
+        self.prepare_for_change(temporary, "rename_or_remove")
+        self.prepare_for_change(path, "rename_or_remove")
         self._files.replace_file(path, temporary, content)
 
     def rename(self, path: str, target: str) -> None:
-        self.before(path, "name")
-        self.before(target, "name")
+        self.prepare_for_change(path, "rename_or_remove")
+        self.prepare_for_change(target, "rename_or_remove")
         self._files.rename(path, target)
 
     def unlink(self, path: str) -> None:
-        self.before(path, "name")
+        self.prepare_for_change(path, "rename_or_remove")
         self._files.unlink(path)
 
     def make_directory(self, path: str) -> None:
-        self.before(path, "status")
+        self.prepare_for_change(path, "change_status")
         self._files.make_directory(path)
 
     def remove_directory(self, path: str) -> None:
-        self.before(path, "status")
+        self.prepare_for_change(path, "change_status")
         self._files.remove_directory(path)
 
     def change_mode(self, path: str, mode: int) -> None:
-        self.before(path, "status")
+        self.prepare_for_change(path, "change_status")
         self._files.change_mode(path, mode)
 
     def set_modified(self, path: str, mtime_ns: int) -> None:
-        self.before(path, "status")
+        self.prepare_for_change(path, "change_status")
         self._files.set_modified(path, mtime_ns)
 
     def sync_directory(self, path: str) -> None:
@@ -405,15 +410,15 @@ class _WatchedFile:
         self._file.durable = size
 
     def append(self, data: bytes | memoryview) -> int:
-        self._files.before(self.path, "status")
+        self._files.prepare_for_change(self.path, "change_status")
         return self._file.append(data)
 
     def overwrite(self, position: int, data: bytes) -> None:
-        self._files.before(self.path, "status")
+        self._files.prepare_for_change(self.path, "change_status")
         self._file.overwrite(position, data)
 
     def truncate(self, size: int) -> None:
-        self._files.before(self.path, size)
+        self._files.prepare_for_change(self.path, "truncate", new_size=size)
         self._file.truncate(size)
 
     def fsync(self) -> None:

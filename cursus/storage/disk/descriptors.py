@@ -44,4 +44,4 @@ def shares(descriptors: int, wanted_clients: int) -> Shares:
 def needed_for(clients: int) -> int:
     """Return the lowest limit that permits this number of clients."""
     # The inverse of the three quarters in ``shares``, rounded up.
-    return RESERVE + -(-clients * 4 // 3)
+    return RESERVE + (clients * 4 + 2) // 3

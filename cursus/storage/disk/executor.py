@@ -97,7 +97,8 @@ class ThreadExecutor:
 
     def _run_worker(self) -> None:
         """Run jobs in a worker thread, until the executor closes or the thread is too old."""
-        wakeup, retire_at = Lock(), time.monotonic() + _MAX_THREAD_AGE_SECONDS
+        wakeup = Lock()
+        retire_at = time.monotonic() + _MAX_THREAD_AGE_SECONDS
         wakeup.acquire()
         while True:
             with self._lock:

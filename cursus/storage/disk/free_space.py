@@ -51,9 +51,9 @@ class FreeSpaceGuard:
         self._last_read_ns: int | None = None
         #: Number of bytes that must remain free, and number of bytes that can be written before the
         #: free space is read again.
-        self._minimum = self._available = 0
+        self._reserve_bytes = self._available_bytes = 0
         #: Number of permitted bytes that are not on disk yet.
-        self._unwritten = 0
+        self._unwritten_bytes = 0
         self._failure = LoggedFailure()
         #: The size of the largest write refused during a shortage, which ends when it would fit.
         self._largest_refused = 0
@@ -61,16 +61,16 @@ class FreeSpaceGuard:
     def grant(self, required: int) -> None:
         """Permit a write of ``required`` bytes. Raises :class:`WriteRefusedError`.
 
-        Call :meth:`written` when the write has ended.
+        Call :meth:`finish_write` when the write has ended.
         """
         if not self.may_use_reserve:
             self.require(required)
-        self._available -= required
-        self._unwritten += required
+        self._available_bytes -= required
+        self._unwritten_bytes += required
 
-    def written(self, size: int) -> None:
+    def finish_write(self, size: int) -> None:
         """Record that permitted writes of ``size`` bytes are on disk, or have failed."""
-        self._unwritten -= size
+        self._unwritten_bytes -= size
 
     def require(self, required: int) -> None:
         """Raise :class:`WriteRefusedError` if a write of ``required`` bytes is not permitted."""
@@ -84,11 +84,12 @@ class FreeSpaceGuard:
             self.refusals += 1
             text = self._report_unreadable(error)
             raise WriteRefusedError("insufficient_disk_space", text, path=self._log_dir) from error
-        if required > self._available:
+        if required > self._available_bytes:
             self.refusals += 1
             self._largest_refused = max(self._largest_refused, required)
             self._log_shortage()
-            free, minimum = self._available + self._minimum, self._minimum
+            free = self._available_bytes + self._reserve_bytes
+            minimum = self._reserve_bytes
             left = max(free - required, 0)
             raise WriteRefusedError(
                 "insufficient_disk_space",
@@ -110,17 +111,20 @@ class FreeSpaceGuard:
             self._read_free_space(self._clock())
         except OSError as error:
             return self._report_unreadable(error)
-        if not self._enabled or self._available >= min(self._largest_refused, _TYPICAL_WRITE_BYTES):
+        if not self._enabled or self._available_bytes >= min(
+            self._largest_refused, _TYPICAL_WRITE_BYTES
+        ):
             return None
         self._log_shortage()
-        free = self._available + self._minimum
-        required = self._minimum + min(self._largest_refused, _TYPICAL_WRITE_BYTES)
+        free = self._available_bytes + self._reserve_bytes
+        required = self._reserve_bytes + min(self._largest_refused, _TYPICAL_WRITE_BYTES)
         return f"insufficient filesystem headroom: free={free} required={required}"
 
     def _log_shortage(self) -> None:
         self._failure.begin(
             f"writes are refused, because the disk of {self._log_dir} has "
-            f"{self._available + self._minimum:,} free bytes and {self._minimum:,} must stay free; "
+            f"{self._available_bytes + self._reserve_bytes:,} free bytes and "
+            f"{self._reserve_bytes:,} must stay free; "
             "they resume when there is more space"
         )
 
@@ -134,8 +138,9 @@ class FreeSpaceGuard:
     def _read_free_space(self, now: int) -> None:
         """Read the free space from the file system, and compute how much can still be written."""
         free = self._fs.free_bytes(self._log_dir)
-        self._last_read_ns, self._minimum = now, self.reserve()
-        self._available = free - self._minimum - self._unwritten
-        if self._available >= self._largest_refused:
+        self._reserve_bytes = self.reserve()
+        self._last_read_ns = now
+        self._available_bytes = free - self._reserve_bytes - self._unwritten_bytes
+        if self._available_bytes >= self._largest_refused:
             self._largest_refused = 0
             self._failure.end(f"the disk of {self._log_dir} has enough free space again")

@@ -1,6 +1,7 @@
 """File locks that keep two processes from writing to the same log directory or partition.
 
-The engine takes them with ``flock``, on files that are never written and never removed.
+The engine takes them with ``flock``, on files that are never written and never removed. Forked
+processes share such a lock, so they use a :class:`LastWriterRecord` to agree which of them writes.
 
 The existence of a lock file does not mean that it is locked. The kernel holds the lock, and
 releases it when the process ends. The broker does not use POSIX record locks, because a process
@@ -25,6 +26,10 @@ from contextlib import suppress
 from typing import Final, NamedTuple, Protocol, Self
 
 from cursus import layout
+
+#: The indexes of the two integers that :class:`LastWriterRecord` keeps in shared memory.
+_SOLO_CALLS: Final = 0
+_SOLO_ENDED: Final = 1
 
 
 class StorageLockedError(RuntimeError):
@@ -114,13 +119,13 @@ def lock_partition(log_dir: str, topic: str, partition: int) -> FileLock:
 class LastWriter(NamedTuple):
     """The process that wrote last.
 
-    ``calls`` counts the writing calls of all processes so far. ``depth`` counts the forks between
-    the process that started the engine and this process.
+    ``calls`` counts the writing calls of all processes so far. ``fork_depth`` counts the forks
+    between the process that started the engine and this process.
     """
 
     calls: int
     pid: int
-    depth: int
+    fork_depth: int
 
 
 class LastWriterRecord:
@@ -130,10 +135,10 @@ class LastWriterRecord:
     does not inherit them. The first byte is locked during a call. A writer also locks the byte at
     its process ID until it closes the file or ends, which shows the others that it is alive.
 
-    The process that created the record cannot see a fork from C. So it begins in *solo* mode, in
-    which it takes no lock and counts its calls in shared memory (:meth:`count_solo`), until a child
-    calls :meth:`end_solo`. Each side first stores its own value and then loads the other's, so at
-    least one of them notices the other.
+    The process that created the record is not told of a fork from C, but should not need a lock for
+    each call. So it begins in *solo* mode, in which it takes no lock and counts its calls in shared
+    memory (:meth:`count_solo`), until a child calls :meth:`end_solo`. Each side first stores its
+    own value and then loads the other's, so at least one of them notices the other.
     """
 
     _FORMAT: Final = struct.Struct("qqq")
@@ -148,46 +153,48 @@ class LastWriterRecord:
         self.close.atexit = False  # a program can close its engine in an exit handler
         self._locked_pid = 0
         #: The number of solo calls, and whether a child has ended them.
-        self._solo = memoryview(mmap.mmap(-1, 16)).cast("q")
+        self._shared_memory = memoryview(mmap.mmap(-1, 16)).cast("q")
         #: The number of solo calls whose results this process has.
         self._solo_calls = 0
-        self.write(0, 0)
+        self._has_compared_solo_calls = False
+        self.write(calls=0, fork_depth=0)
 
     @property
     def is_shared(self) -> bool:
         """Has a child called :meth:`end_solo`?"""
-        return self._solo[1] != 0
+        return self._shared_memory[_SOLO_ENDED] != 0
 
     def count_solo(self) -> bool:
         """Count a call before it writes. Return False if the call needs the lock after all."""
-        solo = self._solo
-        solo[0] = self._solo_calls = self._solo_calls + 1
-        return not solo[1]
+        shared = self._shared_memory
+        shared[_SOLO_CALLS] = self._solo_calls = self._solo_calls + 1
+        return not shared[_SOLO_ENDED]
 
     def end_solo(self) -> bool:
         """Make the first process take the lock from now on. The caller holds the lock.
 
         Returns False, once, if that process has begun a solo call since the fork.
         """
-        solo = self._solo
-        if not solo[1]:
-            solo[1] = 1
+        shared = self._shared_memory
+        if not shared[_SOLO_ENDED]:
+            shared[_SOLO_ENDED] = 1
             time.sleep(0.001)  # Python has no memory barrier, and a CPU can delay a store
-        # ``solo[0]`` is the shared count of solo calls. -1 means that this process has compared it.
-        seen, self._solo_calls = self._solo_calls, -1
-        return seen in {-1, solo[0]}
+        if self._has_compared_solo_calls:
+            return True
+        self._has_compared_solo_calls = True
+        return self._solo_calls == shared[_SOLO_CALLS]
 
     def read(self) -> LastWriter:
         """Return the last writer."""
         return LastWriter(*self._FORMAT.unpack(os.pread(self._descriptor, self._FORMAT.size, 0)))
 
-    def write(self, calls: int, depth: int) -> None:
+    def write(self, calls: int, fork_depth: int) -> None:
         """Make this process the last writer."""
         pid = os.getpid()
         if self._locked_pid != pid:
             fcntl.lockf(self._descriptor, fcntl.LOCK_EX, 1, pid)
             self._locked_pid = pid
-        os.pwrite(self._descriptor, self._FORMAT.pack(calls, pid, depth), 0)
+        os.pwrite(self._descriptor, self._FORMAT.pack(calls, pid, fork_depth), 0)
 
     def is_other_alive(self, writer: LastWriter) -> bool:
         """Is ``writer`` another process that has neither closed the file nor ended?"""

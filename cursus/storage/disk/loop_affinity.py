@@ -62,11 +62,9 @@ def is_on_loop(loop: Any, executor: object) -> bool:
     if getattr(loop, "_thread_id", None) == get_ident():
         return True
     engine_lock = getattr(loop, "engine_lock", None)
-    return (
-        bool(engine_lock.is_held_by_caller())
-        if engine_lock is not None
-        else _get_running_loop() is loop
-    )
+    if engine_lock is not None:
+        return bool(engine_lock.is_held_by_caller())
+    return _get_running_loop() is loop
 
 
 def require_owner(loop: asyncio.AbstractEventLoop, executor: object) -> None:

@@ -62,10 +62,9 @@ class OpenLogs:
 
     def evict_unused_since(self, timestamp: float) -> None:
         """Close the files of logs that were last used at ``timestamp`` or earlier."""
-        for log in [
-            log for log, last_used in self._last_used.items() if last_used <= timestamp and log.idle
-        ]:
-            self._evict(log)
+        for log, last_used in list(self._last_used.items()):
+            if last_used <= timestamp and log.idle:
+                self._evict(log)
 
     def _evict(self, log: EvictableLog | None) -> None:
         """Start a task that closes the files of ``log``."""

@@ -12,7 +12,7 @@ uses the files at the same time.
 
 If a write fails, every waiting request gets the error. The waiting jobs do not run, because they
 may depend on the lost data. The log then accepts no more work until it is closed and opened again.
-The journal is different: it continues after a failure (``recovers``).
+The journal is different: it continues after a failure.
 
 If a write cannot open its files, nothing is lost, but later requests were checked against its data.
 The write therefore remains in the queue and is tried again after a pause. Until it succeeds, the
@@ -31,10 +31,12 @@ Source: docs/spec/segments.md, sections 6 and 8.
 from __future__ import annotations
 
 import asyncio
+from bisect import insort
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from operator import itemgetter
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from cursus.storage.disk.executor import DoneCallback, Executor, Job, resolve_future
 from cursus.storage.disk.loop_affinity import is_on_loop, require_owner
@@ -44,12 +46,21 @@ Item = TypeVar("Item")
 #: Called with ``None`` when the data is on disk, or with the error.
 DurableCallback = Callable[[BaseException | None], None]
 
+#: Returns the end of a waiting (end, callback).
+_end_of: Final = itemgetter(0)
+
 #: If a write takes less time than this, in seconds, the next write does not wait for clients.
 _FAST_WRITE_SECONDS: Final = 0.0008
 #: The longest time that a write waits for clients, in seconds.
 _MAX_LINGER_SECONDS: Final = 0.003
 #: Seconds between two attempts of a stalled write.
 _RETRY_SECONDS: Final = 0.25
+
+
+class MakeError(Protocol):
+    """Returns the error for the callers of a log that has failed with ``cause``, or is closed."""
+
+    def __call__(self, cause: BaseException | None, nothing_written: bool) -> Exception: ...
 
 
 class _Entry:
@@ -94,12 +105,12 @@ class LogQueue(Generic[Item]):
     ``next`` is the end of the added data, and everything below ``durable`` is on disk. ``failure``
     is the error after which the log accepts no more writes.
 
-    ``write`` writes a list of items, and returns when they are durable. ``unavailable`` converts
-    the error of a job to the error for callers. Its second argument is ``True`` if nothing was
-    written. ``after_job`` is called between two jobs, before callers are notified, so that the
-    event loop can read the state of the files. ``confirmed`` is False if the end of the log may not
-    be on disk, because the previous process may have been killed. The first write then makes it
-    durable, even if the write is empty. If ``retries`` is False, a write fails instead of stalling.
+    ``write`` writes a list of items, and returns when they are durable. ``after_job`` is called
+    between two jobs, before callers are notified, so that the event loop can read the state of the
+    files.
+
+    ``confirmed`` is False if a killed process may have left the end of the log unsynced. The first
+    write then makes it durable, even if the write is empty.
     """
 
     def __init__(
@@ -109,24 +120,24 @@ class LogQueue(Generic[Item]):
         write: Callable[[Sequence[Item]], Any],
         end: int,
         *,
-        unavailable: Callable[[BaseException | None, bool], Exception],
+        make_error: MakeError,
         after_job: Callable[[], None],
-        recovers: bool = False,
+        continues_after_failure: bool = False,
         confirmed: bool = True,
-        retries: bool = False,
+        stalls_on_open_failure: bool = False,
     ) -> None:
         self.next = self.durable = end
         self.failure: BaseException | None = None
         #: The reason why the log is stalled, or ``None``.
         self.stalled: OpenFailedError | None = None
         self.closed = False
-        self._retries = retries
+        self._stalls_on_open_failure = stalls_on_open_failure
         self._loop = loop
         self._executor = executor
         self._write = write
-        self._unavailable = unavailable
+        self._unavailable = make_error
         self._after_job = after_job
-        self._recovers = recovers
+        self._continues_after_failure = continues_after_failure
         self.confirmed = confirmed
         self._entries: deque[_Entry | _Write[Item]] = deque()
         #: The queued write that still accepts items.
@@ -164,7 +175,7 @@ class LogQueue(Generic[Item]):
         if not is_on_loop(self._loop, self._executor):
             require_owner(self._loop, self._executor)
         if self.failure is not None or self.closed or self._truncating:
-            raise self._unavailable(self.failure, True)
+            raise self._unavailable(self.failure, nothing_written=True)
         if self.stalled is not None:
             raise _copy_error(self.stalled)
 
@@ -191,10 +202,12 @@ class LogQueue(Generic[Item]):
         """
         require_owner(self._loop, self._executor)
         write = self._open_write
-        if write is None or end <= write.end - len(write.items):
+        if write is None:
             return False
-        # A negative index: the item with ``end == write.end`` is the last one.
-        write.items[end - write.end - 1] = item
+        write_start = write.end - len(write.items)
+        if end <= write_start:
+            return False
+        write.items[end - write_start - 1] = item
         return True
 
     def _begin_write(self) -> _Write[Item]:
@@ -213,7 +226,7 @@ class LogQueue(Generic[Item]):
             self._loop.call_soon(callback, None)
             return
         if self.failure is not None:
-            self._loop.call_soon(callback, self._unavailable(self.failure, False))
+            self._loop.call_soon(callback, self._unavailable(self.failure, nothing_written=False))
             return
         if end <= self.durable and self.stalled is not None:
             self._loop.call_soon(callback, _copy_error(self.stalled))
@@ -221,13 +234,10 @@ class LogQueue(Generic[Item]):
         # The data is from before startup, and may not be on disk. An empty write syncs it.
         if end <= self.durable and self._open_write is None:
             self._begin_write()
-        if not self._waiting or self._waiting[-1][0] <= end:
+        if not self._waiting or _end_of(self._waiting[-1]) <= end:
             self._waiting.append((end, callback))
         else:  # a repeated request waits until earlier data is on disk
-            index = len(self._waiting)
-            while index and self._waiting[index - 1][0] > end:
-                index -= 1
-            self._waiting.insert(index, (end, callback))
+            insort(self._waiting, (end, callback), key=_end_of)
 
     async def until_durable(self, end: int) -> None:
         """Wait until everything below ``end`` is on disk. Raises an error if the write fails."""
@@ -243,7 +253,7 @@ class LogQueue(Generic[Item]):
         self.refuse_if_unavailable()
         return await self._submit(_Entry(job, self._loop.create_future(), fatal=fatal))
 
-    async def between_jobs(self) -> None:
+    async def wait_for_running_jobs(self) -> None:
         """Wait until no job is running."""
         while (job := self.running_job()) is not None:
             await job
@@ -294,7 +304,8 @@ class LogQueue(Generic[Item]):
             job: Job = partial(self._write, entry.items)
             done: DoneCallback = partial(self._on_write_done, entry)
         else:
-            job, done = entry.job, partial(self._on_job_done, entry)
+            job = entry.job
+            done = partial(self._on_job_done, entry)
         self._entries.popleft()
         self._busy = True
         self._executor(job, done)
@@ -312,8 +323,8 @@ class LogQueue(Generic[Item]):
 
     def _mark_idle(self) -> None:
         self._busy = False
-        watching, self._job_waiters = self._job_waiters, []
-        for future in watching:
+        job_waiters, self._job_waiters = self._job_waiters, []
+        for future in job_waiters:
             resolve_future(future, None, None)
 
     def _on_write_done(
@@ -322,7 +333,7 @@ class LogQueue(Generic[Item]):
         """Handle the end of a write job, and decide how long the next write waits for clients."""
         self._mark_idle()
         self.stalled = None
-        if isinstance(error, OpenFailedError) and self._retries and not self.closed:
+        if isinstance(error, OpenFailedError) and self._stalls_on_open_failure and not self.closed:
             self._stall(write, error)
         elif error is not None:
             self._fail(error)
@@ -348,21 +359,23 @@ class LogQueue(Generic[Item]):
             self._entries.remove(job)
             resolve_future(job.future, None, _copy_error(error))
         self._truncating = False
-        if write.items:  # an empty write only confirms the log, and the next reader repeats it
+        if write.items:  # an empty write only syncs the log, and the next reader repeats it
             self.stalled = error
             self._entries.appendleft(write)
             self._timer = self._loop.call_later(_RETRY_SECONDS, self._resume)
         self._after_job()
-        while self._waiting and self._waiting[0][0] <= self.durable:
-            self._notify(self._waiting.popleft()[1], _copy_error(error))
+        while self._waiting and _end_of(self._waiting[0]) <= self.durable:
+            _, callback = self._waiting.popleft()
+            self._notify(callback, _copy_error(error))
 
     def _advance(self, end: int) -> None:
         """Record that everything below ``end`` is on disk, and notify the waiting callers."""
         self.durable = end
         self.confirmed = True
         self._after_job()
-        while self._waiting and self._waiting[0][0] <= end:
-            self._notify(self._waiting.popleft()[1], None)
+        while self._waiting and _end_of(self._waiting[0]) <= end:
+            _, callback = self._waiting.popleft()
+            self._notify(callback, None)
 
     def _on_job_done(self, entry: _Entry, result: Any, error: BaseException | None) -> None:
         """Handle the end of a job that is not a write."""
@@ -373,10 +386,10 @@ class LogQueue(Generic[Item]):
                 self.next = self.durable = entry.truncates_to
             elif not isinstance(error, WriteRefusedError):
                 entry.fatal = True
-        repeatable = self._retries and isinstance(error, OpenFailedError)
-        if error is not None and entry.fatal and not repeatable:
+        can_retry = self._stalls_on_open_failure and isinstance(error, OpenFailedError)
+        if error is not None and entry.fatal and not can_retry:
             self._fail(error)
-            error = self._unavailable(error, False)
+            error = self._unavailable(error, nothing_written=False)
         else:
             self._after_job()
         resolve_future(entry.future, result, error)
@@ -391,7 +404,7 @@ class LogQueue(Generic[Item]):
         if isinstance(error, OpenFailedError):
             error = error.__cause__ or error
         # The lost items keep their positions, so that the log can continue after them.
-        if self._recovers:
+        if self._continues_after_failure:
             self.durable = self.next
         else:
             self.failure = error
@@ -404,10 +417,10 @@ class LogQueue(Generic[Item]):
             if isinstance(entry, _Entry) and entry.closes:
                 self._entries.append(entry)
         for _, callback in waiting:
-            self._notify(callback, self._unavailable(error, False))
+            self._notify(callback, self._unavailable(error, nothing_written=False))
         for entry in entries:
             if isinstance(entry, _Entry) and not entry.closes:
-                resolve_future(entry.future, None, self._unavailable(error, False))
+                resolve_future(entry.future, None, self._unavailable(error, nothing_written=False))
 
     def _notify(self, callback: DurableCallback, error: Exception | None) -> None:
         """Notify a caller. An exception in its callback must not stop the log."""

@@ -13,9 +13,9 @@ of the log permits these gaps. It is durable before the new log replaces the old
 payload is an ordinary value here, not a tombstone. The latest record of each producer also remains,
 because it contains the producer's last sequence, until the broker has forgotten the producer.
 
-An ``Extent`` lists the segments: ``bases`` has their base offsets, of which the last is active, and
-``gaps`` has those that were compacted before. The *marker* is a small file beside a compacted log,
-with the size of this log in its name. The *dirty ratio* is the superseded share of the bytes.
+An ``Extent`` lists the segments: ``bases`` has their base offsets, of which the last is active. The
+*marker* is a small file beside a compacted log, with the size of this log in its name. The *dirty
+ratio* is the superseded share of the bytes.
 
 Source: docs/spec/segments.md, section 13; docs/spec/README.md, decisions 93 and 97.
 """
@@ -46,7 +46,9 @@ ReadSegment = Callable[[int], Iterable[Frame]]
 #: The IDs of the producers that the broker knows, or ``None`` if it has forgotten none.
 KnownProducers = frozenset[bytes] | None
 #: The offset of a record, the base offset of its segment, and the size of its frame.
+#: A plain tuple, because one is created for every record.
 _Location = tuple[int, int, int]
+_OFFSET: Final = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,12 +84,13 @@ def result_if_still_skipped(
 
     The result is ``None`` if so many producers were forgotten since that there may be work.
     """
-    held = last_result.held_bytes.items() if known_producers is not None else ()
-    released = sum(
-        size for name, size in held if bytes.fromhex(name) not in (known_producers or ())
-    )
+    released_bytes = 0
+    if known_producers is not None:
+        for producer_hex, size in last_result.held_bytes.items():
+            if bytes.fromhex(producer_hex) not in known_producers:
+                released_bytes += size
     reason = _reason_to_skip(
-        last_result.removable_bytes + released, last_result.bytes_before, settings
+        last_result.removable_bytes + released_bytes, last_result.bytes_before, settings
     )
     return replace(last_result, skipped_reason=reason) if reason else None
 
@@ -122,42 +125,49 @@ class CompactionScan:
     producer.
     """
 
-    known: KnownProducers = None
+    known_producers: KnownProducers = None
     records: int = 0
     size: int = 0
     removable: dict[int, int] = field(default_factory=dict)
     held: dict[bytes, int] = field(default_factory=dict)
     #: The latest record of each key.
-    _keys: dict[bytes, _Location] = field(default_factory=dict)
-    _producers: dict[bytes, _LatestRecord] = field(default_factory=dict)
+    _latest_by_key: dict[bytes, _Location] = field(default_factory=dict)
+    _latest_by_producer: dict[bytes, _LatestRecord] = field(default_factory=dict)
 
     def add(self, base: int, frame: Frame) -> None:
         """Add the next record. Records must be added in the order of the log."""
-        record, size = frame.record, len(frame.data)
+        record = frame.record
+        size = len(frame.data)
         self.records += 1
         self.size += size
         key = record.key if is_ordinary_keyed(record) else None
         if key is not None:
-            previous = self._keys.get(key)
-            if previous is None or record.offset > previous[0]:
+            location = (record.offset, base, size)
+            previous = self._latest_by_key.get(key)
+            if previous is None:
+                self._latest_by_key[key] = location
+            elif record.offset > previous[_OFFSET]:
                 self._supersede(previous)
-                self._keys[key] = (record.offset, base, size)
+                self._latest_by_key[key] = location
             else:  # if segments overlap, the record with the higher offset is newer
-                self._supersede((record.offset, base, size))
-        if record.producer_id and (self.known is None or record.producer_id in self.known):
-            latest = self._producers.get(record.producer_id)
+                self._supersede(location)
+        if record.producer_id and (
+            self.known_producers is None or record.producer_id in self.known_producers
+        ):
+            latest = self._latest_by_producer.get(record.producer_id)
             if latest is None or record.offset > latest.offset:
-                self._producers[record.producer_id] = _LatestRecord(record.offset, base, size, key)
+                self._latest_by_producer[record.producer_id] = _LatestRecord(
+                    record.offset, base, size, key
+                )
 
-    def _supersede(self, location: _Location | None) -> None:
-        if location is not None:
-            _, base, size = location
-            self.removable[base] = self.removable.get(base, 0) + size
+    def _supersede(self, location: _Location) -> None:
+        _, base, size = location
+        self.removable[base] = self.removable.get(base, 0) + size
 
     def finish(self) -> None:
-        """Move the size of each known producer's last record from ``removable`` to ``held``."""
-        for name, latest in self._producers.items():
-            if latest.key is not None and self._keys[latest.key][0] != latest.offset:
+        """Count the last record of each known producer as held instead of removable."""
+        for name, latest in self._latest_by_producer.items():
+            if latest.key is not None and self._latest_by_key[latest.key][_OFFSET] != latest.offset:
                 self.removable[latest.base] -= latest.size
                 self.held[name] = latest.size
         self.removable = {base: size for base, size in self.removable.items() if size}
@@ -168,9 +178,12 @@ class CompactionScan:
         The log must contain a newer value for the record's key. If the broker knows the record's
         producer, the log must also contain a newer record from the same producer.
         """
-        if not is_ordinary_keyed(record) or self._keys[record.key][0] == record.offset:
+        if (
+            not is_ordinary_keyed(record)
+            or self._latest_by_key[record.key][_OFFSET] == record.offset
+        ):
             return False
-        latest = self._producers.get(record.producer_id)
+        latest = self._latest_by_producer.get(record.producer_id)
         return latest is None or latest.offset != record.offset
 
 
@@ -239,14 +252,15 @@ def rewrite(
     if status is None:
         raise FileNotFoundError(paths.log(base))
     remove_temporaries(fs, paths, base)
-    log_path, index_path, _ = _temporary_paths(paths, base, 0)
+    log_path, index_path, _ = _temporary_paths(paths, base, size=0)
     with fs.create(log_path) as log, fs.create(index_path) as index:
         removed = _copy_live_records(log, index, frames, scan, sizes)
         log.fsync()
         index.fsync()
         size = log.size
     fs.set_modified(log_path, status.mtime_ns)
-    with fs.create(_temporary_paths(paths, base, size)[2]) as marker:
+    _, _, marker_path = _temporary_paths(paths, base, size)
+    with fs.create(marker_path) as marker:
         marker.append(compaction_marker.encode())
         marker.fsync()
     return RewrittenSegment(base, size, removed, status.mode)
@@ -277,7 +291,8 @@ def _copy_live_records(
         chunk_bytes += len(frame.data)
         if chunk_bytes >= _CHUNK_BYTES:
             log.append(b"".join(chunk))
-            chunk, chunk_bytes = [], 0
+            chunk = []
+            chunk_bytes = 0
     if chunk:
         log.append(b"".join(chunk))
     if entries:
@@ -318,7 +333,8 @@ def compact_copies(
 
     scan = scan_segments(closed_bases, read, known_producers)
     for previous, base in pairwise(extent.bases):
-        if base in missing:  # a marker before a deleted segment would make its loss look intended
+        # Leave the segment before a lost one alone. Its marker would make the gap look intended.
+        if base in missing:
             scan.removable.pop(previous, None)
     unchanged = CompactionResult(
         segments_scanned=len(closed_bases),
@@ -326,12 +342,13 @@ def compact_copies(
         bytes_before=scan.size,
         bytes_after=scan.size,
     )
-    superseded = sum(scan.removable.values())
-    if reason := _reason_to_skip(superseded, scan.size, settings):
+    superseded_bytes = sum(scan.removable.values())
+    if reason := _reason_to_skip(superseded_bytes, scan.size, settings):
         held = {name.hex(): size for name, size in scan.held.items()}
-        return replace(
-            unchanged, skipped_reason=reason, removable_bytes=superseded, held_bytes=held
-        ), []
+        skipped = replace(
+            unchanged, skipped_reason=reason, removable_bytes=superseded_bytes, held_bytes=held
+        )
+        return skipped, []
     copies: list[RewrittenSegment] = []
     sizes = IndexSizes(settings.log_index_size_bytes, settings.log_index_interval_bytes)
     try:
@@ -375,7 +392,8 @@ def replace_segment(
     ``on_replaced`` is called when the new log has replaced the old one. Returns a warning if the
     directory could not be synced at the end.
     """
-    log, index = paths.log(rewritten.base), paths.index(rewritten.base)
+    log = paths.log(rewritten.base)
+    index = paths.index(rewritten.base)
     new_log, new_index, new_marker = _temporary_paths(paths, rewritten.base, rewritten.size)
     fs.rename(new_marker, paths.marker(rewritten.base, rewritten.size))
     fs.sync_directory(paths.directory)
@@ -399,13 +417,17 @@ def remove_empty_segments(
 ) -> None:
     """Remove emptied segments and outdated markers, which would otherwise grow with every roll.
 
-    An empty segment goes only after a compacted one, whose marker then explains its offsets. So the
-    first segment stays, and shows that the log has not lost its beginning. ``on_removed`` is called
-    with the base offset of each removed segment. Raises ``OSError``.
+    An empty segment is removed only if it follows a compacted one, whose marker permits the gap. So
+    the first segment stays, and shows that the log has not lost its beginning. ``on_removed`` is
+    called with the base offset of each removed segment. Raises ``OSError``.
     """
     # After a failed sync, a crash could restore a log that needs its outdated marker.
     fs.sync_directory(paths.directory)
-    sizes = {base: status.size for base in extent.gaps if (status := fs.status(paths.log(base)))}
+    sizes = {
+        base: status.size
+        for base in extent.compacted_bases
+        if (status := fs.status(paths.log(base)))
+    }
     emptied = [
         base
         for previous, base in pairwise(extent.bases)
@@ -419,15 +441,21 @@ def remove_empty_segments(
         del sizes[base]
     if emptied:
         fs.sync_directory(paths.directory)
-    compacted = {*sizes, *emptied}
+    _remove_outdated_markers(fs, paths, {*sizes, *emptied}, sizes)
+
+
+def _remove_outdated_markers(
+    fs: FileSystem, paths: PartitionPaths, bases: set[int], log_sizes: Mapping[int, int]
+) -> None:
+    """Remove the markers of these segments that do not match the current size of their log."""
     outdated = []
     for name in fs.list_directory(paths.directory):
         file = layout.classify((paths.topic, name), directory=False)
         is_own_marker = (
             file.kind is FileKind.COMPACTION_MARKER and file.partition == paths.partition
         )
-        # ``file.number`` is the log size in the marker's name.
-        if is_own_marker and file.base in compacted and sizes.get(file.base or 0) != file.number:
+        size_in_name = file.number
+        if is_own_marker and file.base in bases and log_sizes.get(file.base or 0) != size_in_name:
             outdated.append(paths.file(name))
     _remove_files(fs, paths, outdated)
 

@@ -105,20 +105,20 @@ class PartitionFiles:
         self._open_logs = open_logs
         self.sizes = index_sizes(settings)
         #: Is this ``__consumer_offsets``? Its index is synced with every write.
-        self._internal = paths.topic == layout.INTERNAL_TOPIC
-        #: Did startup find no log, and has the log been synced since startup?
-        self._is_new, self._synced_since_startup = state is None, False
+        self._is_offsets_topic = paths.topic == layout.INTERNAL_TOPIC
+        self._is_new = state is None
+        self._synced_since_startup = False
         self._active: ActiveSegment | None = None
         self._lock: HeldLock | None = None
         #: True if an operation has failed halfway, so that nothing more may be written.
         self._broken = False
         #: True if a new segment may exist in part. It must be completed before the next write.
-        self._rolling = False
+        self._roll_unfinished = False
         state = state or LogState(paths.topic, paths.partition)
         #: The base offsets of all segments, and of the compacted ones, whose offsets can have gaps.
-        self._bases, self._gaps = state.bases, state.gaps
+        self._bases, self._compacted_bases = state.bases, state.gaps
         #: The offset of the next record, and the size of the active log in bytes.
-        self._next, self._size = state.next_offset, state.size
+        self._next, self._active_bytes = state.next_offset, state.size
         #: When the active segment began, or ``None`` until it is first opened. A file system may
         #: not know this time, so it is kept while the files are closed.
         self._began_ns: int | None = None
@@ -133,8 +133,8 @@ class PartitionFiles:
     def extent(self) -> Extent:
         """Return the current files of the log."""
         if self._active is not None:
-            self._size = self._active.log.size
-        return Extent(self._bases, self._gaps, self._size)
+            self._active_bytes = self._active.log.size
+        return Extent(self._bases, self._compacted_bases, self._active_bytes)
 
     def began_ns(self) -> int:
         """Return the time from which the age of the active segment is measured.
@@ -163,7 +163,7 @@ class PartitionFiles:
         """
         if self._active is None:
             self._open()
-        if self._rolling:
+        if self._roll_unfinished:
             with self._broken_on_error():
                 self._roll(self._next)
 
@@ -208,7 +208,7 @@ class PartitionFiles:
         if status is None and self._is_new:
             self._began_ns = self._clock()
             return create_segment(self.fs, self.paths, base, self.sizes)
-        if status is None or status.size != self._size:
+        if status is None or status.size != self._active_bytes:
             raise RefusedError(
                 "file_changed_while_reading",
                 "the active log is not the one that was judged, or that was closed",
@@ -250,7 +250,7 @@ class PartitionFiles:
         try:
             if not self._broken:
                 with self._broken_on_error():
-                    self.extent()
+                    self._active_bytes = active.log.size
                     active.sync_index()
         finally:
             self._active = None
@@ -284,7 +284,7 @@ class PartitionFiles:
             self._active.sync_log()
             # If the clock was set back, the age counts from now instead of from the future.
             self._began_ns = min(self.began_ns(), self._clock())
-            if self._internal:
+            if self._is_offsets_topic:
                 self._active.sync_index()
         if self._open_logs.is_over_limit:
             self.release_files()
@@ -306,9 +306,9 @@ class PartitionFiles:
         assert old is not None
         old.sync_log()
         old.index.fsync()
-        if self._rolling:
+        if self._roll_unfinished:
             discard(self.fs, self.paths.log(base))
-        self._rolling = True
+        self._roll_unfinished = True
         with self._retryable(_RETRYABLE_ERRORS):
             new = create_segment(self.fs, self.paths, base, self.sizes)
         try:
@@ -317,7 +317,9 @@ class PartitionFiles:
         except BaseException:
             new.close()
             raise
-        self._active, self._rolling, self._began_ns = new, False, self._clock()
+        self._active = new
+        self._roll_unfinished = False
+        self._began_ns = self._clock()
         self._bases = (*self._bases, base)
         old.close()
 
@@ -360,7 +362,7 @@ class PartitionFiles:
 
     def _mark_compacted(self, base: int) -> None:
         """Record that a segment was compacted, so that its offsets can have gaps."""
-        self._gaps |= {base}
+        self._compacted_bases |= {base}
 
     def truncate(self, offset: int) -> None:
         """Remove every record from ``offset`` onwards.
@@ -371,9 +373,9 @@ class PartitionFiles:
         """
         self.open()
         index = bisect_right(self._bases, offset) - 1
-        target, later_bases = self._bases[index], self._bases[index + 1 :]
-        for base in (target, *later_bases):
-            if base in self._gaps:
+        target_base, later_bases = self._bases[index], self._bases[index + 1 :]
+        for base in (target_base, *later_bases):
+            if base in self._compacted_bases:
                 name = layout.segment_log(self.paths.partition, base)
                 raise WriteRefusedError(
                     "truncate_compacted_segment",
@@ -382,7 +384,7 @@ class PartitionFiles:
                 )
         active = self._active
         assert active is not None
-        size = size_below_offset(self.fs, self.paths, self.extent(), target, offset)
+        size = size_below_offset(self.fs, self.paths, self.extent(), target_base, offset)
         with self._broken_on_error():
             active.sync_log()
             active.index.fsync()
@@ -390,19 +392,19 @@ class PartitionFiles:
             active.close()
             try:
                 drop_tail(
-                    self.fs, self.paths, list(later_bases), target, size, self._forget_segment
+                    self.fs, self.paths, list(later_bases), target_base, size, self._forget_segment
                 )
-                self._active = self._reopen_segment(target)
+                self._active = self._reopen_segment(target_base)
                 self.fs.sync_directory(self.paths.directory)
             finally:  # the remaining segments can still be read after an error
                 status = self.fs.status(self.paths.log(self._bases[-1]))
-                self._size = status.size if status is not None else 0
+                self._active_bytes = status.size if status is not None else 0
             self._next = offset
 
     def _forget_segment(self, base: int) -> None:
         """Record that a segment no longer belongs to the log."""
         self._bases = tuple(other for other in self._bases if other != base)
-        self._gaps -= {base}
+        self._compacted_bases -= {base}
 
     def _broken_on_error(self) -> _BrokenOnError:
         return _BrokenOnError(self)

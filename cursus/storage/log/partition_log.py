@@ -14,10 +14,9 @@ the next added record will get.
 
 After a failed write or fsync, the log accepts no writes until it is opened again.
 
-In an ``Extent``, ``bases`` has the base offsets of the segments, of which the last is active, and
-``gaps`` has those of the compacted ones. A *frame* is a stored record with its length. A write is
-*stalled* while it cannot open its files and is being retried. The *reserve* is the disk space that
-ordinary writes must leave free.
+In an ``Extent``, ``bases`` has the base offsets of the segments, of which the last is active. A
+*frame* is a stored record with its length. A write is *stalled* while it cannot open its files and
+is being retried. The *reserve* is the disk space that ordinary writes must leave free.
 
 Source: docs/spec/segments.md, sections 6 to 9, 11 to 13, 15 and 16.
 """
@@ -66,7 +65,7 @@ from cursus.storage.log.compaction import (
     result_if_still_skipped,
 )
 from cursus.storage.log.partition_files import PartitionFiles
-from cursus.storage.log.read import Extent, out_of_range, read
+from cursus.storage.log.read import Extent, out_of_range_error, read
 from cursus.storage.log.retention import RetentionResult
 from cursus.storage.log.segment_files import PartitionPaths, PendingFrames
 from cursus.storage.log.segment_reader import Frame
@@ -136,9 +135,9 @@ class PartitionLog:
         self._on_durable = on_durable
         self._readers = 0
         #: A future that is done when the last read ends, or ``None`` if no caller needs it.
-        self._last_read: asyncio.Future[None] | None = None
+        self._reads_done: asyncio.Future[None] | None = None
         #: While a compaction copies segments, a future that is done when it has finished.
-        self._copying: asyncio.Future[None] | None = None
+        self._compaction_done: asyncio.Future[None] | None = None
         self._closing = False
         #: The input and the result of the last compaction pass that had nothing to do.
         self._last_skipped_compaction: tuple[Extent, LogSettings, CompactionResult] | None = None
@@ -149,11 +148,11 @@ class PartitionLog:
         self.before_removal: Callable[[int], Awaitable[bool]] | None = None
         #: Number of segments that compaction has replaced.
         self.compacted = 0
-        self._stall, self._failed = LoggedFailure(), LoggedFailure()
+        self._logged_stall, self._logged_failure = LoggedFailure(), LoggedFailure()
         #: The paths of the deleted logs that were reported.
-        self._missing: set[str] = set()
+        self._reported_missing: set[str] = set()
         #: The end and the size of each permitted write that is not on disk yet.
-        self._granted: deque[tuple[int, int]] = deque()
+        self._space_grants: deque[tuple[int, int]] = deque()
         self._space = context.space or FreeSpaceGuard(
             context.fs,
             context.log_dir,
@@ -166,11 +165,11 @@ class PartitionLog:
             context.executor,
             self._files.write,
             state.next_offset if state is not None else 0,
-            unavailable=self._unavailable,
+            make_error=self._make_unavailable_error,
             after_job=self._after_job,
             confirmed=state is None or not state.size,
             # A script would wait for ever, because nothing else runs that could free a descriptor.
-            retries=context.executor is not inline_executor,
+            stalls_on_open_failure=context.executor is not inline_executor,
         )
 
     # -- offsets -----------------------------------------------------------------------------
@@ -219,7 +218,7 @@ class PartitionLog:
     @property
     def idle(self) -> bool:
         """True if no job is running or waiting, and no read or compaction is in progress."""
-        return self._queue.idle and not self._readers and self._copying is None
+        return self._queue.idle and not self._readers and self._compaction_done is None
 
     @property
     def settings(self) -> LogSettings:
@@ -240,7 +239,8 @@ class PartitionLog:
         were added.
         """
         self._queue.refuse_if_unavailable()
-        first, count = self._queue.next, len(records)
+        first = self._queue.next
+        count = len(records)
         if not count:
             return first
         if first + count > layout.MAX_OFFSET:
@@ -252,10 +252,11 @@ class PartitionLog:
     def add_frames(self, frames: RecordFrames) -> int:
         """Collect encoded frames, whose offsets begin at ``next``. See :meth:`add`."""
         self._queue.refuse_if_unavailable()
-        first, count = self._queue.next, len(frames)
+        first = self._queue.next
+        count = len(frames)
         if first + count > layout.MAX_OFFSET:
             raise self._offsets_exhausted_error(count)
-        return self._enqueue(PendingFrames(frames, first, count, len(frames.data), True))
+        return self._enqueue(PendingFrames(frames, first, count, len(frames.data), batch=True))
 
     def require_free_space(self, size: int) -> None:
         """Raise the error that :meth:`add` would raise now for records of ``size`` bytes."""
@@ -277,7 +278,7 @@ class PartitionLog:
         entries = frames.size // self._files.sizes.step + 1 if frames.batch else 1
         size = frames.size + ENTRY_BYTES * entries
         self._space.grant(size)
-        self._granted.append((frames.first + frames.count, size))
+        self._space_grants.append((frames.first + frames.count, size))
         return self._queue.add(frames, frames.count)
 
     def _offsets_exhausted_error(self, count: int) -> WriteRefusedError:
@@ -294,42 +295,49 @@ class PartitionLog:
         await self._queue.until_durable(end)
 
     def _after_job(self) -> None:
-        """Update the extent. The queue calls this method between two jobs."""
+        """Take over the results of a job. The queue calls this method between two jobs."""
         self.extent = self._files.extent()
         if self._files.is_open:
             self._context.open_logs.mark_used(self)
         else:
             self._context.open_logs.mark_closed(self)
-        queue, granted = self._queue, self._granted
-        while granted and (granted[0][0] <= queue.durable or queue.failure is not None):
-            self._space.written(granted.popleft()[1])
-        if queue.failure or queue.stalled or self._stall.problem:
+        queue, grants = self._queue, self._space_grants
+        while grants:
+            end, size = grants[0]
+            if end > queue.durable and queue.failure is None:
+                break
+            grants.popleft()
+            self._space.finish_write(size)
+        if queue.failure or queue.stalled or self._logged_stall.problem:
             self._log_write_state()
         if self._on_durable is not None:
             self._on_durable(queue.durable)
 
     def _log_write_state(self) -> None:
         """Log a stall or a failure, and the end of a stall."""
-        queue, name = self._queue, f"topic {self.topic}, partition {self.partition}"
+        queue = self._queue
+        name = f"topic {self.topic}, partition {self.partition}"
         if queue.stalled is not None:
-            self._stall.begin(f"{queue.stalled.message}; the broker keeps trying")
+            self._logged_stall.begin(f"{queue.stalled.message}; the broker keeps trying")
         elif queue.failure is None:
-            self._stall.end(f"{name}, accepts writes again")
+            self._logged_stall.end(f"{name}, accepts writes again")
         else:
-            self._failed.begin(f"{name}, accepts no writes until a restart: {queue.failure}")
+            self._logged_failure.begin(
+                f"{name}, accepts no writes until a restart: {queue.failure}"
+            )
 
     def _report_missing(self, paths: Sequence[str]) -> None:
         """Log once for each log file that another program has removed."""
-        unreported = [path for path in paths if path not in self._missing]
+        unreported = [path for path in paths if path not in self._reported_missing]
         if unreported and not (self._closing or self.closed):
-            self._missing.update(unreported)
-            # The text is empty if only one file is missing.
-            more = f" and {counted(len(unreported) - 1, 'later segment')}" * (len(unreported) > 1)
+            self._reported_missing.update(unreported)
+            first_path, *later_paths = unreported
+            more = f" and {counted(len(later_paths), 'later segment')}" if later_paths else ""
             _logger.error(
                 "another program has deleted %s%s, so consumers that need these records fail. "
                 "Stop the broker, and run `inspect-db verdict` with --config, and with "
                 "--fill-from for each backup",
-                unreported[0],
+                first_path,
                 more,
             )
 
@@ -379,21 +387,21 @@ class PartitionLog:
         the files during the read, ``job`` runs again. Raises the same errors as :meth:`read`.
         """
         if self._queue.closed:
-            raise self._unavailable(None, True)
+            raise self._make_unavailable_error(None, nothing_written=True)
         await self.confirm()
         limit = self.hwm if end is None else min(end, self.hwm)
         self._readers += 1
         try:
             while True:
                 if not self.log_start <= offset <= self.next:
-                    raise out_of_range(offset, self.log_start, self.next)
+                    raise out_of_range_error(offset, self.log_start, self.next)
                 extent = self.extent
                 work = partial(job, self._context.fs, self._files.paths, extent, offset, limit)
                 try:
                     result: T = await self.run_concurrently(work)
                     return result
                 except (ReadError, OSError) as error:
-                    await self._queue.between_jobs()
+                    await self._queue.wait_for_running_jobs()
                     if self._has_same_closed_segments(extent):
                         if isinstance(error, FileNotFoundError) and error.filename:
                             self._report_missing([error.filename])
@@ -401,13 +409,16 @@ class PartitionLog:
                     # The files were replaced or removed during the read, so read again.
         finally:
             self._readers -= 1
-            if not self._readers and self._last_read is not None:
-                self._last_read.set_result(None)
-                self._last_read = None
+            if not self._readers and self._reads_done is not None:
+                self._reads_done.set_result(None)
+                self._reads_done = None
 
     def _has_same_closed_segments(self, extent: Extent) -> bool:
         current = self.extent
-        return current.bases[: len(extent.bases)] == extent.bases and current.gaps == extent.gaps
+        return (
+            current.bases[: len(extent.bases)] == extent.bases
+            and current.compacted_bases == extent.compacted_bases
+        )
 
     async def confirm(self) -> None:
         """Sync the records that are in the log, before a consumer reads any of them.
@@ -449,16 +460,17 @@ class PartitionLog:
 
         Return False if the active segment is empty.
         """
-        before = self.extent.bases[-1]
+        old_active_base = self.extent.bases[-1]
         await self._queue.run_exclusive(self._files.roll, fatal=True)
-        return self.extent.bases[-1] != before
+        return self.extent.bases[-1] != old_active_base
 
     async def roll_if_old(self) -> bool:
         """Begin a new segment if the active one is old enough."""
         if not (self.extent.active_bytes and self.writable):
             return False
         began_ns: int = await self.run_concurrently(self._files.began_ns)
-        size, age = self.extent.active_bytes, self._context.clock() - began_ns
+        size = self.extent.active_bytes
+        age = self._context.clock() - began_ns
         return has_to_close(self._settings, size, age) and await self.roll()
 
     async def retain(self, below: int | None = None) -> RetentionResult:
@@ -499,30 +511,30 @@ class PartitionLog:
         be read or written. After an error, each segment is either completely replaced or unchanged.
         """
         if not self.is_compacted:
-            return CompactionResult("policy_disabled")
+            return CompactionResult(skipped_reason="policy_disabled")
         # ``active_readers`` is the general reason for "busy, try again later".
-        if self._copying is not None or self._closing:
-            return CompactionResult("active_readers")
+        if self._compaction_done is not None or self._closing:
+            return CompactionResult(skipped_reason="active_readers")
         bases = tuple(base for base in self.extent.bases if below is None or base <= below)
         if len(bases) < 2:
-            return CompactionResult("no_closed_segments")
+            return CompactionResult(skipped_reason="no_closed_segments")
         extent = replace(self.extent, bases=bases)
         # What the result depends on. The size of the active segment does not matter.
         inputs = (replace(extent, active_bytes=0), self._settings)
         if self._last_skipped_compaction is not None:
             last_extent, last_settings, last_result = self._last_skipped_compaction
-            if (last_extent, last_settings) == inputs and (
-                skipped := result_if_still_skipped(last_result, last_settings, known_producers)
-            ):
-                return skipped
-        self._copying = self._context.loop.create_future()
+            if (last_extent, last_settings) == inputs:
+                skipped = result_if_still_skipped(last_result, last_settings, known_producers)
+                if skipped is not None:
+                    return skipped
+        self._compaction_done = self._context.loop.create_future()
         try:
             result, copies = await self._write_compacted_copies(extent, known_producers)
         except CompactionStoppedError:
-            return CompactionResult("active_readers")
+            return CompactionResult(skipped_reason="active_readers")
         finally:
-            copying, self._copying = self._copying, None
-            copying.set_result(None)
+            compaction_done, self._compaction_done = self._compaction_done, None
+            compaction_done.set_result(None)
         self._last_skipped_compaction = (*inputs, result) if result.skipped_reason else None
         for copy in copies:
             warning = await self._queue.run_exclusive(partial(self._files.replace, copy))
@@ -547,12 +559,15 @@ class PartitionLog:
         result: CompactionResult
         copies: Sequence[RewrittenSegment]
         result, copies = await self.run_concurrently(job)
-        changed = [copy.base for copy in copies]
-        if changed and self.before_removal is not None:
-            end = extent.bases[extent.bases.index(max(changed)) + 1]
+        changed_bases = [copy.base for copy in copies]
+        if changed_bases and self.before_removal is not None:
+            last_changed_index = extent.bases.index(max(changed_bases))
+            end = extent.bases[last_changed_index + 1]
             if not await self.before_removal(end):
-                await self.run_concurrently(partial(remove_copies, context.fs, paths, changed))
-                return CompactionResult("checkpoint_not_written"), ()
+                await self.run_concurrently(
+                    partial(remove_copies, context.fs, paths, changed_bases)
+                )
+                return CompactionResult(skipped_reason="checkpoint_not_written"), ()
         return result, copies
 
     async def remove_empty_segments(self) -> None:
@@ -561,7 +576,11 @@ class PartitionLog:
         Raises ``OSError``. The next call then tries again.
         """
         compacted = self.compacted
-        if self.extent.gaps and self._compacted_at_cleanup != compacted and self._copying is None:
+        if (
+            self.extent.compacted_bases
+            and self._compacted_at_cleanup != compacted
+            and self._compaction_done is None
+        ):
             await self._queue.run_exclusive(self._files.remove_empty_segments)
             self._compacted_at_cleanup = compacted
 
@@ -603,18 +622,20 @@ class PartitionLog:
         This stops a running compaction first, and waits for reads to end. You can call this twice.
         """
         self._closing = True
-        if self._copying is not None:
-            await asyncio.wait([self._copying])
+        if self._compaction_done is not None:
+            await asyncio.wait([self._compaction_done])
         try:
             await self._queue.close(self._files.close)
         except OSError as error:
-            raise self._unavailable(error, False) from error
+            raise self._make_unavailable_error(error, nothing_written=False) from error
         finally:
             if self._readers:
-                self._last_read = self._last_read or self._context.loop.create_future()
-                await asyncio.wait([self._last_read])
+                self._reads_done = self._reads_done or self._context.loop.create_future()
+                await asyncio.wait([self._reads_done])
 
-    def _unavailable(self, cause: BaseException | None, nothing_written: bool) -> StoreError:
+    def _make_unavailable_error(
+        self, cause: BaseException | None, nothing_written: bool
+    ) -> StoreError:
         """Return the error for callers of a failed or closed log."""
         if isinstance(cause, RefusedError):  # the log was never opened
             return cause

@@ -20,7 +20,13 @@ from cursus.formats.record import Record
 from cursus.storage.disk.durable import FileSystem, ReadableFile
 from cursus.storage.errors import ReadError
 from cursus.storage.log.segment_files import PartitionPaths
-from cursus.storage.log.segment_reader import Frame, OpenSegment, SegmentView, frames, locate
+from cursus.storage.log.segment_reader import (
+    Frame,
+    OpenSegment,
+    SegmentView,
+    find_scan_start,
+    iter_frames,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,12 +34,12 @@ class Extent:
     """The files of a log at one moment.
 
     ``bases`` contains the base offsets of the segments in ascending order. The last segment is
-    active, and ``active_bytes`` is the size of its log. ``gaps`` contains the base offsets of
-    closed segments whose compaction marker permits gaps.
+    active, and ``active_bytes`` is the size of its log. ``compacted_bases`` contains the base
+    offsets of closed segments whose compaction marker permits gaps.
     """
 
     bases: tuple[int, ...]
-    gaps: frozenset[int]
+    compacted_bases: frozenset[int]
     active_bytes: int
 
 
@@ -84,13 +90,12 @@ def segment_frames(
 ) -> Iterator[Frame]:
     """Yield the frames of one segment, starting at or shortly before ``offset``."""
     with open_for_reading(fs, paths, base) as segment:
-        # A view is (base offset, valid bytes, whether offsets may have gaps, whether it is active).
-        if base == extent.bases[-1]:
-            view = SegmentView(base, extent.active_bytes, False, True)
-        else:
-            view = SegmentView(base, segment.log.size, base in extent.gaps, False)
+        is_active = base == extent.bases[-1]
+        size = extent.active_bytes if is_active else segment.log.size
+        allows_gaps = not is_active and base in extent.compacted_bases
+        view = SegmentView(base, size, allows_gaps, is_active)
         if view.size:
-            yield from frames(segment, view, locate(segment, view, offset))
+            yield from iter_frames(segment, view, find_scan_start(segment, view, offset))
 
 
 def size_below_offset(
@@ -119,7 +124,7 @@ def open_for_reading(fs: FileSystem, paths: PartitionPaths, base: int) -> Iterat
                 index.close()
 
 
-def out_of_range(offset: int, earliest: int, latest: int) -> ReadError:
+def out_of_range_error(offset: int, earliest: int, latest: int) -> ReadError:
     """Create the error for a read outside the log."""
     return ReadError(
         "offset_out_of_range",

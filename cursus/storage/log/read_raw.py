@@ -7,7 +7,7 @@ reports any damage.
 
 ``run.start`` has the byte position of each frame in ``run.data``, and then the end of the last
 frame. A *row* is the index of a frame in its run. In an ``Extent``, ``bases`` has the base offsets
-of the segments, of which the last is active, and ``gaps`` has those of the compacted ones.
+of the segments, of which the last is active.
 
 Source: docs/spec/segments.md, sections 5 and 11.
 """
@@ -19,20 +19,24 @@ from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from cursus.formats.record import MIN_RECORD_BYTES
 from cursus.formats.segment.frames import RecordFrames, frames_in, sliding_view
 from cursus.formats.segment.text_column import UInt64s
-from cursus.storage.disk.durable import FileSystem
+from cursus.storage.disk.durable import FileSystem, ReadableFile
 from cursus.storage.errors import ReadError
 from cursus.storage.log.read import Extent, open_for_reading, read
 from cursus.storage.log.segment_files import PartitionPaths
-from cursus.storage.log.segment_reader import SegmentView, locate
+from cursus.storage.log.segment_reader import SegmentView, find_scan_start
 
 #: Extra bytes to read, because a read begins at an index entry before the requested record.
 _INDEX_SLACK_BYTES: Final = 8192
-#: Number of bytes in a frame before its offset field, not counting the topic name.
-_BYTES_BEFORE_OFFSET: Final = 14
+#: A frame begins with its length (4 bytes), the magic (4), the topic's length (2), the topic, the
+#: partition (4) and the offset (8).
+_LENGTH_BYTES: Final = 4
+_TOPIC_LENGTH_FIELD: Final = slice(8, 10)
+_BYTES_BEFORE_OFFSET: Final = 14  # without the topic
 #: If two wanted records are at most this many offsets apart, one read returns both.
 _MAX_OFFSET_DISTANCE: Final = 256
 #: The assumed size of a record before one was read, and the largest read, in bytes.
@@ -92,7 +96,7 @@ def read_raw(
             if base >= end or records_left <= 0 or bytes_left <= 0:
                 break
             run, reached_segment_end = _read_run(
-                fs, paths, extent, base, (offset, end), records_left, bytes_left
+                fs, paths, extent, base, offset, end, max_records=records_left, max_bytes=bytes_left
             )
             if len(run):
                 runs.append(run)
@@ -101,13 +105,13 @@ def read_raw(
             if not reached_segment_end:
                 break
     except _NeedsSlowPath as unusual:
-        size = unusual.size
+        oversized_frame_bytes = unusual.size
     else:
         return runs
     # Outside the handler, so that no traceback keeps the bytes that were read.
-    if strict and size > bytes_left:
+    if strict and oversized_frame_bytes > bytes_left:
         if not runs:
-            raise LargeRecordError(size)
+            raise LargeRecordError(oversized_frame_bytes)
         return runs
     frames = read(fs, paths, extent, offset, end, max_records=max_records, max_bytes=max_bytes)
     return [frames_in(b"".join(frame.data for frame in frames))] if frames else []
@@ -128,19 +132,17 @@ def read_at(
     :class:`ReadError` if the log has no record at one of the offsets.
     """
     wanted = np.array(offsets, np.uint64)
-    # A cluster is a series of nearby offsets. These are the indexes at which the clusters end.
-    cluster_ends = [
-        *(np.flatnonzero(np.diff(wanted) > _MAX_OFFSET_DISTANCE) + 1).tolist(),
-        len(offsets),
-    ]
+    # Nearby offsets form a cluster, which is read in one piece. The other records are then dropped.
+    is_far_from_next = np.diff(wanted) > _MAX_OFFSET_DISTANCE
+    cluster_ends = [*(np.flatnonzero(is_far_from_next) + 1).tolist(), len(offsets)]
     pieces: list[memoryview] = []
-    index, bytes_left, record_bytes = 0, max_bytes, _TYPICAL_RECORD_BYTES
+    index = 0
+    bytes_left = max_bytes
+    record_bytes = _TYPICAL_RECORD_BYTES
     while index < len(offsets) and bytes_left >= 0:
-        # The range of offsets from the next wanted one to the end of its cluster.
-        first, stop = (
-            offsets[index],
-            offsets[cluster_ends[bisect_right(cluster_ends, index)] - 1] + 1,
-        )
+        cluster_end = cluster_ends[bisect_right(cluster_ends, index)]
+        first = offsets[index]
+        stop = offsets[cluster_end - 1] + 1
         size = min((stop - first) * record_bytes * 2, _PAGE_BYTES)
         runs = read_raw(
             fs, paths, extent, first, min(stop, end), max_records=stop - first, max_bytes=size
@@ -152,18 +154,23 @@ def read_at(
         record_bytes = len(run.data) // len(run)
         next_index = bisect_left(offsets, first + len(run), index)
         rows = (wanted[index:next_index] - np.uint64(first)).astype(np.int64)
-        starts, ends = run.start[rows], run.start[rows + 1]
-        sizes = np.cumsum(ends - starts)
-        # How many of the wanted frames fit into ``bytes_left``; the very first one always does.
-        fitting_count = max(int(np.searchsorted(sizes, bytes_left, "right")), 0 if pieces else 1)
-        data = run.data.data
-        if len(rows) == len(run) == fitting_count:
-            pieces.append(data)
-        else:  # copied, so that the other records do not stay in memory
-            spans = zip(starts[:fitting_count].tolist(), ends[:fitting_count].tolist(), strict=True)
-            pieces.append(memoryview(b"".join(data[start:stop] for start, stop in spans)))
-        index, bytes_left = next_index, bytes_left - int(sizes[-1])
+        cumulative_bytes = np.cumsum(run.start[rows + 1] - run.start[rows])
+        fitting_count = int(np.searchsorted(cumulative_bytes, bytes_left, "right"))
+        if not pieces:  # the very first frame is returned even if it is too large
+            fitting_count = max(fitting_count, 1)
+        pieces.append(_join_rows(run, rows[:fitting_count]))
+        index = next_index
+        bytes_left -= int(cumulative_bytes[-1])
     return [frames_in(b"".join(pieces))] if pieces else []
+
+
+def _join_rows(run: RecordFrames, rows: NDArray[np.int64]) -> memoryview:
+    """Return the bytes of some frames. They are copied, so that the others can be freed."""
+    buffer = run.data.data
+    if len(rows) == len(run):
+        return buffer
+    spans = zip(run.start[rows].tolist(), run.start[rows + 1].tolist(), strict=True)
+    return memoryview(b"".join(buffer[start:stop] for start, stop in spans))
 
 
 def _read_run(
@@ -171,80 +178,90 @@ def _read_run(
     paths: PartitionPaths,
     extent: Extent,
     base: int,
-    offset_range: tuple[int, int],
+    offset: int,
+    end: int,
+    *,
     max_records: int,
     max_bytes: int,
 ) -> tuple[RecordFrames, bool]:
     """Return the requested frames of one segment, and whether they include its last frame."""
-    offset, end = offset_range
+    is_active = base == extent.bases[-1]
+    allows_gaps = not is_active and base in extent.compacted_bases
     with open_for_reading(fs, paths, base) as segment:
-        active, gaps = base == extent.bases[-1], base in extent.gaps
-        size = extent.active_bytes if active else segment.log.size
-        # The byte position of the last index entry at or before ``offset``.
-        position = locate(segment, SegmentView(base, size, gaps, active), offset)
-        max_length = min(size - position, max_bytes + _INDEX_SLACK_BYTES)
-        length = max_records * _TYPICAL_RECORD_BYTES * 2 + _INDEX_SLACK_BYTES
-        while True:  # ``max_bytes`` can be far more than the wanted number of records need
-            data = segment.log.pread(min(length, max_length), position)
-            frames = frames_in(data)
-            if length >= max_length or _count_from(frames, offset) >= max_records:
-                break
-            # Estimate the length from the frames read so far, and at least double it.
-            length = max(
-                2 * length, length * (max_records + 1) // max(len(frames), 1) + _INDEX_SLACK_BYTES
-            )
-    reaches_end = position + len(data) == size
-    if reaches_end and frames.start[-1] != len(data):
+        size = extent.active_bytes if is_active else segment.log.size
+        position = find_scan_start(segment, SegmentView(base, size, allows_gaps, is_active), offset)
+        bytes_to_end = size - position
+        max_length = min(bytes_to_end, max_bytes + _INDEX_SLACK_BYTES)
+        data, frames = _read_enough(segment.log, position, max_length, offset, max_records)
+    reaches_end = len(data) == bytes_to_end
+    ends_inside_frame = frames.start[-1] != len(data)
+    if reaches_end and ends_inside_frame:
         raise _NeedsSlowPath
     if not len(frames):
-        if size > position:
-            raise _NeedsSlowPath(_frame_bytes(data, 0, size - position))
+        if bytes_to_end > 0:
+            raise _NeedsSlowPath(_frame_bytes(data, 0, bytes_to_end))
         return frames, True
-    offsets = _checked_offsets(frames, base if position == 0 else None, gaps=gaps and not active)
-    # The rows ``first`` to ``last`` (exclusive) are within the offsets and both limits.
-    first = int(np.searchsorted(offsets, np.uint64(offset)))
-    end_row = max(int(np.searchsorted(offsets, np.uint64(end))), first)
-    fitting_end = int(np.searchsorted(frames.start, frames.start[first] + max_bytes, "right")) - 1
-    last = min(end_row, fitting_end, first + max_records)
-    if first == len(frames) and reaches_end:
-        last = first
-    elif last <= first < end_row or first == len(frames):
-        # The record is too large, or too far from its index entry.
-        raise _NeedsSlowPath(_frame_bytes(data, int(frames.start[first]), size - position))
-    start = frames.start[first : last + 1]
-    run = RecordFrames(frames.data[start[0] : start[-1]], start - start[0])
-    return run, reaches_end and last == len(frames)
+    offsets = _decode_offsets(frames, allows_gaps=allows_gaps)
+    if position == 0 and not allows_gaps and int(offsets[0]) != base:
+        raise _NeedsSlowPath
+
+    first_row = int(np.searchsorted(offsets, np.uint64(offset)))
+    first_byte = int(frames.start[first_row])
+    stop_by_offset = max(int(np.searchsorted(offsets, np.uint64(end))), first_row)
+    stop_by_size = int(np.searchsorted(frames.start, first_byte + max_bytes, "right")) - 1
+    stop_row = min(stop_by_offset, stop_by_size, first_row + max_records)
+    first_is_beyond_buffer = first_row == len(frames) and not reaches_end
+    first_is_too_large = stop_row <= first_row < stop_by_offset
+    if first_is_beyond_buffer or first_is_too_large:
+        raise _NeedsSlowPath(_frame_bytes(data, first_byte, bytes_to_end))
+    starts = frames.start[first_row : stop_row + 1]
+    run = RecordFrames(frames.data[first_byte : starts[-1]], starts - first_byte)
+    return run, reaches_end and stop_row == len(frames)
+
+
+def _read_enough(
+    log: ReadableFile, position: int, max_length: int, offset: int, max_records: int
+) -> tuple[bytes, RecordFrames]:
+    """Read until there are ``max_records`` frames from ``offset`` on, or ``max_length`` bytes.
+
+    Returns the bytes and their complete frames. This starts with an estimate, because
+    ``max_length`` can be far more than the records need.
+    """
+    length = max_records * _TYPICAL_RECORD_BYTES * 2 + _INDEX_SLACK_BYTES
+    while True:
+        data = log.pread(min(length, max_length), position)
+        frames = frames_in(data)
+        if length >= max_length or _count_from(frames, offset) >= max_records:
+            return data, frames
+        estimate = length * (max_records + 1) // max(len(frames), 1) + _INDEX_SLACK_BYTES
+        length = max(2 * length, estimate)
 
 
 def _count_from(frames: RecordFrames, offset: int) -> int:
     """Return how many of the frames have ``offset`` or a higher one."""
     if not len(frames):
         return 0
-    return int(np.count_nonzero(_checked_offsets(frames, None, gaps=True) >= np.uint64(offset)))
+    return int(np.count_nonzero(_decode_offsets(frames, allows_gaps=True) >= np.uint64(offset)))
 
 
 def _frame_bytes(data: bytes, start: int, end: int) -> int:
     """Return the size of the frame at ``start``, or 0 if the frame would extend past ``end``."""
-    size = 4 + int.from_bytes(data[start : start + 4], "big")
+    size = _LENGTH_BYTES + int.from_bytes(data[start : start + _LENGTH_BYTES], "big")
     return size if start + size <= end else 0
 
 
-def _checked_offsets(frames: RecordFrames, base: int | None, *, gaps: bool) -> UInt64s:
-    """Return the ascending offsets of the frames.
-
-    They must be consecutive unless ``gaps`` is true.
-    """
-    # A frame begins with its length (4 bytes), the magic (4), the topic's length (2), the topic,
-    # the partition (4) and the offset (8). All frames of a log have the same topic.
-    topic_length = int.from_bytes(frames.data[8:10], "big")
-    start = frames.start
-    if (np.diff(start) < 4 + MIN_RECORD_BYTES + topic_length).any():
+def _decode_offsets(frames: RecordFrames, *, allows_gaps: bool) -> UInt64s:
+    """Return the offsets of the frames. Raises ``_NeedsSlowPath`` if they are out of sequence."""
+    # All frames of a log have the same topic, and so have their offset at the same position.
+    topic_length = int.from_bytes(frames.data[_TOPIC_LENGTH_FIELD], "big")
+    frame_sizes = np.diff(frames.start)
+    if (frame_sizes < _LENGTH_BYTES + MIN_RECORD_BYTES + topic_length).any():
         raise _NeedsSlowPath
-    # The 8 bytes of the offset in each frame.
-    view = sliding_view(frames.data, 8)[start[:-1] + (_BYTES_BEFORE_OFFSET + topic_length)]
-    offsets = view.view(">u8").astype(np.uint64)
-    steps = offsets[1:] - offsets[:-1]
-    out_of_order = (offsets[1:] <= offsets[:-1]) if gaps else (steps != 1)
-    if out_of_order.any() or (base is not None and not gaps and int(offsets[0]) != base):
+    field_positions = frames.start[:-1] + (_BYTES_BEFORE_OFFSET + topic_length)
+    offset_fields = sliding_view(frames.data, 8)[field_positions]  # 8 bytes at each position
+    offsets = offset_fields.view(">u8").astype(np.uint64)
+    earlier, later = offsets[:-1], offsets[1:]
+    out_of_order = (later <= earlier) if allows_gaps else (later - earlier != 1)
+    if out_of_order.any():
         raise _NeedsSlowPath
     return offsets

@@ -92,9 +92,12 @@ def retain(
                 remove_segment(fs, paths, base, note_removal)
     except OSError as error:
         failure = error
-    size = sum(item.size for item in segments[: len(removed_bases)])
+    count = len(removed_bases)
     return RetentionResult(
-        tuple(removed_bases), "", failure, size, tuple(sorted({*limits[: len(removed_bases)]}))
+        removed=tuple(removed_bases),
+        failure=failure,
+        removed_bytes=sum(segment.size for segment in segments[:count]),
+        limits=tuple(sorted(set(limits[:count]))),
     )
 
 
@@ -102,7 +105,8 @@ def remove_segment(
     fs: FileSystem, paths: PartitionPaths, base: int, on_removed: Callable[[int], None]
 ) -> None:
     """Remove one segment from the log, then free its space. Raises ``OSError``."""
-    log, index = paths.log(base), paths.index(base)
+    log = paths.log(base)
+    index = paths.index(base)
     for path in (log, index):
         if fs.status(path) is not None:
             fs.change_mode(path, FILE_MODE)
@@ -155,7 +159,8 @@ def read_segments(
     """Return the sizes and times of the logs with these base offsets, which are in ascending order.
 
     A missing log counts as empty, and as old as the next one. If it counted as new, retention would
-    never pass it. If it went at once, groups would skip records that a backup can bring back.
+    never pass it. If it expired at once, consumer groups would skip records that a backup can bring
+    back.
     """
     segments: list[Segment] = []
     for base in reversed(bases):

@@ -32,6 +32,8 @@ _INDEX_CHUNK_BYTES: Final = 64 << 10
 #: Smaller frames are joined and written together. Larger frames are not joined, because copying
 #: them would block the event loop.
 _LARGE_FRAME_BYTES: Final = 64 << 10
+#: Stands for the last entry of an empty index.
+_NO_ENTRY: Final = (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +96,10 @@ class PendingFrames(msgspec.Struct, frozen=True):
     @property
     def pieces(self) -> Sequence[bytes | memoryview]:
         """The bytes to write, in order."""
-        # ``RecordFrames.data`` is a NumPy array, whose ``data`` is a memoryview of its bytes.
-        return (self.data.data.data,) if isinstance(self.data, RecordFrames) else self.data
+        if isinstance(self.data, RecordFrames):
+            byte_array = self.data.data
+            return (byte_array.data,)  # a memoryview, without a copy
+        return self.data
 
     def starts(self) -> list[int]:
         """Return the start of each frame, and the end of the last frame.
@@ -123,7 +127,7 @@ class ActiveSegment:
         sizes: IndexSizes,
         *,
         index_used: int = 0,
-        last_entry: tuple[int, int] = (0, 0),
+        last_entry: tuple[int, int] = _NO_ENTRY,
     ) -> None:
         self.base = base
         self.log = log
@@ -174,7 +178,9 @@ class ActiveSegment:
         is also omitted if its offset is not higher than that of the last entry. After a crash, the
         last entry can contain the offset of a lost record, and this offset is assigned again.
         """
-        starts, count, step = frames.starts(), frames.count, self._sizes.step
+        starts = frames.starts()
+        count = frames.count
+        step = self._sizes.step
         entries: list[tuple[int, int]] = []
         while (index := bisect_left(starts, next_entry_position, hi=count)) < count:
             if frames.first + index > self._last_offset:
@@ -191,8 +197,11 @@ class ActiveSegment:
         """Write the buffered frames, then their index entries."""
         buffered, self._buffered = self._buffered, []
         for is_large, pieces in groupby(buffered, lambda piece: len(piece) >= _LARGE_FRAME_BYTES):
-            for data in pieces if is_large else (b"".join(pieces),):
-                self.log.append(data)
+            if is_large:
+                for piece in pieces:
+                    self.log.append(piece)
+            else:
+                self.log.append(b"".join(pieces))
         if self._entries:
             data = offset_index.encode(self._entries)
             if self.index.size < self._sizes.size:
@@ -242,11 +251,11 @@ def open_segment(
     """Open the active segment. The index has zeros after its valid entries."""
     log = fs.open(paths.log(base))
     try:
-        index, used, last_entry = _open_index(fs, paths.index(base), log.size, sizes)
+        index, used_bytes, last_entry = _open_index(fs, paths.index(base), log.size, sizes)
     except BaseException:
         log.close()
         raise
-    return ActiveSegment(base, log, index, sizes, index_used=used, last_entry=last_entry)
+    return ActiveSegment(base, log, index, sizes, index_used=used_bytes, last_entry=last_entry)
 
 
 def _create_empty_index(fs: FileSystem, path: str, sizes: IndexSizes) -> WritableFile:
@@ -254,10 +263,10 @@ def _create_empty_index(fs: FileSystem, path: str, sizes: IndexSizes) -> Writabl
 
     If a crash has left an index without its log, this index is cleared and used.
     """
-    new = fs.status(path) is None
-    index = fs.create(path) if new else fs.open(path)
+    is_new = fs.status(path) is None
+    index = fs.create(path) if is_new else fs.open(path)
     try:
-        if not new:
+        if not is_new:
             index.truncate(0)
         index.truncate(sizes.size)
     except BaseException:
@@ -271,9 +280,9 @@ def _open_index(
 ) -> tuple[WritableFile, int, tuple[int, int]]:
     """Open the index. Also return the size of its valid entries, and the last valid entry."""
     if fs.status(path) is None:
-        return _create_empty_index(fs, path, sizes), 0, (0, 0)
-    used, last = _find_valid_entries(fs, path, log_bytes, sizes)
-    return fs.open(path), used, last
+        return _create_empty_index(fs, path, sizes), 0, _NO_ENTRY
+    used_bytes, last_entry = _find_valid_entries(fs, path, log_bytes, sizes)
+    return fs.open(path), used_bytes, last_entry
 
 
 def _find_valid_entries(
@@ -286,7 +295,8 @@ def _find_valid_entries(
     with fs.open_read(path) as file:
         usable_bytes = min(file.size, sizes.size)
         usable_bytes -= usable_bytes % offset_index.ENTRY_BYTES
-        pieces, position = [], 0
+        pieces = []
+        position = 0
         while position < usable_bytes:
             piece = file.pread(min(_INDEX_CHUNK_BYTES, usable_bytes - position), position)
             pieces.append(piece)
@@ -299,5 +309,5 @@ def _find_valid_entries(
     # Drop the entries that point beyond the end of the log.
     while count and positions[count - 1] >= log_bytes:
         count -= 1
-    last = (prefix.offsets[count - 1], positions[count - 1]) if count else (0, 0)
-    return count * offset_index.ENTRY_BYTES, last
+    last_entry = (prefix.offsets[count - 1], positions[count - 1]) if count else _NO_ENTRY
+    return count * offset_index.ENTRY_BYTES, last_entry

@@ -24,26 +24,29 @@ from cursus.storage.disk.durable import ReadableFile
 from cursus.storage.errors import ReadError
 
 #: Number of bytes that a read loads in its first step.
-_FIRST_WINDOW: Final = 16 << 10
+_FIRST_READ_AHEAD: Final = 16 << 10
 #: Maximum number of bytes that a later step loads, unless a single record is larger.
-_LARGEST_WINDOW: Final = 1 << 20
+_MAX_READ_AHEAD: Final = 1 << 20
 _U32 = struct.Struct(">I")
+_LENGTH_BYTES: Final = _U32.size
+#: An index entry is (offset, byte position). The unused rest of the index is zeros.
 _ENTRY = struct.Struct(">QQ")
+_UNUSED_ENTRY: Final = (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentView:
     """A segment for a reader.
 
-    ``size`` is the number of valid bytes of the log. ``gaps`` means that a compaction marker
-    permits gaps between offsets. ``active`` means that an unfinished frame at the end is not
+    ``size`` is the number of valid bytes of the log. ``allows_gaps`` means that a compaction marker
+    permits gaps between offsets. ``is_active`` means that an unfinished frame at the end is not
     damage.
     """
 
     base: int
     size: int
-    gaps: bool
-    active: bool
+    allows_gaps: bool
+    is_active: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,14 +71,14 @@ class OpenSegment:
     index: ReadableFile | None
 
 
-def locate(segment: OpenSegment, view: SegmentView, offset: int) -> int:
+def find_scan_start(segment: OpenSegment, view: SegmentView, offset: int) -> int:
     """Return the byte position at which a scan for ``offset`` can begin.
 
     It is 0 if the index has no usable entry.
     """
     if segment.index is None or offset <= view.base:
         return 0
-    entry = _last_entry(segment.index, offset)
+    entry = _search_index(segment.index, offset)
     if entry is None:
         return 0
     entry_offset, position = entry
@@ -87,22 +90,23 @@ def locate(segment: OpenSegment, view: SegmentView, offset: int) -> int:
         return 0
 
 
-def _last_entry(index: ReadableFile, offset: int) -> tuple[int, int] | None:
+def _search_index(index: ReadableFile, offset: int) -> tuple[int, int] | None:
     """Return the offset and the position in the last entry with an offset up to ``offset``.
 
     The entries must be in ascending order.
     """
     best_entry = None
     try:
-        low, high = 0, index.size // ENTRY_BYTES
+        low = 0
+        high = index.size // ENTRY_BYTES
         while low < high:
             middle = (low + high) // 2
             data = index.pread(ENTRY_BYTES, middle * ENTRY_BYTES)
             if len(data) < ENTRY_BYTES:
                 return None
             entry = _ENTRY.unpack(data)
-            # An entry is (offset, position). The unused rest of the index is zeros.
-            if entry != (0, 0) and entry[0] <= offset:
+            entry_offset, _ = entry
+            if entry != _UNUSED_ENTRY and entry_offset <= offset:
                 best_entry = entry
                 low = middle + 1
             else:
@@ -114,65 +118,64 @@ def _last_entry(index: ReadableFile, offset: int) -> tuple[int, int] | None:
 
 def _offset_at(log: ReadableFile, position: int, size: int) -> int | None:
     """Return the offset of the record at ``position``, or ``None`` if there is no valid record."""
-    head = log.pread(4, position)
-    if len(head) < 4:
+    head = log.pread(_LENGTH_BYTES, position)
+    if len(head) < _LENGTH_BYTES:
         return None
     (length,) = _U32.unpack(head)
-    if not 0 < length <= MAX_RECORD_BYTES or position + 4 + length > size:
+    if not 0 < length <= MAX_RECORD_BYTES or position + _LENGTH_BYTES + length > size:
         return None
     try:
-        return decode(log.pread(length, position + 4)).offset
+        return decode(log.pread(length, position + _LENGTH_BYTES)).offset
     except FormatError:
         return None
 
 
-def frames(segment: OpenSegment, view: SegmentView, position: int = 0) -> Iterator[Frame]:
+def iter_frames(segment: OpenSegment, view: SegmentView, position: int = 0) -> Iterator[Frame]:
     """Read frames from ``position`` onwards, and check each against the previous one.
 
     Raises :class:`ReadError`, with a code from docs/spec/segments.md, section 11, if the log is
     damaged. Raises ``OSError`` if the file cannot be read.
     """
-    log, path, size = segment.log, segment.path, view.size
+    log = segment.log
+    path = segment.path
+    size = view.size
     expected: int | None = view.base if position == 0 else None
     last_offset = -1
-    # ``buffer`` has the file's bytes from ``buffer_start`` on, and ``window`` is the next read
-    # size.
-    buffer, buffer_start, window = b"", position, _FIRST_WINDOW
+    buffer = b""
+    buffer_start = position
+    read_ahead = _FIRST_READ_AHEAD
     while position < size:
         bytes_left = size - position
         buffer_index = position - buffer_start
-        if bytes_left < 4:
-            if view.active:
+        if bytes_left < _LENGTH_BYTES:
+            if view.is_active:
                 return
             raise _read_error(
                 "torn_record_length", path, position, f"{bytes_left} bytes where a length should be"
             )
-        if buffer_index + 4 > len(buffer):
-            buffer, buffer_start, buffer_index = (
-                _read_exactly(log, path, position, min(bytes_left, window)),
-                position,
-                0,
-            )
-            window = min(window * 4, _LARGEST_WINDOW)
+        if buffer_index + _LENGTH_BYTES > len(buffer):
+            buffer = _read_exactly(log, path, position, min(bytes_left, read_ahead))
+            buffer_start = position
+            buffer_index = 0
+            read_ahead = min(read_ahead * 4, _MAX_READ_AHEAD)
         (length,) = _U32.unpack_from(buffer, buffer_index)
         if not 0 < length <= MAX_RECORD_BYTES:
             text = f"length {length} is not between 1 and {MAX_RECORD_BYTES}"
             raise _read_error("record_length_invalid", path, position, text, found=length)
-        if 4 + length > bytes_left:
-            if view.active:
+        frame_bytes = _LENGTH_BYTES + length
+        if frame_bytes > bytes_left:
+            if view.is_active:
                 return
-            text = f"frame of {length + 4} bytes, but {bytes_left} are left in the file"
+            text = f"frame of {frame_bytes} bytes, but {bytes_left} are left in the file"
             raise _read_error("torn_record_body", path, position, text)
-        if buffer_index + 4 + length > len(buffer):
-            read_bytes = min(bytes_left, max(4 + length, window))
-            buffer, buffer_start, buffer_index = (
-                _read_exactly(log, path, position, read_bytes),
-                position,
-                0,
-            )
-        data = buffer[buffer_index : buffer_index + 4 + length]
+        if buffer_index + frame_bytes > len(buffer):
+            read_bytes = min(bytes_left, max(frame_bytes, read_ahead))
+            buffer = _read_exactly(log, path, position, read_bytes)
+            buffer_start = position
+            buffer_index = 0
+        data = buffer[buffer_index : buffer_index + frame_bytes]
         try:
-            record = decode(data, 4)
+            record = decode(data, _LENGTH_BYTES)
         except FormatError as error:
             raise _read_error(error.code, path, position, error.message, **error.detail) from None
         offset = record.offset
@@ -181,21 +184,21 @@ def frames(segment: OpenSegment, view: SegmentView, position: int = 0) -> Iterat
         yield Frame(position, data, record)
         last_offset = offset
         expected = offset + 1
-        position += 4 + length
+        position += frame_bytes
 
 
 def _check_offset(
     path: str, position: int, view: SegmentView, offset: int, expected: int | None, last_offset: int
 ) -> None:
     """Raise :class:`ReadError` for an unexpected offset, unless the segment may have this gap."""
-    gaps = view.gaps and not view.active
+    allows_gaps = view.allows_gaps and not view.is_active
     # The first frame of a read has no predecessor.
     if last_offset < 0:
-        if expected is not None and (not gaps or offset < expected):
+        if expected is not None and (not allows_gaps or offset < expected):
             text = f"first record has offset {offset}; the name says base {view.base}"
             code = "segment_first_offset_mismatch"
             raise _read_error(code, path, position, text, expected=view.base, found=offset)
-    elif offset <= last_offset or not gaps:
+    elif offset <= last_offset or not allows_gaps:
         text = f"offset {offset} follows offset {last_offset}"
         code = "record_offset_not_contiguous"
         raise _read_error(

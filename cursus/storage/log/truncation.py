@@ -10,6 +10,7 @@ Source: docs/spec/segments.md, section 15.
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Callable
 
 from cursus.storage.disk.durable import FILE_MODE, FileSystem
@@ -32,7 +33,8 @@ def drop_tail(
     of the target are also removed. After an ``OSError``, the log may be shorter, but has no gap.
     """
     for base in reversed(later_bases):
-        log, index = paths.log(base), paths.index(base)
+        log = paths.log(base)
+        index = paths.index(base)
         fs.unlink(log)
         on_removed(base)
         if fs.status(index) is not None:
@@ -56,5 +58,5 @@ def drop_tail(
 def make_writable(fs: FileSystem, path: str) -> None:
     """Restore the write permission, which a retention pass removes from closed segments."""
     status = fs.status(path)
-    if status is not None and not status.mode & 0o200:
+    if status is not None and not status.mode & stat.S_IWUSR:
         fs.change_mode(path, FILE_MODE)

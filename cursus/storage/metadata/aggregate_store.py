@@ -36,7 +36,7 @@ from numpy.typing import NDArray
 
 from cursus import layout
 from cursus.formats.fnv1a import fnv1a64
-from cursus.formats.metadata import aggregate_files as af
+from cursus.formats.metadata import aggregate_files
 from cursus.layout import FileKind
 from cursus.storage.disk.durable import FileSystem, ReadableFile, WritableFile, discard
 from cursus.storage.errors import StoreError, reason
@@ -46,7 +46,11 @@ MAX_PAYLOAD_BYTES: Final = 2**32 - 1
 #: Fewer superseded bytes are not worth the two fsyncs of a rewrite.
 MIN_SUPERSEDED_BYTES: Final = 1 << 20
 _CHUNK_BYTES: Final = 1 << 20
-_CHUNK_ENTRIES: Final = _CHUNK_BYTES // af.INDEX_ENTRY_BYTES
+_CHUNK_ENTRIES: Final = _CHUNK_BYTES // aggregate_files.INDEX_ENTRY_BYTES
+#: A snapshot record is: key length, key, version, payload length, payload.
+_KEY_LENGTH_BYTES: Final = 2
+_VERSION_BYTES: Final = 8
+_PAYLOAD_LENGTH_BYTES: Final = 4
 _logger = logging.getLogger("cursus.storage.aggregate_files")
 
 #: The key, the aggregate version and the log offset of an event.
@@ -75,12 +79,12 @@ class _Generation:
     """
 
     def __init__(self) -> None:
-        self.replaced: ReadableFile | None = None
+        self.replaced_file: ReadableFile | None = None
 
     def keep_open(self, fs: FileSystem, path: str) -> None:
-        if self.replaced is None:
-            self.replaced = fs.open_read(path)
-            weakref.finalize(self, self.replaced.close)
+        if self.replaced_file is None:
+            self.replaced_file = fs.open_read(path)
+            weakref.finalize(self, self.replaced_file.close)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,10 +129,10 @@ class AggregateFiles:
         self._live_bytes = 0
         self._min_superseded = min_superseded
         #: After a failed rewrite, the size of the file at which the next one is tried.
-        self._retry_at = 0
+        self._retry_at_size = 0
         self._rename_uncertain = False
         #: Has a rewrite moved snapshots since the caller last got all locations?
-        self._moved = False
+        self._locations_changed = False
 
     def load(
         self, events: Iterable[Event], initial_columns: IndexColumns | None = None
@@ -149,20 +153,20 @@ class AggregateFiles:
                 self._index_columns(initial_columns)
             remaining = iter(events)
             while chunk := list(islice(remaining, _CHUNK_ENTRIES)):
-                self._index(chunk)
+                self._index_events(chunk)
             self._load_snapshots()
         except OSError as error:
             raise self._store_error("opened", error) from error
         finally:
             self.close()
         self._rewrite_if_due()
-        self._moved = False
+        self._locations_changed = False
         return dict(self._latest)
 
-    def index(self, events: Sequence[Event]) -> None:
+    def append_to_index(self, events: Sequence[Event]) -> None:
         """Add durable events to the index. A new key is written before its first entry."""
         try:
-            self._index(events)
+            self._index_events(events)
         except OSError as error:
             raise self._store_error("written", error) from error
         finally:
@@ -170,7 +174,7 @@ class AggregateFiles:
 
     def _index_columns(self, columns: IndexColumns) -> None:
         keys, hashes, rows = columns
-        pack = af.KEY_HEAD.pack
+        pack = aggregate_files.KEY_HEAD.pack
         for start in range(0, len(keys), _CHUNK_ENTRIES):
             pairs = zip(
                 keys[start : start + _CHUNK_ENTRIES],
@@ -186,15 +190,15 @@ class AggregateFiles:
             entries[:, :3] = chunk
             self._file(FileKind.AGGREGATE_INDEX).append(entries.tobytes())
 
-    def _index(self, events: Sequence[Event]) -> None:
-        hashes = {key: fnv1a64(key) for key in dict.fromkeys(event[0] for event in events)}
+    def _index_events(self, events: Sequence[Event]) -> None:
+        hashes = {key: fnv1a64(key) for key in dict.fromkeys(key for key, _, _ in events)}
         new_keys = [key for key in hashes if key not in self._written_keys]
         if new_keys:
-            keys = b"".join(map(af.encode_key, new_keys))
+            keys = b"".join(map(aggregate_files.encode_key, new_keys))
             self._file(FileKind.AGGREGATE_KEYS).append(keys)
             self._written_keys.update(new_keys)
         if events:
-            pack = af.INDEX_ENTRY.pack
+            pack = aggregate_files.INDEX_ENTRY.pack
             entries = [pack(hashes[key], version, offset, 0) for key, version, offset in events]
             self._file(FileKind.AGGREGATE_INDEX).append(b"".join(entries))
 
@@ -206,7 +210,7 @@ class AggregateFiles:
         Returns their locations in the file, and also those of other snapshots that a rewrite has
         moved.
         """
-        records = list(starmap(af.encode_snapshot, snapshots))
+        records = list(starmap(aggregate_files.encode_snapshot, snapshots))
         kind = FileKind.AGGREGATE_SNAPSHOTS
         try:
             if self._rename_uncertain:
@@ -228,15 +232,16 @@ class AggregateFiles:
             self._snapshots_end += len(record)
             self._record_snapshot(key, version, self._snapshots_end - len(payload), len(payload))
         self._rewrite_if_due()
-        moved, self._moved = self._moved, False
+        moved, self._locations_changed = self._locations_changed, False
         return dict(self._latest) if moved else {key: self._latest[key] for key, _, _ in snapshots}
 
     def read_snapshot(self, saved: SavedSnapshot) -> bytes:
         """Return the payload of a snapshot. This may run at the same time as another method."""
         try:
             with self._fs.open_read(self._path(FileKind.AGGREGATE_SNAPSHOTS)) as file:
-                # A rewrite sets `replaced` before its rename, so look only after opening the name.
-                source = saved.generation.replaced or file
+                # A rewrite sets `replaced_file` before its rename, so look only after opening the
+                # name.
+                source = saved.generation.replaced_file or file
                 return source.pread(saved.length, saved.position)
         except OSError as error:
             raise self._store_error("read", error) from error
@@ -244,14 +249,18 @@ class AggregateFiles:
     def _record_snapshot(self, key: bytes, version: int, position: int, length: int) -> None:
         """Record the latest snapshot of a key, and update the size of all latest snapshots."""
         old = self._latest.get(key)
-        # A replacement changes only the payload's size. A new key also adds the rest of its record.
-        self._live_bytes += length + (-old.length if old else len(af.encode_snapshot(key, 0, b"")))
+        if old is None:
+            header_bytes = len(aggregate_files.encode_snapshot(key, 0, b""))
+            self._live_bytes += header_bytes + length
+        else:
+            self._live_bytes += length - old.length
         self._latest[key] = SavedSnapshot(version, position, length, self._generation)
 
     def _load_snapshots(self) -> None:
         path = self._path(FileKind.AGGREGATE_SNAPSHOTS)
         self._snapshot_name_durable = False
-        self._latest, self._live_bytes = {}, 0
+        self._latest = {}
+        self._live_bytes = 0
         discard(self._fs, layout.temporary(path))
         if self._fs.status(path) is None:
             self._snapshots_end = 0
@@ -270,20 +279,22 @@ class AggregateFiles:
         This does not read payloads, and stops at a record that extends past the end of the file.
         """
         with self._fs.open_read(path) as file:
-            size, position = file.size, 0
-            # A record is: key length (2 bytes), key, version (8), payload length (4), payload.
-            while position + 2 <= size:
-                key_length = int.from_bytes(file.pread(2, position), "big")
-                key_end = position + 2 + key_length
-                if key_end + 12 > size:
+            size = file.size
+            position = 0
+            while position + _KEY_LENGTH_BYTES <= size:
+                key_length = int.from_bytes(file.pread(_KEY_LENGTH_BYTES, position), "big")
+                key_start = position + _KEY_LENGTH_BYTES
+                payload_start = key_start + key_length + _VERSION_BYTES + _PAYLOAD_LENGTH_BYTES
+                if payload_start > size:
                     break
-                head = file.pread(key_length + 12, position + 2)
-                version = int.from_bytes(head[key_length : key_length + 8], "big")
-                payload_length = int.from_bytes(head[key_length + 8 :], "big")
-                if key_end + 12 + payload_length > size:
+                head = file.pread(payload_start - key_start, key_start)
+                key, numbers = head[:key_length], head[key_length:]
+                version = int.from_bytes(numbers[:_VERSION_BYTES], "big")
+                payload_length = int.from_bytes(numbers[_VERSION_BYTES:], "big")
+                if payload_start + payload_length > size:
                     break
-                self._record_snapshot(head[:key_length], version, key_end + 12, payload_length)
-                position = key_end + 12 + payload_length
+                self._record_snapshot(key, version, payload_start, payload_length)
+                position = payload_start + payload_length
         self._snapshots_end = position
 
     def _rewrite_if_due(self) -> None:
@@ -291,12 +302,12 @@ class AggregateFiles:
         superseded = self._snapshots_end - self._live_bytes
         if superseded <= self._live_bytes or superseded < self._min_superseded:
             return
-        if self._snapshots_end < self._retry_at:
+        if self._snapshots_end < self._retry_at_size:
             return
         try:
             self._rewrite()
         except OSError as error:
-            self._retry_at = self._snapshots_end + max(self._live_bytes, self._min_superseded)
+            self._retry_at_size = self._snapshots_end + max(self._live_bytes, self._min_superseded)
             _logger.warning(
                 "the old snapshots in %s could not be removed: %s; the broker will try again",
                 self.display_path,
@@ -306,7 +317,8 @@ class AggregateFiles:
     def _rewrite(self) -> None:
         """Replace the snapshot file with the last record of each key. Raises ``OSError``."""
         path = self._path(FileKind.AGGREGATE_SNAPSHOTS)
-        temporary, generation = layout.temporary(path), _Generation()
+        temporary = layout.temporary(path)
+        generation = _Generation()
         discard(self._fs, temporary)
         try:
             with self._fs.open_read(path) as old, self._fs.create(temporary) as new:
@@ -317,8 +329,11 @@ class AggregateFiles:
         except OSError:
             discard(self._fs, temporary)
             raise
-        self._generation, self._latest, self._moved = generation, moved, True
-        self._snapshots_end, self._retry_at = self._live_bytes, 0
+        self._generation = generation
+        self._latest = moved
+        self._locations_changed = True
+        self._snapshots_end = self._live_bytes
+        self._retry_at_size = 0
         self._rename_uncertain = True
         self._fs.sync_directory(self.directory)
         self._rename_uncertain = False
@@ -327,12 +342,13 @@ class AggregateFiles:
         self, old: ReadableFile, new: WritableFile, generation: _Generation
     ) -> dict[bytes, SavedSnapshot]:
         """Copy the last record of each key in the order of the file. Return their new locations."""
-        moved, piece = {}, bytearray()
+        moved = {}
+        piece = bytearray()
         for key, saved in sorted(self._latest.items(), key=lambda item: item[1].position):
             payload = old.pread(saved.length, saved.position)
             if len(payload) != saved.length:
                 raise OSError("the snapshot file has become shorter")
-            piece += af.encode_snapshot(key, saved.version, payload)
+            piece += aggregate_files.encode_snapshot(key, saved.version, payload)
             position = new.size + len(piece) - saved.length
             moved[key] = SavedSnapshot(saved.version, position, saved.length, generation)
             if len(piece) >= _CHUNK_BYTES:
@@ -347,7 +363,8 @@ class AggregateFiles:
     def close(self) -> None:
         """Close the files after a job, because there can be more partitions than descriptors."""
         while self._open_files:
-            self._open_files.popitem()[1].close()
+            _, file = self._open_files.popitem()
+            file.close()
 
     def _path(self, kind: FileKind) -> str:
         return os.path.join(self.directory, layout.aggregate_file(self._partition, kind))

@@ -12,11 +12,12 @@ record again and again. A state from :meth:`Journal.add_prechecked` therefore re
 of its ID that still waits for its write, and is encoded only when the write begins.
 
 After a crash, the journal can contain any state from the durable state to the latest state. Before
-a caller deletes a topic or group, it therefore waits for :meth:`Journal.settle`. The caller then
-checks again that no unfinished transaction refers to this topic or group.
+a caller deletes a topic or group, it therefore waits for :meth:`Journal.make_durable`. The caller
+then checks again that no unfinished transaction refers to this topic or group.
 
 An *end* is the number of states added since startup, so it names a position in the queue. A
-*tombstone* is the state that remains of an expired ID. ``UNDER_WAY`` means open or committing.
+*tombstone* is the state that remains of an expired ID. An unfinished transaction is open or
+committing.
 
 Source: docs/spec/journal.md, sections 1.7, 1.8 and 2.5.
 """
@@ -46,6 +47,8 @@ from cursus.storage.metadata.journal_store import (
 
 #: A state, and its frame if it is already encoded.
 _Item = tuple[Transaction, bytes | None]
+#: The (state, end) of an ID whose latest state is on disk. The end 0 is always durable.
+_NOTHING_UNWRITTEN = (None, 0)
 
 
 class PendingState:
@@ -63,9 +66,10 @@ class PendingState:
         self._error: BaseException | None = None
         self._callback: DurableCallback | None = None
 
-    def written(self, error: BaseException | None) -> None:
+    def set_result(self, error: BaseException | None) -> None:
         """Store the result of the write."""
-        self._written, self._error = True, error
+        self._written = True
+        self._error = error
         # The callback refers to this object. The cycle would keep its request in memory.
         callback, self._callback = self._callback, None
         if callback is not None:
@@ -89,12 +93,14 @@ class Journal:
         #: Raises ``storage_not_owned`` for a caller on another event loop.
         self.require_owner = partial(require_owner, loop, executor)
         self._store = store
-        self._failure = LoggedFailure()
+        self._logged_failure = LoggedFailure()
         #: The number of writes in a row that have failed, and its value at the last :meth:`retry`.
         self._failures = self._failures_at_last_retry = 0
         self._states = dict(store.transactions)
         #: The durable states that are open or committing. Most IDs are finished.
-        self._unfinished = {name: s for name, s in self._states.items() if _is_unfinished(s)}
+        self._unfinished = {
+            name: state for name, state in self._states.items() if _is_unfinished(state)
+        }
         #: States that are not on disk yet. Each is durable when the queue has written up to its
         #: ``end``.
         self._unwritten: dict[str, tuple[Transaction, int]] = {}
@@ -102,10 +108,10 @@ class Journal:
             loop,
             executor,
             self._write,
-            0,
-            unavailable=_unavailable,
+            end=0,
+            make_error=_make_unavailable_error,
             after_job=self._after_job,
-            recovers=True,
+            continues_after_failure=True,
         )
 
     def _write(self, items: Sequence[_Item]) -> None:
@@ -116,10 +122,10 @@ class Journal:
             )
         except StoreError as error:
             self._failures += 1
-            self._failure.begin(f"requests of transactions fail: {error.message}")
+            self._logged_failure.begin(f"requests of transactions fail: {error.message}")
             raise
         self._failures = self._failures_at_last_retry = 0
-        self._failure.end("the transaction journal accepts writes again")
+        self._logged_failure.end("the transaction journal accepts writes again")
 
     def _after_job(self) -> None:
         """Update the durable states. The queue calls this method between two jobs."""
@@ -132,8 +138,9 @@ class Journal:
                 self._unfinished[name] = state
             else:
                 self._unfinished.pop(name, None)
-        for name in [n for n, (_, end) in self._unwritten.items() if end <= self._queue.durable]:
-            del self._unwritten[name]
+        for name, (_, end) in list(self._unwritten.items()):
+            if end <= self._queue.durable:
+                del self._unwritten[name]
 
     # -- current state ---------------------------------------------------------------------
 
@@ -148,7 +155,7 @@ class Journal:
     @property
     def problem(self) -> str | None:
         """The reason why writes keep failing, or ``None``. A single failure does not count."""
-        return self._failure.problem if self._failures > 1 else None
+        return self._logged_failure.problem if self._failures > 1 else None
 
     @property
     def live_bytes(self) -> int:
@@ -161,8 +168,8 @@ class Journal:
 
     def latest(self, transactional_id: str) -> Transaction | None:
         """Return the latest state of an ID. The next request is checked against this state."""
-        unwritten = self._unwritten.get(transactional_id)
-        return unwritten[0] if unwritten is not None else self._states.get(transactional_id)
+        state, _ = self._unwritten.get(transactional_id, _NOTHING_UNWRITTEN)
+        return state if state is not None else self._states.get(transactional_id)
 
     def _unfinished_states(self) -> Iterator[Transaction]:
         """Transactions that are unfinished in their durable or latest state."""
@@ -186,12 +193,12 @@ class Journal:
         states = [state for state in self._unfinished.values() if state.state == "committing"]
         return sorted(states, key=lambda state: layout.name_order(state.id))
 
-    def blockers(self, topic: str) -> list[str]:
+    def find_unfinished_ids(self, topic: str) -> list[str]:
         """IDs of unfinished transactions that refer to ``topic`` and prevent its deletion."""
         ids = {state.id for state in self._unfinished_states() if refers_to(state, topic)}
         return sorted(ids, key=layout.name_order)
 
-    def committing_for_groups(self, groups: Collection[str]) -> list[str]:
+    def find_committing_ids(self, groups: Collection[str]) -> list[str]:
         """IDs of committing transactions that contain an offset for one of ``groups``."""
         ids = {
             state.id
@@ -223,13 +230,14 @@ class Journal:
 
     def add_prechecked(self, state: Transaction) -> int:
         """Like :meth:`add`, for a state whose validity and size the caller has already checked."""
-        return self._add(state, None)
+        return self._add(state, frame=None)
 
     def _add(self, state: Transaction, frame: bytes | None) -> int:
         refuse_reverted_commit(self.latest(state.id), state)
-        waiting, end = self._unwritten.get(state.id, (None, 0))
-        replaces = frame is None and waiting is not None and waiting.state == "open"
-        if not replaces or not self._queue.replace(end, (state, frame)):
+        queued_state, end = self._unwritten.get(state.id, _NOTHING_UNWRITTEN)
+        may_replace = frame is None and queued_state is not None and queued_state.state == "open"
+        replaced = may_replace and self._queue.replace(end, (state, frame))
+        if not replaced:
             self._queue.refuse_if_unavailable()
             end = self._queue.add((state, frame))
         self._unwritten[state.id] = (state, end)
@@ -242,7 +250,8 @@ class Journal:
     def pending(self, transactional_id: str) -> PendingState:
         """Return the object that reports when the latest state of an ID is on disk."""
         pending = PendingState(self._loop)
-        self.when_durable(self._unwritten.get(transactional_id, (None, 0))[1], pending.written)
+        _, end = self._unwritten.get(transactional_id, _NOTHING_UNWRITTEN)
+        self.when_durable(end, pending.set_result)
         return pending
 
     async def until_durable(self, end: int) -> None:
@@ -254,28 +263,26 @@ class Journal:
 
         Raises :class:`StoreError` if the write fails.
         """
-        state, end = self._unwritten.get(transactional_id, (None, 0))
+        state, end = self._unwritten.get(transactional_id, _NOTHING_UNWRITTEN)
         await self.until_durable(end)
         return state or self._states[transactional_id]
 
-    async def settle(self) -> None:
+    async def make_durable(self) -> None:
         """Make sure that the next startup would find exactly the states in :attr:`states`.
 
         All states that were added earlier are then durable. Raises :class:`StoreError`.
         """
-        await self._queue.run_exclusive(self._store.settle)
+        await self._queue.run_exclusive(self._store.make_durable)
 
     async def retry(self) -> None:
         """After a failed write, find out whether writes work again. Call this at intervals.
 
-        A broker that is not ready may get no request that would show it. This does nothing while
-        requests keep failing, because an empty write proves less than theirs.
+        The failure marks the broker as not ready, so clients may send nothing that would show a
+        recovery. This tries an empty write instead, but only if no request has failed since the
+        last call, because an empty write can succeed where a real one fails.
         """
-        # Compare the count with that of the last call, and remember it for the next one.
-        no_new_failures, self._failures_at_last_retry = (
-            self._failures == self._failures_at_last_retry,
-            self._failures,
-        )
+        no_new_failures = self._failures == self._failures_at_last_retry
+        self._failures_at_last_retry = self._failures
         if self._failures and no_new_failures:
             with suppress(StoreError):
                 await self._queue.run_exclusive(partial(self._write, ()))
@@ -287,7 +294,7 @@ class Journal:
 
     async def whole(self, transactional_id: str) -> Transaction | None:
         """Return the durable state of an ID with the content of its records, from the file."""
-        read = partial(self._store.whole, transactional_id)
+        read = partial(self._store.read_with_records, transactional_id)
         state: Transaction | None = await self._queue.run_exclusive(read)
         return state
 
@@ -326,7 +333,7 @@ def _is_unfinished(state: Transaction) -> bool:
     return state.state in UNDER_WAY and not state.expired
 
 
-def _unavailable(cause: BaseException | None, _nothing_written: bool) -> StoreError:
+def _make_unavailable_error(cause: BaseException | None, nothing_written: bool) -> StoreError:
     if isinstance(cause, StoreError):
         error = StoreError(cause.code, cause.message, path=cause.path)
     else:

@@ -16,11 +16,12 @@ renames it over the journal, and syncs the directory::
 A finished transaction keeps only a summary of its records in memory, so a compaction copies its
 frame from the old file.
 
-The store writes only payload version 1, which the specification calls profile A. It is not
-thread-safe, so the queue of ``journal_log`` calls one method at a time.
+The store writes only version 1 of the frame payload. It is not thread-safe, so the queue of
+``journal_log`` calls one method at a time.
 
 An *ID* is a transactional ID, and a *frame* is one encoded state with its length and checksum. A
-*tombstone* is the state that remains of an expired ID. ``UNDER_WAY`` means open or committing.
+*tombstone* is the state that remains of an expired ID. An unfinished transaction is open or
+committing.
 
 Source: docs/spec/journal.md, sections 1.7, 1.8, 1.9, 2.5 and 4.
 """
@@ -35,7 +36,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import journal as journal_format
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.metadata.journal_compaction import JournalCopy
 from cursus.formats.timestamps import TimestampClock
@@ -105,7 +106,7 @@ class JournalStore:
         self._end = 0
         self._next_expiry = 0  # no transaction expires before this time
         self._file: WritableFile | None = None
-        self._name_uncertain = False  # the rename of a compaction may not be durable
+        self._rename_uncertain = False  # the rename of a compaction may not be durable
         self._tail_uncertain = False  # the file may end with a frame whose append failed
         self._changes: dict[str, Transaction | None] = {}
         #: The error of the last expiry, or ``None``. The next append tries again.
@@ -130,10 +131,12 @@ class JournalStore:
         """
         store = cls(files, log_dir, clock=clock, expiration_ms=expiration_ms)
         store._states = {
-            name: tj.summarize_finished(item) for name, item in state.transactions.items()
+            name: journal_format.summarize_finished(item)
+            for name, item in state.transactions.items()
         }
         store._lengths, store._positions = dict(state.lengths), dict(state.positions)
-        store._live_bytes, store._frame_count = sum(state.lengths.values()), state.frames
+        store._live_bytes = sum(state.lengths.values())
+        store._frame_count = state.frames
         store._end = state.size
         try:
             if files.status(store._path) is None:
@@ -145,7 +148,7 @@ class JournalStore:
                 store._file.fsync()
             files.sync_directory(log_dir)
         except OSError as error:
-            raise _unavailable("opened", reason(error)) from error
+            raise _make_unavailable_error("opened", reason(error)) from error
         return store
 
     def close(self) -> None:
@@ -180,7 +183,7 @@ class JournalStore:
         """The size of the last frame of an ID in bytes, or 0. Any thread may call this."""
         return self._lengths.get(transactional_id, 0)
 
-    def blockers(self, topic: str) -> list[str]:
+    def find_unfinished_ids(self, topic: str) -> list[str]:
         """IDs of unfinished transactions that refer to ``topic`` and prevent its deletion."""
         return [
             name
@@ -200,22 +203,22 @@ class JournalStore:
         is_due = is_compaction_due(
             self._frame_count, len(self._states), self._end, self._live_bytes
         )
-        if self._name_uncertain or (
-            is_due and is_compaction_worthwhile(self._end, self._live_bytes)
-        ):
+        should_compact = is_due and is_compaction_worthwhile(self._end, self._live_bytes)
+        if should_compact or self._rename_uncertain:
             self._rewrite(self._states)
         try:
             self._tail_uncertain = True
             written = self._write(items)
         except OSError as error:
             self.close()
-            raise _unavailable("written", reason(error)) from error
+            raise _make_unavailable_error("written", reason(error)) from error
         self._tail_uncertain = False
         for state, length in written:
             self._frame_count += 1
             self._live_bytes += length - self._lengths.get(state.id, 0)
             self._states[state.id] = self._changes[state.id] = state
-            self._lengths[state.id], self._positions[state.id] = length, self._end
+            self._lengths[state.id] = length
+            self._positions[state.id] = self._end
             self._end += length
             self._next_expiry = min(self._next_expiry, self._expires_at(state))
         self._expire_quietly()
@@ -228,34 +231,34 @@ class JournalStore:
         changes, self._changes = self._changes, {}
         return changes
 
-    def settle(self) -> None:
+    def make_durable(self) -> None:
         """Make sure that the next startup would find exactly the states in :attr:`transactions`.
 
         Call this before deleting a topic. After a failed append, the file may still contain a frame
         that names the topic. Such a frame would prevent the next startup. Raises
         :class:`StoreError`.
         """
-        if self._tail_uncertain or self._name_uncertain:
+        if self._tail_uncertain or self._rename_uncertain:
             self._rewrite(self._states)
 
     def compact(self) -> None:
         """Rewrite the journal with the last state of each ID. Raises :class:`StoreError`."""
         self._rewrite(self._states)
 
-    def whole(self, transactional_id: str) -> Transaction | None:
+    def read_with_records(self, transactional_id: str) -> Transaction | None:
         """The last state of an ID with the content of its records. Raises :class:`StoreError`."""
         state = self._states.get(transactional_id)
-        if state is None or not tj.is_summarized(state):
+        if state is None or not journal_format.is_summarized(state):
             return state
         try:
             with self._files.open_read(self._path) as file:
                 stored = file.pread(self._lengths[state.id], self._positions[state.id])
             # The slice drops the length before the payload, and the checksum after it.
-            return tj.decode(tj.copy_frame(state, stored)[4:-4]).transaction
+            return journal_format.decode(journal_format.copy_frame(state, stored)[4:-4]).transaction
         except OSError as error:
-            raise _unavailable("read", reason(error)) from error
+            raise _make_unavailable_error("read", reason(error)) from error
         except FormatError as error:
-            raise _unavailable("read", error.message) from error
+            raise _make_unavailable_error("read", error.message) from error
 
     def expire(self, now: int | None = None) -> tuple[str, ...]:
         """Turn expired finished transactions into tombstones, and remove old tombstones.
@@ -272,10 +275,9 @@ class JournalStore:
         self._next_expiry = min(map(self._expires_at, states.values()), default=NEVER)
         if changed and self._live_bytes > SMALL_JOURNAL_BYTES:
             # IDs expire one by one, and each would cause a rewrite of the whole journal.
-            # So wait for at least 1 % of the expiration time, in nanoseconds.
-            self._next_expiry = max(
-                self._next_expiry, timestamp + self._expiration_ms * 1_000_000 // 100
-            )
+            # So wait for at least 1 % of the expiration time.
+            expiration_ns = self._expiration_ms * 1_000_000
+            self._next_expiry = max(self._next_expiry, timestamp + expiration_ns // 100)
         return changed
 
     def _expires_at(self, state: Transaction) -> int:
@@ -287,17 +289,17 @@ class JournalStore:
         Raises :class:`StoreError`. The code is ``topic_referenced`` if an unfinished transaction
         refers to the topic.
         """
-        blockers = self.blockers(topic)
-        if blockers:
+        blocking_ids = self.find_unfinished_ids(topic)
+        if blocking_ids:
             raise StoreError(
                 "topic_referenced",
-                f'transaction "{blockers[0]}" is unfinished and refers to topic "{topic}"',
+                f'transaction "{blocking_ids[0]}" is unfinished and refers to topic "{topic}"',
                 path=topic,
-                transactional_id=blockers[0],
+                transactional_id=blocking_ids[0],
             )
         states = {name: without_topic(state, topic) for name, state in self._states.items()}
         changed = [name for name, state in states.items() if state is not self._states[name]]
-        if changed or self._name_uncertain:
+        if changed or self._rename_uncertain:
             self._rewrite(states)
         return tuple(sorted(changed, key=layout.name_order))
 
@@ -321,14 +323,17 @@ class JournalStore:
         if self._file is None:
             self._file = self._files.open(self._path)
         self._truncate_failed_append(self._file)
-        written, chunk, chunk_bytes = [], [], 0
+        written = []
+        chunk = []
+        chunk_bytes = 0
         for state, frame in items:
-            written.append((tj.summarize_finished(state), len(frame)))
+            written.append((journal_format.summarize_finished(state), len(frame)))
             chunk.append(frame)
             chunk_bytes += len(frame)
             if chunk_bytes >= _CHUNK_BYTES:
                 self._file.append(b"".join(chunk))
-                chunk, chunk_bytes = [], 0
+                chunk = []
+                chunk_bytes = 0
         if chunk:
             self._file.append(b"".join(chunk))
         self._file.fsync()
@@ -345,34 +350,36 @@ class JournalStore:
 
         These states become the current states.
         """
-        lengths: dict[str, int] = {}
         try:
-            self._replace_file(states, lengths)
+            lengths = self._replace_file(states)
         except OSError as error:
-            raise _unavailable("compacted", reason(error)) from error
+            raise _make_unavailable_error("compacted", reason(error)) from error
         # A frame is damaged, or another program wrote it in a shorter form and this store's form
         # exceeds the limit.
         except FormatError as error:
-            raise _unavailable("compacted", error.message) from error
+            raise _make_unavailable_error("compacted", error.message) from error
         for name in self._states.keys() | states.keys():
             if states.get(name) is not self._states.get(name):
                 self._changes[name] = states.get(name)
-        self._states, self._lengths = dict(states), lengths
+        self._states = dict(states)
+        self._lengths = lengths
         self._positions = dict(zip(lengths, accumulate(lengths.values(), initial=0), strict=False))
         self._live_bytes = self._end = sum(lengths.values())
         self._frame_count = len(lengths)
-        self._name_uncertain = True
+        self._rename_uncertain = True
         self._tail_uncertain = False
         self.close()
         try:
             self._files.sync_directory(self._log_dir)
         except OSError as error:
-            raise _unavailable("compacted", reason(error)) from error
-        self._name_uncertain = False
+            raise _make_unavailable_error("compacted", reason(error)) from error
+        self._rename_uncertain = False
 
-    def _replace_file(self, states: Mapping[str, Transaction], lengths: dict[str, int]) -> None:
-        """Write a new journal and rename it over the old one. Fill ``lengths`` for its frames."""
-        temporary, copy = self._unused_name(), JournalCopy(states, self._positions, self._lengths)
+    def _replace_file(self, states: Mapping[str, Transaction]) -> dict[str, int]:
+        """Write a new journal and rename it over the old one. Return each ID's frame length."""
+        lengths: dict[str, int] = {}
+        temporary = self._unused_name()
+        copy = JournalCopy(states, self._positions, self._lengths)
         try:
             with self._files.open_read(self._path) as old, self._files.create(temporary) as file:
                 for name, frame in copy.frames(old.pread):
@@ -383,6 +390,7 @@ class JournalStore:
         except (OSError, FormatError):
             discard(self._files, temporary)
             raise
+        return lengths
 
     def _unused_name(self) -> str:
         """Return an unused name. Files from an earlier crash are neither read nor removed."""
@@ -396,11 +404,11 @@ class JournalStore:
 
 def encode_checked(state: Transaction) -> bytes:
     """Encode a state as a frame. Raises :class:`FormatError` if startup would refuse the state."""
-    # The (code, text) of the first rule that the state breaks.
     problem = import_problem(state)
     if problem is not None:
-        raise FormatError(problem[0], f'transaction "{state.id}": {problem[1]}')
-    return tj.encode_frame(state)
+        code, text = problem
+        raise FormatError(code, f'transaction "{state.id}": {text}')
+    return journal_format.encode_frame(state)
 
 
 def refuse_reverted_commit(previous: Transaction | None, state: Transaction) -> None:
@@ -416,7 +424,7 @@ def refuse_reverted_commit(previous: Transaction | None, state: Transaction) -> 
         )
 
 
-def _unavailable(action: str, cause: str) -> StoreError:
+def _make_unavailable_error(action: str, cause: str) -> StoreError:
     return StoreError(
         "journal_write_unavailable",
         f"the journal could not be {action}: {cause}",

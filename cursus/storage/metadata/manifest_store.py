@@ -44,7 +44,7 @@ from typing import Any, Final
 from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats.json.canonical import UINT64
-from cursus.formats.metadata import manifest as tm
+from cursus.formats.metadata import manifest as manifest_format
 from cursus.formats.metadata.manifest import ManifestEncoder, TopicDefinition
 from cursus.storage.disk.durable import FileSystem, discard, write_new
 from cursus.storage.disk.log_once import LoggedFailure
@@ -108,7 +108,7 @@ class ManifestStore:
         #: Number of durability warnings since startup.
         self.durability_warnings = 0
 
-    def settle(self) -> None:
+    def sync_earlier_renames(self) -> None:
         """Make sure that renames made by the previous process are durable.
 
         The broker calls this before it relies on these renames.
@@ -152,8 +152,8 @@ class ManifestStore:
         Raises :class:`FormatError` for an invalid field. Raises :class:`StoreError` if the topic
         cannot be changed now, or if a write fails. After an error, nothing has changed.
         """
-        tm.check_topic_name(name)
-        if name in tm.RESERVED_NAMES and name not in self._definitions:
+        manifest_format.check_topic_name(name)
+        if name in manifest_format.RESERVED_NAMES and name not in self._definitions:
             raise StoreError(
                 "topic_name_reserved_by_broker", f'"{name}" is a name of the broker', path=name
             )
@@ -165,7 +165,9 @@ class ManifestStore:
             self._check_limits(definition)
         with self._directories.creating_logs(name, new_partitions, new=current is None):
             self._save({**self._definitions, name: definition})
-        return TopicChange(definition, current is None, changed, new_partitions)
+        return TopicChange(
+            definition, created=current is None, changed=changed, opened=new_partitions
+        )
 
     def set_min_in_sync_replicas(self, name: str, value: int | None) -> TopicDefinition:
         """Set ``min_in_sync_replicas`` of a topic, or clear it with ``None``.
@@ -181,21 +183,22 @@ class ManifestStore:
         changed = replace(current, policy=replace(current.policy, min_in_sync_replicas=value))
         if changed != current:
             changed = replace(changed, revision=_increment(current.revision, "revision_overflow"))
-        tm.check_internal_contract(changed)
+        manifest_format.check_internal_contract(changed)
         self._save({**self._definitions, name: changed})
         return changed
 
     def ensure_internal_topic(self, partitions: int = INTERNAL_PARTITIONS) -> TopicChange:
         """Create ``__consumer_offsets``, or increase its partitions to at least ``partitions``.
 
-        Every startup calls this method. The method also calls :meth:`settle` if necessary.
+        Every startup calls this method. The method also calls :meth:`sync_earlier_renames` if
+        necessary.
         """
         if not self._renames_durable:
-            self.settle()
+            self.sync_earlier_renames()
         current = self._definitions.get(layout.INTERNAL_TOPIC)
         wanted = max(partitions, INTERNAL_PARTITIONS, current.partitions if current else 0)
         if current is not None and current.partitions == wanted:
-            return TopicChange(current, False, False, range(wanted, wanted))
+            return TopicChange(current, created=False, changed=False, opened=range(wanted, wanted))
         return self.create(layout.INTERNAL_TOPIC, {"partitions": wanted})
 
     def _merge_definition(
@@ -212,7 +215,7 @@ class ManifestStore:
                 fields = {"cleanup_policy": "delete", **fields}
             fields = {**self._defaults, **fields}
         # ``patch`` validates the fields, and applies them to the current definition.
-        return tm.patch(current, name, fields)
+        return manifest_format.patch(current, name, fields)
 
     def _check_limits(self, definition: TopicDefinition) -> None:
         others = [item for item in self._definitions.values() if item.name != definition.name]
@@ -260,7 +263,7 @@ class ManifestStore:
 
         This also removes a directory that remained because a crash interrupted an earlier deletion.
         """
-        tm.check_topic_name(name)
+        manifest_format.check_topic_name(name)
         self._refuse_if_truncating(name)
         if name in self._definitions:
             raise StoreError("topic_storage_declared", f'topic "{name}" is declared', path=name)
@@ -290,8 +293,8 @@ class ManifestStore:
                 "internal_topic_truncate_forbidden", f"{name} cannot be truncated", path=name
             )
         if name in self._pending:
-            pending = self._definitions[name]
-            self._require_revision(name, pending.revision - 1, expected_revision)
+            revision_before_truncation = self._definitions[name].revision - 1
+            self._require_revision(name, revision_before_truncation, expected_revision)
             return
         current = self._require_topic(name)
         self._require_revision(name, current.revision, expected_revision)
@@ -327,7 +330,7 @@ class ManifestStore:
         definition = self._definitions[name]
         try:
             if not self._renames_durable:
-                self.settle()
+                self.sync_earlier_renames()
             if self.durability_warning is not None and not self._save(self._definitions):
                 raise OSError(self.durability_warning)
             self._directories.reset_logs(name, definition.lifecycle_epoch, definition.partitions)
@@ -337,7 +340,7 @@ class ManifestStore:
     def seal_pending(self, name: str) -> TopicDefinition:
         """Complete a truncation. The caller first removes everything that refers to the topic."""
         try:
-            self._directories.seal(name)
+            self._directories.finish_truncation(name)
         except OSError as error:
             raise unfinished_truncation(name, error) from error
         self._pending.discard(name)
@@ -382,7 +385,7 @@ class ManifestStore:
     # -- refusals ------------------------------------------------------------------------------
 
     def _require_topic(self, name: str) -> TopicDefinition:
-        tm.check_topic_name(name)
+        manifest_format.check_topic_name(name)
         self._refuse_if_truncating(name)
         definition = self._definitions.get(name)
         if definition is None:
@@ -420,13 +423,12 @@ def unfinished_truncation(name: str, error: OSError | StoreError | FormatError) 
 def _with_internal_policy(definition: TopicDefinition) -> TopicDefinition:
     """Set the fixed policy of the internal topic (docs/spec/manifest.md, section 2.3)."""
     if definition.name == layout.INTERNAL_TOPIC:
-        return replace(definition, policy=tm.INTERNAL_POLICY)
+        return replace(definition, policy=manifest_format.INTERNAL_POLICY)
     return definition
 
 
 def _increment(counter: int, code: str) -> int:
     """Return the next value of a counter. Raises ``FormatError`` with ``code`` on overflow."""
-    # ``UINT64`` is (lowest, highest).
-    if counter >= UINT64[1]:
+    if counter >= max(UINT64):
         raise FormatError(code, "a counter of the topic cannot grow any more")
     return counter + 1

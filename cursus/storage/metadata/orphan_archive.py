@@ -143,7 +143,7 @@ def archive_orphan(
             if item.path == topic or item.path.startswith(f"{topic}/")
         ]
         if copy is not None and dry_run:
-            copy(result.source, result.destination, True)
+            copy(result.source, result.destination, dry_run)
         elif copy is None and _exists(result.destination):
             raise ArchiveError("archive_destination_exists", f"{result.destination} exists")
         if dry_run:
@@ -162,7 +162,7 @@ def archive_orphan(
         if copy is not None:
             # The originals are deleted, so the path to their copies must be durable too.
             _sync_parents(archive_dir)
-            copy(result.source, result.destination, False)
+            copy(result.source, result.destination, dry_run)
             result.changed = result.committed = True
             return
         with _defer_signals():
@@ -344,8 +344,10 @@ def _sync_parents(path: str) -> None:
 
     An interrupted run may have created any of the writable ones.
     """
-    # Move up to the parent in each round. The root is its own parent, which ends the loop.
-    while path != (path := os.path.dirname(path)) and os.access(path, os.R_OK | os.W_OK):
+    while (parent := os.path.dirname(path)) != path:  # the root is its own parent
+        path = parent
+        if not os.access(path, os.R_OK | os.W_OK):
+            break
         try:
             sync_folder(path)
         except OSError as error:
@@ -384,31 +386,28 @@ def rename_exclusively(source_fd: int, source: str, target_fd: int, target: str)
     no such call.
     """
     libc = ctypes.CDLL(None, use_errno=True)
-    names = os.fsencode(source), os.fsencode(target)
+    arguments = (source_fd, os.fsencode(source), target_fd, os.fsencode(target))
     if sys.platform == "darwin":
         call = getattr(libc, "renameatx_np", None)
         if call is None:
             raise NotImplementedError("the platform has no exclusive rename")
-        failed = call(source_fd, names[0], target_fd, names[1], ctypes.c_uint(_RENAME_EXCL))
+        failed = call(*arguments, ctypes.c_uint(_RENAME_EXCL))
     elif sys.platform == "linux":
         call = getattr(libc, "renameat2", None)
         flags = ctypes.c_uint(_RENAME_NOREPLACE)
         if call is not None:
-            failed = call(source_fd, names[0], target_fd, names[1], flags)
+            failed = call(*arguments, flags)
         elif (number := _SYS_RENAMEAT2.get(platform.machine())) is not None:
-            failed = libc.syscall(
-                ctypes.c_long(number), source_fd, names[0], target_fd, names[1], flags
-            )
+            failed = libc.syscall(ctypes.c_long(number), *arguments, flags)
         else:
             raise NotImplementedError("the platform has no exclusive rename")
     else:
         raise NotImplementedError("the platform has no exclusive rename")
     if failed:
         number = ctypes.get_errno()
-        # These two errors mean that the file system lacks the flag. A directory has a fallback.
-        if number not in {errno.EINVAL, errno.EOPNOTSUPP} or not stat.S_ISDIR(
-            os.lstat(source, dir_fd=source_fd).st_mode
-        ):
+        flag_unsupported = number in {errno.EINVAL, errno.EOPNOTSUPP}
+        has_fallback = flag_unsupported and stat.S_ISDIR(os.lstat(source, dir_fd=source_fd).st_mode)
+        if not has_fallback:
             raise OSError(number, os.strerror(number))
         _rename_onto_own_directory(source_fd, source, target_fd, target)
 

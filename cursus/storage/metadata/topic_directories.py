@@ -57,7 +57,7 @@ class TopicDirectories:
         """
         created: list[str] = []
         try:
-            self._make(name, partitions, created, new=new)
+            self._create_logs(name, partitions, created, new=new)
             yield
         except (OSError, StoreError, FormatError) as error:
             self._remove_created(created)
@@ -69,7 +69,7 @@ class TopicDirectories:
                 path=name,
             ) from error
 
-    def _make(self, name: str, partitions: range, created: list[str], *, new: bool) -> None:
+    def _create_logs(self, name: str, partitions: range, created: list[str], *, new: bool) -> None:
         """Create the directory and the empty logs, and add each new path to ``created``."""
         if not partitions:
             return
@@ -134,8 +134,8 @@ class TopicDirectories:
         """Is this entry of the topic ``name`` safe to remove, because it holds no data?"""
         if kind is not FileKind.AGGREGATE_DIRECTORY:
             return is_leftover(kind, file_type)
-        inside = self._files.list_directory(os.path.join(self._path(name), entry))
-        kinds = (layout.classify((name, entry, file), directory=False).kind for file in inside)
+        children = self._files.list_directory(os.path.join(self._path(name), entry))
+        kinds = (layout.classify((name, entry, file), directory=False).kind for file in children)
         return is_leftover(kind, file_type, kinds)
 
     # -- removing ----------------------------------------------------------------------
@@ -181,8 +181,8 @@ class TopicDirectories:
             elif status.type != "directory":
                 self._files.unlink(last)
                 pending.pop()
-            elif inside := self._files.list_directory(last):
-                pending.extend(os.path.join(last, name) for name in inside)
+            elif children := self._files.list_directory(last):
+                pending.extend(os.path.join(last, name) for name in children)
             else:
                 self._files.remove_directory(last)
                 pending.pop()
@@ -208,8 +208,8 @@ class TopicDirectories:
     def reset_logs(self, name: str, epoch: int, partitions: int) -> None:
         """Delete all files of a topic that is being truncated, and create new empty logs.
 
-        The intent file remains until :meth:`seal`, so that the next startup can continue the
-        truncation.
+        The intent file remains until :meth:`finish_truncation`, so that the next startup can
+        continue the truncation.
         """
         if not self._has_intent(name, epoch):
             # An earlier attempt failed after it renamed the intent file. Write the intent again.
@@ -222,7 +222,7 @@ class TopicDirectories:
             self._files.create(path).close()
         self._files.sync_directory(directory)
 
-    def seal(self, name: str) -> None:
+    def finish_truncation(self, name: str) -> None:
         """Complete the truncation: rename the intent to the lifecycle marker."""
         marker = os.path.join(self._path(name), layout.LIFECYCLE_EPOCH)
         self._files.rename(self._intent_path(name), marker)

@@ -52,7 +52,7 @@ class Opened:
     def append(self, *event: Any) -> None:
         """An event that stands in the log, in the table and the index."""
         if self.table.add(event):
-            self.files.index([event])
+            self.files.append_to_index([event])
 
     def save(self, key: bytes, version: int, payload: bytes) -> None:
         self.snapshots |= self.files.save_snapshots([(key, version, payload)])
@@ -282,7 +282,7 @@ def test_a_file_that_is_mostly_superseded_keeps_the_last_record_of_each_key(tmp_
     )
     assert opened.files.read_snapshot(opened.snapshots[b"b"]) == b"only once"
     assert opened.files.read_snapshot(chosen) == b"1" * 600_000, "a slow reader gets what it chose"
-    replaced = chosen.generation.replaced
+    replaced = chosen.generation.replaced_file
     del chosen, opened
     with pytest.raises(OSError, match="Bad file descriptor"):
         replaced.pread(1, 0)

@@ -381,12 +381,12 @@ def test_a_deleted_topic_is_forgotten_by_finished_transactions_only(tmp_path: Pa
     append(store, state("done", what="committed", messages=[staged(), staged("kept")]))
     append(store, state("gone", what="aborted", offsets=[offset()]))
     append(store, state("open", what="open", messages=[staged("kept")]))
-    assert store.blockers("kept") == ["open"]
+    assert store.find_unfinished_ids("kept") == ["open"]
     with pytest.raises(StoreError) as error:
         store.forget_topic("kept")
     assert error.value.code == "topic_referenced"
     assert look_up_error(error.value.code)
-    assert store.blockers("t") == []
+    assert store.find_unfinished_ids("t") == []
     assert store.forget_topic("t") == ("done", "gone")
     assert store.forget_topic("t") == ()
     found = on_disk(tmp_path)

@@ -339,7 +339,7 @@ def test_a_crash_leaves_what_is_documented(name: str, tmp_path: Path) -> None:
             remedy(place, name)
             assert refusal_of(place) is None, operation
         store = Topics.opened(place)
-        store.settle()
+        store.sync_earlier_renames()
         for pending in store.pending:
             store.resume_truncation(pending)
         assert plan_of(place).verdict == "starts_clean", operation

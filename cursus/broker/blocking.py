@@ -105,17 +105,19 @@ class _Transactions(_View[Transaction]):
 
     @read_only
     def __getitem__(self, name: str) -> Transaction:
-        name = self._storage.inner.transactions.name(name)
+        name = self._storage.inner.transactions.resolve_name(name)
         state = self._table()[name]
+        if not is_summarized(state):
+            return state
 
         async def read_whole() -> Transaction | None:
             return await self._storage.inner.transactions.journal.whole(name)
 
-        return (self._storage.run(read_whole()) or state) if is_summarized(state) else state
+        return self._storage.run(read_whole()) or state
 
     @read_only
     def __contains__(self, name: object) -> bool:
-        stored_name = self._storage.inner.transactions.name
+        stored_name = self._storage.inner.transactions.resolve_name
         return isinstance(name, str) and stored_name(name) in self._table()
 
 
@@ -182,7 +184,7 @@ class BlockingRuntime:
 
     def _close(self) -> None:
         if not self._loop.is_closed():
-            self._loop.require_free()
+            self._loop.require_runnable()
             self.storage = None
             try:
                 self._loop.run(self._runtime.close())
@@ -197,7 +199,7 @@ class BlockingRuntime:
 
     def _reopen(self) -> None:
         """Replace the state that another process has outdated."""
-        self._loop.require_free()
+        self._loop.require_runnable()
         assert self.storage is not None
         old = self.storage.inner
         had_unwritten_records = any(
@@ -226,13 +228,14 @@ class BlockingStorage:
 
     def __init__(self, loop: CallersLoop, inner: Storage) -> None:
         self.inner = inner
-        self._loop, self._engine_lock = loop, loop.engine_lock
+        self._loop = loop
+        self._engine_lock = loop.engine_lock
         self._logs: dict[Key, BlockingLog] = {}
 
     def _switch_to(self, inner: Storage) -> None:
         """Switch to a storage that was opened again, also in the logs that callers already have."""
         self.inner = inner
-        for key in self._logs.keys() & set(inner.topics.declared()):
+        for key in self._logs.keys() & set(inner.topics.declared_keys()):
             self._logs[key].inner = inner._partition(*key).log
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -255,7 +258,7 @@ class BlockingStorage:
     @read_only
     def group_epoch(self, group: str) -> int:
         """Return the highest epoch that any group with this name has had, or 0."""
-        return self.inner.groups.epoch(self.inner.groups.name(group))
+        return self.inner.groups.epoch(self.inner.groups.resolve_name(group))
 
     @property
     def transactions(self) -> Mapping[str, Transaction]:
@@ -279,9 +282,11 @@ class BlockingStorage:
     def partitions(self) -> Mapping[Key, BlockingLog]:
         """The logs of all partitions that can be used now."""
         topics = self.inner.topics
-        # A topic is *marked* while it is being deleted or truncated.
-        usable = [key for key in topics.declared() if not topics.is_marked(key[0])]
-        return {key: self.partition(*key) for key in usable}
+        return {
+            (topic, number): self.partition(topic, number)
+            for topic, number in topics.declared_keys()
+            if not topics.is_marked(topic)  # as being deleted or truncated
+        }
 
     @read_only
     def producers(self, topic: str, partition: int) -> Producers:
@@ -334,10 +339,14 @@ class BlockingStorage:
         """The aggregates of a partition, built from its log at first use."""
         aggregates = BlockingAggregates(self._loop, self._partition(topic, partition).events)
         original_storage = self.inner
-        aggregates._resolve = lambda current: (
-            current if self.inner is original_storage else self._partition(topic, partition).events
-        )
-        aggregates._ready()
+
+        def follow_reopen(original: PartitionAggregates) -> PartitionAggregates:
+            if self.inner is original_storage:
+                return original
+            return self._partition(topic, partition).events
+
+        aggregates._resolve = follow_reopen
+        aggregates._ensure_loaded()
         return aggregates
 
     @writing
@@ -345,7 +354,8 @@ class BlockingStorage:
         """Append an event whose ``aggregate_version`` is the next version of its key."""
 
         async def append_and_wait() -> range:
-            return await (await self._partition(topic, partition).append_event(record)).durable()
+            accepted = await self._partition(topic, partition).append_event(record)
+            return await accepted.durable()
 
         return self._loop.run(append_and_wait())[0]
 
@@ -366,7 +376,7 @@ class BlockingStorage:
     @writing
     def delete_topic(self, name: str) -> bool:
         """Delete a topic with its groups. Return False if its directory still exists."""
-        name = self.inner.topics.name(name)
+        name = self.inner.topics.resolve_name(name)
         self._logs = {key: log for key, log in self._logs.items() if key[0] != name}
         return self._loop.run(self.inner.lifecycle.delete_topic(name))
 
@@ -456,14 +466,15 @@ class BlockingAggregates:
     """The aggregates of one partition. An aggregate is the series of events with one key."""
 
     def __init__(self, loop: CallersLoop, inner: PartitionAggregates) -> None:
-        self._loop, self._engine_lock = loop, loop.engine_lock
+        self._loop = loop
+        self._engine_lock = loop.engine_lock
         self._inner = inner
         #: Returns the aggregates of the same partition if the storage was opened again.
         self._resolve: Callable[[PartitionAggregates], PartitionAggregates] = lambda current: (
             current
         )
 
-    def _ready(self) -> PartitionAggregates:
+    def _ensure_loaded(self) -> PartitionAggregates:
         """Return the current aggregates, after building their table if necessary."""
         if not self._resolve(self._inner).is_ready:
             self._engine_lock.write(lambda: self._loop.run(self._resolve(self._inner).ready()))
@@ -472,20 +483,20 @@ class BlockingAggregates:
     @read_only
     def version(self, key: bytes) -> int:
         """Return the durable version of a key, or 0 if the key is unknown."""
-        return self._ready().version(key)
+        return self._ensure_loaded().version(key)
 
     @read_only
     def offsets(self, key: bytes, first_version: int) -> list[int]:
         """Return the log offsets of a key's durable events, starting at ``first_version``."""
-        return self._ready().offsets(key, first_version)
+        return self._ensure_loaded().offsets(key, first_version)
 
     @writing
     def save_snapshot(self, key: bytes, version: int, payload: bytes) -> None:
         """Save the state of an aggregate at a version, and return when this state is on disk."""
-        self._loop.run(self._ready().save_snapshot(key, version, payload))
+        self._loop.run(self._ensure_loaded().save_snapshot(key, version, payload))
 
     @read_only
     def snapshot(self, key: bytes) -> tuple[int, bytes] | None:
         """Return the version and payload of the latest snapshot of a key, or ``None``."""
-        aggregates = self._ready()
+        aggregates = self._ensure_loaded()
         return self._loop.read(lambda: aggregates.snapshot(key))

@@ -30,7 +30,8 @@ class NameResolver:
         """Return the value of a member, or its old name if only that exists."""
         if type(name) is str:
             return name
-        value, old = enum_text(name), old_name(name)
+        value = enum_text(name)
+        old = old_name(name)
         # The engine has always used the value, so a program that wrote there must stay there.
         if old is None or self._exists(value) or not self._exists(old):
             return value

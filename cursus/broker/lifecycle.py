@@ -3,7 +3,8 @@
 The server and the blocking engine call :class:`Lifecycle`, which runs each of these changes as one
 *step*. Steps run one at a time. Before its first ``await``, a step marks every topic and group that
 must not be used until the step ends. Other requests are refused if their topic or group is marked.
-Each request checks the mark and adds its records in one callback, so no step can run in between.
+Each request checks the mark and adds its records without an ``await``, so no step can run in
+between.
 
 The item in capitals is the decision. Before the decision, the operation can be refused. After the
 decision, the operation must be completed::
@@ -21,9 +22,7 @@ contain any state from the last durable state to the latest state.
 
 The *manifest* is the file that *declares* all topics. The *intent* is a file that announces a
 truncation, and is renamed to the lifecycle *marker* at its end. A *tombstone* is the record that
-deletes a group in the internal topic, ``__consumer_offsets``. ``manifest.pending`` has the topics
-with an unfinished truncation, and ``manifest.leftover`` the deleted topics whose directory still
-exists.
+deletes a group in the internal topic, ``__consumer_offsets``.
 
 Source: docs/spec/manifest.md, section 5; docs/spec/consumer-metadata.md, sections 7.1, 7.2 and 7.5.
 """
@@ -63,7 +62,7 @@ class StepQueue:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, executor: Executor) -> None:
         self._loop, self._executor = loop, executor
-        self._last: asyncio.Task[Any] | None = None
+        self._last_task: asyncio.Task[Any] | None = None
         self._closed = False
 
     async def run(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -74,8 +73,8 @@ class StepQueue:
         if self._closed:
             raise StoreError("storage_closed")
         require_owner(self._loop, self._executor)
-        task = self._loop.create_task(self._run_after(self._last, work))
-        self._last = task
+        task = self._loop.create_task(self._run_after(self._last_task, work))
+        self._last_task = task
         return await await_shielded(task)
 
     async def _run_after(
@@ -93,8 +92,8 @@ class StepQueue:
         """Accept no more steps, and wait until the accepted steps are complete."""
         require_owner(self._loop, self._executor)
         self._closed = True
-        while self._last is not None and not self._last.done():
-            await asyncio.wait([self._last])
+        while self._last_task is not None and not self._last_task.done():
+            await asyncio.wait([self._last_task])
 
 
 log = logging.getLogger("cursus.broker.lifecycle")
@@ -159,7 +158,7 @@ class Lifecycle:
 
     async def create_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
         """Create a topic, or change the partition count or the policy of an existing topic."""
-        name = self._topics.name(name)
+        name = self._topics.resolve_name(name)
         return await self._steps.run(partial(self._create, name, _normalize_settings(name, given)))
 
     async def _create(self, name: str, fields: Mapping[str, Any]) -> TopicChange:
@@ -176,7 +175,7 @@ class Lifecycle:
     async def alter_topic(self, name: str, min_in_sync_replicas: int | None) -> TopicDefinition:
         """Set how many replicas ``acks=all`` needs. ``None`` restores the broker's default."""
         return await self._steps.run(
-            partial(self._alter, self._topics.name(name), min_in_sync_replicas)
+            partial(self._alter, self._topics.resolve_name(name), min_in_sync_replicas)
         )
 
     async def _alter(self, name: str, minimum: int | None) -> TopicDefinition:
@@ -207,7 +206,7 @@ class Lifecycle:
         bring back the topic, and it would still need its groups. Call this again to continue an
         incomplete deletion.
         """
-        return await self._steps.run(partial(self._delete, self._topics.name(name)))
+        return await self._steps.run(partial(self._delete, self._topics.resolve_name(name)))
 
     def is_partly_deleted(self, name: str) -> bool:
         """Does the directory or a group of a deleted topic still exist?"""
@@ -220,19 +219,21 @@ class Lifecycle:
         self._topics.refuse_if_marked(name)
         partly_deleted = self.is_partly_deleted(name)
         if not partly_deleted:
-            self._topics.definition(name)
+            self._topics.definition(name)  # raises topic_not_found
         async with self._exclusive_use(name) as groups:
-            durable = True
+            may_remove_directory = True
             if not partly_deleted:
-                durable = await self._run_file_job(partial(self.manifest.undeclare, name))
+                may_remove_directory = await self._run_file_job(
+                    partial(self.manifest.undeclare, name)
+                )
                 self._topics.forget(name)
                 try:
                     await self._topics.close(name)
                 except (OSError, StoreError):
-                    durable = False  # files in the directory may still be open
+                    may_remove_directory = False  # files in the directory may still be open
             # If only groups are left, a directory with this name does not belong to the topic.
             directory_removed = name not in self.manifest.leftover
-            if durable and not directory_removed:
+            if may_remove_directory and not directory_removed:
                 directory_removed = await self._run_file_job(
                     partial(self.manifest.remove_leftover, name)
                 )
@@ -243,12 +244,12 @@ class Lifecycle:
     async def truncate_topic(self, name: str, expected_revision: int) -> TopicDefinition:
         """Remove all records of a topic, and its groups. Its partitions start again at offset 0."""
         return await self._steps.run(
-            partial(self._truncate, self._topics.name(name), expected_revision)
+            partial(self._truncate, self._topics.resolve_name(name), expected_revision)
         )
 
     async def _truncate(self, name: str, expected_revision: int) -> TopicDefinition:
         if name not in self.manifest.pending:
-            self._topics.definition(name)
+            self._topics.definition(name)  # raises topic_not_found
         async with self._exclusive_use(name) as groups:
             await self._run_file_job(
                 partial(self.manifest.decide_truncation, name, expected_revision)
@@ -263,12 +264,12 @@ class Lifecycle:
             await self._remove_references(name, groups)
             definition = await self._run_file_job(partial(self.manifest.seal_pending, name))
         except (OSError, StoreError, FormatError) as error:
-            pending = error
-            if not isinstance(error, StoreError) or error.code != "topic_lifecycle_pending":
-                pending = unfinished_truncation(name, error)
-            assert isinstance(pending, StoreError)
-            self._keep_marked(name, pending)
-            raise pending from error
+            if isinstance(error, StoreError) and error.code == "topic_lifecycle_pending":
+                refusal = error
+            else:
+                refusal = unfinished_truncation(name, error)
+            self._keep_marked(name, refusal)
+            raise refusal from error
         self._topics.declare(definition)
         self._topics.unmark(name)
         return definition
@@ -289,14 +290,15 @@ class Lifecycle:
         The block receives the names of the groups.
         """
         self.refuse_if_referenced(name)
-        groups, refusal = self._groups.references(name), lifecycle_in_progress_error(name)
+        groups = self._groups.references(name)
+        refusal = lifecycle_in_progress_error(name)
         self._groups.require_writable(groups)
         if name not in self.manifest.pending:
             self._topics.mark(name, refusal)
             for group in groups:
                 self._groups.mark(group, name, refusal)
         try:
-            await self._journal.settle()
+            await self._journal.make_durable()
             self.refuse_if_referenced(name)
             yield groups
         finally:
@@ -307,7 +309,7 @@ class Lifecycle:
     async def _remove_references(self, topic: str, groups: list[str]) -> None:
         """Remove the groups of a deleted topic, and remove the topic from transactions."""
         for group in groups:
-            record = self._groups.tombstone(group)
+            record = self._groups.build_tombstone(group)
             if record is not None:
                 await self._groups.write_lifecycle_record(record)
         await self._grow_internal_topic_if_needed()
@@ -320,12 +322,11 @@ class Lifecycle:
             if count:
                 text = f'consumer group "{group}" has {count} active member(s)'
                 raise StoreError("group_has_active_members", text, path=topic, group=group)
-        # The IDs of the unfinished transactions that refer to the topic.
-        blockers = self._journal.blockers(topic)
-        if blockers:
+        blocking_ids = self._journal.find_unfinished_ids(topic)
+        if blocking_ids:
             raise StoreError(
                 "topic_referenced",
-                f'transaction "{blockers[0]}" is unfinished and refers to topic "{topic}"',
+                f'transaction "{blocking_ids[0]}" is unfinished and refers to topic "{topic}"',
                 path=topic,
             )
         self._refuse_if_committing("topic_referenced", topic, self._groups.may_refer(topic))
@@ -335,7 +336,7 @@ class Lifecycle:
 
         The commit could not be completed without the group.
         """
-        ids = self._journal.committing_for_groups(groups)
+        ids = self._journal.find_committing_ids(groups)
         if ids:
             raise StoreError(
                 code,
@@ -355,14 +356,14 @@ class Lifecycle:
         Without ``partition_count``, the topic must exist after all earlier steps, and the group
         gets all of its partitions.
         """
-        group, topic = self._groups.name(group), self._topics.name(topic)
+        group, topic = self._groups.resolve_name(group), self._topics.resolve_name(topic)
         return await self._steps.run(partial(self._register, group, topic, partition_count))
 
     async def _register(self, group: str, topic: str, partition_count: int | None) -> bool:
         self._topics.refuse_if_marked(topic)
         if partition_count is None:
             partition_count = self._topics.definition(topic).partitions
-        record = self._groups.registration(topic, group, partition_count)
+        record = self._groups.build_registration(topic, group, partition_count)
         if record is None:
             return False
         await self._groups.write_lifecycle_record(record)
@@ -376,13 +377,13 @@ class Lifecycle:
         group.
         """
         return await self._steps.run(
-            partial(self._unregister, self._groups.name(group), active_members)
+            partial(self._unregister, self._groups.resolve_name(group), active_members)
         )
 
     async def _unregister(self, group: str, active_members: int) -> bool:
         self._topics.refuse_if_marked(layout.INTERNAL_TOPIC)
         self._groups.refuse_if_marked(group)
-        record = self._groups.tombstone(group, active_members)
+        record = self._groups.build_tombstone(group, active_members)
         if record is None:
             return False
         path = layout.INTERNAL_TOPIC
@@ -391,7 +392,7 @@ class Lifecycle:
         refusal = StoreError("topic_lifecycle_in_progress", text, path=path, group=group)
         self._groups.mark(group, record.topic, refusal)
         try:
-            await self._journal.settle()
+            await self._journal.make_durable()
             self._refuse_if_committing("group_referenced", path, {group})
             await self._groups.write_lifecycle_record(record)
         finally:

@@ -81,7 +81,8 @@ def _make_log_dir(log_dir: str) -> None:
     """
     if not log_dir.strip():
         raise ValueError("log_dir is empty")
-    missing, path = [], os.path.abspath(log_dir)
+    missing = []
+    path = os.path.abspath(log_dir)
     while _FILES.status(path) is None:
         missing.append(path)
         path = os.path.dirname(path)

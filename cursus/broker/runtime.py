@@ -134,7 +134,8 @@ def judge(
     try:
         lock = machine.lock_log_dir(log_dir)
         locked()
-        return Judgement(*_check_directory(log_dir, settings, machine, progress), lock)
+        plan, diagnostics = _check_directory(log_dir, settings, machine, progress)
+        return Judgement(plan, diagnostics, lock)
     except OSError:
         if lock is not None:
             lock.close()
@@ -144,7 +145,7 @@ def judge(
         plan, diagnostics = _check_directory(log_dir, settings, machine, progress)
         if diagnostics is None:
             raise
-        return Judgement(plan, diagnostics, None)
+        return Judgement(plan, diagnostics, lock=None)
     except BaseException:
         if lock is not None:
             lock.close()
@@ -159,7 +160,7 @@ def _check_directory(
     with machine.evidence(log_dir) as evidence:
         listing = survey(evidence)
         scans = _report_progress(listing, scan(evidence, listing.segments), progress)
-        # ``moment`` is the current time. ``outline`` keeps only summaries of finished transactions.
+        # ``outline`` keeps only summaries of finished transactions.
         plan = startup.judge(
             evidence, listing, scans, settings.startup, machine.moment(), outline=True
         )
@@ -175,7 +176,9 @@ def _report_progress(
 ) -> Iterator[Scanned]:
     """Yield ``scans`` one by one, and report the progress before each scan."""
     total_size = sum(files.ref.size for files in listing.segments)
-    topics, records, size = set[str](), 0, 0
+    topics = set[str]()
+    records = 0
+    size = 0
     for scanned in scans:
         segment_scan = scanned.report.scan
         topics.add(segment_scan.segment.topic)
@@ -202,7 +205,7 @@ class Runtime:
         self.upkeep: Upkeep | None = None
         self._lock = judgement.lock
         self._threads: ThreadExecutor | None = None
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
 
     @classmethod
     @also_blocking
@@ -230,11 +233,11 @@ class Runtime:
         machine = this_machine() if machine is None else machine
         settings = settings or Settings()
         threads = ThreadExecutor(loop) if door is None else None
-        door = door or threads
-        assert door is not None
+        executor = door or threads
+        assert executor is not None
         try:
             judgement = await run_job(
-                door, loop, partial(judge, log_dir, settings, machine, locked, progress)
+                executor, loop, partial(judge, log_dir, settings, machine, locked, progress)
             )
             runtime = cls(log_dir, settings, judgement)
             runtime._threads = threads
@@ -243,7 +246,7 @@ class Runtime:
                 threads.close()
             raise
         if runtime.diagnostics is None:
-            await runtime._open(Storage(log_dir, settings, machine, loop, door), loop, upkeep)
+            await runtime._open(Storage(log_dir, settings, machine, loop, executor), loop, upkeep)
         return runtime
 
     async def _open(self, storage: Storage, loop: asyncio.AbstractEventLoop, upkeep: bool) -> None:
@@ -297,10 +300,9 @@ class Runtime:
         everything, and then raises the first error. In a forked process, this writes nothing, and
         the parent keeps its locks.
         """
-        # *Orphaned* means that the process was forked, or that the event loop has ended.
-        if self.storage is not None and self.storage._is_orphaned:
+        if self.storage is not None and self.storage._is_forked_or_loop_closed:
             self._abandon_without_writing()
-            if self._process != os.getpid():
+            if self._owner_pid != os.getpid():
                 return
             raise StoreError(
                 "storage_not_owned",
@@ -326,7 +328,7 @@ class Runtime:
 
     def _take_threads(self) -> ThreadExecutor | None:
         threads, self._threads = self._threads, None
-        return threads if self._process == os.getpid() else None  # a fork copies no threads
+        return threads if self._owner_pid == os.getpid() else None  # a fork copies no threads
 
     def _abandon_without_writing(self) -> None:
         """Close the files and the lock in this process, without a write."""
@@ -346,7 +348,8 @@ class Runtime:
         directory does not start.
         """
         assert self.storage is not None
-        old, loop = self.storage, asyncio.get_running_loop()
+        old = self.storage
+        loop = asyncio.get_running_loop()
         # The other process can still hold locks of partitions. The lock of the directory remains.
         machine = replace(old.machine, lock_partition=None)
         self.plan, self.diagnostics = _check_directory(
@@ -354,7 +357,7 @@ class Runtime:
         )
         if self.diagnostics is None:
             new = Storage(self.log_dir, self.settings, machine, loop, executor)
-            await self._open(new, loop, self.upkeep is not None)
+            await self._open(new, loop, upkeep=self.upkeep is not None)
         if (diagnostics := self.diagnostics) is not None:
             raise StoreError(
                 diagnostics.code,

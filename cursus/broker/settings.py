@@ -29,7 +29,6 @@ class UpkeepSettings:
         The default replaces any value of 0 or less.
         """
         known = {item.name for item in fields(cls)} & set(settings)
-        # ``corrected`` replaces an unusable value.
         return cls(**{name: corrected(name, settings[name]) for name in known})
 
 
@@ -61,11 +60,15 @@ class Settings:
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> Settings:
         """Take the storage settings from a broker's configuration."""
-        log, limit_name = LogSettings.from_settings(settings), "transaction_max_open_bytes"
+        log = LogSettings.from_settings(settings)
+        topic_defaults = {}
+        if "log_cleanup_policy" in settings:
+            topic_defaults["cleanup_policy"] = log.log_cleanup_policy
+        limit_name = "transaction_max_open_bytes"
         return cls(
-            log,
-            StartupConfig.from_settings(settings),
-            {"cleanup_policy": log.log_cleanup_policy} if "log_cleanup_policy" in settings else {},
+            log=log,
+            startup=StartupConfig.from_settings(settings),
+            topic_defaults=topic_defaults,
             upkeep=UpkeepSettings.from_settings(settings),
             transaction_max_open_bytes=corrected(limit_name, settings.get(limit_name, 0)),
         )

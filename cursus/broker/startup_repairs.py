@@ -7,7 +7,7 @@ leaves the remaining files unchanged. Files are synced when they are written, an
 synced after its last change.
 
 An ``Opening`` is a group of changes with one reason. A ``Stamp`` is the size, device and inode of a
-file during the check; ``change.judged`` is that stamp, or ``None`` if the file did not exist.
+file during the check; ``checked_stamp`` is ``None`` if the file did not exist.
 
 Source: docs/spec/segments.md, section 9; docs/spec/README.md, decision 63.
 """
@@ -15,6 +15,7 @@ Source: docs/spec/segments.md, section 9; docs/spec/README.md, decision 63.
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Iterable
 
 from cursus.findings import Step
@@ -42,7 +43,7 @@ class StartupRepairer:
     """
 
     def __init__(self, files: FileSystem, log_dir: str) -> None:
-        self.step: Step = 2
+        self.step: Step = 2  # "topic_storage"
         self._files = files
         self._log_dir = log_dir
         #: Sizes of files after an earlier change, or ``None`` for a removed file.
@@ -89,7 +90,8 @@ class StartupRepairer:
                     file.fsync()
                 return
             case Write():
-                if self._write(change):
+                existed = self._write(change)
+                if existed:
                     return
             case Replace():
                 self._replace(change)
@@ -98,7 +100,8 @@ class StartupRepairer:
             case Rename(path, source, checked_stamp, data):
                 self._require_unchanged(source, checked_stamp)
                 self._files.rename(self._path(source), self._path(path))
-                self._sizes_after_change[source], self._sizes_after_change[path] = None, len(data)
+                self._sizes_after_change[source] = None
+                self._sizes_after_change[path] = len(data)
             case Remove(path, checked_stamp):
                 self._require_unchanged(path, checked_stamp)
                 self._files.unlink(self._path(path))
@@ -171,13 +174,14 @@ class StartupRepairer:
     def _make_writable(self, path: str) -> None:
         """Restore the write permission, which a retention pass removes from closed segments."""
         status = self._files.status(path)
-        if status is not None and not status.mode & 0o200:
+        if status is not None and not status.mode & stat.S_IWUSR:
             self._files.change_mode(path, FILE_MODE)
 
     def _sync_pending_directory(self) -> None:
         """Sync the directory of the last changes, if that is still necessary."""
         if self._unsynced is not None:
-            directory, self._unsynced = self._unsynced[0], None
+            directory, _ = self._unsynced
+            self._unsynced = None
             self._files.sync_directory(self._path(directory))
 
     def _path(self, path: str) -> str:

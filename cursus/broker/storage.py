@@ -7,8 +7,8 @@ Work on files runs as *jobs* in an executor, which the constructor receives as `
 recovery steps (``cursus.broker.startup_repairs``). The stores then start with the state from the
 plan. The files of a partition are opened on first use.
 
-One callback checks a request and adds its records, so no locks are needed. A call from another
-event loop or process is refused (``cursus.storage.disk.loop_affinity``).
+A request is checked and its records are added without an ``await``, so no locks are needed. A call
+from another event loop or process is refused (``cursus.storage.disk.loop_affinity``).
 
 A *cut* is the state of all files at one instant, for a backup. A ``Key`` is (topic, partition). A
 topic is *marked* while it is being deleted or truncated, and a partition is *dirty* while its
@@ -184,9 +184,11 @@ class Storage:
             machine.ticks_ns,
             {key: item.aggregates.take_events() for key, item in plan.partitions.items()},
         )
-        internal = partial(topics.partition, layout.INTERNAL_TOPIC)
+        internal_partition = partial(topics.partition, layout.INTERNAL_TOPIC)
         count = manifest.definitions[layout.INTERNAL_TOPIC].partitions
-        groups = self.groups = Groups(state.groups, state.epochs, internal, count, machine.moment)
+        groups = self.groups = Groups(
+            state.groups, state.epochs, internal_partition, count, machine.moment
+        )
         journal = self._journal = Journal(self._loop, self._executor, store)
         self.lifecycle = Lifecycle(self._loop, self._executor, manifest, topics, groups, journal)
         self.transactions = Transactions(
@@ -212,8 +214,7 @@ class Storage:
             defaults=self.settings.topic_defaults,
             limits=self.settings.limits,
         )
-        # Make the renames of the previous process durable.
-        manifest.settle()
+        manifest.sync_earlier_renames()
         journal = JournalStore.open(
             files,
             self.log_dir,
@@ -243,7 +244,9 @@ class Storage:
     def _partition(self, topic: str, partition: int) -> Partition:
         """Return a partition by the name that a program has given; see ``Topics.partition``."""
         topics = self.topics
-        return topics.partition(topic if type(topic) is str else topics.name(topic), partition)
+        return topics.partition(
+            topic if type(topic) is str else topics.resolve_name(topic), partition
+        )
 
     def publish(
         self,
@@ -259,9 +262,10 @@ class Storage:
         If the topic or the request is idempotent, the rules of docs/spec/journal.md, section 6.3
         apply: duplicates are not added again, and a batch that breaks a rule is refused as a whole.
 
-        So is a batch whose events break the rule of ``cursus.broker.partition.event_versions``.
-        This check can read the log on the event loop. A server passes ``fetched`` to get
-        ``NotReadyError`` instead, and then the result of its ``prepare()``.
+        An event-sourcing topic also refuses a batch with a skipped or conflicting version. This
+        check can read the log on the event loop. To avoid that, a server passes an empty
+        ``fetched``. On ``NotReadyError``, it awaits the error's ``prepare()``, and retries with the
+        result.
         """
         if is_on_loop(self._loop, self._executor):
             return self._publish(self._partition(topic, partition), records, idempotent, fetched)
@@ -276,12 +280,12 @@ class Storage:
         idempotent: bool = False,
         fetched: PrefetchedDigests | None = None,
     ) -> Accepted:
-        if target.key[0] == layout.INTERNAL_TOPIC:
+        if target.log.topic == layout.INTERNAL_TOPIC:
             text = f"{layout.INTERNAL_TOPIC} cannot be written to"
             raise StoreError("internal_topic_write_forbidden", text)
         if isinstance(records, PublishedBatch):
-            return target.accept_frames(records, idempotent=idempotent, fetched=fetched)
-        return target.accept(records, idempotent=idempotent, fetched=fetched)
+            return target.accept_frames(records, idempotent=idempotent, prefetched_digests=fetched)
+        return target.accept(records, idempotent=idempotent, prefetched_digests=fetched)
 
     def enqueue(self, topic: str, partition: int, records: Sequence[Record]) -> range:
         """Add records without waiting for the disk (``acks=0``). Return their offsets.
@@ -299,12 +303,12 @@ class Storage:
         unwritten = log.next - log.hwm
         if unwritten and unwritten + len(records) > limit:
             text = f"{unwritten} records wait for the disk; the limit is {limit}"
-            raise WriteRefusedError("append_queue_full", text, path=target.key[0])
+            raise WriteRefusedError("append_queue_full", text, path=target.log.topic)
         return self._publish(target, records).offsets
 
     def commit_offsets(self, group: str, topic: str, offsets: Mapping[int, int]) -> Accepted:
         """Commit the next offsets to read. Readers see the new offsets when they are durable."""
-        group, topic = self.groups.name(group), self.topics.name(topic)
+        group, topic = self.groups.resolve_name(group), self.topics.resolve_name(topic)
         self.topics.refuse_if_marked(topic)
         return self._call_exclusively(self.groups.commit, group, topic, offsets.items())
 
@@ -329,8 +333,7 @@ class Storage:
         """
 
         def begin() -> list[asyncio.Future[None] | None]:
-            # The backup omits the remaining directories of deleted topics.
-            cut.leftover = self.lifecycle.manifest.leftover
+            cut.excluded_directories = self.lifecycle.manifest.leftover
             self._cuts.begin(cut)
             running = [partition.log.running_job() for partition in self.topics.used]
             return [*running, self.transactions.journal.running_job()]
@@ -350,18 +353,20 @@ class Storage:
         self._require_owner()
         target = self._partition(topic, partition)
         # A backup keeps removed files open, and is running out of descriptors.
-        if self._cuts.crowded:
+        if self._cuts.is_low_on_descriptors:
             return RetentionResult(skipped_reason="active_readers")
-        *closed, active = target.log.extent.bases
-        if closed and not await target.save_producers():
+        *closed_bases, active_base = target.log.extent.bases
+        if closed_bases and not await target.save_producers():
             return RetentionResult(skipped_reason="checkpoint_not_written")
-        return await target.log.retain(below=active)
+        return await target.log.retain(below=active_base)
 
     async def compact(self, topic: str, partition: int) -> CompactionResult:
         """Run one compaction pass over a partition."""
         self._require_owner()
         target = self._partition(topic, partition)
-        return CompactionResult("active_readers") if self._cuts.crowded else await target.compact()
+        if self._cuts.is_low_on_descriptors:
+            return CompactionResult(skipped_reason="active_readers")
+        return await target.compact()
 
     async def forget_producers(self, topic: str, partition: int, ttl_ns: int) -> int | None:
         """Forget the producers of a partition that have been inactive for ``ttl_ns``.
@@ -391,7 +396,7 @@ class Storage:
         warnings: dict[Key, str | None] = {}
         remaining = iter(sorted(dirty, key=_key))
 
-        async def write() -> None:
+        async def write_remaining() -> None:
             for partition in remaining:
                 warnings[partition.key] = None
                 if partition.log.writable:  # after a failed write, write no checkpoint
@@ -400,7 +405,10 @@ class Storage:
                     if partition.dirty:
                         self.topics.dirty_partitions[partition] = None
 
-        await (write() if at_once == 1 else asyncio.gather(*(write() for _ in range(at_once))))
+        if at_once == 1:
+            await write_remaining()
+        else:  # the writers share the iterator
+            await asyncio.gather(*(write_remaining() for _ in range(at_once)))
         return warnings
 
     # -- closing ---------------------------------------------------------------------------
@@ -421,7 +429,7 @@ class Storage:
             await self._close(checkpoints=False)
 
     @property
-    def _is_orphaned(self) -> bool:
+    def _is_forked_or_loop_closed(self) -> bool:
         """Can the storage never work again, because of a fork or the end of its event loop?"""
         return is_inherited(self._executor) or self._loop.is_closed()
 
@@ -450,17 +458,14 @@ class Storage:
             for partition in topics.used:
                 if partition.dirty:
                     topics.dirty_partitions[partition] = None
-            await self.checkpoint(WORKERS)
+            await self.checkpoint(at_once=WORKERS)
         topics.closed = True
-        errors: list[BaseException] = []
         closing = [partition.close() for partition in topics.used if not partition.close_if_idle()]
         if self._journal is not None:
             closing.append(self._journal.close())
         for error in await asyncio.gather(*closing, return_exceptions=True):
             if error is not None:
-                errors.append(error)
-        if errors:
-            raise errors[0]
+                raise error
 
 
 def _partition_of(path: str) -> Key | None:

@@ -1,13 +1,13 @@
 """Look up topics and partitions for ``Storage``, and create each ``Partition`` at its first use.
 
 A partition needs memory and files only after its first use, because a broker can have very many
-partitions. Callers get a partition from :meth:`Topics.partition` in the same callback in which they
-add records, and do not keep it for later callbacks. While a lifecycle step (a deletion or
-truncation) works on a topic, the topic is *marked*, and requests for it are refused.
+partitions. Callers must not keep the result of :meth:`Topics.partition` across an ``await``. While
+a lifecycle step (a deletion or truncation) works on a topic, the topic is *marked*, and requests
+for it are refused.
 
-A ``Key`` is (topic, partition number). The *manifest* is the file that *declares* all topics, and a
-*callback* is a piece of code on the event loop without an ``await``. A partition's ``Visibility``
-tracks its transactions, and its ``events`` are the versioned records of event sourcing.
+A ``Key`` is (topic, partition number). The manifest is the file that declares all topics. A
+partition's ``Visibility`` tracks its transactions, and its ``events`` are the versioned records of
+event sourcing.
 
 Source: docs/spec/manifest.md, section 5.
 """
@@ -61,14 +61,14 @@ class Topics:
         #: Every declared topic.
         self.definitions: Mapping[str, TopicDefinition] = MappingProxyType(self._definitions)
         #: Converts a name, which may be an enum member, to the stored string.
-        self.name = NameResolver("topic", self._definitions.__contains__)
+        self.resolve_name = NameResolver("topic", self._definitions.__contains__)
         #: These three hold the startup state of each partition until its first use takes it.
         self._log_states = dict(log_states)
         self._visibility = dict(visibility)
         self._events = {key: item for key, item in events.items() if item is not None}
         self._partitions: dict[Key, Partition] = {}
         self._by_topic: dict[str, list[Partition]] = {}
-        self._marked: dict[str, StoreError] = {}
+        self._refusal_by_topic: dict[str, StoreError] = {}
         self.closed = False
 
     # -- current state ---------------------------------------------------------------------
@@ -90,12 +90,12 @@ class Topics:
         return definition
 
     def partition(self, topic: str, partition: int) -> Partition:
-        """Return a partition, for use in this callback only.
+        """Return a partition, for use until the next ``await``.
 
         Raises the same errors as :meth:`definition`.
         """
         existing = self._partitions.get((topic, partition))
-        if existing is not None and not self._marked and not self.closed:
+        if existing is not None and not self._refusal_by_topic and not self.closed:
             return existing
         definition = self.definition(topic)
         if not 0 <= partition < definition.partitions:
@@ -127,7 +127,7 @@ class Topics:
         """Return the settings for the logs of a topic."""
         return topic_settings(self._settings, definition)
 
-    def declared(self) -> Iterator[Key]:
+    def declared_keys(self) -> Iterator[Key]:
         """Every declared partition, including partitions that have not been used."""
         for definition in self._definitions.values():
             for partition in range(definition.partitions):
@@ -138,9 +138,9 @@ class Topics:
 
         This method does not open any files.
         """
-        used = self._partitions.get(key)
-        if used is not None:
-            return used.log.log_start, used.log.hwm, used.log.next
+        partition = self._partitions.get(key)
+        if partition is not None:
+            return partition.log.log_start, partition.log.hwm, partition.log.next
         state = self._log_states.get(key)
         if state is None:
             return 0, 0, 0
@@ -148,11 +148,11 @@ class Topics:
 
     def markers_between(self, key: Key, first: int, end: int) -> int:
         """Count the transaction markers in a range of offsets, without opening any files."""
-        used = self._partitions.get(key)
-        visibility = self._visibility.get(key) if used is None else used.visibility
+        partition = self._partitions.get(key)
+        visibility = self._visibility.get(key) if partition is None else partition.visibility
         return 0 if visibility is None else visibility.markers_between(first, end)
 
-    def sizes(self, key: Key) -> tuple[int, int]:
+    def segment_stats(self, key: Key) -> tuple[int, int]:
         """Return the number of closed segments and the size of the active segment.
 
         This method does not open any files.
@@ -162,12 +162,14 @@ class Topics:
 
     def segments(self, key: Key) -> tuple[tuple[int, ...], int, PartitionLog | None]:
         """Return the base offsets, the size of the active segment, and the log if it is in use."""
-        used = self._partitions.get(key)
-        if used is not None:
-            extent = used.log.extent
-            return extent.bases, extent.active_bytes, used.log
+        partition = self._partitions.get(key)
+        if partition is not None:
+            extent = partition.log.extent
+            return extent.bases, extent.active_bytes, partition.log
         state = self._log_states.get(key)
-        return (state.bases, state.size, None) if state is not None else ((0,), 0, None)
+        if state is None:  # a new partition has one empty segment
+            return (0,), 0, None
+        return state.bases, state.size, None
 
     def _mark_dirty(self, partition: Partition) -> None:
         if not self.dirty_partitions:
@@ -180,35 +182,35 @@ class Topics:
         """If the topic is marked, raise the error that :meth:`mark` stored."""
         if self.closed:
             raise StoreError("storage_closed", path=self._context.log_dir)
-        if topic in self._marked:
-            refusal = self._marked[topic]
+        if topic in self._refusal_by_topic:
+            refusal = self._refusal_by_topic[topic]
             raise StoreError(refusal.code, refusal.message, path=topic)
 
     def is_marked(self, topic: str) -> bool:
         """Is a lifecycle step working on this topic, or did a step fail to complete?"""
-        return topic in self._marked
+        return topic in self._refusal_by_topic
 
     def mark(self, topic: str, refusal: StoreError) -> None:
         """Refuse all use of this topic until :meth:`unmark`."""
-        self._marked[topic] = refusal
+        self._refusal_by_topic[topic] = refusal
 
     def unmark(self, topic: str, refusal: StoreError | None = None) -> None:
         """Allow requests to use the topic again, if it was marked with ``refusal``."""
-        if refusal is None or self._marked.get(topic) is refusal:
-            self._marked.pop(topic, None)
+        if refusal is None or self._refusal_by_topic.get(topic) is refusal:
+            self._refusal_by_topic.pop(topic, None)
 
     def declare(self, definition: TopicDefinition) -> None:
         """Add or update a topic after the manifest was saved. Requests can then use it."""
         self._definitions[definition.name] = definition
         settings = self.settings_of(definition)
-        for partition in self.of(definition.name):
+        for partition in self.used_partitions_of(definition.name):
             partition.log.settings = settings
 
     def forget(self, topic: str) -> None:
         """Remove a topic that is no longer in the manifest."""
         del self._definitions[topic]
 
-    def of(self, topic: str) -> list[Partition]:
+    def used_partitions_of(self, topic: str) -> list[Partition]:
         """The partitions of a topic that have been used since startup."""
         return list(self._by_topic.get(topic, ()))
 
@@ -241,7 +243,7 @@ def lifecycle_in_progress_error(topic: str) -> StoreError:
 
 
 def partition_of(topics: Topics, topic: str, key: bytes) -> Partition:
-    """Return the partition of an aggregate (the events with one key), for this callback only.
+    """Return the partition of an aggregate (the events with one key), until the next ``await``.
 
     If ``events.is_ready`` of the result is False, the search is not complete. Wait for
     ``events.ready()``, and call this function again. Raises the errors of :meth:`Topics.partition`,
@@ -254,17 +256,16 @@ def partition_of(topics: Topics, topic: str, key: bytes) -> Partition:
     Source: docs/spec/journal.md, section 7.4.
     """
     count = topics.definition(topic).partitions
-    hashed = topics.partition(topic, fnv1a64(key) % count)
-    # ``gap`` is the error about a missing event version in the partition's log.
-    if hashed.events.gap is not None:
-        raise hashed.events.gap.with_traceback(None)
-    if not hashed.events.is_ready or hashed.events.knows(key):
-        return hashed
+    hash_partition = topics.partition(topic, fnv1a64(key) % count)
+    if hash_partition.events.gap_error is not None:
+        raise hash_partition.events.gap_error.with_traceback(None)
+    if not hash_partition.events.is_ready or hash_partition.events.has_events_for(key):
+        return hash_partition
     for number in range(count):
-        # Skip the partitions whose next offset is 0, because they have never had a record.
-        if topics.offsets((topic, number))[2]:
+        _, _, next_offset = topics.offsets((topic, number))
+        if next_offset:  # otherwise the partition has never had a record
             other = topics.partition(topic, number)
             events = other.events
-            if events.gap is None and (not events.is_ready or events.knows(key)):
+            if events.gap_error is None and (not events.is_ready or events.has_events_for(key)):
                 return other
-    return hashed
+    return hash_partition

@@ -6,14 +6,14 @@
     retention    delete the oldest closed segments if they are too old or the log is too large
     compaction   remove superseded records from closed segments, and the emptied segments
     transactions abort overdue transactions, retry unfinished commits, expire old IDs
-    rest         close the files of logs that have been unused for a minute
+    idle logs    close the files of logs that have been unused for a minute
 
 A partition without work has no timer and no task. An error stops only the work that caused it. The
 broker logs the error once, and :attr:`Upkeep.failures` contains it until the work succeeds. The
 work runs again after its interval.
 
-A ``Key`` is (topic, partition). An *outcome* is the word under which a run is counted, such as
-``"rolled"``; a method that returns ``None`` instead had nothing to do.
+A ``Key`` is (topic, partition). Each piece of work returns the outcome under which it is counted,
+such as ``"rolled"``, or ``None`` if it does not apply to the partition.
 
 Source: docs/spec/broker.md, sections 8.2, 8.3, 8.7 and 9; docs/spec/segments.md, sections 6, 7, 12
 and 13.
@@ -47,7 +47,9 @@ from cursus.storage.log.retention import RetentionResult
 
 Work = Literal["checkpoint", "roll", "producers", "retention", "compaction", "transactions"]
 #: The kind of work, the topic and the partition. Work for the whole broker has "" and 0.
-Name = tuple[Work, str, int]
+WorkKey = tuple[Work, str, int]
+_ALL_CHECKPOINTS: Final[WorkKey] = ("checkpoint", "", 0)
+_ALL_TRANSACTIONS: Final[WorkKey] = ("transactions", "", 0)
 
 CHECKPOINT_SECONDS: Final = 0.25
 #: The interval between two searches for inactive producers.
@@ -58,7 +60,7 @@ REST_SECONDS: Final = 60.0
 MONITOR_SECONDS: Final = (1.0, 30.0)
 _NS_PER_MS: Final = 1_000_000
 #: The number of topics with an overdue segment that get a warning of their own.
-_NAMED_TOPICS: Final = 100
+_MAX_TOPIC_WARNINGS: Final = 100
 _NO_CHECKPOINT: Final = "the checkpoint of its producers cannot be written; nothing is removed"
 _logger = logging.getLogger("cursus.broker.upkeep")
 
@@ -78,7 +80,7 @@ class Failure:
     count: int = 1
 
     @classmethod
-    def of(cls, name: Name, error: Exception, count: int = 1) -> Self:
+    def of(cls, name: WorkKey, error: Exception, count: int = 1) -> Self:
         """Create the failure for an error."""
         return cls(*name, getattr(error, "code", None), str(error) or repr(error), count)
 
@@ -104,7 +106,7 @@ class Upkeep:
     ) -> None:
         self.counts: Counter[tuple[Work, str]] = Counter()
         self.deleted_segments = self.deleted_bytes = 0
-        self._failures: dict[Name, Failure] = {}
+        self._failures: dict[WorkKey, Failure] = {}
         self._storage = storage
         self._settings = settings
         self._loop = loop
@@ -112,44 +114,49 @@ class Upkeep:
         self._checkpoint_task: asyncio.Task[None] | None = None
 
     @property
-    def failures(self) -> Mapping[Name, Failure]:
+    def failures(self) -> Mapping[WorkKey, Failure]:
         """Current failures, without those of deleted partitions."""
         definitions = self._storage.topics.definitions
-        # ``n[1]`` is the topic, which is empty for work on the whole broker.
-        return {n: item for n, item in self._failures.items() if not n[1] or n[1] in definitions}
+        return {
+            name: failure
+            for name, failure in self._failures.items()
+            if not failure.topic or failure.topic in definitions
+        }
 
     def start(self) -> None:
         """Start the timers. Each kind of work runs for the first time after its interval."""
-        settings, roll_ms = self._settings, roll_check_ms(self._storage.settings.log)
+        settings = self._settings
+        roll_ms = roll_check_ms(self._storage.settings.log)
         logs, self._storage.active_logs = self._storage.active_logs, {}
         self._storage.topics.on_first_dirty = self._checkpoint_soon
         if self._storage.topics.dirty_partitions:
             self._checkpoint_soon()
         if roll_ms > 0:
             self._check_ages_at_start(logs)
-            self._every(roll_ms / 1000, self.roll)
-        self._every(SWEEP_SECONDS, self.forget_producers)
-        self._every(settings.log_retention_check_interval_ms / 1000, self.retain)
-        self._every(settings.log_compaction_check_interval_ms / 1000, self.compact)
-        self._every(REST_SECONDS, self.rest)
+            self._run_every(roll_ms / 1000, self.roll)
+        self._run_every(SWEEP_SECONDS, self.forget_producers)
+        self._run_every(settings.log_retention_check_interval_ms / 1000, self.retain)
+        self._run_every(settings.log_compaction_check_interval_ms / 1000, self.compact)
+        self._run_every(REST_SECONDS, self.close_idle_logs)
         shortest, longest = MONITOR_SECONDS
-        # A quarter of the time-out, in seconds.
-        quarter = settings.transaction_timeout_ms / 4000
-        self._every(min(max(quarter, shortest), longest), self.monitor_transactions)
+        quarter_timeout_seconds = settings.transaction_timeout_ms / 1000 / 4
+        self._run_every(
+            min(max(quarter_timeout_seconds, shortest), longest), self.monitor_transactions
+        )
 
     async def stop(self) -> None:
         """Stop all work before the storage closes, and wait for running file jobs."""
         self._storage.topics.on_first_dirty = lambda: None
-        tasks = [
-            *self._tasks,
-            *([self._checkpoint_task] if self._checkpoint_task is not None else []),
-        ]
-        self._tasks, self._checkpoint_task = [], None
+        tasks = list(self._tasks)
+        if self._checkpoint_task is not None:
+            tasks.append(self._checkpoint_task)
+        self._tasks = []
+        self._checkpoint_task = None
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _every(self, seconds: float, work: Callable[[], Awaitable[None]]) -> None:
+    def _run_every(self, seconds: float, work: Callable[[], Awaitable[None]]) -> None:
         """Run one kind of work at intervals. An interval begins when the previous run ends."""
 
         async def repeat() -> None:
@@ -174,12 +181,12 @@ class Upkeep:
     async def checkpoint(self) -> None:
         """Write the checkpoints that changed."""
         try:
-            written = await self._storage.checkpoint()
+            warnings = await self._storage.checkpoint()
         except Exception as error:
-            self._record_outcome(("checkpoint", "", 0), "failed", error)
+            self._record_outcome(_ALL_CHECKPOINTS, "failed", error)
             return
-        self._failures.pop(("checkpoint", "", 0), None)
-        for key, warning in written.items():
+        self._failures.pop(_ALL_CHECKPOINTS, None)
+        for key, warning in warnings.items():
             problem = _NotDoneError(warning) if warning else None
             self._record_outcome(("checkpoint", *key), "written", problem)
 
@@ -189,7 +196,7 @@ class Upkeep:
         """Abort overdue transactions, retry commits that an error stopped, and expire old IDs."""
         await self._storage.transactions.journal.retry()
         if self._storage.transactions.journal.states:
-            await self._run(("transactions", "", 0), self._monitor)
+            await self._run_and_record(_ALL_TRANSACTIONS, self._monitor)
 
     async def _monitor(self, _key: Key) -> str:
         transactions = self._storage.transactions
@@ -202,7 +209,7 @@ class Upkeep:
 
     async def roll(self) -> None:
         """Close active segments that are old enough."""
-        await self._for_each_partition("roll", lambda closed, size: size > 0, self._roll)
+        await self._for_each_partition("roll", lambda _, active_bytes: active_bytes > 0, self._roll)
 
     def _check_ages_at_start(self, logs: Mapping[Key, ActiveLog]) -> None:
         """Warn of long overdue segments, and close the old ones, in case the broker stops soon.
@@ -220,23 +227,21 @@ class Upkeep:
                 "this file system has no birth times, so after each start the age of an active "
                 "segment counts from its last write; frequent restarts can delay retention"
             )
-        # Each log is (topic, settings, segment), and a segment is (size, last write, creation
-        # time).
-        to_roll = [
-            key
-            for key, (_, settings, (size, _, born_ns)) in logs.items()
-            if born_ns is not None and has_to_close(settings, size, now_ns - born_ns)
-        ]
+        to_roll = []
+        for key, log in logs.items():
+            created_ns, size = log.segment.born_ns, log.segment.size
+            if created_ns is not None and has_to_close(log.settings, size, now_ns - created_ns):
+                to_roll.append(key)
         self._tasks.append(self._loop.create_task(self._roll_all(to_roll)))
 
     async def _roll_all(self, keys: Sequence[Key]) -> None:
         for key in keys:
-            await self._run(("roll", *key), self._roll)
+            await self._run_and_record(("roll", *key), self._roll)
 
     def _warn_of_overdue(self, texts: Sequence[str]) -> None:
         if not texts:
             return
-        for text in texts[:_NAMED_TOPICS]:
+        for text in texts[:_MAX_TOPIC_WARNINGS]:
             _logger.warning("%s", safe_text(text, 1000))
         _logger.warning(
             "the broker closes the overdue segments of %s within a minute, and a restart does not "
@@ -256,18 +261,24 @@ class Upkeep:
     async def forget_producers(self) -> None:
         """Forget producers that have been inactive for a long time."""
         await self._for_each_partition(
-            "producers", lambda closed, size: closed + size > 0, self._forget_producers
+            "producers",
+            lambda closed_segments, active_bytes: closed_segments + active_bytes > 0,
+            self._forget_producers,
         )
 
     async def retain(self) -> None:
         """Delete the oldest closed segments if they are too old or the log is too large."""
-        await self._for_each_partition("retention", lambda closed, size: closed > 0, self._retain)
+        await self._for_each_partition(
+            "retention", lambda closed_segments, _: closed_segments > 0, self._retain
+        )
 
     async def compact(self) -> None:
         """Remove superseded records from closed segments."""
-        await self._for_each_partition("compaction", lambda closed, size: closed > 0, self._compact)
+        await self._for_each_partition(
+            "compaction", lambda closed_segments, _: closed_segments > 0, self._compact
+        )
 
-    async def rest(self) -> None:
+    async def close_idle_logs(self) -> None:
         """Close the files of logs that have been unused for a while."""
         self._storage.open_logs.evict_unused_since(self._loop.time() - REST_SECONDS)
 
@@ -275,7 +286,7 @@ class Upkeep:
         self,
         work: Work,
         needs_work: Callable[[int, int], bool],
-        run: Callable[[Key], Awaitable[str | None]],
+        do_work: Callable[[Key], Awaitable[str | None]],
     ) -> None:
         """Run one kind of work for each partition that may need it, one partition at a time.
 
@@ -286,13 +297,16 @@ class Upkeep:
             await asyncio.sleep(0)  # let other tasks run between two topics
             for partition in range(definition.partitions):
                 key = (topic, partition)
-                if needs_work(*topics.sizes(key)):
-                    await self._run((work, *key), run)
+                if needs_work(*topics.segment_stats(key)):
+                    await self._run_and_record((work, *key), do_work)
 
-    async def _run(self, name: Name, run: Callable[[Key], Awaitable[str | None]]) -> None:
+    async def _run_and_record(
+        self, name: WorkKey, do_work: Callable[[Key], Awaitable[str | None]]
+    ) -> None:
         """Run one piece of work, and record its outcome. Ignore topics that are being deleted."""
+        _, topic, partition = name
         try:
-            outcome = await run(name[1:])
+            outcome = await do_work((topic, partition))
         except StoreError as error:
             if error.code not in {"topic_not_found", "topic_lifecycle_in_progress"}:
                 self._record_outcome(name, "failed", error)
@@ -300,11 +314,12 @@ class Upkeep:
             self._record_outcome(name, "failed", error)
         else:
             if outcome is not None:
-                self._record_outcome(name, outcome, None)
+                self._record_outcome(name, outcome, error=None)
 
-    def _record_outcome(self, name: Name, outcome: str, error: Exception | None) -> None:
+    def _record_outcome(self, name: WorkKey, outcome: str, error: Exception | None) -> None:
         """Count an outcome, and remember or clear the failure. Log only the first failure."""
-        self.counts[name[0], outcome if error is None else "failed"] += 1
+        work, _, _ = name
+        self.counts[work, outcome if error is None else "failed"] += 1
         if error is None:
             self._failures.pop(name, None)
             return
@@ -321,7 +336,8 @@ class Upkeep:
         return "rolled" if await log.roll_if_old() else "young"
 
     async def _forget_producers(self, key: Key) -> str | None:
-        if key[0] == layout.INTERNAL_TOPIC:
+        topic, _ = key
+        if topic == layout.INTERNAL_TOPIC:
             return None
         ttl_ns = self._settings.producer_state_ttl_ms * _NS_PER_MS
         count = await self._storage.forget_producers(*key, ttl_ns)
@@ -345,7 +361,8 @@ class Upkeep:
         """Count and log a deletion. The line is a warning if a group has lost unread records."""
         self.deleted_segments += len(result.removed)
         self.deleted_bytes += result.removed_bytes
-        first, end = result.removed[0], self._storage.topics.offsets(key)[0]
+        first = result.removed[0]
+        end, _, _ = self._storage.topics.offsets(key)  # the new log start
         behind = self._find_groups_behind(key, first, end)
         groups = ", ".join(f"{safe_text(name)} (at {offset})" for name, offset in behind.items())
         # The broker registers the default group itself, so it may have no consumer at all.
@@ -365,8 +382,10 @@ class Upkeep:
 
     def _find_groups_behind(self, key: Key, first: int, end: int) -> dict[str, int]:
         """Return the committed offset of each group with unread records in a range of offsets."""
-        groups, behind = self._storage.groups, {}
-        for name in sorted(groups.may_refer(key[0])):
+        groups = self._storage.groups
+        behind = {}
+        topic, _ = key
+        for name in sorted(groups.may_refer(topic)):
             if groups.get(name) is not None:
                 committed = groups.committed(name, *key) or 0
                 start = min(max(committed, first), end)

@@ -659,7 +659,7 @@ def test_an_event_that_is_published_counts_in_its_aggregate(tmp_path: Path) -> N
         async def decided() -> None:
             partition = storage.inner.topics.partition("carts", 0)
             record = Record(key=b"c", aggregate_version=3)
-            await partition.add_decided([record]).durable()
+            await partition.add_transactional([record]).durable()
 
         storage.run(decided())
         assert storage.append_event("carts", 0, Record(key=b"c", aggregate_version=4)) == 3

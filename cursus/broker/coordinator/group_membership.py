@@ -29,6 +29,8 @@ from cursus.formats.timestamps import MonotonicClock, TimestampClock
 from cursus.replay.checks.consumer_state import GroupState
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+#: A member ID is the name that the client has sent, with a suffix such as "-0042".
+_SUFFIX_LENGTH: Final = len("-0000")
 _SUFFIXES: Final = 10_000
 #: Maximum length of a member ID in characters, including its suffix.
 MAX_MEMBER_ID: Final = 1024
@@ -92,10 +94,9 @@ class Members:
         self.generation += 1
         self.rebalanced = timestamp
         members = self.sorted_by_id()
-        for member, share in zip(
-            members, assign_ranges(self.partitions, len(members)), strict=True
-        ):
-            member.partitions = share
+        assignments = assign_ranges(self.partitions, len(members))
+        for member, partitions in zip(members, assignments, strict=True):
+            member.partitions = partitions
 
 
 def assign_ranges(partitions: int, members: int) -> list[range]:
@@ -103,10 +104,12 @@ def assign_ranges(partitions: int, members: int) -> list[range]:
 
     The first ranges can have one more partition than the others.
     """
-    ranges, start = [], 0
+    ranges = []
+    start = 0
     for index in range(members):
-        # The first members get one each of the remaining partitions.
-        end = start + partitions // members + (index < partitions % members)
+        end = start + partitions // members
+        if index < partitions % members:
+            end += 1
         ranges.append(range(start, end))
         start = end
     return ranges
@@ -198,7 +201,9 @@ class Membership:
         existing = self._find_rejoining(members, name)
         if existing is not None:
             return self._mark_alive(existing)
-        member = Member(self._new_id(members, name), 0, 0, range(0))
+        member = Member(
+            self._new_id(members, name), last_seen_ns=0, heartbeat=0, partitions=range(0)
+        )
         members.by_id[member.id] = self._mark_alive(member)
         members.rebalance(self._wall_clock())
         return member
@@ -212,14 +217,13 @@ class Membership:
         existing = members.by_id.get(name)
         if existing is None and _UUID.fullmatch(name):
             for member in members.by_id.values():
-                # An ID is the name with a suffix of five characters, such as "-0042".
-                if member.id[:-5] == name:
+                if member.id[:-_SUFFIX_LENGTH] == name:
                     return member
         return existing
 
     def _new_id(self, members: Members, name: str) -> str:
         """Return an unused member ID: the name followed by four digits."""
-        longest = MAX_MEMBER_ID - len("-0000")
+        longest = MAX_MEMBER_ID - _SUFFIX_LENGTH
         if len(name) > longest:
             text = f"the name of the member has more than {longest} characters"
             raise FencedError("join_group_failed", reason=text)
@@ -235,7 +239,8 @@ class Membership:
         return self._mark_alive(self.member(group, member, generation))
 
     def _mark_alive(self, member: Member) -> Member:
-        member.last_seen_ns, member.heartbeat = self._monotonic_clock(), self._wall_clock()
+        member.last_seen_ns = self._monotonic_clock()
+        member.heartbeat = self._wall_clock()
         return member
 
     def leave(self, group: str, member: str, generation: int | None) -> None:
@@ -250,7 +255,8 @@ class Membership:
 
         Returns how many were removed.
         """
-        cutoff_ns, count = self._monotonic_clock() - self._session_ns, 0
+        cutoff_ns = self._monotonic_clock() - self._session_ns
+        count = 0
         for name, members in list(self._members.items()):
             state = self._groups.get(name)
             if state is None or state.epoch != members.epoch:

@@ -7,7 +7,7 @@ with each snapshot, and offsets never decrease.
 
 An operation is *accepted* when its record was added to the log, even if it is not on disk yet. A
 commit is checked against all accepted commits. Readers see a commit when it is on disk.
-Registrations and tombstones are lifecycle steps (``cursus.broker.lifecycle``). The records of a
+Registrations and tombstones run one at a time (``cursus.broker.lifecycle``). The records of a
 group can be in different partitions, so no commit is accepted before the registration is durable.
 
 After a failed write, the partition accepts no records until the broker restarts, and no offset,
@@ -20,7 +20,7 @@ The coordinator checks members, generations and ownership before it calls this m
 
 The *epoch* of a group distinguishes it from earlier groups with its name, and the *revision*
 numbers its snapshots for one topic. The topic of a group can be a pattern that matches several
-topics. ``INT64`` and ``UINT64`` are pairs of the lowest and the highest value.
+topics.
 
 Source: docs/spec/consumer-metadata.md, sections 1, 2.5, 7 and 11; docs/spec/README.md, decisions 6
 and 7.
@@ -31,7 +31,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -39,7 +39,7 @@ from cursus import layout
 from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Accepted, Partition
 from cursus.findings import FormatError
-from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.keys import (
     REGISTRATION,
     TOMBSTONE,
@@ -58,6 +58,8 @@ from cursus.storage.log.partition_log import PartitionLog
 
 #: Maximum length of a group name, in UTF-8 bytes.
 MAX_GROUP_NAME_BYTES: Final = 1024
+_MAX_INT64: Final = max(INT64)
+_MAX_UINT64: Final = max(UINT64)
 
 
 @dataclass(slots=True)
@@ -101,6 +103,13 @@ class LiveGroup:
         return latest.offsets
 
 
+class _Mark(NamedTuple):
+    """The topic of a group that cannot be used now, and the error that its requests receive."""
+
+    topic: str
+    refusal: StoreError
+
+
 class Groups:
     """The existing groups and their offsets.
 
@@ -119,15 +128,13 @@ class Groups:
         clock: TimestampClock,
     ) -> None:
         self.partitions = partitions
-        self._internal = internal
+        self._internal_partition = internal
         self._clock = clock
         self._groups = {name: LiveGroup(_copy_state(group)) for name, group in groups.items()}
         self._epochs = dict(epochs)
         #: Converts a name, which may be an enum member, to the stored string.
-        self.name = NameResolver("group", self._groups.__contains__)
-        #: Groups that cannot be used now, each with its topic and the error that requests for the
-        #: group receive.
-        self._marked: dict[str, tuple[str, StoreError]] = {}
+        self.resolve_name = NameResolver("group", self._groups.__contains__)
+        self._marked: dict[str, _Mark] = {}
 
     # -- current state ---------------------------------------------------------------------
 
@@ -167,38 +174,42 @@ class Groups:
             for name, group in self._groups.items()
             if group.state.topic == topic or topic in group.latest or topic in group.state.offsets
         }
-        names |= {name for name, (marked_topic, _) in self._marked.items() if marked_topic == topic}
+        names |= {name for name, mark in self._marked.items() if mark.topic == topic}
         return sorted(names, key=layout.name_order)
 
     def may_refer(self, topic: str) -> set[str]:
         """Return the groups that may have offsets for ``topic`` when the topic is deleted."""
-        live = {n for n, g in self._groups.items() if topic_matches(g.state.topic, topic)}
-        return live.union(self.references(topic))
+        matching = {
+            name for name, group in self._groups.items() if topic_matches(group.state.topic, topic)
+        }
+        return matching.union(self.references(topic))
 
     # -- marks -----------------------------------------------------------------------------
 
     def mark(self, group: str, topic: str, refusal: StoreError) -> None:
         """Refuse all use of this group until :meth:`unmark`."""
-        self._marked[group] = (topic, refusal)
+        self._marked[group] = _Mark(topic, refusal)
 
     def unmark(self, group: str, refusal: StoreError) -> None:
         """Allow requests to use the group again, if it was marked with ``refusal``."""
-        if group in self._marked and self._marked[group][1] is refusal:
+        if group in self._marked and self._marked[group].refusal is refusal:
             del self._marked[group]
 
     def refuse_if_marked(self, group: str) -> None:
         """If the group is marked, raise the error that :meth:`mark` stored."""
         if group in self._marked:
-            refusal = self._marked[group][1]
+            refusal = self._marked[group].refusal
             raise StoreError(refusal.code, refusal.message, path=refusal.path, group=group)
 
     # -- registrations and tombstones ------------------------------------------------------
 
-    def registration(self, topic: str, group: str, partition_count: int) -> ConsumerRecord | None:
+    def build_registration(
+        self, topic: str, group: str, partition_count: int
+    ) -> ConsumerRecord | None:
         """Return the record that registers a group, or ``None`` if an identical group exists."""
         if not topic or not group:
             raise StoreError("empty_name", "topic and group names must not be empty")
-        if not 0 < partition_count <= INT64[1]:
+        if not 0 < partition_count <= _MAX_INT64:
             text = f"invalid partition count: {partition_count}"
             raise StoreError("invalid_partition_count", text)
         self.refuse_if_marked(group)
@@ -207,7 +218,7 @@ class Groups:
             _require_same_registration(live_group.state, topic, partition_count)
             return None
         _check_name(group, MAX_GROUP_NAME_BYTES)
-        _check_name(topic, UINT64[1])
+        _check_name(topic, _MAX_UINT64)
         return ConsumerRecord(
             REGISTRATION,
             group,
@@ -217,7 +228,7 @@ class Groups:
             timestamp=self._clock(),
         )
 
-    def tombstone(self, group: str, active_members: int = 0) -> ConsumerRecord | None:
+    def build_tombstone(self, group: str, active_members: int = 0) -> ConsumerRecord | None:
         """Return the record that deletes a group, or ``None`` if the group does not exist.
 
         Source: docs/spec/consumer-metadata.md, section 7.2.
@@ -228,9 +239,10 @@ class Groups:
         if live_group is None:
             return None
         if active_members:
-            text = f"cannot delete group {cm.quoted(group)} with active members"
+            text = f"cannot delete group {consumer_records.quoted(group)} with active members"
             raise StoreError("group_has_active_members", text, group=group)
-        topic, epoch = live_group.state.topic, self._next_epoch(group)
+        topic = live_group.state.topic
+        epoch = self._next_epoch(group)
         return ConsumerRecord(TOMBSTONE, group, epoch, topic=topic, timestamp=self._clock())
 
     def require_writable(self, groups: Iterable[str]) -> None:
@@ -254,11 +266,14 @@ class Groups:
         try:
             key = record.key().encode()
             log = self._log_of(fnv1a64(key))
-            end = log.add([Record(key=key, payload=cm.encode(record))], batch=False)
+            end = log.add([Record(key=key, payload=consumer_records.encode(record))], batch=False)
             await log.until_durable(end)
         except (FormatError, StoreError) as error:
-            failure = _write_error(code, f"persist group {record_kind}: ", record.group, error)
-            # ``UnwritableError`` means that nothing was written. Other failures leave it open.
+            failure = _write_error(
+                code, record.group, error, prefix=f"persist group {record_kind}: "
+            )
+            # ``UnwritableError`` means that nothing was written. Otherwise the record may be on
+            # disk.
             if isinstance(error, WriteFailedError) and not isinstance(error, UnwritableError):
                 outcome = "was registered" if is_registration else "was deleted"
                 text = f'whether group "{record.group}" {outcome} is known after a restart'
@@ -278,7 +293,7 @@ class Groups:
 
     def _next_epoch(self, group: str) -> int:
         epoch = self._epochs.get(group, 0)
-        if epoch >= UINT64[1]:
+        if epoch >= _MAX_UINT64:
             raise StoreError("group_epoch_overflow", "group lifecycle epoch overflow", group=group)
         return epoch + 1
 
@@ -288,7 +303,7 @@ class Groups:
 
         This number does not change after a failed write.
         """
-        logs = (self._internal(number).log for number in range(self.partitions))
+        logs = (self._internal_partition(number).log for number in range(self.partitions))
         wanted = internal_partitions(len(self._groups))
         return wanted if all(log.writable for log in logs) else self.partitions
 
@@ -361,7 +376,10 @@ class Groups:
                 epoch=registration_epoch,
             )
         current = live_group.offsets(topic)
-        new_offsets = [(p, max(offset, current.get(p, 0))) for p, offset in sorted(offsets.items())]
+        new_offsets = [
+            (partition, max(offset, current.get(partition, 0)))
+            for partition, offset in sorted(offsets.items())
+        ]
         with self.offsets_log(group, topic).using_reserve():
             return self.commit(group, topic, new_offsets)
 
@@ -371,30 +389,39 @@ class Groups:
         if latest is None:
             state = group.state
             writer = SnapshotWriter(state.name, topic, state.epoch)
-            committed, revision = dict(state.offsets.get(topic, {})), state.revisions.get(topic, 0)
+            committed = dict(state.offsets.get(topic, {}))
+            revision = state.revisions.get(topic, 0)
             latest = _AcceptedOffsets(writer, committed, revision, self._log_of(writer.key_hash))
-        log, current = self._log_of(latest.writer.key_hash), latest.offsets
-        convert_error = partial(_write_error, "append_failed", "", group.state.name)
+        log = self._log_of(latest.writer.key_hash)
+        current = latest.offsets
+        convert_error = partial(_write_error, "append_failed", group.state.name)
         # If nothing changes, the caller only waits until the last snapshot is durable.
         if offsets.items() <= current.items():
-            return Accepted(latest.log, range(0), latest.end, convert_error)
-        if latest.revision >= UINT64[1]:
+            return Accepted(
+                latest.log, offsets=range(0), end=latest.end, convert_error=convert_error
+            )
+        if latest.revision >= _MAX_UINT64:
             name = group.state.name
             raise StoreError("offset_revision_overflow", "offset revision overflow", group=name)
-        merged, revision, first = {**current, **offsets}, latest.revision + 1, log.next
+        merged = {**current, **offsets}
+        revision = latest.revision + 1
+        first = log.next
         try:
             payload = latest.writer.encode(revision, merged, self._clock())
             end = log.add([Record(key=latest.writer.key, payload=payload)], batch=False)
         except (FormatError, StoreError) as error:
             raise convert_error(error) from error
-        latest.offsets, latest.revision, latest.log, latest.end = merged, revision, log, end
+        latest.offsets = merged
+        latest.revision = revision
+        latest.log = log
+        latest.end = end
         group.latest[topic] = latest
         log.when_durable(end, _PublishOffsets(group.state, topic, merged, revision))
         return Accepted(log, range(first, end), end, convert_error)
 
     def _log_of(self, key_hash: int) -> PartitionLog:
         """Return the log of the internal partition to which a key belongs."""
-        return self._internal(key_hash % self.partitions).log
+        return self._internal_partition(key_hash % self.partitions).log
 
     def _require_group(self, group: str) -> LiveGroup:
         live_group = self._groups.get(group)
@@ -420,7 +447,9 @@ class _PublishOffsets(msgspec.Struct, frozen=True):
             self.state.revisions[self.topic] = self.revision
 
 
-def _write_error(code: str, prefix: str, group: str, error: StoreError | FormatError) -> StoreError:
+def _write_error(
+    code: str, group: str, error: StoreError | FormatError, prefix: str = ""
+) -> StoreError:
     return StoreError(code, prefix + error.message, path=layout.INTERNAL_TOPIC, group=group)
 
 
@@ -474,7 +503,7 @@ def _check_topic(state: GroupState, topic: str) -> None:
                 group=state.name,
             )
         if topic not in state.offsets:
-            _check_name(topic, UINT64[1])
+            _check_name(topic, _MAX_UINT64)
 
 
 def _check_partition(state: GroupState, partition: int) -> None:
@@ -498,5 +527,5 @@ def _check_offset(
             f"partition={partition}: current={current} attempted={offset}",
             group=state.name,
         )
-    if offset > UINT64[1]:
+    if offset > _MAX_UINT64:
         raise StoreError("invalid_offset", f"offset {offset} is above 2^64-1", group=state.name)

@@ -10,16 +10,15 @@ state to the next::
     abort        open -> aborted; the broker does the same after a time-out
     decide       open -> committing; ``transaction_state`` then completes the commit
 
-Each method checks a request against the latest state and adds the new state in one callback. The
-caller then waits for :meth:`Coordinator.pending` before it responds. This includes refusals,
-because the state that they report may not be on disk yet.
+Each method checks a request against the latest state and adds the new state without an ``await``,
+so no other request can run in between. The caller then waits for :meth:`Coordinator.pending` before
+it responds. This includes refusals, because the state that they report may not be on disk yet.
 
 The caller checks permissions and the membership in groups.
 
 A *state* is a ``Transaction``; its field ``state`` is the name in the table above, ``messages`` has
 the staged records, and ``ready`` says that the epoch has not begun its transaction yet. Each state
 has the next *revision*, and is stored as one *frame* of the journal: a JSON object with its length.
-*In one callback* means without an ``await``, so that no other request can run in between.
 
 Source: docs/spec/journal.md, sections 2.4 and 3.1; docs/spec/consumer-metadata.md, section 7.7;
 docs/spec/README.md, decisions 35, 41, 50, 54, 59 and 72.
@@ -41,7 +40,7 @@ from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.topics import Topics
 from cursus.console.display import safe_text
 from cursus.console.terminal import counted
-from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import journal as journal_format
 from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord, Transaction
 from cursus.formats.record import MAX_TEXT
 from cursus.formats.segment import control_record
@@ -87,7 +86,8 @@ class StageRequest(NamedTuple):
     @classmethod
     def of(cls, item: StagedRecord) -> StageRequest:
         """Return the request that staged a record."""
-        message, partition = item.message, -1 if item.any_partition else item.partition
+        message = item.message
+        partition = -1 if item.any_partition else item.partition
         # ``client_sequence`` is 0 if the client's number equals the one that the broker assigned.
         sequence = item.client_sequence or message.sequence
         return cls(sequence, item.topic, partition, message.key, message.payload)
@@ -99,8 +99,8 @@ class _StagedIndex:
     def __init__(self, messages: Sequence[StagedRecord]) -> None:
         self.messages = messages
         #: Has this process checked every record? Another broker may have staged earlier ones.
-        self.checked = not messages
-        self.size = tj.staged_size(messages)
+        self.records_validated = not messages
+        self.size = journal_format.staged_size(messages)
         self.by_request: dict[StageRequest, StagedRecord] = {}
         #: The last sequence number in each partition.
         self.sequences: Counter[tuple[str, int]] = Counter()
@@ -135,7 +135,7 @@ class Coordinator:
         self._topics = topics
         self._groups = groups
         self._clock = clock
-        self._staged: dict[str, _StagedIndex] = {}
+        self._staged_by_id: dict[str, _StagedIndex] = {}
         self._max_open_bytes = max_open_bytes
         #: Bytes that can be staged before the unfinished transactions must be measured again.
         self._available_bytes = 0
@@ -147,11 +147,11 @@ class Coordinator:
 
     def pending(self, transactional_id: str) -> PendingState:
         """Return the object that reports when the latest state of an ID is on disk."""
-        return self._journal.pending(self._transactions.name(transactional_id))
+        return self._journal.pending(self._transactions.resolve_name(transactional_id))
 
     def state(self, transactional_id: str) -> Transaction:
         """Return the latest state of an ID. Raises ``transaction_not_found``."""
-        state = self._journal.latest(self._transactions.name(transactional_id))
+        state = self._journal.latest(self._transactions.resolve_name(transactional_id))
         if state is None or state.expired:
             raise StoreError("transaction_not_found", f"transaction {transactional_id} not found")
         return state
@@ -176,9 +176,11 @@ class Coordinator:
         The result is ``None`` for any other state, and for aborts before the broker started.
         """
         state = self._journal.latest(transactional_id)
-        epoch, timeout_ms = self._timeouts.get(transactional_id, (None, None))
-        aborted = state is not None and state.state == "aborted" and not state.expired
-        return timeout_ms if state is not None and aborted and state.epoch == epoch else None
+        if state is None or transactional_id not in self._timeouts:
+            return None
+        epoch, timeout_ms = self._timeouts[transactional_id]
+        is_that_abort = state.state == "aborted" and state.epoch == epoch and not state.expired
+        return timeout_ms if is_that_abort else None
 
     def _require_open(self, owner: Owner) -> Transaction:
         """Return the latest state of an ID. Raises an error unless it is open for this owner."""
@@ -192,7 +194,6 @@ class Coordinator:
         """Return the next revision of ``state``, with ``values`` changed."""
         # The clock may have gone backwards, and `updated_at` must not be before `created_at`.
         values.setdefault("updated_at", max(self._clock(), state.updated_at))
-        # ``raised`` adds 1, and refuses an overflow.
         revision = raised(state.revision, "the revision of the transaction")
         return structs.replace(state, revision=revision, **values)
 
@@ -200,7 +201,7 @@ class Coordinator:
 
     def initialise(self, transactional_id: str) -> Transaction:
         """Give an ID its next epoch. This fences its producer and drops an open transaction."""
-        transactional_id = self._transactions.name(transactional_id)
+        transactional_id = self._transactions.resolve_name(transactional_id)
         name = _encode_utf8(transactional_id, "transactional ID", MAX_ID_BYTES)
         previous = self._journal.latest(transactional_id)
         if previous is None:
@@ -208,10 +209,10 @@ class Coordinator:
                 text = f"the broker already has {MAX_IDS} transactional IDs"
                 raise StoreError("transaction_limit_exceeded", text)
             previous = Transaction(producer=PRODUCER_PREFIX + sha256(name).hexdigest()[:16])
-        epoch, now = self._transactions.next_epoch(transactional_id), self._clock()
-        control_record.encode_control_fields(
-            "commit", epoch
-        )  # a marker must have room for the epoch
+        epoch = self._transactions.next_epoch(transactional_id)
+        now = self._clock()
+        # This raises an error if the epoch does not fit into a commit marker.
+        control_record.encode_control_fields("commit", epoch)
         state = Transaction(
             id=transactional_id,
             producer=previous.producer,
@@ -223,16 +224,17 @@ class Coordinator:
             updated_at=now,
         )
         self._journal.add(state)
-        self._staged.pop(transactional_id, None)
+        self._staged_by_id.pop(transactional_id, None)
         return state
 
     def begin(self, owner: Owner) -> None:
         """Open a transaction. Each epoch has only one."""
-        state, now = self.owned(owner), self._clock()
+        state = self.owned(owner)
+        now = self._clock()
         if not state.ready:
             raise StoreError("producer_reinitialization_required")
-        fresh = {"messages": [], "offsets": [], "created_at": now, "updated_at": now}
-        self._journal.add(self._next_revision(state, state="open", ready=False, **fresh))
+        reset_fields = {"messages": [], "offsets": [], "created_at": now, "updated_at": now}
+        self._journal.add(self._next_revision(state, state="open", ready=False, **reset_fields))
 
     # -- staging ---------------------------------------------------------------------------
 
@@ -243,14 +245,12 @@ class Coordinator:
         commit appends the record once.
         """
         state = self._require_open(owner)
-        # ``name`` converts an enum member to the stored string.
-        if (topic := self._topics.name(request.topic)) is not request.topic:
+        if (topic := self._topics.resolve_name(request.topic)) is not request.topic:
             request = request._replace(topic=topic)
         staged = self._staged_index(state)
-        item = original = staged.by_request.get(request)
-        if item is None:
-            item = self._new_record(state, request, partition, staged)
-        size = tj.staged_size([item])
+        original = staged.by_request.get(request)
+        item = original or self._new_record(state, request, partition, staged)
+        size = journal_format.staged_size([item])
         try:
             _check_limits(len(state.messages) + 1, staged.size + size, state.offsets)
             self._reserve_bytes(state, size)
@@ -266,37 +266,34 @@ class Coordinator:
         return item.partition
 
     def _reserve_bytes(self, state: Transaction, size: int) -> None:
-        """Reserve ``size`` bytes. Refuse if all unfinished transactions together would be too
-        large.
-        """
+        """Reserve ``size`` bytes of the limit that all unfinished transactions share."""
         if size > self._available_bytes:
-            self._available_bytes = self._max_open_bytes - sum(
-                map(self._staged_bytes, self._journal.unfinished())
-            )
+            used_bytes = sum(map(self._staged_bytes, self._journal.unfinished()))
+            self._available_bytes = self._max_open_bytes - used_bytes
         if size > max(self._available_bytes, 0):
-            limit, setting = self._max_open_bytes, "(transaction_max_open_bytes)"
+            limit = self._max_open_bytes
+            setting = "(transaction_max_open_bytes)"
             text = f"{reasons.TRANSACTION_LIMIT} {limit} bytes {setting}"
-            if (
-                self._staged_bytes(state) + size <= limit
-            ):  # clients repeat a transaction with this text
+            would_fit_alone = self._staged_bytes(state) + size <= limit
+            if would_fit_alone:  # clients retry a transaction that fails with this text
                 text = f"{reasons.OPEN_LIMIT} {limit} bytes together {setting}; try again later"
             raise StoreError("transaction_limit_exceeded", text)
         self._available_bytes -= size
 
     def _staged_bytes(self, state: Transaction) -> int:
         """Return the size of the staged records and offsets of a transaction in bytes."""
-        staged = self._staged.get(state.id)
+        staged = self._staged_by_id.get(state.id)
         if staged is not None and staged.messages is state.messages:
-            return staged.size + tj.staged_size(state.offsets)
+            return staged.size + journal_format.staged_size(state.offsets)
         # It is committing, or it was staged before a restart.
         return self._journal.frame_bytes(state.id) if state.messages or state.offsets else 0
 
     def _staged_index(self, state: Transaction) -> _StagedIndex:
         """Return the index of the staged records, and rebuild it if it is outdated."""
-        staged = self._staged.get(state.id)
+        staged = self._staged_by_id.get(state.id)
         # The state is an older one after a restart, and after a failed write of the journal.
         if staged is None or staged.messages is not state.messages:
-            staged = self._staged[state.id] = _StagedIndex(state.messages)
+            staged = self._staged_by_id[state.id] = _StagedIndex(state.messages)
         return staged
 
     def _new_record(
@@ -306,8 +303,8 @@ class Coordinator:
         if request.topic == layout.INTERNAL_TOPIC:
             raise StoreError("internal_topic_write_forbidden")
         _encode_utf8(request.key, "key", MAX_TEXT)
-        _check_limits(1, len(request.payload), ())
-        _encode_utf8(request.payload, "message", None)
+        _check_limits(records=1, record_bytes=len(request.payload), offsets=())
+        _encode_utf8(request.payload, "message", max_bytes=None)
         sequence = staged.sequences[request.topic, partition] + 1
         message = Message(
             producer_id=state.producer,
@@ -320,7 +317,7 @@ class Coordinator:
         )
         client_sequence = request.sequence if request.sequence != sequence else 0
         return StagedRecord(
-            request.topic, partition, message, client_sequence, request.partition < 0
+            request.topic, partition, message, client_sequence, any_partition=request.partition < 0
         )
 
     def stage_offsets(
@@ -332,10 +329,12 @@ class Coordinator:
     ) -> None:
         """Add next offsets to an open transaction. ``member`` is (group, member, generation)."""
         group_name, member_id, generation = member
-        topic, group_name = self._topics.name(topic), self._groups.name(group_name)
+        topic, group_name = self._topics.resolve_name(topic), self._groups.resolve_name(group_name)
         member = (group_name, member_id, generation)
-        state, group = self._require_open(owner), self._groups.get(group_name)
-        if max(offsets) >= self._topics.definition(topic).partitions:  # a group on a pattern
+        state = self._require_open(owner)
+        group = self._groups.get(group_name)
+        # A group on a topic pattern can have more partitions than this topic.
+        if max(offsets) >= self._topics.definition(topic).partitions:
             raise StoreError(
                 "invalid_partition", f'topic "{topic}" has no partition {max(offsets)}'
             )
@@ -343,9 +342,10 @@ class Coordinator:
         self._groups.refuse_if_marked(group_name)
         if group is None:
             raise StoreError("group_not_found", f"group '{group_name}' not found")
-        _encode_utf8(member_id, "member", None)
+        _encode_utf8(member_id, "member", max_bytes=None)
         # All offsets of a transaction have the same scope, so the first stands for the others.
-        for item in state.offsets[:1]:
+        if state.offsets:
+            item = state.offsets[0]
             scope = (item.topic, item.group, item.member, item.generation, item.registration_epoch)
             if scope != (topic, *member, group.epoch):
                 raise StoreError(
@@ -363,8 +363,10 @@ class Coordinator:
                 )
             by_partition[partition] = StagedOffset(topic, *member, partition, offset, group.epoch)
         staged = list(by_partition.values())
-        _check_limits(0, self._staged_index(state).size, staged)
-        self._reserve_bytes(state, tj.staged_size(staged) - tj.staged_size(state.offsets))
+        _check_limits(records=0, record_bytes=self._staged_index(state).size, offsets=staged)
+        self._reserve_bytes(
+            state, journal_format.staged_size(staged) - journal_format.staged_size(state.offsets)
+        )
         self._journal.add_prechecked(self._next_revision(state, offsets=staged))
 
     # -- ending ----------------------------------------------------------------------------
@@ -373,18 +375,20 @@ class Coordinator:
         """Abort an open transaction. The logs have none of its records, so they need no marker."""
         state = self._require_open(owner)
         self._journal.add(self._next_revision(state, state="aborted"))
-        self._staged.pop(state.id, None)
+        self._staged_by_id.pop(state.id, None)
         self._timeouts.pop(state.id, None)  # the write of an earlier abort has failed
 
     def decide(self, owner: Owner) -> None:
         """Decide to commit an open transaction. After a refusal, the transaction is still open.
 
-        Call ``Transactions.finish`` in the same callback.
+        Call ``Transactions.finish`` before the next ``await``.
         """
         state = self._next_revision(self._require_open(owner), state="committing")
-        self._transactions.require_possible_now(state, checked=self._staged_index(state).checked)
+        self._transactions.require_committable(
+            state, records_validated=self._staged_index(state).records_validated
+        )
         self._journal.add_prechecked(state)
-        self._staged.pop(state.id, None)
+        self._staged_by_id.pop(state.id, None)
 
     async def abort_overdue(self, timeout_ms: int) -> int:
         """Abort the transactions that have been open for too long. Return how many there were."""
@@ -395,7 +399,11 @@ class Coordinator:
             if state.state == "open" and state.created_at < begun_before
         ]
         # Drop the entries of IDs that have moved on to another state.
-        self._timeouts = {n: t for n, t in self._timeouts.items() if self.exceeded_timeout_ms(n)}
+        self._timeouts = {
+            name: timeout
+            for name, timeout in self._timeouts.items()
+            if self.exceeded_timeout_ms(name)
+        }
         for state in overdue:
             self.abort(Owner(state.id, state.producer, state.epoch))
             self._timeouts[state.id] = (state.epoch, timeout_ms)
@@ -420,8 +428,11 @@ def _check_limits(records: int, record_bytes: int, offsets: Sequence[StagedOffse
         limit = f"{MAX_RECORDS} records"
     elif len(offsets) > MAX_OFFSETS:
         limit = f"{MAX_OFFSETS} offsets"
-    elif record_bytes + tj.staged_size(offsets) + _FRAME_RESERVE > tj.MAX_PAYLOAD_BYTES:
-        limit = f"{tj.MAX_PAYLOAD_BYTES >> 20} MiB in the journal"
+    elif (
+        record_bytes + journal_format.staged_size(offsets) + _FRAME_RESERVE
+        > journal_format.MAX_PAYLOAD_BYTES
+    ):
+        limit = f"{journal_format.MAX_PAYLOAD_BYTES >> 20} MiB in the journal"
     else:
         return
     raise StoreError("transaction_limit_exceeded", f"{reasons.TRANSACTION_LIMIT} {limit}")

@@ -1,15 +1,14 @@
 """Complete the commits that ``transaction_coordinator`` has decided, and check them beforehand.
 
 The transaction journal contains the records and offsets of a transaction (they are *staged*) until
-its commit is decided. The specification calls this version of the format profile A. When the state
-``committing`` is durable, the broker adds the records, the staged offsets and one commit marker per
-partition to their logs in one step. When all of them are durable, the broker adds the state
-``committed`` to the journal. If the broker crashes in between, the next startup repeats the work.
-It recognises existing records by producer, epoch and sequence, and offsets never decrease.
+its commit is decided. When the state ``committing`` is durable, the broker adds the records, the
+staged offsets and one commit marker per partition to their logs in one step. When all of them are
+durable, the broker adds the state ``committed`` to the journal. If the broker crashes in between,
+the next startup repeats the work. It recognises existing records by producer, epoch and sequence,
+and offsets never decrease.
 
 A *state* is a ``Transaction``, whose ``messages`` are its staged records. A partition's *key* is
-(topic, number). A topic or group is *marked* while it cannot be used, as during its deletion. *In
-one callback* means without an ``await``, so that no other request can run in between.
+(topic, number). A topic or group is *marked* while it cannot be used, as during its deletion.
 
 Source: docs/spec/journal.md, sections 3.1 and 4; docs/spec/consumer-metadata.md, section 7.7;
 docs/spec/README.md, decisions 7 and 32.
@@ -20,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections import ChainMap
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
@@ -30,7 +29,6 @@ from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Accepted, Partition
 from cursus.broker.topics import Topics
 from cursus.findings import FormatError
-from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import Record
@@ -55,6 +53,14 @@ from cursus.storage.metadata.journal_log import Journal
 _MAX_EPOCH: Final = 2**31 - 1
 
 
+class _PartitionWrite(NamedTuple):
+    """Records that a commit needs in a partition, and those of them that its log still lacks."""
+
+    partition: Partition
+    records: Sequence[Record]
+    missing: Sequence[Record]
+
+
 class Transactions:
     """The transactions of a broker.
 
@@ -71,13 +77,15 @@ class Transactions:
     ) -> None:
         self.journal = journal
         #: Converts an ID, which may be an enum member, to the stored string.
-        self.name = NameResolver("transactional ID", lambda name: journal.latest(name) is not None)
+        self.resolve_name = NameResolver(
+            "transactional ID", lambda name: journal.latest(name) is not None
+        )
         self._epochs = dict(epochs)
         self._topics = topics
         self._groups = groups
         self._clock = clock
         #: Running commits, by transactional ID and epoch.
-        self._running: dict[tuple[str, int], asyncio.Task[Transaction]] = {}
+        self._commit_tasks: dict[tuple[str, int], asyncio.Task[Transaction]] = {}
         self._closed = False
 
     def next_epoch(self, transactional_id: str) -> int:
@@ -85,7 +93,7 @@ class Transactions:
 
         The logs can contain a higher epoch than the journal (docs/spec/README.md, decision 41).
         """
-        transactional_id = self.name(transactional_id)
+        transactional_id = self.resolve_name(transactional_id)
         latest = self.journal.latest(transactional_id)
         highest = self._epochs.get(transactional_id, -1)
         return max(highest, latest.epoch if latest is not None else -1) + 1
@@ -97,29 +105,29 @@ class Transactions:
         code of the problem. If the commit were decided, this problem would prevent the next
         startup.
         """
-        self._require_recoverable(self._state_of(values))
+        self._require_recoverable(self._build_state(values))
 
-    def _state_of(self, values: Mapping[str, Any]) -> Transaction:
+    def _build_state(self, values: Mapping[str, Any]) -> Transaction:
         """Build a state from the values of its fields, with the stored form of its ID."""
-        state = tj.Transaction(**values)
-        return structs.replace(state, id=self.name(state.id))
+        state = Transaction(**values)
+        return structs.replace(state, id=self.resolve_name(state.id))
 
     def _require_recoverable(self, state: Transaction) -> None:
         """Plan the commit as a startup would, with only the topics and groups that it needs."""
-        definitions, topic_names = (
-            self._topics.definitions,
-            {layout.INTERNAL_TOPIC, *state.topics()},
-        )
+        definitions = self._topics.definitions
+        topic_names = {layout.INTERNAL_TOPIC, *state.topics()}
         topics = {name: definitions[name] for name in topic_names if name in definitions}
-        scopes = {(item.group, item.topic) for item in state.offsets}
-        groups = {name: group for name, _ in scopes if (group := self._groups.get(name))}
-        counts = {name: item.partitions for name, item in topics.items()}
-        missing = missing_reference(state, counts, groups)
+        group_topics = {(item.group, item.topic) for item in state.offsets}
+        groups = {name: group for name, _ in group_topics if (group := self._groups.get(name))}
+        partition_counts = {name: item.partitions for name, item in topics.items()}
+        missing = missing_reference(state, partition_counts, groups)
         if missing:
             raise StoreError("txn_reference_missing", f"it refers to {missing}")
         records = staged_records(state)
-        internal = (self._groups.offsets_log(*scope).partition for scope in scopes)
-        keys = {*records, *((layout.INTERNAL_TOPIC, number) for number in internal)}
+        offsets_partitions = (
+            self._groups.offsets_log(*group_topic).partition for group_topic in group_topics
+        )
+        keys = {*records, *((layout.INTERNAL_TOPIC, number) for number in offsets_partitions)}
         partitions = {key: self._topics.partition(*key) for key in keys}
         logs = {key: LogState(*key, next_offset=item.log.next) for key, item in partitions.items()}
         # What each log already contains, as far as the planner needs it: the producers' sequences.
@@ -127,16 +135,16 @@ class Transactions:
             key: Written(TransactionIndex(*key), _producer_entries(partitions[key], staged))
             for key, staged in records.items()
         }
-        storage_state = StorageState(topics, logs, groups, {}, JournalState())
+        storage_state = StorageState(topics, logs, groups, epochs={}, journal=JournalState())
         # Planning raises an error if the commit is impossible. The planned writes are not needed.
         CommitPlanner(storage_state, written, self._clock()).writes(state)
 
-    def require_possible_now(self, state: Transaction, *, checked: bool) -> None:
+    def require_committable(self, state: Transaction, *, records_validated: bool) -> None:
         """Raise an error unless a startup and this process can both complete a commit.
 
         This also refuses offsets below the committed ones, and logs that cannot be written now.
-        ``checked`` means that every record is known to be valid and numbered from 1 in its
-        partition. The first record of each partition then stands for the others.
+        ``records_validated`` means that every record is known to be valid and numbered from 1 in
+        its partition. The first record of each partition then stands for the others.
         """
         if self._closed:
             raise StoreError("storage_closed")
@@ -145,8 +153,11 @@ class Transactions:
             partition = self._topics.partition(*key)
             partition.log.require_free_space(size)
             self._require_unused_epoch(state, partition)
-            checked &= partition.log.next + len(state.messages) < layout.MAX_OFFSET
-        to_check = [item for item in state.messages if not checked or item.message.sequence == 1]
+            if partition.log.next + len(state.messages) >= layout.MAX_OFFSET:
+                records_validated = False  # a later record may not get an offset
+        to_check = [
+            item for item in state.messages if not records_validated or item.message.sequence == 1
+        ]
         self._require_recoverable(structs.replace(state, messages=to_check))
         for (group, topic, _), offsets in staged_offsets(state).items():
             self._topics.refuse_if_marked(topic)
@@ -165,9 +176,9 @@ class Transactions:
                     self._note_epoch(state.id, entry.epoch)
                 raise StoreError(
                     "stale_producer_epoch",
-                    f'partition {partition.key[1]} of topic "{partition.key[0]}" already has '
-                    f"records of producer {name} with epoch {entry.epoch}; abort this transaction "
-                    "and initialise the producer again",
+                    f'partition {partition.log.partition} of topic "{partition.log.topic}" '
+                    f"already has records of producer {name} with epoch {entry.epoch}; "
+                    "abort this transaction and initialise the producer again",
                 )
 
     def _note_epoch(self, transactional_id: str, epoch: int) -> None:
@@ -181,7 +192,7 @@ class Transactions:
         this end. Raises an error if the state refers to a topic or group that is being deleted or
         truncated.
         """
-        state = self._state_of(values)
+        state = self._build_state(values)
         for topic in state.topics():
             self._topics.refuse_if_marked(topic)
         for group in {item.group for item in state.offsets}:
@@ -197,7 +208,7 @@ class Transactions:
         if self._closed:
             raise StoreError("storage_closed")
         self.journal.require_owner()
-        transactional_id = self.name(transactional_id)
+        transactional_id = self.resolve_name(transactional_id)
         state = self.journal.latest(transactional_id)
         if state is None or state.expired or state.state != "committing":
             actual = state.state if state is not None else "not known"
@@ -207,12 +218,12 @@ class Transactions:
                 transactional_id=transactional_id,
             )
         key = (transactional_id, state.epoch)
-        running = self._running.get(key)
-        if running is None:
-            running = asyncio.get_running_loop().create_task(self._finish(transactional_id))
-            self._running[key] = running
-            running.add_done_callback(lambda _: self._running.pop(key, None))
-        return await await_shielded(running)
+        task = self._commit_tasks.get(key)
+        if task is None:
+            task = asyncio.get_running_loop().create_task(self._finish(transactional_id))
+            self._commit_tasks[key] = task
+            task.add_done_callback(lambda _: self._commit_tasks.pop(key, None))
+        return await await_shielded(task)
 
     async def _finish(self, transactional_id: str) -> Transaction:
         # Wait until the decision is on disk before adding any records to the logs.
@@ -227,33 +238,34 @@ class Transactions:
         # The clock may have gone backwards. A broker refuses to start if `updated_at` is before
         # `created_at`.
         updated_at = max(self._clock(), state.updated_at)
-        values = {"state": "committed", "revision": state.revision + 1, "updated_at": updated_at}
-        committed = structs.replace(state, **values)
+        committed = structs.replace(
+            state, state="committed", revision=state.revision + 1, updated_at=updated_at
+        )
         await self.journal.until_durable(self.journal.add(committed))
         for partition in partitions:
-            partition.show_committed(state.id.encode("utf-8", "surrogateescape"), state.epoch)
+            partition.make_transaction_visible(
+                state.id.encode("utf-8", "surrogateescape"), state.epoch
+            )
         return committed
 
     def _append_commit(self, state: Transaction) -> list[Accepted]:
-        """Check all records and offsets of a commit, and then add them, in one callback."""
+        """Check all records and offsets of a commit, and then add them, without an ``await``."""
         records = staged_records(state)
         partitions = {key: self._topics.partition(*key) for key in state.partitions()}
-        # Each write is (partition, all its records, those that the log does not have yet).
-        data_writes: list[tuple[Partition, Sequence[Record], list[Record]]] = []
-        marker_writes = []
+        data_writes: list[_PartitionWrite] = []
+        marker_writes: list[_PartitionWrite] = []
         for key, partition in partitions.items():
             # The check changes only the empty overlay, and not the real state of the producers.
             idempotence = Idempotence(ChainMap({}, partition.producers.state))
-            staged, marker = (
-                records.get(key, []),
-                control_record.commit_marker(state.id, state.epoch, *key),
-            )
+            staged = records.get(key, [])
+            marker = control_record.commit_marker(state.id, state.epoch, *key)
             missing = _missing_records(staged, idempotence)
             has_marker = _has_marker(partition, marker) and not missing
-            data_writes.append((partition, staged, missing))
-            marker_writes.append((partition, [marker], [] if has_marker else [marker]))
+            missing_markers = [] if has_marker else [marker]
+            data_writes.append(_PartitionWrite(partition, staged, missing))
+            marker_writes.append(_PartitionWrite(partition, [marker], missing_markers))
         offsets = staged_offsets(state).items()
-        accepted = [_add_missing(*item) for item in (*data_writes, *marker_writes)]
+        accepted = [_add_missing(*write) for write in (*data_writes, *marker_writes)]
         for (group, topic, epoch), group_offsets in offsets:
             accepted.append(self._groups.commit_prepared(group, topic, group_offsets, epoch))
         return accepted
@@ -265,7 +277,8 @@ class Transactions:
             for state in self.journal.unfinished()
             if state.state == "committing"
             and any(
-                (o.group, o.topic, o.partition) == (group, topic, partition) for o in state.offsets
+                (offset.group, offset.topic, offset.partition) == (group, topic, partition)
+                for offset in state.offsets
             )
         ]
 
@@ -285,8 +298,8 @@ class Transactions:
     async def end(self) -> None:
         """Start no more commits, and wait for the running commits."""
         self._closed = True
-        while self._running:
-            await asyncio.wait(list(self._running.values()))
+        while self._commit_tasks:
+            await asyncio.wait(list(self._commit_tasks.values()))
 
 
 def _producer_entries(partition: Partition, staged: Sequence[Record]) -> dict[str, ProducerEntry]:
@@ -306,12 +319,12 @@ def _missing_records(records: Sequence[Record], idempotence: Idempotence) -> lis
 
 
 def _add_missing(
-    partition: Partition, staged: Sequence[Record], missing: Sequence[Record]
+    partition: Partition, records: Sequence[Record], missing: Sequence[Record]
 ) -> Accepted:
-    """Add the missing records. Existing records may not be on disk yet."""
+    """Add the ``missing`` ones of ``records``. The others may not be on disk yet either."""
     if missing:
-        return partition.add_decided(missing)
-    return Accepted(partition.log, range(0), partition.producers.end_of(staged))
+        return partition.add_transactional(missing)
+    return Accepted(partition.log, offsets=range(0), end=partition.producers.end_of(records))
 
 
 def _has_marker(partition: Partition, marker: Record) -> bool:

@@ -11,8 +11,8 @@ only the events below the high watermark, because these events are on disk. The 
 derived from the log. It is written with the checkpoints and when the partition closes.
 
 ``Storage.publish()`` returns offsets at once to a program that embeds the engine, so it cannot wait
-for this table. Until the table exists, it checks versions against an *early* table, which is built
-on the event loop and writes no file.
+for this table. Until the table exists, it checks versions against a provisional table, which is
+built on the event loop and writes no file.
 
 If an event skips a version of its key, the log has a gap. The table is then dropped, and commands
 on these aggregates fail with an error that names the gap.
@@ -24,8 +24,8 @@ withdrawn before the next event of its key: an empty snapshot of version 0 super
 Snapshots that arrive while others are being written share the next write and its fsync.
 
 An ``Event`` is the tuple (key, version, log offset); in ``EventBatch.events``, the third item is
-the index in the batch. A *digest* is a hash of an event's content, which shows whether a repeated
-version is a duplicate. A *file job* is a function that runs outside the event loop.
+the index in the batch. The digest of an event's content shows whether a repeated version is a
+duplicate.
 
 Source: docs/spec/journal.md, section 7; docs/spec/README.md, decisions 36 and 62.
 """
@@ -33,6 +33,7 @@ Source: docs/spec/journal.md, section 7; docs/spec/README.md, decisions 36 and 6
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -65,6 +66,8 @@ from cursus.storage.metadata.aggregate_store import (
 )
 
 _PAGE_BYTES: Final = 1 << 20
+#: In the log, each record follows its length.
+_LENGTH_BYTES: Final = 4
 
 
 class NotReadyError(Exception):
@@ -81,7 +84,7 @@ class PrefetchedDigests(NamedTuple):
     """
 
     source: PartitionAggregates | None = None
-    contents: Mapping[int, bytes] = MappingProxyType({})
+    by_offset: Mapping[int, bytes] = MappingProxyType({})
 
 
 class PartitionAggregates:
@@ -96,37 +99,38 @@ class PartitionAggregates:
     ) -> None:
         self._context, self._log = context, log
         fs, log_dir = context.fs, context.log_dir
-        self._fs, self._paths = fs, PartitionPaths(log_dir, log.topic, log.partition)
-        self._startup_events = (
-            startup_events
-            if startup_events is not None and startup_events.end <= log.next
-            else None
-        )
+        self._fs = fs
+        self._paths = PartitionPaths(log_dir, log.topic, log.partition)
+        if startup_events is not None and startup_events.end > log.next:
+            startup_events = None  # the log no longer has all of them
+        self._startup_events = startup_events
         min_superseded = min(MIN_SUPERSEDED_BYTES, log.settings.log_segment_bytes)
         self._files = AggregateFiles(fs, log_dir, log.topic, log.partition, min_superseded)
         self._table: EventTable | None = None
-        self._early_table: EventTable | None = None
-        #: True if the early table cannot be built, because the log is damaged.
+        self._provisional_table: EventTable | None = None
+        #: True if the provisional table cannot be built, because the log is damaged.
         self._unreadable = False
         #: The log end and the high watermark at the last update of this object.
         self._log_end, self._hwm = log.next, log.hwm
         #: The batches with events that are not on disk yet, with their offsets.
-        self._unsynced: deque[tuple[range, EventBatch]] = deque()
-        self._loading: asyncio.Task[None] | None = None
+        self._unsynced_batches: deque[tuple[range, EventBatch]] = deque()
+        self._load_task: asyncio.Task[None] | None = None
         #: Events that are added while the table is being built.
         self._added_during_load: list[Event] = []
         #: Events that the index file does not contain yet.
-        self._unwritten: list[Event] = []
+        self._unindexed_events: list[Event] = []
         self._snapshots: dict[bytes, SavedSnapshot] = {}
         #: The last write of a snapshot of each key, while it runs.
         self._snapshot_writes: dict[bytes, asyncio.Task[None]] = {}
         #: The last write of snapshots, and its snapshots until it begins.
-        self._last_write: asyncio.Task[None] | None = None
+        self._last_snapshot_write: asyncio.Task[None] | None = None
         self._queued_snapshots: list[Snapshot] = []
         #: Keys whose last snapshot is stale.
-        self._stale = set(self._startup_events.stale if self._startup_events is not None else ())
+        self._stale_snapshot_keys = set(
+            self._startup_events.stale if self._startup_events is not None else ()
+        )
         #: The error about a missing version in the log, or ``None`` if none was found.
-        self.gap: StoreError | None = None
+        self.gap_error: StoreError | None = None
 
     @property
     def is_ready(self) -> bool:
@@ -134,33 +138,33 @@ class PartitionAggregates:
         return self._table is not None
 
     async def try_to_load(self) -> None:
-        """Call :meth:`ready`, but report a missing version only in :attr:`gap`."""
+        """Call :meth:`ready`, but report a missing version only in :attr:`gap_error`."""
         try:
             await self.ready()
         except StoreError as error:
-            if error is not self.gap:
+            if error is not self.gap_error:
                 raise
 
     async def ready(self) -> None:
         """Build the table if it does not exist. Raises :class:`StoreError`."""
         while self._table is None:
-            if self.gap is not None:
-                raise self.gap.with_traceback(None)
-            if self._loading is None:
+            if self.gap_error is not None:
+                raise self.gap_error.with_traceback(None)
+            if self._load_task is None:
                 require_owner(self._context.loop, self._context.executor)
-                self._loading = asyncio.get_running_loop().create_task(self._load())
-            await await_shielded(self._loading)
+                self._load_task = asyncio.get_running_loop().create_task(self._load())
+            await await_shielded(self._load_task)
 
     async def _load(self) -> None:
         """Build the table and the index file from the log, and find the stale snapshots."""
         log = self._log
         self._added_during_load = []
         try:
-            self._drop_tables_if_bypassed(end := log.next)
+            end = log.next
+            self._drop_tables_if_bypassed(end)
             await log.until_durable(end)
-            # ``columns`` has the events of startup as arrays, from which the index file is written.
-            table, columns, next_offset = await log.run_concurrently(
-                partial(self._begin_table, self._startup_events)
+            table, index_columns, next_offset = await log.run_concurrently(
+                partial(self._create_table, self._startup_events)
             )
             later_events = []
             while next_offset < end:
@@ -170,42 +174,43 @@ class PartitionAggregates:
                 later_events += table.add_all(_extract_events(page))
                 next_offset = page[-1].offset + 1
             self._snapshots = await log.run_exclusive(
-                partial(self._files.load, later_events, columns)
+                partial(self._files.load, later_events, index_columns)
             )
-            self._stale = {
+            self._stale_snapshot_keys = {
                 key
                 for key, saved in self._snapshots.items()
                 if key and saved.version > table.version(key)
             }
-            self._unwritten = table.add_all(self._added_during_load)
-            self._table, self._early_table, self._startup_events = table, None, None
+            self._unindexed_events = table.add_all(self._added_during_load)
+            self._table = table
+            self._provisional_table = None
+            self._startup_events = None
         except StoreError as error:
             if error.code == "stream_index_gap":
                 self._note_gap(error)
             raise
         finally:
-            self._loading, self._added_during_load = None, []
+            self._load_task = None
+            self._added_during_load = []
 
-    def _begin_table(
+    def _create_table(
         self, startup_events: FoundEvents | None
     ) -> tuple[EventTable, IndexColumns | None, int]:
         """Return a table with the events of startup, their columns, and the next offset to read."""
         start = self._log.log_start
         table = EventTable(self._files.display_path, start)
-        if (
-            startup_events is not None
-            and startup_events.start == start
-            and (columns := table.adopt(startup_events))
-        ):
-            return table, columns, startup_events.end
+        if startup_events is not None and startup_events.start == start:
+            index_columns = table.load_startup_events(startup_events)
+            if index_columns is not None:
+                return table, index_columns, startup_events.end
         return table, None, start
 
-    def _build_early_table(self) -> EventTable | None:
-        """Return the early table, or ``None`` if the log has a gap or is damaged."""
-        if self._early_table is not None or self._unreadable:
-            return self._early_table
+    def _build_provisional_table(self) -> EventTable | None:
+        """Return the provisional table, or ``None`` if the log has a gap or is damaged."""
+        if self._provisional_table is not None or self._unreadable:
+            return self._provisional_table
         log = self._log
-        table, _, next_offset = self._begin_table(self._startup_events)
+        table, _, next_offset = self._create_table(self._startup_events)
         read_page = partial(
             read, self._fs, self._paths, max_records=_PAGE_BYTES, max_bytes=_PAGE_BYTES
         )
@@ -213,7 +218,7 @@ class PartitionAggregates:
             while next_offset < log.hwm and (page := read_page(log.extent, next_offset, log.hwm)):
                 table.add_all(_extract_events(frame.record for frame in page))
                 next_offset = page[-1].record.offset + 1
-            for offsets, batch in self._unsynced:
+            for offsets, batch in self._unsynced_batches:
                 table.add_all(
                     (key, version, offsets[index]) for key, version, index in batch.events
                 )
@@ -222,12 +227,14 @@ class PartitionAggregates:
         except StoreError as error:
             self._note_gap(error)
         else:
-            self._early_table = table
-        return self._early_table
+            self._provisional_table = table
+        return self._provisional_table
 
     def _note_gap(self, error: StoreError) -> None:
         """Remember a gap, so that later requests do not read the log again."""
-        self.gap, self._early_table, self._startup_events = error, None, None
+        self.gap_error = error
+        self._provisional_table = None
+        self._startup_events = None
 
     def _require_table(self) -> EventTable:
         if self._table is None:  # the table was dropped after the caller had waited for it
@@ -237,92 +244,105 @@ class PartitionAggregates:
 
     # -- events ----------------------------------------------------------------------------
 
-    def added(self, batch: EventBatch, offsets: range) -> None:
+    def track_batch(self, batch: EventBatch, offsets: range) -> None:
         """Update the table with a batch that was added to the log."""
         self._drop_tables_if_bypassed(offsets.start)
-        self._log_end, first = offsets.stop, offsets.start
+        self._log_end, first_offset = offsets.stop, offsets.start
         if not batch.has_events:
             return
-        self._unsynced.append((offsets, batch))
+        self._unsynced_batches.append((offsets, batch))
         # Fast path: every record is the next event of its key, so no check is needed.
-        if self._early_table is not None and self._loading is None and batch.is_all_new:
-            self._early_table.add_records(batch.records, first, batch.last_versions or {})
+        if self._provisional_table is not None and self._load_task is None and batch.is_all_new:
+            self._provisional_table.add_records(
+                batch.records, first_offset, batch.last_versions or {}
+            )
             return
-        events = [(key, version, first + index) for key, version, index in batch.events]
-        if self._loading is not None:
+        events = [(key, version, first_offset + index) for key, version, index in batch.events]
+        if self._load_task is not None:
             self._added_during_load += events
         try:
             # ``last_versions`` is set only if the check of the batch has found no repeated version.
             if self._table is not None and batch.last_versions is not None:
                 self._table.add_new(events, batch.last_versions)
-                self._unwritten += events
+                self._unindexed_events += events
             elif self._table is not None:
-                self._unwritten += self._table.add_all(events)
-            elif self._early_table is not None:
-                self._early_table.add_all(events)
+                self._unindexed_events += self._table.add_all(events)
+            elif self._provisional_table is not None:
+                self._provisional_table.add_all(events)
         except StoreError:
             # The next request builds the table again, and reports the gap.
-            self._table = self._early_table = None
+            self._table = self._provisional_table = None
 
     def _drop_tables_if_bypassed(self, end: int) -> None:
         """Drop the tables if records below ``end`` were added to the log directly."""
         if end != self._log_end:
-            self._table, self._early_table, self._log_end = None, None, end
+            self._table = None
+            self._provisional_table = None
+            self._log_end = end
 
     def on_durable(self, hwm: int) -> None:
         """Note the high watermark. If it has gone back, the log was truncated."""
         if hwm < self._hwm:
-            self._table = self._early_table = self._startup_events = self.gap = None
-            self._unwritten, self._log_end = [], hwm
+            self._table = self._provisional_table = self._startup_events = self.gap_error = None
+            self._unindexed_events = []
+            self._log_end = hwm
         self._hwm = hwm
-        while self._unsynced and self._unsynced[0][0].stop <= hwm:
-            self._unsynced.popleft()
+        while self._unsynced_batches:
+            offsets, _ = self._unsynced_batches[0]
+            if offsets.stop > hwm:
+                break
+            self._unsynced_batches.popleft()
 
     def check(self, key: bytes, version: int) -> None:
         """Raise ``version_conflict`` unless ``version`` is the next version of the key."""
         current = self._require_table().version(key)
         if version != current + 1:
-            raise self._require_table().conflict(current, version)
+            raise self._require_table().conflict_error(current, version)
         if not 0 < len(key) <= MAX_KEY_BYTES:
             raise StoreError("aggregate_key_invalid", path=self._files.display_path)
 
-    def check_batch(self, batch: EventBatch, fetched: PrefetchedDigests | None) -> None:
-        """Raise ``version_conflict`` if a batch breaks the rule of ``event_versions``.
+    def check_batch(self, batch: EventBatch, prefetched: PrefetchedDigests | None) -> None:
+        """Raise ``version_conflict`` if a batch skips a version or conflicts with stored events.
 
-        A log with a gap accepts any batch. Without ``fetched``, this reads what it needs at once.
-        Otherwise it makes no system call, and raises :class:`NotReadyError` instead.
+        A log with a gap accepts any batch. Without ``prefetched``, this reads what it needs at
+        once. Otherwise it makes no system call, and raises :class:`NotReadyError` instead.
         """
-        if not batch.has_events or self.gap is not None:
+        if not batch.has_events or self.gap_error is not None:
             return
         self._drop_tables_if_bypassed(self._log.next)
-        stale = self._stale and any(key in self._stale for key, _, _ in batch.events)
-        if fetched is not None and (self._table is None or stale):
+        has_stale_snapshot = self._stale_snapshot_keys and any(
+            key in self._stale_snapshot_keys for key, _, _ in batch.events
+        )
+        may_block = prefetched is None
+        if not may_block and (self._table is None or has_stale_snapshot):
             raise NotReadyError(partial(self.prepare, batch))
-        table = self._table or self._build_early_table()
+        table = self._table or self._build_provisional_table()
         if table is not None:
-            batch.check(table, partial(self._get_digests, fetched))
+            batch.check(table, partial(self._get_digests, prefetched))
 
     async def prepare(self, batch: EventBatch) -> PrefetchedDigests:
         """Build the table, and withdraw the stale snapshots of the keys of a batch."""
         await self.try_to_load()
-        if self.gap is None:
+        if self.gap_error is None:
             await self.withdraw_snapshots(key for key, _, _ in batch.events)
         return PrefetchedDigests()
 
-    def _get_digests(self, fetched: PrefetchedDigests | None, offsets: list[int]) -> list[bytes]:
+    def _get_digests(self, prefetched: PrefetchedDigests | None, offsets: list[int]) -> list[bytes]:
         """Return the digests of the events at ``offsets``.
 
-        With ``fetched``, this reads no file, and raises :class:`NotReadyError` if a digest is
+        With ``prefetched``, this reads no file, and raises :class:`NotReadyError` if a digest is
         missing.
         """
         log = self._log
-        digests = dict(fetched.contents) if fetched is not None and fetched.source is self else {}
+        digests: dict[int, bytes] = {}
+        if prefetched is not None and prefetched.source is self:
+            digests.update(prefetched.by_offset)
         missing = [offset for offset in offsets if offset not in digests]
-        if fetched is not None and missing:
+        if prefetched is not None and missing:
             raise NotReadyError(partial(self._fetch_digests, offsets))
-        wanted = set(missing)
-        for batch_offsets, batch in self._unsynced:
-            for offset in wanted.intersection(batch_offsets):
+        missing_set = set(missing)
+        for batch_offsets, batch in self._unsynced_batches:
+            for offset in missing_set.intersection(batch_offsets):
                 digests[offset] = content_digest(batch.records[offset - batch_offsets.start])
         durable = [offset for offset in missing if offset not in digests]
         digests |= _read_digests(durable, self._fs, self._paths, log.extent, 0, log.hwm)
@@ -330,11 +350,10 @@ class PartitionAggregates:
 
     async def _fetch_digests(self, offsets: list[int]) -> PrefetchedDigests:
         await self._log.until_durable(offsets[-1] + 1)
-        return PrefetchedDigests(
-            self, await self._log.run_read(partial(_read_digests, offsets), offsets[0])
-        )
+        digests = await self._log.run_read(partial(_read_digests, offsets), offsets[0])
+        return PrefetchedDigests(source=self, by_offset=digests)
 
-    def knows(self, key: bytes) -> bool:
+    def has_events_for(self, key: bytes) -> bool:
         """Does the key have an event, even one that is not on disk yet?"""
         return self.end_of(key) > 0
 
@@ -357,7 +376,7 @@ class PartitionAggregates:
     async def read(
         self, saved: SavedSnapshot | None, offsets: Sequence[int], max_bytes: int
     ) -> tuple[bytes, list[RecordFrames]]:
-        """Read the payload of a snapshot and the events at ``offsets`` in one file job.
+        """Read the payload of a snapshot and the events at ``offsets`` together.
 
         The result has only the first events if all of them would exceed ``max_bytes``. Raises
         :class:`StoreError` and ``OSError``.
@@ -391,13 +410,13 @@ class PartitionAggregates:
     def _queue_snapshot(self, key: bytes, version: int, payload: bytes) -> asyncio.Task[None]:
         """Add a snapshot to the next write, and return the task of this write."""
         require_owner(self._context.loop, self._context.executor)
-        if self._last_write is None or not self._queued_snapshots:
+        if self._last_snapshot_write is None or not self._queued_snapshots:
             # The table must match the file even if the client disconnects.
-            write = self._write_queued_snapshots(self._last_write)
-            self._last_write = asyncio.get_running_loop().create_task(write)
+            write = self._write_queued_snapshots(self._last_snapshot_write)
+            self._last_snapshot_write = asyncio.get_running_loop().create_task(write)
         self._queued_snapshots.append((key, version, payload))
-        self._snapshot_writes[key] = self._last_write
-        return self._last_write
+        self._snapshot_writes[key] = self._last_snapshot_write
+        return self._last_snapshot_write
 
     async def _write_queued_snapshots(self, previous_write: asyncio.Task[None] | None) -> None:
         """Wait for the previous write, then write all queued snapshots with one fsync."""
@@ -405,11 +424,12 @@ class PartitionAggregates:
             await asyncio.wait([previous_write])
         del previous_write  # or the traceback of each failed write would keep all earlier ones
         snapshots, self._queued_snapshots = self._queued_snapshots, []
-        keys, task = [key for key, _, _ in snapshots], asyncio.current_task()
+        keys = [key for key, _, _ in snapshots]
+        task = asyncio.current_task()
         try:
             changed = await self._log.run_exclusive(partial(self._files.save_snapshots, snapshots))
             self._snapshots.update(changed)
-            self._stale.difference_update(keys)
+            self._stale_snapshot_keys.difference_update(keys)
         finally:
             for key in keys:
                 if self._snapshot_writes.get(key) is task:
@@ -417,27 +437,27 @@ class PartitionAggregates:
 
     def has_stale_snapshot(self, key: bytes) -> bool:
         """Must :meth:`withdraw_snapshots` be called before the next event of this key?"""
-        return key in self._stale
+        return key in self._stale_snapshot_keys
 
     @property
     def has_stale_snapshots(self) -> bool:
         """Does any key have a stale snapshot?"""
-        return bool(self._stale)
+        return bool(self._stale_snapshot_keys)
 
     async def withdraw_snapshots(self, keys: Iterable[bytes]) -> None:
         """Supersede the stale snapshots of these keys durably. Raises :class:`StoreError`."""
         for key in keys:
-            while key in self._stale:
+            while key in self._stale_snapshot_keys:
                 if key in self._snapshot_writes:  # a withdrawal must not supersede a new snapshot
                     await asyncio.wait([self._snapshot_writes[key]])
                 else:
-                    await await_shielded(self._queue_snapshot(key, 0, b""))
+                    await await_shielded(self._queue_snapshot(key, version=0, payload=b""))
 
     def usable_snapshot(self, key: bytes) -> SavedSnapshot | None:
         """Return the version and the location of the latest snapshot, unless it is stale."""
         saved = self._snapshots.get(key)
         # Version 0 with an empty payload is a withdrawn snapshot.
-        if saved is None or key in self._stale or not (saved.version or saved.length):
+        if saved is None or key in self._stale_snapshot_keys or not (saved.version or saved.length):
             return None
         return saved
 
@@ -446,22 +466,25 @@ class PartitionAggregates:
         saved = self.usable_snapshot(key)
         if saved is None:
             return None
-        return saved.version, await self._log.run_concurrently(
-            partial(self._files.read_snapshot, saved)
-        )
+        payload = await self._log.run_concurrently(partial(self._files.read_snapshot, saved))
+        return saved.version, payload
 
     # -- the index file --------------------------------------------------------------------
 
     @property
     def dirty(self) -> bool:
         """Are some durable events missing from the index?"""
-        return bool(self._unwritten) and self._unwritten[0][2] < self._log.hwm
+        if not self._unindexed_events:
+            return False
+        _, _, oldest_offset = self._unindexed_events[0]
+        return oldest_offset < self._log.hwm
 
-    def flush(self) -> Sequence[Event]:
-        """Remove and return the durable events that the index lacks. :meth:`write` adds them."""
-        end = self._log.hwm
-        durable = [event for event in self._unwritten if event[2] < end]
-        self._unwritten = self._unwritten[len(durable) :]
+    def take_unindexed_events(self) -> Sequence[Event]:
+        """Remove and return the durable events that the index file lacks."""
+        durable = self._unindexed_events[
+            : bisect_left(self._unindexed_events, self._log.hwm, key=_offset_of)
+        ]
+        self._unindexed_events = self._unindexed_events[len(durable) :]
         return durable
 
     def drop_table(self) -> None:
@@ -471,12 +494,12 @@ class PartitionAggregates:
         """
         self._table = None
 
-    def write(self, events: Sequence[Event]) -> None:
-        """Write the events from :meth:`flush` to the index. This runs as a file job.
+    def write_index(self, events: Sequence[Event]) -> None:
+        """Add events to the index file. This runs off the event loop.
 
         Raises :class:`StoreError`.
         """
-        self._files.index(events)
+        self._files.append_to_index(events)
 
 
 def _read_digests(
@@ -485,13 +508,19 @@ def _read_digests(
     """Return :func:`content_digest` for the durable records at these ascending offsets."""
     digests: dict[int, bytes] = {}
     while len(digests) < len(offsets):
-        for run in read_at(fs, paths, extent, offsets[len(digests) :], end, max_bytes=_PAGE_BYTES):
-            # A run is a buffer of adjacent frames, each with 4 bytes of length before its record.
-            data = run.data.tobytes()
-            for start, stop in pairwise(run.start.tolist()):
-                record = decode(data, start + 4, stop)
+        for frames in read_at(
+            fs, paths, extent, offsets[len(digests) :], end, max_bytes=_PAGE_BYTES
+        ):
+            data = frames.data.tobytes()
+            for start, stop in pairwise(frames.start.tolist()):
+                record = decode(data, start + _LENGTH_BYTES, stop)
                 digests[record.offset] = content_digest(record)
     return digests
+
+
+def _offset_of(event: Event) -> int:
+    _, _, offset = event
+    return offset
 
 
 def _extract_events(records: Iterable[Record]) -> list[Event]:

@@ -16,7 +16,6 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from functools import partial
-from itertools import pairwise
 
 import numpy as np
 
@@ -40,38 +39,32 @@ class EventTable:
         self.versions: dict[bytes, int] = {}
         self._offsets: defaultdict[bytes, array[int]] = defaultdict(partial(array, "Q"))
 
-    def adopt(self, startup_events: FoundEvents) -> IndexColumns | None:
+    def load_startup_events(self, startup_events: FoundEvents) -> IndexColumns | None:
         """Fill an empty table with the events of the startup check, and return them for the index.
 
         If two keys have the same hash, this adds nothing and returns ``None``.
         """
-        # Each row has the key hash, the version and the offset. Sorting groups the rows by key.
+        keys = startup_events.keys  # in the order of their first events
         rows = np.frombuffer(startup_events.entries, np.uint64).reshape(-1, 3)
-        order = np.argsort(rows[:, 0], kind="stable")
-        hashes = rows[order, 0]
-        # The index in the sorted rows at which each hash begins. The slice handles an empty array.
-        group_starts = np.flatnonzero(np.append(True, hashes[1:] != hashes[:-1])[: len(rows)])
-        if len(group_starts) != len(startup_events.keys):
+        hashes, versions, offsets = rows.T
+        # A stable sort by hash puts the events of each key into one group, in the order of the log.
+        rows_by_hash = np.argsort(hashes, kind="stable")
+        sorted_hashes = hashes[rows_by_hash]
+        starts_group = np.ones(len(rows), bool)
+        starts_group[1:] = sorted_hashes[1:] != sorted_hashes[:-1]
+        group_starts = np.flatnonzero(starts_group)
+        if len(group_starts) != len(keys):
             return None
-        all_offsets, bounds = (
-            array("Q", rows[order, 2].tobytes()),
-            [*group_starts.tolist(), len(rows)],
-        )
-        offsets_by_key = [all_offsets[start:stop] for start, stop in pairwise(bounds)]
-        key_order = np.argsort(
-            order[group_starts]
-        )  # the keys are in the order of their first events
-        # The row of the last event of each key, in the order of ``startup_events.keys``.
-        last_rows = rows[order[np.array(bounds[1:], np.intp)[key_order] - 1]]
-        self.versions.update(zip(startup_events.keys, last_rows[:, 1].tolist(), strict=True))
-        self._offsets.update(
-            zip(
-                startup_events.keys,
-                map(offsets_by_key.__getitem__, key_order.tolist()),
-                strict=True,
-            )
-        )
-        return IndexColumns(startup_events.keys, last_rows[:, 0], rows)
+        group_ends = np.append(group_starts, len(rows))[1:]
+        # Sorting the groups by their first events matches them with ``keys``.
+        group_of_key = np.argsort(rows_by_hash[group_starts])
+        starts, ends = group_starts[group_of_key], group_ends[group_of_key]
+        sorted_offsets = array("Q", offsets[rows_by_hash].tobytes())
+        for key, start, end in zip(keys, starts.tolist(), ends.tolist(), strict=True):
+            self._offsets[key] = sorted_offsets[start:end]
+        last_row_of_key = rows_by_hash[ends - 1]
+        self.versions.update(zip(keys, versions[last_row_of_key].tolist(), strict=True))
+        return IndexColumns(keys, hashes[last_row_of_key], rows)
 
     def add_new(self, events: Iterable[Event], last_versions: Mapping[bytes, int]) -> None:
         """Add events that all have the next version. ``last_versions`` has each key's last one."""
@@ -119,7 +112,7 @@ class EventTable:
         text = f"the aggregate at offset {offset} jumps to version {version}, {expected} was due"
         return StoreError("stream_index_gap", text, path=self._display_path, offset=offset)
 
-    def conflict(self, current: int, expected: int) -> StoreError:
+    def conflict_error(self, current: int, expected: int) -> StoreError:
         """Return the refusal of the version ``expected`` for a key at the version ``current``."""
         text = f"version_conflict current={current} expected={expected}"
         return StoreError(
@@ -154,7 +147,8 @@ class EventTable:
 
     def offset_of(self, key: bytes, version: int) -> int | None:
         """Return the log offset of an event, or ``None`` if the log does not have it."""
-        key_offsets, index = self._offsets.get(key, ()), version - self._first_version(key)
+        key_offsets = self._offsets.get(key, ())
+        index = version - self._first_version(key)
         return key_offsets[index] if 0 <= index < len(key_offsets) else None
 
     def end_of(self, key: bytes) -> int:

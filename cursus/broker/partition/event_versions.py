@@ -1,7 +1,7 @@
 """Check the versions of the events in a published batch, for ``aggregates``.
 
-An *event* is a record with a key and a version, and an *aggregate* is the series of events with one
-key.
+In event sourcing, an event is a record with a key and a version, and an aggregate is the series of
+events with one key.
 
 A version is *new* if it is the next one of its key, and *taken* if the log or the batch already has
 it. A record with a taken version is stored, but does not join its aggregate. A batch is refused
@@ -85,50 +85,49 @@ class EventBatch:
             if self.is_all_new:
                 return
         last_versions: dict[bytes, int] = {}
-        taken: dict[bytes, list[Event]] = {}
-        # Events with a taken version that are followed by a new version of their key.
-        to_compare: list[Event] = []
+        taken_events: dict[bytes, list[Event]] = {}
+        taken_before_new: list[Event] = []
         versions = table.versions
         for event in self.events:
             key, version, _ = event
-            current = last_versions.get(key) or versions.get(key, 0)
-            if version != current + 1:
-                if version <= current:
-                    taken.setdefault(key, []).append(event)
+            current_version = last_versions.get(key) or versions.get(key, 0)
+            if version != current_version + 1:
+                if version <= current_version:
+                    taken_events.setdefault(key, []).append(event)
                     continue
-                if current or not table.accepts_any_version(key):
-                    raise table.conflict(current, version)
+                # This skips a version. Only a key whose old events were removed may do so.
+                if current_version or not table.accepts_any_version(key):
+                    raise table.conflict_error(current_version, version)
             last_versions[key] = version
-            if taken and key in taken:
-                to_compare += taken.pop(key)
-        if to_compare:
-            self._require_duplicates(to_compare, table, read_digests)
-        elif not taken:
+            if taken_events and key in taken_events:
+                taken_before_new += taken_events.pop(key)
+        if taken_before_new:
+            self._require_duplicates(taken_before_new, table, read_digests)
+        elif not taken_events:
             self.last_versions = last_versions
 
     def _require_duplicates(
-        self, taken: list[Event], table: EventTable, read_digests: ReadDigests
+        self, taken_events: list[Event], table: EventTable, read_digests: ReadDigests
     ) -> None:
         """Raise ``version_conflict`` unless each event repeats the one that has its version."""
         records = self.records
-        taken = [
+        taken_events = [
             (key, version, index)
-            for key, version, index in taken
+            for key, version, index in taken_events
             if records[index].producer_id != _RESTORE_PRODUCER_ID
         ]
-        offsets = [table.offset_of(key, version) for key, version, _ in taken]
-        wanted = sorted({offset for offset in offsets if offset is not None})
-        stored = dict(zip(wanted, read_digests(wanted), strict=True))
+        offsets = [table.offset_of(key, version) for key, version, _ in taken_events]
+        stored_offsets = sorted({offset for offset in offsets if offset is not None})
+        stored_digests = dict(zip(stored_offsets, read_digests(stored_offsets), strict=True))
         # The first event of the batch with each key and version; reversed, so that it wins.
         first_index = {(key, version): index for key, version, index in reversed(self.events)}
-        for (key, version, index), offset in zip(taken, offsets, strict=True):
-            original = (
-                content_digest(records[first_index[key, version]])
-                if offset is None
-                else stored[offset]
-            )
-            if content_digest(records[index]) != original:
-                raise table.conflict(max(table.version(key), version), version)
+        for (key, version, index), offset in zip(taken_events, offsets, strict=True):
+            if offset is None:  # the original is in this batch, and not in the log
+                original_digest = content_digest(records[first_index[key, version]])
+            else:
+                original_digest = stored_digests[offset]
+            if content_digest(records[index]) != original_digest:
+                raise table.conflict_error(max(table.version(key), version), version)
 
 
 def _last_versions_if_all_new(
@@ -139,7 +138,8 @@ def _last_versions_if_all_new(
     versions = table.versions
     for record in records:
         key, version = record.key, record.aggregate_version
-        if version - 1 != (last_versions[key] if key in last_versions else versions.get(key, 0)):
+        current_version = last_versions[key] if key in last_versions else versions.get(key, 0)
+        if version != current_version + 1:
             return None
         last_versions[key] = version
     # A record with an empty key is not an event.
@@ -149,6 +149,6 @@ def _last_versions_if_all_new(
 def content_digest(record: Record) -> bytes:
     """Return a digest of what a reader of the aggregate gets from an event."""
     # An append sets the schema version 1 by default, and a publish sets none.
-    sizes = (record.schema_version or 1, len(record.event_type), len(record.metadata))
-    parts = (repr(sizes).encode(), record.event_type, record.metadata, record.payload)
+    header = (record.schema_version or 1, len(record.event_type), len(record.metadata))
+    parts = (repr(header).encode(), record.event_type, record.metadata, record.payload)
     return blake2b(b"".join(parts), digest_size=16).digest()

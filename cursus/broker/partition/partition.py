@@ -1,19 +1,17 @@
 """The write path of a partition: check and append records, and write its checkpoints.
 
 A :class:`Partition` combines the log with the state that is derived from it: the sequence numbers
-of producers, the visibility of transactions, and the versions of event streams (*aggregates*).
-``Storage`` and the coordinators call it. A record is *accepted* once it is added to the log, and
-*durable* once it is on disk.
+of producers, the visibility of transactions, and the versions of event-sourcing aggregates (the
+events with one key). ``Storage`` and the coordinators call it. A record is *accepted* once it is
+added to the log, and *durable* once it is on disk.
 
-One callback of the event loop checks a request against the accepted state and adds its records. The
-sender gets its response when the records are on disk. Producers and aggregates reflect the accepted
-log, and their checkpoints reflect the durable log. Callbacks keep a reference to this object
-instead of looking up the topic by name. By the time a write completes, the name may belong to a new
-topic.
+A request is checked against the accepted state and added to the log without an ``await`` in
+between. The sender gets its response when the records are on disk. Producers and aggregates reflect
+the accepted log, and their checkpoints reflect the durable log. Callbacks keep a reference to this
+object instead of looking up the topic by name. By the time a write completes, the name may belong
+to a new topic.
 
-The *checkpoints* are two files with the high watermark (``hwm``) and the producers. The parameter
-``fetched`` has hashes of stored events, read in advance so that a check does not block the event
-loop.
+The checkpoints are two files with the high watermark (``hwm``) and the producers.
 
 Source: docs/spec/journal.md, sections 6 and 7; docs/spec/broker.md, sections 8.2 and 8.3.
 """
@@ -52,23 +50,23 @@ class Accepted(msgspec.Struct, frozen=True):
     """Records that were added to a log, but may not be on disk yet.
 
     ``offsets`` contains the offsets of the added records, without duplicates. Everything below
-    ``end`` must be durable before the sender gets its response. ``failed`` converts a write error
-    to the error for the sender. ``last`` is the offset of the last record of the request, even if
-    it was a duplicate, or ``None`` if it is unknown.
+    ``end`` must be durable before the sender gets its response. ``convert_error`` turns a write
+    error into the error for the sender. ``last`` is the offset of the last record of the request,
+    even if it was a duplicate, or ``None`` if it is unknown.
     """
 
     log: PartitionLog
     offsets: range
     end: int
-    failed: Callable[[StoreError], StoreError] | None = None
+    convert_error: Callable[[StoreError], StoreError] | None = None
     last: int | None = None
 
     def when_durable(self, told: DurableCallback) -> None:
         """Call ``told`` with ``None`` when the records are on disk, or with the error."""
-        if self.failed is None:
+        if self.convert_error is None:
             self.log.when_durable(self.end, told)
             return
-        convert_error = self.failed
+        convert_error = self.convert_error
 
         def on_durable(error: BaseException | None) -> None:
             told(convert_error(error) if isinstance(error, StoreError) else error)
@@ -80,9 +78,9 @@ class Accepted(msgspec.Struct, frozen=True):
         try:
             await self.log.until_durable(self.end)
         except StoreError as error:
-            if self.failed is None:
+            if self.convert_error is None:
                 raise
-            raise self.failed(error) from error
+            raise self.convert_error(error) from error
         return self.offsets
 
 
@@ -117,7 +115,8 @@ class Partition:
         self.producers = Producers(
             definition.name, monotonic_clock, log_state.producers, log_state.unlisted
         )
-        # *Unlisted* producers have records in the log, but are not in the checkpoint.
+        # The checkpoint omits these producers, so it must get them before their records are
+        # removed.
         if log_state.unlisted:
             self.log.before_removal = self._save_unlisted_producers
         self.visibility = visibility
@@ -126,7 +125,8 @@ class Partition:
             self.aggregates = PartitionAggregates(context, self.log, startup_events)
         self._context = context
         self._on_dirty = on_dirty
-        self._stored_hwm = log_state.hwm
+        #: A missing checkpoint counts as 0, because an empty log needs none.
+        self._stored_hwm = log_state.hwm or 0
         #: The number of changes to the producers so far, and the number of changes that the last
         #: save included.
         self._producer_changes = self._saved_producer_changes = 0
@@ -144,37 +144,44 @@ class Partition:
         records: Sequence[Record],
         *,
         idempotent: bool = False,
-        fetched: PrefetchedDigests | None = None,
+        prefetched_digests: PrefetchedDigests | None = None,
     ) -> Accepted:
         """Check records against the accepted state, and add those that are not duplicates.
 
         ``idempotent`` applies the rules of an idempotent topic to this request. Raises
         ``WriteRefusedError`` if a record breaks a rule. Also raises the errors of the log. If an
-        error is raised, no records were added. For the check of events and ``fetched``, see
-        ``PartitionAggregates.check_batch``.
+        error is raised, no records were added.
+
+        Checking event versions can need hashes of stored events. With ``prefetched_digests``, the
+        check reads no file on the event loop, but raises ``NotReadyError`` if it lacks a hash.
         """
-        events = None if self.aggregates is None else self._checked_events(records, fetched)
-        producers = {record.producer_id for record in records if record.producer_id}
-        for name in producers:
-            if name.startswith(control_record.PRODUCER_PREFIX):
-                raise WriteRefusedError("invalid_producer_id", path=self.key[0])
-        first, new_records = self.log.next, records
-        if self.idempotent or idempotent:
+        events = None
+        if self.aggregates is not None:
+            events = self._check_event_versions(records, prefetched_digests)
+        producer_ids = {record.producer_id for record in records if record.producer_id}
+        for producer_id in producer_ids:
+            if producer_id.startswith(control_record.PRODUCER_PREFIX):
+                raise WriteRefusedError("invalid_producer_id", path=self.log.topic)
+        first_offset = self.log.next
+        is_idempotent = self.idempotent or idempotent
+        new_records = records
+        if is_idempotent:
             new_records = self.producers.filter_duplicates(
-                records, active=self.idempotent, forced=idempotent
+                records, topic_idempotent=self.idempotent, request_idempotent=idempotent
             )
-            if len(new_records) != len(records):
-                events = self._checked_events(new_records, fetched)
-        # Even an empty request waits for the earlier records. Duplicates are handled below.
-        end = self.log.add(new_records) if new_records or not records else 0
-        if producers:
-            self.producers.added(new_records, first, active=self.idempotent or idempotent)
-        if len(new_records) == len(records):
-            return self._finish_append(new_records, events, first, end)
+        has_duplicates = len(new_records) != len(records)
+        if has_duplicates:
+            events = self._check_event_versions(new_records, prefetched_digests)
+        has_only_duplicates = has_duplicates and not new_records
+        # Adding no records returns the log end, so an empty request waits for the earlier records.
+        end = 0 if has_only_duplicates else self.log.add(new_records)
+        if producer_ids:
+            self.producers.added(new_records, first_offset, active=is_idempotent)
+        if not has_duplicates:
+            return self._finish_append(new_records, events, first_offset, end)
         # The original records of the duplicates may not be on disk yet.
-        accepted = self._finish_append(
-            new_records, events, first, max(end, self.producers.end_of(records))
-        )
+        end = max(end, self.producers.end_of(records))
+        accepted = self._finish_append(new_records, events, first_offset, end)
         return msgspec.structs.replace(accepted, last=self.producers.offset_of(records[-1]))
 
     def accept_frames(
@@ -182,68 +189,71 @@ class Partition:
         batch: PublishedBatch,
         *,
         idempotent: bool = False,
-        fetched: PrefetchedDigests | None = None,
+        prefetched_digests: PrefetchedDigests | None = None,
     ) -> Accepted:
         """Add a batch whose frames are already encoded; see :meth:`accept`."""
-        # ``run`` has the producer, epoch and sequence range of the batch. ``active`` says that the
-        # topic is idempotent, and ``forced`` that this request is.
-        run, active = batch.producer_info, self.idempotent
-        if not (
-            run.one_producer
-            and self.producers.can_append_run(run, active=active, forced=idempotent)
-        ):
-            return self.accept(batch.records(), idempotent=idempotent, fetched=fetched)
-        events = self._checked_events(batch, fetched)
-        first, count = self.log.next, len(batch.frames)
-        # Write the offsets into the encoded frames.
-        batch.frames.number(first)
+        producer_info = batch.producer_info
+        can_append_whole = producer_info.one_producer and self.producers.can_append_batch(
+            producer_info, topic_idempotent=self.idempotent, request_idempotent=idempotent
+        )
+        if not can_append_whole:
+            return self.accept(
+                batch.records(), idempotent=idempotent, prefetched_digests=prefetched_digests
+            )
+        events = self._check_event_versions(batch, prefetched_digests)
+        first_offset = self.log.next
+        batch.frames.number(first_offset)
         end = self.log.add_frames(batch.frames)
-        self.producers.run_added(run, first, count, active=active or idempotent)
-        return self._finish_append(batch, events, first, end)
+        self.producers.track_batch(
+            producer_info, first_offset, len(batch.frames), idempotent=self.idempotent or idempotent
+        )
+        return self._finish_append(batch, events, first_offset, end)
 
-    def _checked_events(
-        self, records: Sequence[Record] | PublishedBatch, fetched: PrefetchedDigests | None
+    def _check_event_versions(
+        self,
+        records: Sequence[Record] | PublishedBatch,
+        prefetched_digests: PrefetchedDigests | None,
     ) -> EventBatch | None:
         """Check the event versions of a batch. Return ``None`` if the topic has no aggregates."""
         if self.aggregates is None:
             return None
         events = EventBatch(records)
-        self.aggregates.check_batch(events, fetched)
+        self.aggregates.check_batch(events, prefetched_digests)
         return events
 
-    def add_decided(self, records: Sequence[Record]) -> Accepted:
-        """Add records of a decided commit. The transaction has already checked for duplicates."""
-        first = self.log.next
+    def add_transactional(self, records: Sequence[Record]) -> Accepted:
+        """Add the records of a committing transaction. The caller has removed duplicates."""
+        first_offset = self.log.next
         with self.log.using_reserve():
             end = self.log.add(records)
-        self.producers.added(records, first, active=True)
+        self.producers.added(records, first_offset, active=True)
         self.visibility.forget_markers(self.log.log_start)
-        self.visibility.added(records, first)
-        return self._finish_append(records, None, first, end)
+        self.visibility.track_records(records, first_offset)
+        return self._finish_append(records, events=None, first_offset=first_offset, end=end)
 
-    def show_committed(self, transactional_id: bytes, epoch: int) -> None:
+    def make_transaction_visible(self, transactional_id: bytes, epoch: int) -> None:
         """Release the records of a transaction whose state ``committed`` is on disk."""
-        self.visibility.committed(transactional_id, epoch)
+        self.visibility.mark_committed(transactional_id, epoch)
         self._notify_watchers()
 
     def _finish_append(
         self,
         records: Sequence[Record] | PublishedBatch,
         events: EventBatch | None,
-        first: int,
+        first_offset: int,
         end: int,
     ) -> Accepted:
-        """Update the aggregates with the records added at ``first``, and return the result."""
-        offsets = range(first, first + len(records))
+        """Update the aggregates with the added records, and return the result."""
+        offsets = range(first_offset, first_offset + len(records))
         if self.aggregates is not None:
-            self.aggregates.added(events or EventBatch(records), offsets)
-        return Accepted(self.log, offsets, end, None, offsets.stop - 1)
+            self.aggregates.track_batch(events or EventBatch(records), offsets)
+        return Accepted(self.log, offsets, end, last=offsets.stop - 1)
 
     @property
     def events(self) -> PartitionAggregates:
         """The aggregates. Raises ``event_sourcing_required`` if the topic has no aggregates."""
         if self.aggregates is None:
-            raise StoreError("event_sourcing_required", path=self.key[0])
+            raise StoreError("event_sourcing_required", path=self.log.topic)
         return self.aggregates
 
     async def append_event(self, record: Record) -> Accepted:
@@ -260,7 +270,7 @@ class Partition:
         accepted = self.accept([record])
         if not accepted.offsets:
             text = "the producer has already sent another event with this sequence number"
-            raise StoreError("event_sequence_used", text, path=self.key[0])
+            raise StoreError("event_sequence_used", text, path=self.log.topic)
         return accepted
 
     # -- checkpoints -----------------------------------------------------------------------
@@ -282,10 +292,11 @@ class Partition:
     @property
     def dirty(self) -> bool:
         """Must a checkpoint be written?"""
-        events = self.aggregates is not None and self.aggregates.dirty
-        # An empty log needs no checkpoint.
-        saved = self._producer_changes == self._saved_producer_changes
-        return not saved or events or (self._stored_hwm or 0) != self.log.hwm
+        return (
+            self._producer_changes != self._saved_producer_changes
+            or (self.aggregates is not None and self.aggregates.dirty)
+            or self._stored_hwm != self.log.hwm
+        )
 
     def mark_producers_dirty(self) -> None:
         """Write the producer checkpoint again, because it is outdated."""
@@ -306,18 +317,17 @@ class Partition:
             return False
         if not self.dirty:
             return True
-        hwm = self.log.hwm if (self._stored_hwm or 0) != self.log.hwm else None
-        producers = (
-            self.producers.checkpoint_entries()
-            if self._producer_changes != self._saved_producer_changes
-            else None
-        )
-        if not await self._write_checkpoints(hwm, producers):
+        changed_hwm = self.log.hwm if self._stored_hwm != self.log.hwm else None
+        changed_producers = None
+        if self._producer_changes != self._saved_producer_changes:
+            changed_producers = self.producers.checkpoint_entries()
+        if not await self._write_checkpoints(hwm=changed_hwm, producers=changed_producers):
             return False
         aggregates = self.aggregates
         if aggregates is not None and aggregates.dirty:
             try:
-                await self.log.run_exclusive(partial(aggregates.write, aggregates.flush()))
+                events = aggregates.take_unindexed_events()
+                await self.log.run_exclusive(partial(aggregates.write_index, events))
             except StoreError as error:
                 aggregates.drop_table()
                 self.warning = error.message
@@ -328,59 +338,57 @@ class Partition:
         """Write the producer checkpoint, before retention removes records of the producers."""
         if self._producer_changes == self._saved_producer_changes:
             return True
-        return await self._write_checkpoints(None, self.producers.checkpoint_entries())
+        return await self._write_checkpoints(producers=self.producers.checkpoint_entries())
 
     async def _save_unlisted_producers(self, end: int) -> bool:
         """Save the producers known only from records below ``end``, before they are removed."""
-        if self.producers.list_below(end):
+        if self.producers.include_unlisted_below(end):
             self._producer_changes += 1
         return await self.save_producers()
 
     async def compact(self) -> CompactionResult:
-        """Run one compaction pass, which releases the last records of forgotten producers.
+        """Run one compaction pass, which may remove the last records of forgotten producers.
 
         The producer checkpoint is written first. If it lacks a producer of a compacted segment, the
         next startup concludes that the producer was forgotten (docs/spec/README.md, decision 93).
         """
-        # The base offsets of the closed segments and of the active one.
-        *closed, active = self.log.extent.bases
-        if closed and self.log.is_compacted:
-            is_saved = (
-                self._saved_since_startup and self._producer_changes == self._saved_producer_changes
-            )
-            if not is_saved and not await self._write_checkpoints(
-                None, self.producers.checkpoint_entries()
-            ):
-                return CompactionResult("checkpoint_not_written")
-            return await self.log.compact(self.producers.known(), below=active)
-        return await self.log.compact()
+        *closed_bases, active_base = self.log.extent.bases
+        if not (closed_bases and self.log.is_compacted):
+            return await self.log.compact()  # which only reports why there is nothing to do
+        if not self._saved_since_startup or self._producer_changes != self._saved_producer_changes:
+            saved = await self._write_checkpoints(producers=self.producers.checkpoint_entries())
+            if not saved:
+                return CompactionResult(skipped_reason="checkpoint_not_written")
+        return await self.log.compact(self.producers.known_ids(), below=active_base)
 
-    async def forget_producers(self, since: int, in_transaction: set[str]) -> int | None:
-        """Forget producers that have been inactive since ``since``. Return how many were forgotten.
+    async def forget_producers(self, since_ns: int, in_transaction: set[str]) -> int | None:
+        """Forget producers that have been inactive since ``since_ns``, and return their number.
 
         Producers in ``in_transaction`` remain. The checkpoint is written first. Otherwise, after a
         crash, the broker could load an old sequence that is higher than the current sequence of a
         restarted producer. If the checkpoint cannot be written, this returns ``None`` and does not
         forget any producers.
         """
-        inactive = self.producers.inactive_since(since) - in_transaction
+        inactive = self.producers.inactive_since(since_ns) - in_transaction
         if not inactive:
             return 0
         saved = await self._write_checkpoints(
-            None, self.producers.checkpoint_entries_without(inactive)
+            producers=self.producers.checkpoint_entries_without(inactive)
         )
-        forgotten = self.producers.inactive_since(since) & inactive if saved else set()
+        if not saved:
+            self.mark_producers_dirty()
+            return None
+        # A producer may have sent a record during the write.
+        forgotten = self.producers.inactive_since(since_ns) & inactive
         self.producers.forget(forgotten)
         if forgotten != inactive:
             self.mark_producers_dirty()
-        return len(forgotten) if saved else None
+        return len(forgotten)
 
     async def _write_checkpoints(
-        self, hwm: int | None, producers: Mapping[str, ProducerEntry] | None
+        self, *, hwm: int | None = None, producers: Mapping[str, ProducerEntry] | None = None
     ) -> bool:
-        """Write the checkpoints that are not ``None``. On failure, set the warning and return
-        False.
-        """
+        """Write the given checkpoints. On failure, set the warning and return False."""
         changes = self._producer_changes
         try:
             await self.log.run_exclusive(partial(self._write_files, hwm, producers))
@@ -392,7 +400,8 @@ class Partition:
         if hwm is not None:
             self._stored_hwm = hwm
         if producers is not None:
-            self._saved_producer_changes, self._saved_since_startup = changes, True
+            self._saved_producer_changes = changes
+            self._saved_since_startup = True
         return True
 
     def _write_files(self, hwm: int | None, producers: Mapping[str, ProducerEntry] | None) -> None:

@@ -13,9 +13,8 @@ them while the log still has their last record.
 The cost of a batch does not depend on the number of producers, because a batch is checked with a
 small table of changes on top of the complete table.
 
-A *run* is a series of records of one producer and epoch, with the sequence numbers ``first`` to
-``last``. The sequence number 0 means that a record has none. The parameter ``active`` means that
-the rules of idempotence apply. The base class ``Idempotence`` has these rules, and ``state``.
+The base class ``Idempotence`` has ``state`` and the rules for sequence numbers. The sequence number
+0 means that a record has none.
 
 Source: docs/spec/journal.md, sections 6.2 and 6.3; docs/spec/broker.md, section 8.2;
 docs/spec/README.md, decision 96.
@@ -35,25 +34,25 @@ from cursus.storage.errors import WriteRefusedError
 from cursus.wire import reasons
 from cursus.wire.columnar.uniform_batch import BatchProducerInfo
 
-#: How many runs of consecutive sequence numbers are stored for each producer.
+#: How many ranges of consecutive sequence numbers are stored for each producer.
 REMEMBERED_RUNS: Final = 16
 
 
-class _Run(NamedTuple):
-    """Consecutive sequence numbers of a producer. ``offset`` is the offset of the first record."""
+class _SequenceRange(NamedTuple):
+    """Records of one producer and epoch, with consecutive sequence numbers and offsets."""
 
     epoch: int
-    first: int
-    last: int
-    offset: int
+    first_sequence: int
+    last_sequence: int
+    first_offset: int
 
-    def is_continued_by(self, run: _Run) -> bool:
-        """Does ``run`` directly follow this run, both in sequences and in offsets?"""
-        count = self.last - self.first + 1
+    def is_continued_by(self, other: _SequenceRange) -> bool:
+        """Does ``other`` directly follow these records, both in sequences and in offsets?"""
+        count = self.last_sequence - self.first_sequence + 1
         return (
-            run.epoch == self.epoch
-            and run.first == self.last + 1
-            and run.offset == self.offset + count
+            other.epoch == self.epoch
+            and other.first_sequence == self.last_sequence + 1
+            and other.first_offset == self.first_offset + count
         )
 
 
@@ -63,42 +62,44 @@ _NO_PRODUCERS: Final[Mapping[str, ProducerEntry]] = {}
 class Producers(Idempotence):
     """The producers of one partition of ``topic``.
 
-    ``known`` is the state from the log and the checkpoint at startup. ``durable`` is the current
-    state on disk. ``unlisted`` names those in ``known`` that were probably forgotten.
+    ``startup_entries`` is the state from the log and the checkpoint at startup. ``durable`` is the
+    current state on disk. ``unlisted`` names those in ``startup_entries`` that were probably
+    forgotten.
     """
 
     def __init__(
         self,
         topic: str,
         clock: MonotonicClock,
-        known: Mapping[str, ProducerEntry] = _NO_PRODUCERS,
+        startup_entries: Mapping[str, ProducerEntry] = _NO_PRODUCERS,
         unlisted: Iterable[str] = (),
     ) -> None:
-        super().__init__(dict(known))
-        self.durable = dict(known)
+        super().__init__(dict(startup_entries))
+        self.durable = dict(startup_entries)
         #: The offset of the last record of each unlisted producer.
         self._unlisted = {
-            name: offset for name in unlisted if (offset := known[name].offset) is not None
+            name: offset
+            for name in unlisted
+            if (offset := startup_entries[name].offset) is not None
         }
         self._topic = topic
         self._clock = clock
         #: The offset, producer and entry of each accepted record that is not on disk yet.
         self._unsynced: deque[tuple[int, str, ProducerEntry]] = deque()
-        #: Offsets of the latest sequences of each producer, as runs of consecutive sequence
-        #: numbers. A deque would take 600 bytes for each producer, even for one run.
-        self._runs: dict[str, list[_Run]] = {}
+        #: Offsets of the latest sequences of each producer, as ranges of consecutive sequence
+        #: numbers. A deque would take 600 bytes for each producer, even for one range.
+        self._recent_ranges: dict[str, list[_SequenceRange]] = {}
         #: Time of the last request of each producer. A producer without an entry has not
         #: sent a request since startup.
         self._last_seen: dict[str, int] = {}
         self._started_ns = clock()
 
     def filter_duplicates(
-        self, records: Sequence[Record], *, active: bool, forced: bool = False
+        self, records: Sequence[Record], *, topic_idempotent: bool, request_idempotent: bool = False
     ) -> list[Record]:
         """Return the ``records`` that are not duplicates. This changes no state.
 
-        ``active`` means that the topic is idempotent, and ``forced`` means that the request is
-        idempotent. If a record breaks a rule, this raises :class:`WriteRefusedError` with the code
+        If a record breaks a rule, this raises :class:`WriteRefusedError` with the code
         of the rule. The caller must then not add any of the records.
         """
         new_records: list[Record] = []
@@ -107,18 +108,22 @@ class Producers(Idempotence):
         overlay = self if len(records) == 1 else Idempotence(ChainMap({}, self.state))
         for record in records:
             name, epoch, sequence = producer_of(record)
-            result = overlay.check(name, epoch, sequence, active=active, force=forced)
+            result = overlay.check(
+                name, epoch, sequence, active=topic_idempotent, force=request_idempotent
+            )
             if rejected(result):
-                raise self._refusal(result, name, epoch, sequence, overlay.state.get(name))
+                raise self._refusal_error(result, name, epoch, sequence, overlay.state.get(name))
             if result == "append":
                 new_records.append(record)
                 if overlay is not self:
-                    overlay.appended(name, epoch, sequence, active=active, force=forced)
+                    overlay.appended(
+                        name, epoch, sequence, active=topic_idempotent, force=request_idempotent
+                    )
             elif name in self.state:
                 self._last_seen[name] = self._clock()
         return new_records
 
-    def _refusal(
+    def _refusal_error(
         self, code: str, name: str, epoch: int, sequence: int, current: ProducerEntry | None
     ) -> WriteRefusedError:
         """Create a refusal with the text that existing clients search for.
@@ -141,61 +146,75 @@ class Producers(Idempotence):
             )
         return WriteRefusedError(code, text, path=self._topic, producer=name)
 
-    def can_append_run(self, run: BatchProducerInfo, *, active: bool, forced: bool) -> bool:
-        """Can all records of a run be added? If not, each record must be checked separately.
+    def can_append_batch(
+        self, batch: BatchProducerInfo, *, topic_idempotent: bool, request_idempotent: bool
+    ) -> bool:
+        """Can a batch of one producer and epoch be added whole, without a check of each record?
 
-        All records of a run have the same producer and epoch. Raises the same errors as
-        :meth:`filter_duplicates`. This changes no state.
+        Raises the same errors as :meth:`filter_duplicates`. This changes no state.
         """
-        if not (active or forced) or not run.producer:
+        if not (topic_idempotent or request_idempotent) or not batch.producer:
             return True
-        if not run.is_consecutive:
+        if not batch.is_consecutive:
             return False
-        name = run.producer.decode("utf-8", "surrogateescape")
-        result = self.check(name, run.epoch, run.first, active=active, force=forced)
+        name = batch.producer.decode("utf-8", "surrogateescape")
+        first_sequence = batch.first
+        result = self.check(
+            name, batch.epoch, first_sequence, active=topic_idempotent, force=request_idempotent
+        )
         if rejected(result):
-            raise self._refusal(result, name, run.epoch, run.first, self.state.get(name))
+            raise self._refusal_error(
+                result, name, batch.epoch, first_sequence, self.state.get(name)
+            )
         return result == "append"
 
-    def run_added(self, run: BatchProducerInfo, first: int, count: int, *, active: bool) -> None:
-        """Record that a run of ``count`` records was added to the log at offset ``first``."""
-        if not run.producer:
+    def track_batch(
+        self, batch: BatchProducerInfo, first_offset: int, count: int, *, idempotent: bool
+    ) -> None:
+        """Update the state after ``count`` records of one producer were added to the log."""
+        if not batch.producer:
             return
-        name, offset = run.producer.decode("utf-8", "surrogateescape"), first + count - 1
-        entry = ProducerEntry(run.epoch, run.last, offset)
+        name = batch.producer.decode("utf-8", "surrogateescape")
+        first_sequence, last_sequence = batch.first, batch.last
+        last_offset = first_offset + count - 1
+        entry = ProducerEntry(batch.epoch, last_sequence, last_offset)
         # Without idempotence, only a producer that sends sequence numbers is tracked.
-        if active or run.last:
+        if idempotent or last_sequence:
             self.state[name] = entry
-        if run.is_consecutive and run.first:
-            self._remember(name, _Run(run.epoch, run.first, run.last, first))
-        self._unsynced.append((offset, name, entry))
+        if batch.is_consecutive and first_sequence:
+            self._remember_offsets(
+                name, _SequenceRange(batch.epoch, first_sequence, last_sequence, first_offset)
+            )
+        self._unsynced.append((last_offset, name, entry))
         self._last_seen[name] = self._clock()
 
-    def added(self, records: Iterable[Record], first: int, *, active: bool) -> None:
-        """Record that these records were added to the log from offset ``first`` onwards."""
+    def added(self, records: Iterable[Record], first_offset: int, *, active: bool) -> None:
+        """Update the state after these records were added to the log."""
         now = self._clock()
-        for offset, record in enumerate(records, first):
+        for offset, record in enumerate(records, first_offset):
             if record.producer_id:
                 name, epoch, sequence = producer_of(record)
                 entry = ProducerEntry(epoch, sequence, offset)
                 if active or sequence:
                     self.state[name] = entry
                 if sequence:
-                    self._remember(name, _Run(epoch, sequence, sequence, offset))
+                    self._remember_offsets(name, _SequenceRange(epoch, sequence, sequence, offset))
                 self._unsynced.append((offset, name, entry))
                 self._last_seen[name] = now
 
-    def _remember(self, name: str, run: _Run) -> None:
+    def _remember_offsets(self, name: str, sequences: _SequenceRange) -> None:
         """Store the offsets of these sequences for later retries."""
-        runs = self._runs.get(name)
-        if runs is None:
-            runs = self._runs[name] = []
-        latest = runs[-1] if runs else None
-        if latest is not None and latest.is_continued_by(run):
-            runs[-1] = _Run(run.epoch, latest.first, run.last, latest.offset)
+        ranges = self._recent_ranges.get(name)
+        if ranges is None:
+            ranges = self._recent_ranges[name] = []
+        latest = ranges[-1] if ranges else None
+        if latest is not None and latest.is_continued_by(sequences):
+            ranges[-1] = _SequenceRange(
+                sequences.epoch, latest.first_sequence, sequences.last_sequence, latest.first_offset
+            )
         else:
-            runs.append(run)
-            del runs[:-REMEMBERED_RUNS]
+            ranges.append(sequences)
+            del ranges[:-REMEMBERED_RUNS]
 
     def offset_of(self, record: Record) -> int | None:
         """The offset of a record that was sent before, or ``None`` if it is no longer known.
@@ -203,9 +222,12 @@ class Producers(Idempotence):
         After startup, only the last record of each producer is known.
         """
         name, epoch, sequence = producer_of(record)
-        for run in reversed(self._runs.get(name, ())):
-            if run.epoch == epoch and run.first <= sequence <= run.last:
-                return run.offset + sequence - run.first
+        for sequences in reversed(self._recent_ranges.get(name, ())):
+            if (
+                sequences.epoch == epoch
+                and sequences.first_sequence <= sequence <= sequences.last_sequence
+            ):
+                return sequences.first_offset + sequence - sequences.first_sequence
         current = self.state.get(name)
         if current is not None and (current.epoch, current.sequence) == (epoch, sequence):
             return current.offset
@@ -218,7 +240,8 @@ class Producers(Idempotence):
         """
         end = 0
         for record in records:
-            current = self.state.get(producer_of(record)[0])
+            name, _, _ = producer_of(record)
+            current = self.state.get(name)
             if current is not None and current.offset is not None:
                 end = max(end, current.offset + 1)
         return end
@@ -229,18 +252,19 @@ class Producers(Idempotence):
         Return True if this changes the durable state of a producer.
         """
         changed = False
-        while self._unsynced and self._unsynced[0][0] < end:
-            _, name, entry = self._unsynced.popleft()
+        while self._unsynced:
+            offset, name, entry = self._unsynced[0]
+            if offset >= end:
+                break
+            self._unsynced.popleft()
             changed |= self._advance_durable(name, entry)
         return changed
 
     def _advance_durable(self, name: str, entry: ProducerEntry) -> bool:
         """Advance the durable state of a producer. Return True if the checkpoint must change."""
-        current, was_unlisted = self.durable.get(name), self._unlisted.pop(name, None) is not None
-        if current is not None and (current.epoch, current.sequence) >= (
-            entry.epoch,
-            entry.sequence,
-        ):
+        was_unlisted = self._unlisted.pop(name, None) is not None
+        old = self.durable.get(name)
+        if old is not None and (old.epoch, old.sequence) >= (entry.epoch, entry.sequence):
             return was_unlisted
         self.durable[name] = entry
         return True
@@ -252,7 +276,7 @@ class Producers(Idempotence):
             del entries[name]
         return entries
 
-    def list_below(self, end: int) -> bool:
+    def include_unlisted_below(self, end: int) -> bool:
         """Add the unlisted producers whose last record is below ``end`` to the checkpoint.
 
         Return True if there are any.
@@ -264,19 +288,19 @@ class Producers(Idempotence):
 
     # -- forgetting ----------------------------------------------------------------------
 
-    def known(self) -> frozenset[bytes]:
+    def known_ids(self) -> frozenset[bytes]:
         """Return the IDs of all producers that are not forgotten, as records have them."""
         names = {*self.state, *self.durable, *(name for _, name, _ in self._unsynced)}
         return frozenset(name.encode("utf-8", "surrogateescape") for name in names)
 
-    def inactive_since(self, since: int) -> set[str]:
-        """Return the producers that have been inactive since ``since``.
+    def inactive_since(self, since_ns: int) -> set[str]:
+        """Return the producers that have been inactive since ``since_ns``.
 
         This excludes producers with a record that is not on disk yet.
         """
         unsynced = {name for _, name, _ in self._unsynced}
-        known = self.state.keys() | self.durable.keys()
-        return {name for name in known - unsynced if self._last_seen_ns(name) < since}
+        names = self.state.keys() | self.durable.keys()
+        return {name for name in names - unsynced if self._last_seen_ns(name) < since_ns}
 
     def _last_seen_ns(self, name: str) -> int:
         return self._last_seen.get(name, self._started_ns)
@@ -294,7 +318,7 @@ class Producers(Idempotence):
             self.state.pop(name, None)
             self.durable.pop(name, None)
             self._last_seen.pop(name, None)
-            self._runs.pop(name, None)
+            self._recent_ranges.pop(name, None)
             self._unlisted.pop(name, None)
 
 

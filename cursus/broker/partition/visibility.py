@@ -8,13 +8,8 @@ This broker never writes a record that it aborts later. So it forgets a transact
 commit is complete, and keeps only the offset of its marker, in 8 bytes. Only the records that were
 in the log at startup are looked up, because another broker may have written them.
 
-A transaction's *key* is its ID and epoch. ``decide`` is a function that returns the state of a key
-in the journal, and ``high`` is the high watermark.
-
-A transaction is *waiting* while it may hold back the last stable offset, so that readers stop
-before it. It is *doubtful* if it is from before startup and has records that readers may have to
-skip. In a ``TransactionIndex``, ``open`` has the records with the state ``open`` by key, and
-``markers`` has the last marker of each key.
+A ``TransactionKey`` is (transactional ID, epoch). A ``TransactionIndex`` has two tables by that
+key: ``open`` locates the data records, and ``markers`` has the last commit or abort marker.
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -40,6 +35,7 @@ from cursus.replay.plan import Plan
 
 #: Topic and partition.
 Key = tuple[str, int]
+_BEYOND_ALL_OFFSETS = 1 << 64
 
 
 class Visibility:
@@ -50,26 +46,30 @@ class Visibility:
         #: The transactions that may hold back the last stable offset.
         self._waiting = TransactionIndex(index.topic, index.partition)
         self._waiting.open = dict(index.open)
-        self._waiting.markers = {k: m for k, m in index.markers.items() if k in index.open}
+        self._waiting.markers = {
+            key: marker for key, marker in index.markers.items() if key in index.open
+        }
         #: The offset of the first record that a commit has added since startup.
-        self._added_from: int | None = None
+        self._first_added_offset: int | None = None
         self._marker_offsets = array("Q", index.marker_offsets().tobytes())
-        doubtful = list(_find_doubtful_ranges(index))
+        ranges = list(_find_maybe_hidden_ranges(index))
         #: The transactions from before startup whose records may have to be hidden.
-        self._doubtful_keys = frozenset(key for _, _, key in doubtful)
-        #: The ranges of offsets with records of these keys, as a flat list: first, end, first, …
-        self._doubtful_bounds: list[int] = []
-        for first, end, _ in sorted(doubtful):
-            # Merge a range that touches or overlaps the previous one.
-            if self._doubtful_bounds and first <= self._doubtful_bounds[-1]:
-                self._doubtful_bounds[-1] = max(self._doubtful_bounds[-1], end)
+        self._maybe_hidden_keys = frozenset(key for _, _, key in ranges)
+        #: The sorted, disjoint ranges of offsets that contain these records.
+        self._maybe_hidden_starts: list[int] = []
+        self._maybe_hidden_ends: list[int] = []
+        starts, ends = self._maybe_hidden_starts, self._maybe_hidden_ends
+        for start, end, _ in sorted(ranges):
+            if ends and start <= ends[-1]:  # merge it with the previous range
+                ends[-1] = max(ends[-1], end)
             else:
-                self._doubtful_bounds += first, end
+                starts.append(start)
+                ends.append(end)
 
-    def added(self, records: Iterable[Record], first: int) -> None:
+    def track_records(self, records: Iterable[Record], first: int) -> None:
         """Record that a commit has added records to the log from offset ``first`` onwards."""
-        if self._added_from is None:
-            self._added_from = first
+        if self._first_added_offset is None:
+            self._first_added_offset = first
         for offset, record in enumerate(records, first):
             key = (record.transactional_id, record.epoch)
             if record.transaction_marker:
@@ -77,12 +77,13 @@ class Visibility:
                 marker = Marker(kind, offset, record.control_coordinator_epoch)
                 self._waiting.markers[key] = marker
                 self._marker_offsets.append(offset)
-                if key in self._index.open:  # the previous process wrote some of the records
+                # The previous process may have written some of the records.
+                if key in self._index.open:
                     self._index.markers[key] = marker
             elif key not in self._waiting.open:
                 self._waiting.open[key] = OpenRecords(offset)
 
-    def committed(self, transactional_id: bytes, epoch: int) -> None:
+    def mark_committed(self, transactional_id: bytes, epoch: int) -> None:
         """Forget a transaction whose records, marker and state ``committed`` are on disk."""
         self._waiting.open.pop((transactional_id, epoch), None)
         self._waiting.markers.pop((transactional_id, epoch), None)
@@ -95,64 +96,68 @@ class Visibility:
         """Forget the offsets of the markers that retention has removed."""
         del self._marker_offsets[: bisect_left(self._marker_offsets, log_start)]
 
-    def stable(self, decide: Decide, log_start: int, high: int) -> int:
+    def stable(self, journal_state_of: Decide, log_start: int, hwm: int) -> int:
         """Return the last stable offset: the first that read-committed consumers cannot read yet.
 
-        This also changes the state: it forgets each waiting transaction whose marker is on disk,
+        This also changes the state: it forgets each unfinished transaction whose marker is on disk,
         follows its records and agrees with the journal.
         """
-        waiting = self._waiting
-        for key, marker in list(waiting.markers.items()):
-            first = waiting.open[key].first_offset if key in waiting.open else -1
-            if first < marker.offset < high and marker_is_valid(marker, decide(*key)):
-                self.committed(*key)
-        return last_stable_offset(waiting, decide, first_offset=log_start, high=high)
+        unfinished = self._waiting
+        for key, marker in list(unfinished.markers.items()):
+            records = unfinished.open.get(key)
+            follows_records = records is None or records.first_offset < marker.offset
+            if (
+                follows_records
+                and marker.offset < hwm
+                and marker_is_valid(marker, journal_state_of(*key))
+            ):
+                self.mark_committed(*key)
+        return last_stable_offset(unfinished, journal_state_of, first_offset=log_start, high=hwm)
 
     def unsettled(self, first: int, end: int) -> Collection[TransactionKey]:
-        """Return all doubtful keys if a range of offsets may have records of one, or else none.
+        """Return the transactions whose records in a range of offsets may have to be hidden.
 
-        The range excludes ``end``, which must not be above the last stable offset.
+        The result can include others. The range excludes ``end``, which must not be above the last
+        stable offset.
         """
-        if self._added_from is not None:
-            end = min(end, self._added_from)
-        index = bisect_right(self._doubtful_bounds, first)
-        # The bounds alternate between first and end, so an odd index means that ``first`` is inside
-        # a doubtful range. Otherwise, test whether the next range begins before ``end``.
-        overlaps = index % 2 or index < bisect_left(self._doubtful_bounds, end)
-        return self._doubtful_keys if first < end and overlaps else ()
+        if self._first_added_offset is not None:
+            end = min(end, self._first_added_offset)
+        starts = self._maybe_hidden_starts
+        next_range = bisect_right(self._maybe_hidden_ends, first)
+        overlaps = next_range < len(starts) and starts[next_range] < end
+        return self._maybe_hidden_keys if first < end and overlaps else ()
 
-    def shows(self, record: Record, decide: Decide, high: int) -> bool:
+    def shows(self, record: Record, journal_state_of: Decide, hwm: int) -> bool:
         """Return whether read-committed consumers receive this record.
 
         The caller must pass only records below the last stable offset.
         """
-        if self._added_from is not None and record.offset >= self._added_from:
+        if self._first_added_offset is not None and record.offset >= self._first_added_offset:
             return not record.transaction_marker
         return is_visible(
             self._index,
-            decide,
+            journal_state_of,
             key=(record.transactional_id, record.epoch),
             state=record.transaction_state,
             marker=record.transaction_marker,
             offset=record.offset,
-            high=high,
+            high=hwm,
         )
 
 
-def _find_doubtful_ranges(index: TransactionIndex) -> Iterator[tuple[int, int, TransactionKey]]:
+def _find_maybe_hidden_ranges(index: TransactionIndex) -> Iterator[tuple[int, int, TransactionKey]]:
     """Yield the first offset, the end and the key of each transaction that may be hidden.
 
     If a commit marker contradicts the journal, the last stable offset is before its records.
     """
     # ``unindexed`` has the transactional records that are neither markers nor ``open`` with an ID.
     # Only other brokers write them.
-    for key, run in index.unindexed.items():
-        yield run.first_offset, run.last_offset + 1, key
+    for key, unindexed in index.unindexed.items():
+        yield unindexed.first_offset, unindexed.last_offset + 1, key
     for key, records in index.open.items():
         if not index.is_committed(key):
-            # ``decided`` means that a marker follows the last record. Without one, the range has no
-            # end, so 2**64 stands for infinity.
-            end = index.markers[key].offset if records.decided else 1 << 64
+            has_final_marker = records.decided
+            end = index.markers[key].offset if has_final_marker else _BEYOND_ALL_OFFSETS
             yield records.first_offset, max(end, records.first_offset + 1), key
 
 
@@ -168,9 +173,9 @@ def visibility_after_startup(plan: Plan) -> dict[Key, Visibility]:
     }
     # Startup completes the commits that a crash has interrupted, and so appends records.
     for append in (item for commit in plan.commits for item in commit.appends):
-        first = append.records[0]
-        key = (first.topic.decode("utf-8", "surrogateescape"), first.partition)
+        first_record = append.records[0]
+        key = (first_record.topic.decode("utf-8", "surrogateescape"), first_record.partition)
         if key not in by_partition:
             by_partition[key] = Visibility(TransactionIndex(*key))
-        by_partition[key].added(append.records, first.offset)
+        by_partition[key].track_records(append.records, first_record.offset)
     return by_partition

@@ -136,10 +136,10 @@ def run(topic: Topic, step: tuple[Any, ...]) -> None:
     groups, args = topic.groups, step[1:]
     match step[0]:
         case "register":
-            live(groups, groups.registration(args[1], args[0], args[2]))
+            live(groups, groups.build_registration(args[1], args[0], args[2]))
         case "delete":
             groups.refuse_if_marked(args[0])
-            live(groups, groups.tombstone(*args))
+            live(groups, groups.build_tombstone(*args))
         case "commit":
             now(groups.commit(args[0], args[1], [args[2:]]).durable())
         case "batch":
@@ -150,7 +150,7 @@ def run(topic: Topic, step: tuple[Any, ...]) -> None:
             found = groups.references(*args)
             groups.require_writable(found)
             for group in found:
-                live(groups, groups.tombstone(group))
+                live(groups, groups.build_tombstone(group))
         case "grow":
             if not topic.broken:
                 topic.partitions = groups.partitions = groups.partitions + 1

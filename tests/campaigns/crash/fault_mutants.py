@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from typing import Any, Final
 from unittest.mock import patch
 
-from campaigns.crash.mutants import WORLD, Mutant, law
+from campaigns.crash.mutants import DATA_INVARIANTS, Mutant, invariants
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.topics import Topics
 from cursus.storage.disk.durable import FileSystem, WritableFile
@@ -27,13 +27,13 @@ class _ForgivingFile:
         self._inner = inner
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._inner, name)
-        if not callable(found):
-            return found
+        attribute = getattr(self._inner, name)
+        if not callable(attribute):
+            return attribute
 
         def call(*args: Any) -> Any:
             self._inner._failed = False
-            return found(*args)
+            return attribute(*args)
 
         return call
 
@@ -68,33 +68,33 @@ def _nothing(*_: Any, **__: Any) -> None:
     """Replace a required step with a no-op."""
 
 
-def _go_on(queue: LogQueue[Any], error: BaseException) -> None:
+def _continue_after_failure(queue: LogQueue[Any], error: BaseException) -> None:
     """Pass the error to the waiters, but keep accepting writes."""
     queue._after_job()
     waiting, queue._waiting = queue._waiting, deque()
-    for _, told in waiting:
-        queue._notify(told, queue._unavailable(error, False))
+    for _, callback in waiting:
+        queue._notify(callback, queue._unavailable(error, nothing_written=False))
 
 
 def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
     """Stop accepting writes, but do not pass the error to the waiters."""
     waiting, queue._waiting = queue._waiting, deque()
-    _FAIL(queue, error)
-    for _, told in waiting:
-        queue._notify(told, None)
+    _REAL_FAIL(queue, error)
+    for _, callback in waiting:
+        queue._notify(callback, None)
 
 
 def _write_and_forget(segment: ActiveSegment) -> None:
     """Treat a failed write as successful."""
     with suppress(OSError):
-        _WRITE_OUT(segment)
+        _REAL_WRITE_OUT(segment)
 
 
-_FAIL = LogQueue._fail
-_WRITE_OUT = ActiveSegment.write_out
+_REAL_FAIL = LogQueue._fail
+_REAL_WRITE_OUT = ActiveSegment.write_out
 
 
-def _patched(*replaced: tuple[Any, str, Any]) -> Any:
+def _patch_methods(*replaced: tuple[Any, str, Any]) -> Any:
     def enter() -> AbstractContextManager[Any]:
         stack = ExitStack()
         for owner, name, replacement in replaced:
@@ -108,47 +108,47 @@ FAULT_MUTANTS: Final = {
     "writes-go-on": Mutant(
         "a log accepts writes after a failed fsync",
         "produce",
-        WORLD | law("starts"),
+        DATA_INVARIANTS | invariants("starts"),
         wrap=_forgiving,
-        patched=_patched((LogQueue, "_fail", _go_on)),
+        patched=_patch_methods((LogQueue, "_fail", _continue_after_failure)),
     ),
     "failed-fsync-acknowledged": Mutant(
         "the engine acknowledges an append although the fsync failed",
         "produce",
-        WORLD,
-        patched=_patched((LogQueue, "_fail", _fail_quietly)),
+        DATA_INVARIANTS,
+        patched=_patch_methods((LogQueue, "_fail", _fail_quietly)),
     ),
     "failed-write-acknowledged": Mutant(
         "the engine acknowledges an append although the write failed",
         "retention",
-        WORLD | law("starts"),
+        DATA_INVARIANTS | invariants("starts"),
         wrap=_forgiving,
-        patched=_patched((ActiveSegment, "write_out", _write_and_forget)),
+        patched=_patch_methods((ActiveSegment, "write_out", _write_and_forget)),
     ),
     "doubtful-group-goes-on": Mutant(
         "a group accepts commits although the record of its deletion may be on disk",
         "growth",
-        WORLD,
-        patched=_patched((Groups, "refuse_if_marked", _nothing)),
+        DATA_INVARIANTS,
+        patched=_patch_methods((Groups, "refuse_if_marked", _nothing)),
     ),
     "pending-truncation-goes-on": Mutant(
         "a group accepts commits while the truncation of its topic is pending",
         "truncation",
-        WORLD,
-        patched=_patched(
+        DATA_INVARIANTS,
+        patched=_patch_methods(
             (Groups, "refuse_if_marked", _nothing), (Topics, "refuse_if_marked", _nothing)
         ),
     ),
     "refused-frame-left": Mutant(
         "the engine deletes a topic although a failed append to the journal may refer to it",
         "decided-and-deleted",
-        WORLD | law("starts"),
-        patched=_patched((JournalStore, "settle", _nothing)),
+        DATA_INVARIANTS | invariants("starts"),
+        patched=_patch_methods((JournalStore, "make_durable", _nothing)),
     ),
     "journal-not-cut-back": Mutant(
         "the engine writes a journal frame after a frame whose fsync failed",
         "transactions",
-        WORLD | law("starts"),
-        patched=_patched((JournalStore, "_truncate_failed_append", _nothing)),
+        DATA_INVARIANTS | invariants("starts"),
+        patched=_patch_methods((JournalStore, "_truncate_failed_append", _nothing)),
     ),
 }

@@ -97,31 +97,35 @@ class Mutant:
     killed: bool = False
 
 
-#: What was acknowledged is gone, or something is there by half: one comparison of worlds.
-WORLD: Final = frozenset({"acknowledged", "whole"})
+#: The invariants that no acknowledged data is lost, and that no operation is half applied. Others
+#: are "starts" (a broker starts after the crash) and "settled" (startup leaves nothing to repair).
+DATA_INVARIANTS: Final = frozenset({"acknowledged", "whole"})
 
 
-def law(*names: str) -> frozenset[str]:
+def invariants(*names: str) -> frozenset[str]:
     return frozenset(names)
 
 
-def _method(owner: Any, name: str, replacement: Any) -> Callable[[], AbstractContextManager[Any]]:
+def _patch_method(
+    owner: Any, name: str, replacement: Any
+) -> Callable[[], AbstractContextManager[Any]]:
     return lambda: patch.object(owner, name, replacement)
 
 
 # -- replaced steps ------------------------------------------------------------------------
 
 
-def _acknowledge_early(queue: LogQueue[Any], _end: int, told: Any) -> None:
+def _acknowledge_early(queue: LogQueue[Any], _end: int, callback: Any) -> None:
     """Acknowledge a write without waiting for its fsync."""
-    queue._loop.call_soon(told, None)
+    queue._loop.call_soon(callback, None)
 
 
 def _write_later(queue: LogQueue[Any]) -> None:
     """A single caller's write waits for the next one."""
     waiting = queue._entries[0] if queue._entries else None
-    if len(queue._entries) != 1 or len(getattr(waiting, "items", (1, 2))) != 1:
-        _BEGIN(queue)
+    is_single_write = len(queue._entries) == 1 and len(getattr(waiting, "items", ())) == 1
+    if not is_single_write:
+        _REAL_START_NEXT_JOB(queue)
 
 
 def _put(queue: LogQueue[Any], entry: Any) -> None:
@@ -136,13 +140,13 @@ def _manifest_first(
 ) -> Iterator[None]:
     """The manifest is saved before the logs that it declares are there."""
     yield
-    directories._make(name, partitions, [], new=new)
+    directories._create_logs(name, partitions, [], new=new)
 
 
 def _directory_first(store: ManifestStore, name: str) -> bool:
     """Deleting a topic, its directory goes before the manifest is saved."""
     store._remove_leftover(name)
-    return _UNDECLARE(store, name)
+    return _REAL_UNDECLARE(store, name)
 
 
 def _intent_late(store: ManifestStore, name: str, revision: int) -> None:
@@ -201,12 +205,12 @@ class _MarkerLate:
 
 def _marker_late(fs: Any, *rest: Any) -> Any:
     """Compaction renames the log before its marker is in place."""
-    return _REPLACE(_MarkerLate(fs), *rest)
+    return _REAL_REPLACE_SEGMENT(_MarkerLate(fs), *rest)
 
 
-def _written_ahead(*place: Any) -> None:
+def _written_ahead(*arguments: Any) -> None:
     """The high watermark is written one record above what is durable."""
-    *where, offset = place
+    *where, offset = arguments
     write_hwm(*where, offset + 1)
 
 
@@ -215,47 +219,53 @@ async def _remember_only(groups: Groups, record: Any) -> None:
     with ExitStack() as stack:
         if record.type == "group_registration":
             stack.enter_context(patch.object(PartitionLog, "add", lambda *_, **__: 0))
-        await _WRITE_LIFE(groups, record)
+        await _REAL_WRITE_LIFECYCLE_RECORD(groups, record)
 
 
-def _same_revision(groups: Groups, group: Any, topic: str, given: Any) -> Any:
+def _same_revision(groups: Groups, group: Any, topic: str, offsets: Any) -> Any:
     """Each snapshot of offsets has the revision of the one before."""
-    accepted = _SNAPSHOT(groups, group, topic, given)
+    accepted = _REAL_ADD_SNAPSHOT(groups, group, topic, offsets)
     if topic in group.latest:
         group.latest[topic].revision = 0
     return accepted
 
 
-async def _forget_in_memory(partition: Partition, since: int, under_way: set[str]) -> int:
+async def _forget_in_memory(partition: Partition, since: int, in_transaction: set[str]) -> int:
     """Silent producers are forgotten; the checkpoint that knows them stays."""
-    silent = partition.producers.inactive_since(since) - under_way
-    partition.producers.forget(silent)
-    return len(silent)
+    inactive = partition.producers.inactive_since(since) - in_transaction
+    partition.producers.forget(inactive)
+    return len(inactive)
+
+
+async def _compact_without_checkpoint(partition: Partition) -> Any:
+    return await partition.log.compact(partition.producers.known_ids())
 
 
 def _rename_unsynced(files: AggregateFiles) -> None:
     """Treat the rename of a rewritten snapshot file as durable without a directory sync."""
     with patch.object(files, "_fs", Forgetful(files._fs, lambda kind, _: kind == "sync_directory")):
-        _REWRITE(files)
+        _REAL_REWRITE(files)
 
 
-def _unsynced(opener: StartupRepairer, openings: Any) -> None:
+def _skip_startup_sync(repairer: StartupRepairer, startup_changes: Any) -> None:
     """At startup, treat the writes of a killed process as durable without an fsync."""
-    _CARRY_OUT(
-        opener,
+    _REAL_APPLY_CHANGES(
+        repairer,
         [
             replace(item, changes=tuple(c for c in item.changes if not isinstance(c, Sync)))
-            for item in openings
+            for item in startup_changes
         ],
     )
 
 
-def _uncut(opener: StartupRepairer, openings: Any) -> None:
+def _keep_torn_tail(repairer: StartupRepairer, startup_changes: Any) -> None:
     """At startup, do not truncate a torn tail."""
-    _CARRY_OUT(opener, [item for item in openings if item.action.kind != "cut_log"])
+    _REAL_APPLY_CHANGES(
+        repairer, [item for item in startup_changes if item.action.kind != "cut_log"]
+    )
 
 
-def _early() -> AbstractContextManager[Any]:
+def _patch_early_acknowledgement() -> AbstractContextManager[Any]:
     stack = ExitStack()
     stack.enter_context(patch.object(LogQueue, "when_durable", _acknowledge_early))
     stack.enter_context(patch.object(LogQueue, "_start_next_job", _write_later))
@@ -263,13 +273,13 @@ def _early() -> AbstractContextManager[Any]:
     return stack
 
 
-_BEGIN = LogQueue._start_next_job
-_UNDECLARE = ManifestStore.undeclare
-_CARRY_OUT = StartupRepairer.apply_changes
-_REPLACE = compaction.replace_segment
-_WRITE_LIFE = Groups.write_lifecycle_record
-_SNAPSHOT = Groups._add_snapshot
-_REWRITE = AggregateFiles._rewrite
+_REAL_START_NEXT_JOB = LogQueue._start_next_job
+_REAL_UNDECLARE = ManifestStore.undeclare
+_REAL_APPLY_CHANGES = StartupRepairer.apply_changes
+_REAL_REPLACE_SEGMENT = compaction.replace_segment
+_REAL_WRITE_LIFECYCLE_RECORD = Groups.write_lifecycle_record
+_REAL_ADD_SNAPSHOT = Groups._add_snapshot
+_REAL_REWRITE = AggregateFiles._rewrite
 
 
 def _is_topic(path: str) -> bool:
@@ -284,171 +294,171 @@ MUTANTS: Final = {
     "log-not-synced": Mutant(
         "the engine acknowledges an append without an fsync of the log",
         "produce",
-        WORLD | law("starts"),
+        DATA_INVARIANTS | invariants("starts"),
         wrap=forgets("fsync", lambda path: "/orders/" in path and path.endswith(".log")),
     ),
     "acknowledged-early": Mutant(
         "the engine acknowledges an append before the fsync",
         "produce",
-        WORLD | law("starts"),
-        patched=_early,
+        DATA_INVARIANTS | invariants("starts"),
+        patched=_patch_early_acknowledgement,
     ),
     "roll-directory-not-synced": Mutant(
         "the engine does not sync the directory after it creates a segment",
         "produce",
-        WORLD | law("starts"),
+        DATA_INVARIANTS | invariants("starts"),
         wrap=forgets("sync_directory", _is_topic),
     ),
     "internal-log-not-synced": Mutant(
         "the engine acknowledges a commit without an fsync of `__consumer_offsets`",
         "groups",
-        WORLD | law("starts"),
+        DATA_INVARIANTS | invariants("starts"),
         wrap=forgets("fsync", lambda p: f"/{layout.INTERNAL_TOPIC}/" in p and p.endswith(".log")),
     ),
     "registration-in-memory": Mutant(
         "the engine registers a group only in memory",
         "groups",
-        WORLD,
-        patched=_method(Groups, "write_lifecycle_record", _remember_only),
+        DATA_INVARIANTS,
+        patched=_patch_method(Groups, "write_lifecycle_record", _remember_only),
     ),
     "revision-repeated": Mutant(
         "two snapshots of a group have the same revision",
         "groups",
-        law("starts"),
-        patched=_method(Groups, "_add_snapshot", _same_revision),
+        invariants("starts"),
+        patched=_patch_method(Groups, "_add_snapshot", _same_revision),
     ),
     "manifest-not-synced": Mutant(
         "the engine renames a new manifest without an fsync of the file",
         "topics",
-        law("starts"),
+        invariants("starts"),
         wrap=forgets("fsync", lambda path: path.endswith(layout.MANIFEST_TEMP)),
     ),
     "manifest-directory-not-synced": Mutant(
         "the engine does not sync `log_dir` after it renames the manifest",
         "topics",
-        WORLD | law("starts"),
+        DATA_INVARIANTS | invariants("starts"),
         wrap=forgets("sync_directory", _is_root),
     ),
     "manifest-before-logs": Mutant(
         "the manifest declares a topic before its logs exist",
         "topics",
-        law("starts"),
-        patched=_method(TopicDirectories, "creating_logs", _manifest_first),
+        invariants("starts"),
+        patched=_patch_method(TopicDirectories, "creating_logs", _manifest_first),
     ),
     "directory-before-manifest": Mutant(
         "the engine removes the directory of a topic before it changes the manifest",
         "topics",
-        law("starts"),
-        patched=_method(ManifestStore, "undeclare", _directory_first),
+        invariants("starts"),
+        patched=_patch_method(ManifestStore, "undeclare", _directory_first),
     ),
     "truncation-intent-late": Mutant(
         "the engine changes the manifest for a truncation before it writes the `.tmp` marker",
         "truncation",
-        law("starts"),
-        patched=_method(ManifestStore, "decide_truncation", _intent_late),
+        invariants("starts"),
+        patched=_patch_method(ManifestStore, "decide_truncation", _intent_late),
     ),
     "retention-newest-first": Mutant(
         "retention removes the newest closed segment first",
         "retention",
-        WORLD,
+        DATA_INVARIANTS,
         patched=lambda: patch("cursus.storage.log.partition_files.retain", _newest_first),
     ),
     "compacted-log-not-synced": Mutant(
         "a compacted log replaces the old log without an fsync of the file",
         "compaction",
-        WORLD | law("starts"),
+        DATA_INVARIANTS | invariants("starts"),
         wrap=forgets("fsync", lambda path: path.endswith(".log.compacting")),
     ),
     "marker-late": Mutant(
         "a compacted log replaces the old log before the compaction marker exists",
         "compaction",
-        law("starts"),
+        invariants("starts"),
         patched=lambda: patch("cursus.storage.log.partition_files.replace_segment", _marker_late),
     ),
     "marker-directory-not-synced": Mutant(
         "the engine replaces a log before it syncs the directory entry of the compaction marker",
         "compaction",
-        WORLD | law("starts"),
+        DATA_INVARIANTS | invariants("starts"),
         wrap=forgets("sync_directory", _is_topic),
     ),
     "journal-not-synced": Mutant(
         "the engine acknowledges the state of a transaction without an fsync",
         "transactions",
-        WORLD,
+        DATA_INVARIANTS,
         wrap=forgets("fsync", lambda path: path.endswith(layout.JOURNAL)),
     ),
     "journal-compaction-not-synced": Mutant(
         "a compacted journal replaces the old journal without an fsync of the file",
         "transactions",
-        WORLD | law("starts"),
+        DATA_INVARIANTS | invariants("starts"),
         wrap=forgets("fsync", lambda path: ".journal.compact-" in path),
     ),
     "journal-directory-not-synced": Mutant(
         "the engine does not sync the directory after it compacts the journal",
         "journal-threshold",
-        WORLD,
+        DATA_INVARIANTS,
         wrap=forgets("sync_directory", _is_root),
     ),
     "committed-first": Mutant(
         "the engine marks a commit as complete in the journal before it writes the records of the "
         "transaction",
         "transactions",
-        WORLD,
-        patched=_method(Transactions, "_finish", _committed_first),
+        DATA_INVARIANTS,
+        patched=_patch_method(Transactions, "_finish", _committed_first),
     ),
     "snapshot-not-synced": Mutant(
         "the engine acknowledges a snapshot of an aggregate without an fsync",
         "event-streams",
-        WORLD,
+        DATA_INVARIANTS,
         wrap=forgets("fsync", lambda path: path.endswith("_snapshots.dat")),
     ),
     "snapshot-rewrite-not-synced": Mutant(
         "a rewritten snapshot file replaces the old one without an fsync of the file",
         "snapshot-rewrites",
-        WORLD,
+        DATA_INVARIANTS,
         wrap=forgets("fsync", lambda path: path.endswith("_snapshots.dat.tmp")),
     ),
     "snapshot-rename-not-synced": Mutant(
         "the engine does not sync the directory after it rewrites the snapshot file",
         "snapshot-rewrites",
-        WORLD,
-        patched=_method(AggregateFiles, "_rewrite", _rename_unsynced),
+        DATA_INVARIANTS,
+        patched=_patch_method(AggregateFiles, "_rewrite", _rename_unsynced),
     ),
     "watermark-ahead": Mutant(
         "the engine stores a high watermark above the end of the durable records",
         "groups",
-        law("starts", "settled"),
+        invariants("starts", "settled"),
         patched=lambda: patch("cursus.broker.partition.partition.write_hwm", _written_ahead),
     ),
     "forgotten-in-memory": Mutant(
         "the engine forgets a producer before it removes the producer from the checkpoint",
         "silent-producers",
-        WORLD,
-        patched=_method(Partition, "forget_producers", _forget_in_memory),
+        DATA_INVARIANTS,
+        patched=_patch_method(Partition, "forget_producers", _forget_in_memory),
     ),
     "compacted-before-checkpoint": Mutant(
         "the engine compacts a log before it writes the producer checkpoint",
         "released-producers",
-        WORLD,
-        patched=_method(Partition, "compact", lambda it: it.log.compact(it.producers.known())),
+        DATA_INVARIANTS,
+        patched=_patch_method(Partition, "compact", _compact_without_checkpoint),
     ),
     "forgotten-producer-returns": Mutant(
         "at startup, an earlier record gives a forgotten producer a sequence that is too low",
         "released-producers",
-        WORLD,
+        DATA_INVARIANTS,
         patched=lambda: patch("cursus.replay.checks.producers._compacted_end", lambda _: 0),
     ),
     "tail-not-cut": Mutant(
         "the engine does not remove a torn tail at startup",
         "produce",
-        law("settled"),
-        patched=_method(StartupRepairer, "apply_changes", _uncut),
+        invariants("settled"),
+        patched=_patch_method(StartupRepairer, "apply_changes", _keep_torn_tail),
     ),
     "opening-not-synced": Mutant(
         "at startup, the engine treats the unsynced writes of a killed process as durable",
         "groups",
-        law("starts"),
-        patched=_method(StartupRepairer, "apply_changes", _unsynced),
+        invariants("starts"),
+        patched=_patch_method(StartupRepairer, "apply_changes", _skip_startup_sync),
         killed=True,
     ),
 }

@@ -8,9 +8,8 @@ either of the original or of a copy that has been synced and compared. The origi
 after that. Until the archive is complete, it contains a guard: an in-progress marker that stops a
 broker from starting on it (see ``guard``).
 
-An *entry* is a file or directory; a ``Listing`` maps its relative path to its ``lstat`` result. To
-*seal* the archive is to make it read-only. ``attributes`` sets the mode, time and owner (``give``)
-of the copies, and ``advance`` is called with the number of bytes copied.
+A ``Listing`` maps the relative paths of files and directories to their ``lstat`` results.
+``attributes`` sets the mode, time and owner of the copies.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from typing import Final
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.guard import Guard
-from cursus.backup.trees import Advance, Listing, ReplaceError
+from cursus.backup.trees import Listing, ReplaceError, ReportBytes
 from cursus.evidence.fs.identity import is_inside
 from cursus.formats.recovery.replace_record import ReplaceRecord, Role
 from cursus.host.access import Account
@@ -33,8 +32,8 @@ from cursus.host.threads import for_each_file
 from cursus.storage.disk.durable import Durable
 
 _PRIVATE: Final = 0o700
-_SEALED_FOLDER: Final = 0o500
-_SEALED_FILE: Final = 0o400
+_READ_ONLY_FOLDER: Final = 0o500
+_READ_ONLY_FILE: Final = 0o400
 
 
 class ArchiveTakenError(ReplaceError):
@@ -45,9 +44,9 @@ class Archive:
     """Moves ``entries`` from the directory ``origin`` to the archive directory ``path``.
 
     Call :meth:`examine`, :meth:`begin`, :meth:`fill` and :meth:`remove_originals`, in this order.
-    ``is_known`` says whether a relative path is to be archived, even if it has already left
-    ``origin``. ``resumed`` means that an interrupted run may have moved some entries. The lock file
-    is copied, and stays in ``origin``.
+    ``belongs_in_archive`` says whether a relative path is to be archived, even if it has already
+    left ``origin``. ``resumed`` means that an interrupted run may have moved some entries. The lock
+    file is copied, and stays in ``origin``.
     """
 
     def __init__(
@@ -56,12 +55,15 @@ class Archive:
         origin: str,
         path: str,
         entries: Listing,
-        is_known: Callable[[str], bool],
+        belongs_in_archive: Callable[[str], bool],
         *,
         resumed: bool,
     ) -> None:
         self.path, self.entries = path, entries
-        self._disk, self._origin, self._is_known, self._resumed = disk, origin, is_known, resumed
+        self._disk = disk
+        self._origin = origin
+        self._belongs_in_archive = belongs_in_archive
+        self._resumed = resumed
         self._guard = Guard(disk, path)
         self._to_remove = {
             name: status for name, status in entries.items() if name != layout.LOG_DIR_LOCK
@@ -83,23 +85,24 @@ class Archive:
             return
         if not trees.is_folder(os.lstat(self.path)):
             raise ArchiveTakenError(f"{self.path} exists, and is not a directory")
-        archived, unfinished = trees.list_tree(self.path, self._is_known), self._guard.armed
-        # ``armed`` means that the guard is in force. Its record says which run has created it.
+        archived = trees.list_tree(self.path, self._belongs_in_archive)
+        unfinished = self._guard.is_armed
         if unfinished and archived and not self._resumed:
-            record = self._guard.record()
+            record = self._guard.read_record()
             if record is None or (record.role, record.log_dir) != ("copy", self._origin):
                 raise ArchiveTakenError(f"{self.path} is the unfinished archive of another run")
             self.outdated = archived
             return
-        sealed = stat.S_IMODE(os.lstat(self.path).st_mode) == _SEALED_FOLDER
-        self.is_complete = not unfinished and bool(archived or sealed)
+        is_read_only = stat.S_IMODE(os.lstat(self.path).st_mode) == _READ_ONLY_FOLDER
+        self.is_complete = not unfinished and bool(archived or is_read_only)
         self.missing = (
             {}
             if self.is_complete
             else {name: status for name, status in self.entries.items() if name not in archived}
         )
         for name in archived.keys() - {layout.LOG_DIR_LOCK}:
-            if not (name in self.entries if exact else self._is_known(name)):
+            is_expected = name in self.entries if exact else self._belongs_in_archive(name)
+            if not is_expected:
                 raise self._conflict_error(f"{name} is only in the archive")
         for name, status in self._to_remove.items():
             if name in archived:
@@ -111,11 +114,11 @@ class Archive:
         """Raise :class:`ArchiveTakenError` unless the archived entry is an identical copy."""
         if os.path.samestat(status, archived):
             raise self._conflict_error(f"{name} is the same file in both, and not a copy")
-        paths = os.path.join(self._origin, name), os.path.join(self.path, name)
+        original, copy = os.path.join(self._origin, name), os.path.join(self.path, name)
         if trees.is_folder(status):
             same = trees.is_folder(archived)
         else:
-            same = trees.same_bytes(paths[0], status, paths[1])
+            same = trees.has_same_bytes(original, status, copy)
         if not same:
             raise self._conflict_error(f"{name} differs")
 
@@ -141,7 +144,7 @@ class Archive:
         attributes.set_mode(self.path, _PRIVATE)
         attributes.give(self.path)
         trees.sync_folders(self._disk, os.path.dirname(self.path))
-        if self._resumed and self._guard.armed:
+        if self._resumed and self._guard.is_armed:
             self._guard.sync()
             return
         for name in self.outdated:
@@ -152,32 +155,37 @@ class Archive:
         self._guard.arm(ReplaceRecord(role, self._origin, self.path), attributes)
 
     def fill(
-        self, attributes: Attributes[str], advance: Advance, *, rename: bool, seal: bool
+        self,
+        attributes: Attributes[str],
+        report_bytes: ReportBytes,
+        *,
+        rename: bool,
+        read_only: bool,
     ) -> None:
         """Add the missing entries, sync the archive, and remove its guard.
 
-        With ``rename``, files are moved where possible. With ``seal``, the archive becomes private
-        and read-only.
+        With ``rename``, files are moved where possible. With ``read_only``, only its owner can read
+        the archive, and nobody can write it.
         """
         if not self.is_complete:
             attributes.give(self.path)
             trees.make_folders(self._disk, self.path, trees.folders_of(self.entries), attributes)
         for name in trees.files_of(self.missing):
             if not (rename and self._try_rename(name)):
-                self._copy(name, attributes, advance)
-        archived = trees.list_tree(self.path, self._is_known)
+                self._copy(name, attributes, report_bytes)
+        archived = trees.list_tree(self.path, self._belongs_in_archive)
         # An earlier run, or whoever made the archive, may have synced nothing.
         for name, status in reversed(archived.items()):
             path = os.path.join(self.path, name)
             if trees.is_folder(status) or stat.S_ISREG(status.st_mode):
-                mode = _SEALED_FOLDER if trees.is_folder(status) else _SEALED_FILE
-                attributes.set_mode(path, mode if seal else self._original_mode(name, status))
+                mode = _READ_ONLY_FOLDER if trees.is_folder(status) else _READ_ONLY_FILE
+                attributes.set_mode(path, mode if read_only else self._original_mode(name, status))
         files = [name for name, status in archived.items() if stat.S_ISREG(status.st_mode)]
         for_each_file(self._disk.sync_file, [os.path.join(self.path, name) for name in files])
         trees.sync_folders(self._disk, self.path, trees.folders_of(archived))
         self._guard.remove()
-        if seal:
-            attributes.set_mode(self.path, _SEALED_FOLDER)
+        if read_only:
+            attributes.set_mode(self.path, _READ_ONLY_FOLDER)
         trees.sync_folders(self._disk, os.path.dirname(self.path), [os.path.basename(self.path)])
 
     def _original_mode(self, name: str, archived: os.stat_result) -> int:
@@ -196,10 +204,13 @@ class Archive:
         del self._to_remove[name]
         return True
 
-    def _copy(self, name: str, attributes: Attributes[str], advance: Advance) -> None:
-        original, temporary = os.path.join(self._origin, name), self._guard.copying
+    def _copy(self, name: str, attributes: Attributes[str], report_bytes: ReportBytes) -> None:
+        original = os.path.join(self._origin, name)
+        temporary = self._guard.copying_path
         trees.discard(self._disk, temporary)
-        trees.copy_file(self._disk, original, self.entries[name], temporary, attributes, advance)
+        trees.copy_file(
+            self._disk, original, self.entries[name], temporary, attributes, report_bytes
+        )
         self._disk.rename(temporary, os.path.join(self.path, name))
 
     def remove_originals(self) -> None:
@@ -207,7 +218,8 @@ class Archive:
 
         Segment logs are deleted last, so that a partly deleted topic can still be recognised.
         """
-        files, folders = trees.files_of(self._to_remove), trees.folders_of(self._to_remove)
+        files = trees.files_of(self._to_remove)
+        folders = trees.folders_of(self._to_remove)
         for name in sorted(files, key=layout.is_log_name):
             path = os.path.join(self._origin, name)
             trees.require_unchanged(path, self.entries[name], os.lstat(path))
@@ -237,22 +249,26 @@ def move_by_copy(
     Returns warnings. Raises :class:`ReplaceError` and ``OSError``.
     """
     disk = disk or Durable()
-    if is_inside(target, log_dir := os.path.dirname(origin)):
+    log_dir = os.path.dirname(origin)
+    if is_inside(target, log_dir):
         raise ReplaceError(f"{target} is inside {log_dir}, under a second name")
-    entries, origin_status = trees.list_tree(origin), os.lstat(origin)
+    entries = trees.list_tree(origin)
+    origin_status = os.lstat(origin)
     for name, status in entries.items():
         if not (trees.is_folder(status) or stat.S_ISREG(status.st_mode)):
             raise ReplaceError(f"{origin}/{name} is a link or a special file, and cannot be copied")
-    archive = Archive(disk, origin, target, entries, lambda _: True, resumed=False)
+    archive = Archive(
+        disk, origin, target, entries, belongs_in_archive=lambda _: True, resumed=False
+    )
     archive.examine(exact=False)
     needed = trees.space_for_copies(origin, archive.missing)
-    freed = trees.space_of(archive.outdated.values())
+    freed = trees.disk_usage(archive.outdated.values())
     trees.require_space(os.path.dirname(target), needed, "the archive", freed)
     if dry_run:
         return []
     attributes = Attributes(disk, Account.of(origin_status))
     archive.begin(attributes, rename=False)
-    archive.fill(attributes, lambda _: None, rename=False, seal=False)
+    archive.fill(attributes, lambda _: None, rename=False, read_only=False)
     archive.remove_originals()
     disk.remove_directory(origin)
     trees.sync_folders(disk, os.path.dirname(origin))

@@ -132,8 +132,8 @@ def new_socket() -> socket.socket:
 def peer_account(connection: socket.socket) -> int:
     """Return the user ID of the other side, as the kernel knows it."""
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    # ``struct ucred`` is (pid, uid, gid).
-    return int(_CREDENTIALS.unpack(credentials)[1])
+    _pid, uid, _gid = _CREDENTIALS.unpack(credentials)
+    return int(uid)
 
 
 def send(connection: socket.socket, message: Message, file: OpenFile | None = None) -> None:

@@ -4,8 +4,7 @@
 directory as they were at one instant. Copies keep their modes and times, and sparse files stay
 sparse.
 
-The *log* of an offset index is the segment file to which it points. ``attributes`` sets the time,
-mode and owner (``give``) of a copy.
+The *log* of an offset index is the segment file to which it points.
 """
 
 from __future__ import annotations
@@ -36,6 +35,7 @@ _CHUNK_BYTES: Final = 1 << 20
 #: Some threads compute checksums while others wait for an fsync.
 _THREADS: Final = 4
 _REPORT_SECONDS: Final = 0.1
+_KEEP_ALIVE_SECONDS: Final = 1
 
 #: Called with the number of bytes that were copied, and the number of all bytes.
 Progress = Callable[[int, int], None]
@@ -59,18 +59,17 @@ class Source(Protocol):
     """Supplies the files of a cut, which have ``size`` bytes in total.
 
     Any thread may call the methods. Their argument ``copied`` lists the files that the caller has
-    just finished reading. They raise ``CutLostError`` if these files have changed since the cut.
-
-    ``others`` are the entries that are not files. ``running`` says whether a broker is running, and
-    ``reserve`` is its minimum free space in bytes, if known. If the directory is itself an unused
-    backup, ``mismatch`` is the first difference from its checksum list.
+    just finished reading. They raise ``CutLostError`` if these files have changed since the cut. If
+    the directory is itself an unused backup, ``mismatch`` is the first difference from its checksum
+    list.
     """
 
-    running: bool
-    reserve: int | None
+    broker_is_running: bool
+    #: The free space that the broker needs to accept writes, if known.
+    min_free_bytes: int | None
     mismatch: Finding | None
     size: int
-    others: Mapping[str, FileStatus]
+    non_files: Mapping[str, FileStatus]
 
     def take(self, copied: Sequence[str]) -> SourceFile | None:
         """Return the next file, or ``None`` after the last one."""
@@ -165,8 +164,8 @@ class Copier:
             nonlocal reported_at, confirmed_at
             progress(sum(self._bytes_by_worker), self._source.size)
             reported_at = time.monotonic()
-            if reported_at - confirmed_at > 1:
-                self._source.confirm(())
+            if reported_at - confirmed_at > _KEEP_ALIVE_SECONDS:
+                self._source.confirm(copied=())
                 confirmed_at = time.monotonic()
 
         def on_advance() -> None:
@@ -198,27 +197,31 @@ class Copier:
                 with entry.file:
                     self._digests[entry.path] = self._copy_file(entry, worker, on_advance)
             except OSError as error:
-                self._source.confirm(())  # a lost cut explains a file that has become shorter
+                # A lost cut explains a file that has become shorter.
+                self._source.confirm(copied=())
                 raise BackupError(f"cannot copy {entry.path}: {reason(error)}") from error
             copied = [entry.path]
 
     def _copy_file(self, entry: SourceFile, worker: int, on_advance: Callable[[], None]) -> bytes:
         """Copy and sync one file, and return its SHA-256."""
-        size, digest, position = entry.status.size, hashlib.sha256(), 0
+        size = entry.status.size
+        digest = hashlib.sha256()
+        position = 0
 
-        def count(data: bytes | memoryview) -> None:
+        def hash_and_count(data: bytes | memoryview) -> None:
             on_advance()
             digest.update(data)
             self._bytes_by_worker[worker] += len(data)
 
         with open(self._target_path(entry.path), "xb", opener=_open_private) as copy:
             sparse = layout.may_skip_holes(entry.path)
-            for start, end in _data_ranges(entry.file.descriptor, size) if sparse else [(0, size)]:
+            ranges = _data_ranges(entry.file.descriptor, size) if sparse else [(0, size)]
+            for start, end in ranges:
                 # A hole is not written, but the checksum includes its zeros.
                 for zero_bytes in zeros(start - position):
-                    count(zero_bytes)
+                    hash_and_count(zero_bytes)
                 for piece_start, data in read_chunks(entry.file, start, end, entry.log_bytes):
-                    count(data)
+                    hash_and_count(data)
                     self._before_write()
                     copy.seek(piece_start)
                     copy.write(data.rstrip(b"\0"))  # trailing zeros become a hole again
@@ -234,7 +237,7 @@ class Copier:
             self._bytes_by_worker[worker] += size
             return digest_of_hole(size)
         for zero_bytes in zeros(size - position):
-            count(zero_bytes)
+            hash_and_count(zero_bytes)
         return digest.digest()
 
 

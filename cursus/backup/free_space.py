@@ -47,10 +47,11 @@ class Reserve:
         space = DiskSpace.at(self._log_dir)
         if not space.holds(needed + self._limit) and shares_free_space(self._parent, self._log_dir):
             needs = f"the backup needs {format_mib(needed)}, " if needed else ""
+            assumption = " with the default settings" if self._assumed else ""
             raise BackupError(
                 f"{self._parent} is on the broker's disk: "
                 f"{needs}{format_mib(space.free)} is free, and "
                 f"{format_mib(self._limit)} must stay free, or the broker rejects writes"
-                f"{' with the default settings' * self._assumed}. "
+                f"{assumption}. "
                 "Choose another disk, or free up space"
             )

@@ -13,8 +13,7 @@ To a broker, the guard looks like a topic that the manifest does not list. So it
 long as the empty segment exists, with or without a manifest. The segment is created last and
 removed first. A guard without the segment has no effect, and can be deleted.
 
-The *manifest* is the file that lists a broker's topics. ``attributes.give`` makes the broker's
-account the owner of a new file.
+The *manifest* is the file that lists a broker's topics.
 """
 
 from __future__ import annotations
@@ -41,12 +40,12 @@ class Guard:
     def __init__(self, disk: Durable, root: str) -> None:
         self._disk, self._root = disk, root
         self.path = os.path.join(root, layout.GUARD)
-        self.copying = os.path.join(self.path, layout.GUARD_COPYING)
-        self.new = os.path.join(self.path, layout.GUARD_NEW)
+        self.copying_path = os.path.join(self.path, layout.GUARD_COPYING)
+        self.new_path = os.path.join(self.path, layout.GUARD_NEW)
         self._segment = os.path.join(self.path, layout.GUARD_SEGMENT)
 
     @property
-    def armed(self) -> bool:
+    def is_armed(self) -> bool:
         """Whether the guard stops a broker.
 
         Raises :class:`ReplaceError` if something other than a guard has its name.
@@ -56,15 +55,16 @@ class Guard:
         if trees.is_folder(os.lstat(self.path)) and set(names_in(self.path)) <= layout.IN_GUARD:
             if not os.path.lexists(self._segment):
                 return False
-            if stat.S_ISREG((status := os.lstat(self._segment)).st_mode) and not status.st_size:
+            status = os.lstat(self._segment)
+            if stat.S_ISREG(status.st_mode) and not status.st_size:
                 return True
         raise ReplaceError(f"{self.path} holds other data, but the command needs this name")
 
-    def record(self) -> ReplaceRecord | None:
+    def read_record(self) -> ReplaceRecord | None:
         """Return the arguments of the run that armed the guard, or ``None`` if damaged."""
         return replace_record.decode(self._read(layout.GUARD_RECORD, replace_record.MAX_BYTES))
 
-    def old_files(self) -> set[str]:
+    def read_old_files(self) -> set[str]:
         """Return the paths of the old directory, as they were passed to :meth:`arm`."""
         # Each path ends with a NUL, so the last piece is empty.
         return set(os.fsdecode(self._read(layout.GUARD_OLD_FILES, DOCUMENT_BYTES)).split("\0")[:-1])
@@ -95,7 +95,7 @@ class Guard:
         trees.discard(self._disk, os.path.join(self.path, temporary))
         self._write(temporary, replace_record.encode(record), attributes)
         self._disk.rename(
-            *(os.path.join(self.path, name) for name in (temporary, layout.GUARD_RECORD))
+            os.path.join(self.path, temporary), os.path.join(self.path, layout.GUARD_RECORD)
         )
         self.sync()
 
@@ -112,7 +112,7 @@ class Guard:
 
     def remove(self) -> None:
         """Remove the guard durably, or what is left of it."""
-        if self.armed:
+        if self.is_armed:
             self._disk.unlink(self._segment)
         if os.path.lexists(self.path):
             self.sync()  # the segment must never come back without the other files

@@ -22,8 +22,8 @@ After an interruption, a rerun continues at 5 if it finds ``copying``, and at 7 
 Outside the guard, only step 4 deletes anything.
 
 A ``Plan`` is the result of the broker's startup check, and its *verdict* says whether a broker
-would start. ``ownership`` sorts the paths of a directory into ``ours`` (the broker's), ``litter``
-(ignored, such as ``lost+found``) and ``foreign`` (all others, each with a reason).
+would start. ``ownership`` sorts the paths of a directory into ``ours`` (the broker's), ``ignored``
+(such as ``lost+found``) and ``foreign`` (all others, each with a reason).
 """
 
 from __future__ import annotations
@@ -123,9 +123,13 @@ class Replacement:
         config: Config | None,
         config_file: str | None = None,
     ) -> None:
-        self.paths, self.archive_only, self.config = paths, archive_only, config
+        self.paths = paths
+        self.archive_only = archive_only
+        self.config = config
         self.config_file = config_file
-        self._disk, self._locks, self._guard = disk, locks, Guard(disk, paths.log_dir)
+        self._disk = disk
+        self._locks = locks
+        self._guard = Guard(disk, paths.log_dir)
         self.old: Plan | None = None
         self.new: Plan | None = None
         #: Unrelated files, such as ``lost+found``, which stay in the log directory.
@@ -133,7 +137,7 @@ class Replacement:
         #: Files of the source that no broker reads, and that are not copied.
         self.left_out: list[str] = []
         #: The entries of the source that are copied.
-        self.incoming: Listing = {}
+        self.source_entries: Listing = {}
         self.archive: Archive | None = None
         self._had_lock = os.path.lexists(os.path.join(paths.log_dir, layout.LOG_DIR_LOCK))
         self._lock_directory(paths.log_dir)
@@ -154,13 +158,14 @@ class Replacement:
             paths.archive if os.path.isdir(paths.archive) else os.path.dirname(paths.archive)
         )
         #: Whether the old files are renamed into the archive instead of being copied.
-        self.rename = (
+        self._archives_by_rename = (
             bool(self.archive)
             and not archive_only
             and trees.can_rename(paths.log_dir, archive_parent)
         )
         if self.stage != "done":
             self._check_free_space(archive_parent)
+            self._check_name_conflicts()
 
     # -- checks ----------------------------------------------------------------------
 
@@ -174,22 +179,18 @@ class Replacement:
 
     def _detect_stage(self) -> Stage:
         """Find the step at which to continue. Check that the arguments match the earlier run."""
-        if not self._guard.armed:
+        if not self._guard.is_armed:
             return "beginning"
-        paths, stored = self.paths, self._guard.record()
-        stage: Stage = "copying" if os.path.lexists(self._guard.copying) else "archiving"
-        stage = "placing" if os.path.lexists(self._guard.new) else stage
+        paths = self.paths
+        stored = self._guard.read_record()
+        stage: Stage = "archiving"
+        if os.path.lexists(self._guard.new_path):
+            stage = "placing"
+        elif os.path.lexists(self._guard.copying_path):
+            stage = "copying"
         if stored is not None and stored.role != "log_dir":
             raise ReplaceError(f"{paths.log_dir} is an unfinished archive of {stored.log_dir}")
-        # If the source is lost, another one can take its place until it has been copied.
-        source_differs = stored is not None and stored.source != paths.source
-        source_differs = source_differs and (stage == "placing" or paths.source is None)
-        # A volume can be mounted elsewhere by now. The content of the archive is checked later.
-        archive_differs = stored is not None and stored.archive != paths.archive
-        archive_differs = archive_differs and not (
-            os.path.isdir(paths.archive) and os.listdir(paths.archive)
-        )
-        if self.archive_only or source_differs or archive_differs:
+        if self.archive_only or (stored is not None and not _can_resume(stored, paths, stage)):
             command = (
                 stored.command(paths.log_dir, self.config_file) if stored else "the same command"
             )
@@ -208,23 +209,23 @@ class Replacement:
         """Check that a broker would start on the source, and list the files to copy."""
         if os.path.isfile(source):
             raise ReplaceError(f"{source} is a file. If it is an archive, unpack it first")
-        # ``mistake`` is the message for a path that is not a log directory.
-        if mistake := recognise(source).mistake:
-            raise ReplaceError(mistake)
+        if not_a_log_dir := recognise(source).mistake:
+            raise ReplaceError(not_a_log_dir)
         self._lock_directory(source, shared=True)
         with LogDirectory.at(source, held=True) as directory:
             if unfinished := guard.interrupted_replace(directory):
                 raise ReplaceError(f"{source}: {guard.refusal(unfinished)}")
-            if changed := first_mismatch(directory):
+            if mismatch := first_mismatch(directory):
                 advice = f"If a broker has run on it, delete {layout.CHECKSUM_LIST} there"
-                if changed_backup([changed]):
+                if changed_backup([mismatch]):
                     advice = "No broker has run on it, so its data may be wrong. Use another backup"
                 raise ReplaceError(
-                    f"{source} differs from its checksum list: {changed.path}: {changed.message}. "
+                    f"{source} differs from its checksum list: "
+                    f"{mismatch.path}: {mismatch.message}. "
                     f"{advice}"
                 )
-            limits = StartupConfig.from_config(self.config) if self.config else None
-            self.new = plan = parallel_scan.plan(directory, limits)
+            startup_config = StartupConfig.from_config(self.config) if self.config else None
+            self.new = plan = parallel_scan.plan(directory, startup_config)
             if plan.verdict in {"refuses", "undetermined"} and (cause := plan.first_cause):
                 raise ReplaceError(
                     f"a broker {'would' if plan.verdict == 'refuses' else 'may'} refuse {source}: "
@@ -236,8 +237,9 @@ class Replacement:
             self._list_source(directory, plan)
 
     def _list_source(self, directory: LogDirectory, plan: Plan) -> None:
-        """Fill :attr:`incoming` and :attr:`left_out`. Refuse a source that cannot be copied."""
-        source, owners = directory.log_dir, ownership.ownership(directory, plan)
+        """List the files to copy and to leave out. Refuse a source that cannot be copied."""
+        source = directory.log_dir
+        owners = ownership.ownership(directory, plan)
         for path, problem in ownership.unreadable(directory, owners):
             raise ReplaceError(f"{source}/{path} {problem}")
         for entry in directory.entries:
@@ -247,11 +249,11 @@ class Replacement:
                 if entry.type == "symlink" or path in plan.manifest.by_name:
                     raise ReplaceError(f"{source}/{path} {owners.foreign[path]}")
                 self.left_out.append(path)
-            elif path in owners.ours and _is_installed(path):
-                self.incoming[path] = status = os.lstat(os.path.join(source, path))
+            elif path in owners.ours and _should_install(path):
+                self.source_entries[path] = status = os.lstat(os.path.join(source, path))
                 if entry.type == "file" and status.st_mtime_ns != entry.mtime_ns:
                     raise ReplaceError(f"{source}/{path} has changed meanwhile")
-        if layout.GUARD in self.incoming:
+        if layout.GUARD in self.source_entries:
             raise ReplaceError(f"{source} has a topic {layout.GUARD}; the command needs this name")
 
     def _read_log_dir(self, delete_later_release: bool) -> None:
@@ -266,9 +268,10 @@ class Replacement:
             outdated = (
                 source is not None and has_data and recovery_report.is_outdated(source, directory)
             )
-        # Signs that a later release has written the directory.
-        if (later := ownership.later_formats(self.old, owners)) and not delete_later_release:
-            dangers.append(ownership.later_danger(later))
+        if (
+            later_release_signs := ownership.later_formats(self.old, owners)
+        ) and not delete_later_release:
+            dangers.append(ownership.later_danger(later_release_signs))
         if dangers:
             raise ReplaceError(f"{log_dir} cannot be replaced safely: {'; '.join(dangers)}")
         self.ignored_files = owners.litter
@@ -295,7 +298,7 @@ class Replacement:
         paths.
         """
         if self.stage == "archiving":
-            self._examine_archive(self._guard.old_files())
+            self._examine_archive(self._guard.read_old_files())
         else:
             self._list_old_entries(set())
 
@@ -312,7 +315,8 @@ class Replacement:
 
     def _examine_archive(self, broker_paths: set[str]) -> None:
         """Set :attr:`archive` for the old files, with what an earlier run has already archived."""
-        paths, resumed = self.paths, self.stage != "beginning"
+        paths = self.paths
+        resumed = self.stage != "beginning"
         entries = self._list_old_entries(broker_paths)
         archive = Archive(
             self._disk,
@@ -328,16 +332,11 @@ class Replacement:
     def _equals_source(self, broker_paths: set[str]) -> bool:
         """Check whether the log directory equals the source, as after a finished run."""
         paths = self.paths
-        present = trees.files_of(
-            {
-                name: entry
-                for name, entry in self._list_old_entries(broker_paths).items()
-                if _is_installed(name)
-            }
-        )
-        return set(present) == set(trees.files_of(self.incoming)) and all(
-            trees.same_bytes(
-                f"{paths.source}/{entry}", self.incoming[entry], f"{paths.log_dir}/{entry}"
+        old_files = trees.files_of(self._list_old_entries(broker_paths))
+        present = [path for path in old_files if _should_install(path)]
+        return set(present) == set(trees.files_of(self.source_entries)) and all(
+            trees.has_same_bytes(
+                f"{paths.source}/{entry}", self.source_entries[entry], f"{paths.log_dir}/{entry}"
             )
             for entry in present
         )
@@ -347,53 +346,68 @@ class Replacement:
 
         Unless root runs the command, the new files belong to the account that runs it.
         """
-        log_dir, current = self.paths.log_dir, access.Account.current()
-        if current.uid and (broker := access.broker_account(log_dir)).uid != current.uid:
+        log_dir = self.paths.log_dir
+        current = access.Account.current()
+        is_root = current.uid == 0
+        if not is_root and (broker := access.broker_account(log_dir)).uid != current.uid:
             raise ReplaceError(
                 f"{log_dir} belongs to account {broker.name}, which could not write the new files. "
                 "Run the command as that account or as root"
             )
         if not access.can_write_in(log_dir):
-            warning = access.directory_warning(log_dir, current)
-            advice = f". If a broker is to run as {current.name}, first run as root: "
-            # ``warning`` is (message, command that fixes the problem).
-            raise ReplaceError(f"{log_dir} is not writable{advice + warning[1] if warning else ''}")
+            message = f"{log_dir} is not writable"
+            if warning := access.directory_warning(log_dir, current):
+                _, command = warning
+                message += (
+                    f". If a broker is to run as {current.name}, first run as root: {command}"
+                )
+            raise ReplaceError(message)
 
     def _find_owner(self) -> access.Account | None:
         """Return the account that is to own the new files, judging by the existing ones."""
         statuses = list(self.archive.entries.values()) if self.archive else []
-        if not os.geteuid() and self.old is not None and self.old.holds_nothing:
-            statuses += (
-                self.incoming.values()
-            )  # an empty volume does not reveal the broker's account
+        is_root = os.geteuid() == 0
+        # An empty volume does not reveal the broker's account, but the source may.
+        if is_root and self.old is not None and self.old.holds_nothing:
+            statuses += self.source_entries.values()
         return access.owner_of(self.paths.log_dir, statuses)
 
     def _check_free_space(self, archive_parent: str) -> None:
         """Refuse unless the archive and the new files fit, counting the space that is freed."""
-        log_dir, archive, freed_bytes = self.paths.log_dir, self.archive, 0
+        log_dir = self.paths.log_dir
+        archive = self.archive
+        freed_bytes = 0
         if archive is not None:
             if not archive.is_complete and not access.can_write_in(archive_parent):
                 raise ReplaceError(
                     f"{archive_parent} is not writable. Choose another path for the archive"
                 )
-            needed = trees.space_for_copies(log_dir, archive.entries_to_copy(rename=self.rename))
-            outdated = trees.space_of(archive.outdated.values())
+            needed = trees.space_for_copies(
+                log_dir, archive.entries_to_copy(rename=self._archives_by_rename)
+            )
+            outdated = trees.disk_usage(archive.outdated.values())
             trees.require_space(archive_parent, needed, "the archive", outdated)
-            renamed = archive.missing.keys() - archive.entries_to_copy(rename=self.rename).keys()
+            renamed = (
+                archive.missing.keys()
+                - archive.entries_to_copy(rename=self._archives_by_rename).keys()
+            )
             freed = (
                 status
                 for name, status in archive.entries.items()
                 if name not in renamed and status.st_nlink == 1
             )
-            freed_bytes = trees.space_of(freed)
-            # The archive counts only if it is on the same disk; the last factor is a boolean.
-            freed_bytes += (outdated - needed) * room.shares_free_space(archive_parent, log_dir)
+            freed_bytes = trees.disk_usage(freed)
+            if room.shares_free_space(archive_parent, log_dir):
+                freed_bytes += outdated - needed
         elif self.stage == "copying":
-            freed_bytes = trees.space_of(trees.list_tree(self._guard.copying).values())
+            freed_bytes = trees.disk_usage(trees.list_tree(self._guard.copying_path).values())
         if self.paths.source is not None:
-            needed = trees.space_for_copies(self.paths.source, self.incoming)
+            needed = trees.space_for_copies(self.paths.source, self.source_entries)
             trees.require_space(log_dir, needed, "the new directory", freed_bytes)
-        for path in self.incoming.keys() & set(self.ignored_files):
+
+    def _check_name_conflicts(self) -> None:
+        log_dir = self.paths.log_dir
+        for path in self.source_entries.keys() & set(self.ignored_files):
             if not os.path.isdir(os.path.join(log_dir, path)):
                 raise ReplaceError(f"{log_dir}/{path} has the name of a new topic. Move it away")
 
@@ -403,23 +417,25 @@ class Replacement:
     def unfinished(self) -> bool:
         """Whether the guard currently stops brokers from starting."""
         with suppress(OSError, ReplaceError):
-            return self._guard.armed
+            return self._guard.is_armed
         return True
 
     def execute(self) -> None:
         """Run the remaining steps. Raises :class:`ReplaceError` and ``OSError``."""
-        archive, done = self.archive, 0
-        copied = archive.entries_to_copy(rename=self.rename) if archive else {}
-        total = trees.space_of([*copied.values(), *self.incoming.values()])
+        archive = self.archive
+        copied_bytes = 0
+        copied = archive.entries_to_copy(rename=self._archives_by_rename) if archive else {}
+        total = trees.disk_usage([*copied.values(), *self.source_entries.values()])
 
-        def advance(count: int) -> None:
-            nonlocal done
-            done += count
+        def report_bytes(count: int) -> None:
+            nonlocal copied_bytes
+            copied_bytes += count
 
-        with progress.stage("copying", total, lambda: done):
-            self._run_steps(archive, advance)
+        with progress.stage("copying", total, lambda: copied_bytes):
+            self._run_steps(archive, report_bytes)
 
-    def _run_steps(self, archive: Archive | None, advance: trees.Advance) -> None:
+    def _run_steps(self, archive: Archive | None, report_bytes: trees.ReportBytes) -> None:
+        """Run the steps of the table in the module docstring, from :attr:`stage` on."""
         if self.stage == "done":
             self._guard.remove()
             return
@@ -427,19 +443,21 @@ class Replacement:
             self._take_lock()
         if self.stage != "beginning":
             self._guard.sync()
-            if self._guard.record() != self.paths:
+            if self._guard.read_record() != self.paths:
                 self._guard.rewrite(self.paths, self.placed)
         if archive is not None:
-            archive.begin(self.archived, rename=self.rename)
-            if self.rename:
+            archive.begin(self.archived, rename=self._archives_by_rename)
+            if self._archives_by_rename:
                 self._arm_guard(archive)
-            archive.fill(self.archived, advance, rename=self.rename, seal=True)
+            archive.fill(
+                self.archived, report_bytes, rename=self._archives_by_rename, read_only=True
+            )
             if self.archive_only:
                 return
             self._arm_guard(archive)
             archive.remove_originals()
         if self.stage != "placing":
-            self._copy_source(advance)
+            self._copy_source(report_bytes)
         self._move_into_place()
         self._guard.remove()
         self.stage = "done"
@@ -464,9 +482,11 @@ class Replacement:
             self._guard.arm(self.paths, self.placed, archive.entries)
             self.stage = "archiving"
 
-    def _copy_source(self, advance: trees.Advance) -> None:
+    def _copy_source(self, report_bytes: trees.ReportBytes) -> None:
         """Copy the source into the guard (steps 5 and 6)."""
-        disk, copying, folders = self._disk, self._guard.copying, trees.folders_of(self.incoming)
+        disk = self._disk
+        copying = self._guard.copying_path
+        folders = trees.folders_of(self.source_entries)
         trees.make_folders(disk, self._guard.path, [layout.GUARD_COPYING], self.placed)
         for name in os.listdir(copying):
             trees.discard(disk, os.path.join(copying, name))
@@ -474,21 +494,22 @@ class Replacement:
 
         stop = Event()
 
-        def advance_or_stop(count: int) -> None:
+        def report_or_stop(count: int) -> None:
             if stop.is_set():
                 raise InterruptedError
-            advance(count)
+            report_bytes(count)
 
         def copy(path: str) -> None:
-            original, target = f"{self.paths.source}/{path}", os.path.join(copying, path)
+            original = f"{self.paths.source}/{path}"
+            target = os.path.join(copying, path)
             trees.copy_file(
-                disk, original, self.incoming[path], target, self.placed, advance_or_stop
+                disk, original, self.source_entries[path], target, self.placed, report_or_stop
             )
 
-        size = trees.space_of(self.incoming.values())
-        for_each_file(copy, trees.files_of(self.incoming), size, stop)
+        size = trees.disk_usage(self.source_entries.values())
+        for_each_file(copy, trees.files_of(self.source_entries), size, stop)
         trees.sync_folders(disk, copying, folders)
-        disk.rename(copying, self._guard.new)
+        disk.rename(copying, self._guard.new_path)
         self._guard.sync()
 
     def _move_into_place(self) -> None:
@@ -496,17 +517,30 @@ class Replacement:
 
         They move one by one, because the directory of an old topic stays if it has unrelated files.
         """
-        log_dir, new = self.paths.log_dir, trees.list_tree(self._guard.new)
+        log_dir = self.paths.log_dir
+        new = trees.list_tree(self._guard.new_path)
         trees.make_folders(self._disk, log_dir, trees.folders_of(new), self.placed)
         for path in trees.files_of(new):
-            copy, target = os.path.join(self._guard.new, path), os.path.join(log_dir, path)
-            if os.path.lexists(target) and not trees.same_bytes(copy, new[path], target):
+            copy, target = os.path.join(self._guard.new_path, path), os.path.join(log_dir, path)
+            if os.path.lexists(target) and not trees.has_same_bytes(copy, new[path], target):
                 raise ReplaceError(f"{target} has appeared meanwhile. Move it away")
             self._disk.rename(copy, target)
         trees.sync_folders(self._disk, log_dir, trees.folders_of(new))
 
 
-def _is_installed(path: str) -> bool:
+def _can_resume(stored: ReplaceRecord, paths: ReplaceRecord, stage: Stage) -> bool:
+    """Can a run with ``paths`` finish the interrupted run that has stored its own paths?"""
+    # If the source is lost, another one can take its place until it has been copied.
+    may_change_source = stage != "placing" and paths.source is not None
+    source_fits = stored.source == paths.source or may_change_source
+    # A volume can be mounted elsewhere by now. The content of the archive is checked later.
+    archive_fits = stored.archive == paths.archive or (
+        os.path.isdir(paths.archive) and bool(os.listdir(paths.archive))
+    )
+    return source_fits and archive_fits
+
+
+def _should_install(path: str) -> bool:
     """Check whether a file of the source is installed.
 
     Lock files are not, because a broker creates its own. The checksum list would become outdated.

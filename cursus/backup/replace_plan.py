@@ -6,8 +6,7 @@ directory). In this module, ``old`` and ``new`` are the results of the broker's 
 these two.
 
 An *open* topic is one that anyone can read and write without a login. A partition's key is (topic,
-number), and ``manifest.by_name`` has the definitions of the declared topics. A text that is
-multiplied by a condition appears only if the condition is true.
+number), and ``manifest.by_name`` has the definitions of the declared topics.
 """
 
 from __future__ import annotations
@@ -47,9 +46,9 @@ _SAVE_ARCHIVE: Final = "Copy the archive to a persistent disk now."
 
 
 class _ReportStep(msgspec.Struct, frozen=True):
-    """A step in a recovery report. ``owner`` marks the one that restores consumer offsets."""
+    """A step in a recovery report."""
 
-    owner: bool = False
+    restores_offsets: bool = msgspec.field(default=False, name="owner")
 
 
 class _Recovery(msgspec.Struct, frozen=True):
@@ -66,11 +65,14 @@ class _Recovery(msgspec.Struct, frozen=True):
     @property
     def needs_offsets(self) -> bool:
         """Whether the user must restore consumer offsets after the replacement."""
-        return any(step.owner for step in self.steps)
+        return any(step.restores_offsets for step in self.steps)
 
     def has_everything_of(self, log_dir: str) -> bool:
         """Check whether this is a recovery of ``log_dir`` that lost nothing."""
-        return self.complete and self.source_state is not None and self.source_state[0] == log_dir
+        if not self.complete or self.source_state is None:
+            return False
+        recovered_dir, _ = self.source_state
+        return recovered_dir == log_dir
 
 
 def _read_recovery(source: str | None) -> _Recovery:
@@ -91,24 +93,19 @@ def describe_access_risks(replacement: Replacement) -> Iterator[str]:
     """
     source = replacement.paths.source
     report = recovery_report.read_access_risks(source) if source else None
-    # ``reported`` has the report's ``Risk`` objects, and ``borrowed`` its warnings about settings
-    # that were taken from a backup.
-    reported, borrowed = report or ((), ())
+    reported_risks, settings_from_backup_warnings = report or ((), ())
     if source and not recovery_report.lists_all_access_risks(source):
-        reported_topics = {item.topic for item in reported}
-        if names := [
-            name
-            for name in _find_unverified_open_topics(replacement.old, replacement.new)
-            if name not in reported_topics
-        ]:
+        reported_topics = {item.topic for item in reported_risks}
+        open_topics = _find_unverified_open_topics(replacement.old, replacement.new)
+        if names := [name for name in open_topics if name not in reported_topics]:
             headline = f"OPEN TO EVERYONE: {listed(names)}, as {source} says."
             yield f"{headline} Nothing shows the earlier settings."
     risk_by_topic = {
         (item.topic, item.kind): item
-        for item in (*reported, *_find_access_risks(replacement.old, replacement.new))
+        for item in (*reported_risks, *_find_access_risks(replacement.old, replacement.new))
     }
     yield from (f"{text}." for text in risk_warnings(risk_by_topic.values()))
-    yield from (f"CHECK WHO HAS ACCESS: {text}." for text in borrowed)
+    yield from (f"CHECK WHO HAS ACCESS: {text}." for text in settings_from_backup_warnings)
 
 
 def _find_unverified_open_topics(old: Plan | None, new: Plan | None) -> list[str]:
@@ -121,9 +118,8 @@ def _find_unverified_open_topics(old: Plan | None, new: Plan | None) -> list[str
     after = policies_by_topic(new.manifest.by_name.values())
     checkpoints = (item.producers.checkpoint for item in new.partitions.values())
     # If the restore command is the only producer, a recovery has written the whole source.
-    restored = {
-        name for checkpoint in checkpoints if checkpoint for name in checkpoint.producers
-    } == {RESTORE_PRODUCER}
+    producers = {name for checkpoint in checkpoints if checkpoint for name in checkpoint.producers}
+    restored = producers == {RESTORE_PRODUCER}
     unverified = set(after) if restored else {topic for topic, _ in old.partitions}
     # The old manifest lacks these topics, so nothing shows their earlier settings.
     candidates = find_risks(after, {}, unverified.difference(old.manifest.by_name))
@@ -131,18 +127,18 @@ def _find_unverified_open_topics(old: Plan | None, new: Plan | None) -> list[str
 
 
 def _find_access_risks(old: Plan | None, new: Plan | None) -> tuple[Risk, ...]:
-    before, after = (
-        policies_by_topic(plan.manifest.by_name.values()) if plan else {} for plan in (old, new)
-    )
+    before = policies_by_topic(old.manifest.by_name.values()) if old else {}
+    after = policies_by_topic(new.manifest.by_name.values()) if new else {}
     return find_risks(after, {"the current directory": before})
 
 
 def describe_steps(replacement: Replacement, *, executing: bool = False) -> Iterator[str]:
     """Yield the remaining steps. While ``executing``, omit those that the arguments state."""
     paths, archive = replacement.paths, replacement.archive
-    if short_lived := mounts.archive_warning(paths.archive, paths.log_dir):
-        fresh = replacement.stage == "beginning" and not (archive and archive.is_complete)
-        yield f"WARNING: {short_lived}. {'Choose a persistent disk.' if fresh else _SAVE_ARCHIVE}"
+    if volatile_disk := mounts.archive_warning(paths.archive, paths.log_dir):
+        can_choose = replacement.stage == "beginning" and not (archive and archive.is_complete)
+        advice = "Choose a persistent disk." if can_choose else _SAVE_ARCHIVE
+        yield f"WARNING: {volatile_disk}. {advice}"
     if replacement.stage != "beginning":
         yield "An earlier run was interrupted. This one will finish it."
     if archive is not None and archive.is_complete:
@@ -185,12 +181,13 @@ def describe_consequences(
 def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str]:
     """Yield the final state and the user's next steps. ``repeated`` means that nothing ran."""
     paths = replacement.paths
-    if short_lived := mounts.archive_warning(paths.archive, paths.log_dir):
-        yield f"WARNING: {short_lived}. {_SAVE_ARCHIVE}"
+    if volatile_disk := mounts.archive_warning(paths.archive, paths.log_dir):
+        yield f"WARNING: {volatile_disk}. {_SAVE_ARCHIVE}"
     corrections = [*describe_directory_fix(replacement), *_describe_owner_fix(replacement)]
     needs_offsets = _read_recovery(paths.source).needs_offsets
     if needs_offsets:
-        yield f"The recovered directory is {'already ' * repeated}installed in {paths.log_dir}."
+        installed = "already installed" if repeated else "installed"
+        yield f"The recovered directory is {installed} in {paths.log_dir}."
     elif repeated:
         state = f"is identical to {paths.source}" if paths.source else "is empty"
         yield f"Nothing is left to do: {paths.log_dir} already {state}."
@@ -214,10 +211,10 @@ def describe_directory_fix(replacement: Replacement) -> Iterator[str]:
     account = replacement.placed.owner
     if replacement.archive_only or account is None:
         return
-    # ``warning`` is (message, command that fixes the problem).
     if warning := access.directory_warning(replacement.paths.log_dir, account):
-        yield f"WARNING: {warning[0]} Before you start the broker, run as root:"
-        yield f"  {warning[1]}"
+        message, command = warning
+        yield f"WARNING: {message} Before you start the broker, run as root:"
+        yield f"  {command}"
 
 
 def _describe_owner_fix(replacement: Replacement) -> Iterator[str]:
@@ -230,15 +227,16 @@ def _describe_owner_fix(replacement: Replacement) -> Iterator[str]:
         return
     try:
         lock = os.lstat(os.path.join(log_dir, layout.LOG_DIR_LOCK))
-        new = os.lstat(os.path.join(log_dir, layout.MANIFEST))
+        manifest = os.lstat(os.path.join(log_dir, layout.MANIFEST))
     except OSError:
         return
-    # ``placed.owner`` is the account to which root has given the new files. If other accounts can
-    # write the lock file, that account may not be the broker's.
-    guessed = replacement.placed.owner is not None and lock.st_mode & _WRITABLE_BY_OTHERS
-    if not new.st_mode & _WRITABLE_BY_OTHERS and (guessed or new.st_uid != replacement.owner.uid):
+    # If other accounts can write the lock file, the owner that root has set may not be the broker.
+    owner_is_guessed = replacement.placed.owner is not None and lock.st_mode & _WRITABLE_BY_OTHERS
+    owner_differs = manifest.st_uid != replacement.owner.uid
+    only_owner_can_write = not manifest.st_mode & _WRITABLE_BY_OTHERS
+    if only_owner_can_write and (owner_is_guessed or owner_differs):
         yield (
-            f"Only the account {access.Account.of(new).name} can use the new files. "
+            f"Only the account {access.Account.of(manifest).name} can use the new files. "
             "If the broker has that account, start it. Otherwise, first run as root:"
         )
         yield f"  chown -R -h BROKER_ACCOUNT {quote(log_dir)}"
@@ -249,8 +247,8 @@ def _count_records(plan: Plan | None) -> Counter[str]:
     if plan is None:
         return Counter()
     keys: dict[str, list[PartitionKey]] = {topic: [] for topic in plan.manifest.by_name}
-    for key in plan.partitions:
-        keys.setdefault(key[0], []).append(key)
+    for topic, partition in plan.partitions:
+        keys.setdefault(topic, []).append((topic, partition))
     keys.pop(layout.INTERNAL_TOPIC, None)
     return Counter(
         {topic: readable_records(plan, topic_keys) for topic, topic_keys in keys.items()}
@@ -262,7 +260,8 @@ def _count_by_contents(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[
 
     A renamed directory counts for the topic that its records name.
     """
-    counts, copies = _count_records(old), {}
+    counts = _count_records(old)
+    copies = {}
     known = {layout.INTERNAL_TOPIC, *old.manifest.by_name, *(new.manifest.by_name if new else ())}
     present = {topic for topic, _ in old.partitions}
     # These are the folders whose records name another topic than the folder does.
@@ -280,27 +279,31 @@ def _count_by_contents(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[
     return counts, copies
 
 
-def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> Iterator[str]:
-    """Yield the records, topics, policies and groups that differ after the replacement."""
-    (before, copies), after = _count_by_contents(old, new), _count_records(new)
-    topics = f" Topics: {len(before):,} now, {len(after):,} afterwards." * (
-        len(before) != len(after)
-    )
-    yield f"Readable records: {before.total():,} now, {after.total():,} afterwards.{topics}"
+def _describe_record_counts(
+    before: Counter[str], after: Counter[str], stray_copies: dict[str, int]
+) -> Iterator[str]:
+    """Yield the totals, and the topics that lose records, with the largest loss first."""
+    totals = f"Readable records: {before.total():,} now, {after.total():,} afterwards."
+    if len(before) != len(after):
+        totals += f" Topics: {len(before):,} now, {len(after):,} afterwards."
+    yield totals
     shrinking = [name for name in before if name not in after or after[name] < before[name]]
     shrinking.sort(key=lambda name: (after[name] - before[name], name))
-    yield from _format_table(
-        [
-            f"{name}: {before[name]:,} now, "
-            + (f"{after[name]:,} afterwards" if name in after else "the topic will no longer exist")
-            for name in shrinking
-        ]
-        + [
-            f"{name}: {count:,} now, this directory moves to the archive"
-            for name, count in copies.items()
-        ],
-        [*(before[name] - after[name] for name in shrinking), *copies.values()],
-    )
+    rows = []
+    for name in shrinking:
+        outcome = (
+            f"{after[name]:,} afterwards" if name in after else "the topic will no longer exist"
+        )
+        rows.append((f"{name}: {before[name]:,} now, {outcome}", before[name] - after[name]))
+    for name, count in stray_copies.items():
+        rows.append((f"{name}: {count:,} now, this directory moves to the archive", count))
+    yield from _format_table(rows)
+
+
+def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> Iterator[str]:
+    """Yield the records, topics, policies and groups that differ after the replacement."""
+    before, stray_copies = _count_by_contents(old, new)
+    yield from _describe_record_counts(before, _count_records(new), stray_copies)
     yield from _describe_policy_changes(old, new)
     groups = new.consumers.groups if new else {}
     if gone := sorted(old.consumers.groups.keys() - groups.keys()):
@@ -321,26 +324,22 @@ def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> I
 
 def _describe_policy_changes(old: Plan, new: Plan | None) -> Iterator[str]:
     after = new.manifest.by_name if new else {}
-    pairs = {
-        name: (topic.policy, after[name].policy)
-        for name, topic in old.manifest.by_name.items()
-        if name in after
-    }
     rights = attrgetter("auth_policy", "read_acl", "write_acl")
-    widened = {item.topic for item in _find_access_risks(old, new) if item.kind == "wider_access"}
-    changed = {
-        name
-        for name, (old_policy, new_policy) in pairs.items()
-        if rights(old_policy) != rights(new_policy)
-    }
-    if names := sorted(changed - widened):
+    access_changes = set()
+    other_changes = []
+    for name, topic in old.manifest.by_name.items():
+        if name not in after:
+            continue
+        if rights(topic.policy) != rights(after[name].policy):
+            access_changes.add(name)
+        elif topic.policy != after[name].policy:
+            other_changes.append(name)
+    # These topics already have a warning of their own.
+    widened = {risk.topic for risk in _find_access_risks(old, new) if risk.kind == "wider_access"}
+    if names := sorted(access_changes - widened):
         yield f"Topics whose ACCESS CHANGES: {listed(names)}."
-    if names := [
-        name
-        for name, (old_policy, new_policy) in pairs.items()
-        if old_policy != new_policy and name not in changed
-    ]:
-        yield f"Topics whose policy will change: {listed(names)}."
+    if other_changes:
+        yield f"Topics whose policy will change: {listed(other_changes)}."
 
 
 def _describe_retention(
@@ -348,26 +347,26 @@ def _describe_retention(
 ) -> Iterator[str]:
     """Yield the records that retention would delete soon after the broker starts."""
     config = replacement.config or DEFAULTS
-    expiring = retention_forecast.count_expiring(new, replacement.incoming, config, now_ns)
+    expiring = retention_forecast.count_expiring(new, replacement.source_entries, config, now_ns)
     # Round up to whole seconds.
     seconds = -(-retention_forecast.first_pass_ms(config) // 1000)
     span = counted(seconds, "second") if seconds % 60 else counted(seconds // 60, "minute")
     assumed = "this configuration" if replacement.config else "default settings (see --config)"
     if not expiring:
-        if not (executing and replacement.config):  # then it is neither a loss nor an assumption
+        # A real run mentions this only if it rests on assumed settings.
+        if not (executing and replacement.config):
             yield f"Retention deletes nothing within {span} of the start, with {assumed}."
         return
     records = counted(expiring.total(), "record")
     yield f"RETENTION DELETES {records} within {span} of the start, with {assumed}:"
-    rows = expiring.most_common()
     yield from _format_table(
-        [f"{name}: {count:,}" for name, count in rows], [number for _, number in rows]
+        [(f"{name}: {count:,}", count) for name, count in expiring.most_common()]
     )
     yield "To keep the records, increase the broker's retention, or the topic's if it has its own."
 
 
-def _format_table(lines: Sequence[str], records: Sequence[int]) -> Iterator[str]:
-    """Yield the first few lines, and summarise the ``records`` of the others."""
-    yield from (f"  {line}" for line in lines[:_MAX_TOPIC_LINES])
-    if rest := records[_MAX_TOPIC_LINES:]:
+def _format_table(rows: Sequence[tuple[str, int]]) -> Iterator[str]:
+    """Yield the first few of the (line, lost records), and summarise the others."""
+    yield from (f"  {line}" for line, _ in rows[:_MAX_TOPIC_LINES])
+    if rest := [lost_records for _, lost_records in rows[_MAX_TOPIC_LINES:]]:
         yield f"  and {counted(sum(rest), 'record')} of {counted(len(rest), 'other topic')}"

@@ -18,7 +18,7 @@ from cursus.replay.retention_rules import Segment
 from cursus.settings.table import SETTINGS, Config
 from cursus.storage.log_settings import LogSettings, topic_settings
 
-_MS: Final = 1_000_000
+_NS_PER_MS: Final = 1_000_000
 
 
 def first_pass_ms(config: Config) -> int:
@@ -33,24 +33,26 @@ def count_expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> C
 
     ``plan`` is the result of the startup check, and ``files`` has the status of each file.
     """
-    pass_ns, defaults = now_ns + first_pass_ms(config) * _MS, _log_settings(config)
+    pass_ns = now_ns + first_pass_ms(config) * _NS_PER_MS
+    defaults = _log_settings(config)
     # ``plan.openings`` are the file changes that the broker makes at startup, in groups.
     changes = (change for opening in plan.openings for change in opening.changes)
     # The files will be new copies, so only their last write shows their age. A repair or a
     # completed commit makes its segment young again.
-    written = {
+    written_at_startup = {
         change.path: Segment(change.size, now_ns) for change in changes if isinstance(change, Write)
     }
     counts: Counter[str] = Counter()
     for key, partition in plan.partitions.items():
         # A scan describes one segment; ``live`` means that the broker opens the partition.
-        topic, scans = key[0], partition.log.segments
+        topic, _ = key
+        scans = partition.log.segments
         if not (partition.live and scans and topic in plan.manifest.by_name):
             continue
         settings = topic_settings(defaults, plan.manifest.by_name[topic])
         segments = [
-            written.get(ref.path) or Segment(ref.size, files[ref.path].st_mtime_ns)
-            for ref in (scan.segment for scan in scans)
+            written_at_startup.get(file.path) or Segment(file.size, files[file.path].st_mtime_ns)
+            for file in (scan.segment for scan in scans)
         ]
         active = segments[-1]
         # If the active segment is rolled first, it can expire too.

@@ -5,7 +5,6 @@ open files through ``channel``. Otherwise, the files are read directly under the
 
 Both classes implement ``copy_files.Source``: ``take`` returns the next open file, ``confirm``
 checks that the cut is still valid, and ``copied`` lists the files that the caller has finished.
-``others`` are the entries that are not files, and ``reserve`` is the broker's minimum free space.
 An *unused backup* is one on which no broker has run, so its checksum list must still match.
 ``CutLostError`` means that the backup needs a new cut.
 """
@@ -155,21 +154,22 @@ def _find_mismatch(log_dir: str) -> Finding | None:
 class _StoppedBrokerSource:
     """The files of a directory on which no broker runs."""
 
-    running = False
-    reserve: int | None = None
+    broker_is_running = False
+    min_free_bytes: int | None = None
 
     def __init__(self, log_dir: str, *, locked: bool) -> None:
-        self._absent_lock = None if locked else os.path.join(log_dir, layout.LOG_DIR_LOCK)
+        self._absent_lock_path = None if locked else os.path.join(log_dir, layout.LOG_DIR_LOCK)
         opener = partial(_open_below, log_dir)
-        # Nothing changes the files, so the cut needs 0 descriptors for removed ones.
-        self._cut = Cut(real_file_system(), log_dir, 0, running=False, opener=opener)
+        # Nothing removes files, so the cut need not keep any open.
+        self._cut = Cut(real_file_system(), log_dir, descriptors=0, running=False, opener=opener)
         listing = self._cut.listing()
         self.size = sum(status.size for status in listing.values() if status.type == "file")
-        self.others: Mapping[str, FileStatus] = {
+        self.non_files: Mapping[str, FileStatus] = {
             path: status for path, status in listing.items() if status.type != "file"
         }
         self.mismatch = _find_mismatch(log_dir) if is_unused_backup(log_dir) else None
-        self._log_dir, self._list_taken = log_dir, Lock()
+        self._log_dir = log_dir
+        self._list_taken = Lock()
 
     def take(self, copied: Sequence[str]) -> SourceFile | None:
         self.confirm(copied)
@@ -179,7 +179,7 @@ class _StoppedBrokerSource:
             needs_old_list = self.mismatch is not None and self._list_taken.acquire(blocking=False)
             return self._open_old_list() if needs_old_list else None
         assert isinstance(entry.content, OpenFile)
-        return SourceFile(entry.path, entry.status, entry.content, None)
+        return SourceFile(entry.path, entry.status, entry.content, log_bytes=None)
 
     def _open_old_list(self) -> SourceFile | None:
         """Open the existing checksum list, so that it is copied too.
@@ -189,18 +189,18 @@ class _StoppedBrokerSource:
         path = os.path.join(self._log_dir, layout.CHECKSUM_LIST)
         with suppress(OSError):  # then the warning says that the list cannot be read
             if status := real_file_system().status(path):
-                return SourceFile(layout.CHECKSUM_LIST, status, OpenFile.at(path), None)
+                return SourceFile(layout.CHECKSUM_LIST, status, OpenFile.at(path), log_bytes=None)
         return None
 
     def confirm(self, copied: Sequence[str]) -> None:
-        if self._absent_lock is not None and os.path.lexists(self._absent_lock):
+        if self._absent_lock_path is not None and os.path.lexists(self._absent_lock_path):
             raise CutLostError("a broker has started on the directory")
 
 
 class _RunningBrokerSource:
     """The files of a cut that a broker holds."""
 
-    running = True
+    broker_is_running = True
     mismatch: Finding | None = None
 
     def __init__(self, connection: socket.socket, lock: OpenFile) -> None:
@@ -208,25 +208,30 @@ class _RunningBrokerSource:
         self._exchange_lock = Lock()
         self._failure: Exception | None = None
         # The broker begins unasked: with ``CutStarted``, and then the entries that are not files.
-        started = _require_type(self._exchange(None)[0], CutStarted)
-        self.size, self.reserve = started.size, started.reserve
-        entries = (_require_type(self._exchange(None)[0], CutEntry) for _ in range(started.others))
-        self.others: Mapping[str, FileStatus] = {
-            _checked_path(item): item.status for item in entries
+        started = self._receive(CutStarted)
+        self.size, self.min_free_bytes = started.size, started.reserve
+        entries = (self._receive(CutEntry) for _ in range(started.others))
+        self.non_files: Mapping[str, FileStatus] = {
+            _decode_safe_path(item): item.status for item in entries
         }
 
     def take(self, copied: Sequence[str]) -> SourceFile | None:
-        response, file = self._exchange(CutRequest(True, list(map(os.fsencode, copied))))
+        request = CutRequest(take=True, copied=list(map(os.fsencode, copied)))
+        response, file = self._exchange(request)
         if file is None:
             _require_type(response, CutIntact)
             return None
         entry = _require_type(response, CutEntry)
-        return SourceFile(_checked_path(entry), entry.status, file, entry.log_bytes)
+        return SourceFile(_decode_safe_path(entry), entry.status, file, entry.log_bytes)
 
     def confirm(self, copied: Sequence[str]) -> None:
-        _require_type(
-            self._exchange(CutRequest(False, list(map(os.fsencode, copied))))[0], CutIntact
-        )
+        request = CutRequest(take=False, copied=list(map(os.fsencode, copied)))
+        response, _ = self._exchange(request)
+        _require_type(response, CutIntact)
+
+    def _receive(self, kind: type[T]) -> T:
+        message, _ = self._exchange(request=None)
+        return _require_type(message, kind)
 
     def _exchange(self, request: CutRequest | None) -> tuple[channel.Message, OpenFile | None]:
         """Send ``request``, if any, and receive one message with its file.
@@ -270,7 +275,7 @@ def _require_type(message: object, kind: type[T]) -> T:
     return message
 
 
-def _checked_path(entry: CutEntry) -> str:
+def _decode_safe_path(entry: CutEntry) -> str:
     """Return the path of an entry, and check that it is relative and has no ``..``.
 
     Root must not write outside the backup, whatever the broker's account sends.

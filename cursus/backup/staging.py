@@ -10,8 +10,8 @@ and durable::
 A killed command leaves the staging directory. The next backup into the same parent removes it.
 
 The *manifest* is the file that lists the broker's topics. The *checksum list* is a file of the
-backup with the SHA-256 of each other file. ``source.others`` are the entries that are not files,
-and the *reserve* is the free space that the broker needs to accept writes.
+backup with the SHA-256 of each other file. The *reserve* is the free space that the broker needs to
+accept writes.
 """
 
 from __future__ import annotations
@@ -77,15 +77,16 @@ def back_up(log_dir: str, target: str, progress: Progress = lambda _done, _all: 
         for _ in range(_MAX_ATTEMPTS):
             try:
                 with _staging_directory(parent) as staging_dir:
-                    if (
-                        apparent_uid := os.lstat(staging_dir).st_uid
-                    ) != os.geteuid():  # as on some shares
+                    # Some network shares show another owner for the files of this account.
+                    apparent_uid = os.lstat(staging_dir).st_uid
+                    if apparent_uid != os.geteuid():
                         _remove_abandoned(parent, log_dir, apparent_uid)
                     return _try_backup(log_dir, staging_dir, target, progress)
             except CutLostError as error:
                 last_error = error
     except OSError as error:
-        text, advice = f"{error.filename or target}: {reason(error)}", advice_for(error)
+        text = f"{error.filename or target}: {reason(error)}"
+        advice = advice_for(error)
         raise BackupError(f"{text}. {advice}" if advice else text) from error
     raise BackupError(
         f"the directory changed too much during {_MAX_ATTEMPTS} attempts: {last_error}"
@@ -188,42 +189,54 @@ def _remove_abandoned(parent: str, log_dir: str, uid: int) -> None:
 
 def _try_backup(log_dir: str, staging_dir: str, target: str, progress: Progress) -> Backup:
     """Make one attempt at the backup. Raises ``CutLostError`` if it must start again."""
-    copy, manifest = os.path.join(staging_dir, "copy"), os.path.join(staging_dir, "manifest")
-    os.mkdir(copy, DIRECTORY_MODE)
+    copy_dir, manifest = os.path.join(staging_dir, "copy"), os.path.join(staging_dir, "manifest")
+    os.mkdir(copy_dir, DIRECTORY_MODE)
     with source_of(log_dir) as source:
         reserve = None
         if not is_unused_backup(log_dir):
-            reserve = Reserve(log_dir, os.path.dirname(target), source.reserve)
+            reserve = Reserve(log_dir, os.path.dirname(target), source.min_free_bytes)
             reserve.require(space_for_copies(log_dir, _list_entries(log_dir)))
-        directories = [path for path, item in source.others.items() if item.type == "directory"]
+        directories = [path for path, item in source.non_files.items() if item.type == "directory"]
         for path in directories:
-            os.mkdir(os.path.join(copy, path), DIRECTORY_MODE)
+            os.mkdir(os.path.join(copy_dir, path), DIRECTORY_MODE)
         attributes = Attributes[int](DirectChanges(), _find_owner(log_dir))
 
         def target_path(path: str) -> str:
-            return manifest if path == layout.MANIFEST else os.path.join(copy, path)
+            return manifest if path == layout.MANIFEST else os.path.join(copy_dir, path)
 
         before_write = reserve.require if reserve else lambda: None
         digests = Copier(source, target_path, attributes, before_write).run(progress)
     # The source supplies its own list only if it is a backup that differs from that list.
     if digests.pop(layout.CHECKSUM_LIST, None) is None:
-        _write_checksum_list(copy, digests, attributes)
-    _finish_directories(log_dir, copy, directories, source, attributes)
+        _write_checksum_list(copy_dir, digests, attributes)
+    _finish_directories(log_dir, copy_dir, directories, source, attributes)
     if layout.MANIFEST in digests:
-        os.rename(manifest, os.path.join(copy, layout.MANIFEST))
-    _finish_top(log_dir, copy, attributes)
-    warnings = [reserve.warning if reserve else None]
-    if short_lived := archive_warning(target, log_dir, "copied files"):
-        warnings.append(f"{short_lived}. Copy the backup to a persistent disk now")
+        os.rename(manifest, os.path.join(copy_dir, layout.MANIFEST))
+    _finish_top(log_dir, copy_dir, attributes)
+    warnings = _list_warnings(log_dir, target, source, reserve)
+    _publish_backup(staging_dir, target)
+    return Backup(
+        path=target,
+        files=len(digests),
+        size=source.size,
+        running=source.broker_is_running,
+        left_out=tuple(sorted(source.non_files.keys() - directories)),
+        warnings=(*attributes.warnings(target), *warnings),
+    )
+
+
+def _list_warnings(log_dir: str, target: str, source: Source, reserve: Reserve | None) -> list[str]:
+    warnings = []
+    if reserve and reserve.warning:
+        warnings.append(reserve.warning)
+    if volatile_disk := archive_warning(target, log_dir, "copied files"):
+        warnings.append(f"{volatile_disk}. Copy the backup to a persistent disk now")
     if mismatch := source.mismatch:
         warnings.append(
             f"{log_dir} differs from its checksum list, although no broker has run on it: "
             f"{mismatch.path}: {mismatch.message}. The backup has the same difference"
         )
-    _publish_backup(staging_dir, target)
-    left_out = tuple(sorted(source.others.keys() - directories))
-    all_warnings = (*attributes.warnings(target), *filter(None, warnings))
-    return Backup(target, len(digests), source.size, source.running, left_out, all_warnings)
+    return warnings
 
 
 def _find_owner(log_dir: str) -> Account:
@@ -234,9 +247,9 @@ def _find_owner(log_dir: str) -> Account:
 
 
 def _write_checksum_list(
-    copy: str, digests: Mapping[str, bytes], attributes: Attributes[int]
+    copy_dir: str, digests: Mapping[str, bytes], attributes: Attributes[int]
 ) -> None:
-    with open(os.path.join(copy, layout.CHECKSUM_LIST), "xb") as file:
+    with open(os.path.join(copy_dir, layout.CHECKSUM_LIST), "xb") as file:
         file.writelines(checksum_list.encode_line(*item) for item in sorted(digests.items()))
         file.flush()
         set_copy_attributes(file.fileno(), file.fileno(), FILE_MODE, time.time_ns(), attributes)
@@ -244,22 +257,22 @@ def _write_checksum_list(
 
 
 def _finish_directories(
-    log_dir: str, copy: str, paths: list[str], source: Source, attributes: Attributes[int]
+    log_dir: str, copy_dir: str, paths: list[str], source: Source, attributes: Attributes[int]
 ) -> None:
     """Give the copied directories their attributes and sync them, children first."""
     for path in reversed(paths):
-        status = source.others[path]
-        with _open_directory(os.path.join(copy, path)) as descriptor:
+        status = source.non_files[path]
+        with _open_directory(os.path.join(copy_dir, path)) as descriptor:
             set_copy_attributes(
                 descriptor, os.path.join(log_dir, path), status.mode, status.mtime_ns, attributes
             )
             sync_folder(descriptor)
 
 
-def _finish_top(log_dir: str, copy: str, attributes: Attributes[int]) -> None:
+def _finish_top(log_dir: str, copy_dir: str, attributes: Attributes[int]) -> None:
     """Set the backup's top directory to admit nobody who cannot enter ``log_dir``."""
     allowed = stat.S_IRWXU | stat.S_IMODE(os.stat(log_dir).st_mode)
-    with _open_directory(copy) as descriptor:
+    with _open_directory(copy_dir) as descriptor:
         status = os.fstat(descriptor)
         set_copy_attributes(
             descriptor, log_dir, status.st_mode & allowed, status.st_mtime_ns, attributes
@@ -279,13 +292,11 @@ def _open_directory(path: str) -> Iterator[int]:
 def _publish_backup(staging_dir: str, target: str) -> None:
     """Rename the finished backup to ``target``, unless that path has appeared meanwhile."""
     with ExitStack() as stack:
-        inner, outer = (
-            stack.enter_context(_open_directory(p))
-            for p in (staging_dir, os.path.dirname(staging_dir))
-        )
+        staging_fd = stack.enter_context(_open_directory(staging_dir))
+        parent_fd = stack.enter_context(_open_directory(os.path.dirname(staging_dir)))
         try:
             try:
-                rename_exclusively(inner, "copy", outer, os.path.basename(target))
+                rename_exclusively(staging_fd, "copy", parent_fd, os.path.basename(target))
             except (NotImplementedError, OSError) as error:
                 if isinstance(error, OSError) and error.errno not in _UNSUPPORTED:
                     raise
@@ -295,4 +306,4 @@ def _publish_backup(staging_dir: str, target: str) -> None:
                 os.rename(os.path.join(staging_dir, "copy"), target)
         except FileExistsError:
             raise _exists_error(target) from None
-        sync_folder(outer)
+        sync_folder(parent_fd)

@@ -4,9 +4,7 @@ The callers delete the originals afterwards, so each copy is synced and compared
 changes meanwhile is an error. Every change goes through ``cursus.storage.disk.durable``, so that
 tests can simulate a crash between any two changes.
 
-``attributes`` sets the mode, time and owner (``give``) of a copy. ``copied_from(position)`` and
-``reported_from(position)`` of an open file return the next position that is not in a hole. The
-first skips holes only in the kinds of files where that is safe; the second skips them all.
+``attributes`` sets the mode, time and owner of a copy.
 """
 
 from __future__ import annotations
@@ -16,6 +14,7 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from operator import attrgetter
 from typing import Final
 
 from cursus import layout
@@ -28,12 +27,13 @@ from cursus.user_files import NO_FOLDER_SYNC
 
 _CHUNK_BYTES: Final = 1 << 20
 _BLOCK: Final = 4096
+_file_version: Final = attrgetter("st_dev", "st_ino", "st_size", "st_mtime_ns")
 _INDEX_CHUNK_BYTES: Final = 1 << 16
 
 #: The ``lstat`` results by relative path. A directory comes before its content.
 Listing = dict[str, os.stat_result]
 #: Called with the number of bytes that were just copied or compared.
-Advance = Callable[[int], None]
+ReportBytes = Callable[[int], None]
 
 
 class ReplaceError(Exception):
@@ -59,14 +59,11 @@ def list_tree(root: str, keep: Callable[[str], bool] = lambda _: True, below: st
             continue
         if not keep(path) and layout.is_litter_path(path, directory=is_folder(status)):
             continue
-        # A directory is omitted if it has only skipped files, unless ``keep`` wants it.
         children = list_tree(root, keep, path) if is_folder(status) else {}
-        if (
-            children
-            or keep(path)
-            or not is_folder(status)
-            or not names_in(os.path.join(root, path))
-        ):
+        has_only_skipped_files = (
+            is_folder(status) and not children and bool(names_in(os.path.join(root, path)))
+        )
+        if keep(path) or not has_only_skipped_files:
             entries[path] = status
             entries.update(children)
     return entries
@@ -82,7 +79,7 @@ def files_of(entries: Listing) -> list[str]:
     return [path for path, status in entries.items() if not is_folder(status)]
 
 
-def space_of(entries: Iterable[os.stat_result]) -> int:
+def disk_usage(entries: Iterable[os.stat_result]) -> int:
     """Return the disk space of these entries in bytes, without the holes of sparse files."""
     return sum(_round_to_blocks(min(entry.st_size, entry.st_blocks * 512)) for entry in entries)
 
@@ -95,7 +92,7 @@ def space_for_copies(root: str, entries: Listing) -> int:
     """
     needed = 0
     for path, status in entries.items():
-        size = space_of([status])
+        size = disk_usage([status])
         # Only the file name matters here, so any name serves for its topic directory.
         name = layout.classify(("topic", os.path.basename(path)), directory=is_folder(status))
         if size > _INDEX_CHUNK_BYTES and name.kind is FileKind.SEGMENT_INDEX:
@@ -110,9 +107,9 @@ def _end_of_entries(index: str) -> int:
     end = 0
     with open_file(index) as file:
         for position in range(0, file.size, _INDEX_CHUNK_BYTES):
-            if not (used := len(file.pread(_INDEX_CHUNK_BYTES, position).rstrip(b"\0"))):
+            if not (used_bytes := len(file.pread(_INDEX_CHUNK_BYTES, position).rstrip(b"\0"))):
                 break
-            end = position + used
+            end = position + used_bytes
     return end
 
 
@@ -121,36 +118,28 @@ def _round_to_blocks(size: int) -> int:
     return -(-size // _BLOCK) * _BLOCK
 
 
-def require_space(folder: str, needed: int, purpose: str, gain: int = 0) -> None:
-    """Raise :class:`ReplaceError` unless ``needed`` bytes fit, after ``gain`` bytes are freed."""
-    if needed and not (space := DiskSpace.at(folder)).holds(needed - gain):
+def require_space(folder: str, needed: int, purpose: str, freed_bytes: int = 0) -> None:
+    """Raise :class:`ReplaceError` unless ``needed`` bytes fit, counting ``freed_bytes``."""
+    if needed and not (space := DiskSpace.at(folder)).holds(needed - freed_bytes):
         raise ReplaceError(
             f"{purpose} needs {needed:,} bytes, but the disk of {folder} has only "
-            f"{max(space.free + gain, 0):,} bytes available. Free up space first"
+            f"{max(space.free + freed_bytes, 0):,} bytes available. Free up space first"
         )
 
 
-def require_unchanged(path: str, listed: os.stat_result, now: os.stat_result) -> None:
+def require_unchanged(path: str, listed_status: os.stat_result, now: os.stat_result) -> None:
     """Raise :class:`ReplaceError` if a file is not as it was when it was listed."""
-    if (
-        len(
-            {
-                (entry.st_dev, entry.st_ino, entry.st_size, entry.st_mtime_ns)
-                for entry in (listed, now)
-            }
-        )
-        > 1
-    ):
+    if _file_version(listed_status) != _file_version(now):
         raise ReplaceError(f"{path} has changed meanwhile. Stop every program that writes there")
 
 
 @contextmanager
-def _open_unchanged(path: str, listed: os.stat_result) -> Iterator[EvidenceFile]:
+def _open_unchanged(path: str, listed_status: os.stat_result) -> Iterator[EvidenceFile]:
     """Open a file, and check before and after the block that it is as it was listed."""
     with open_file(path) as file:
-        require_unchanged(path, listed, file.stat())
+        require_unchanged(path, listed_status, file.stat())
         yield file
-        require_unchanged(path, listed, file.stat())
+        require_unchanged(path, listed_status, file.stat())
 
 
 @contextmanager
@@ -163,21 +152,23 @@ def _errors_with_path(path: str) -> Iterator[None]:
         raise
 
 
-def same_bytes(path: str, listed: os.stat_result, other: str) -> bool:
+def has_same_bytes(path: str, listed_status: os.stat_result, other: str) -> bool:
     """Is ``other`` a regular file with the same content?"""
     status = os.lstat(other)
-    if not stat.S_ISREG(status.st_mode) or status.st_size != listed.st_size:
+    if not stat.S_ISREG(status.st_mode) or status.st_size != listed_status.st_size:
         return False
     with (
         _errors_with_path(path),
-        _open_unchanged(path, listed) as original,
+        _open_unchanged(path, listed_status) as original,
         _open_unchanged(other, status) as copy,
     ):
         position = 0
-        # The name of the original decides about holes, because a copy has a temporary one.
-        while (
-            position := min(original.copied_from(position), copy.reported_from(position))
-        ) < original.size:
+        while True:
+            # Skip the holes that both have. The original's name decides whether that is safe,
+            # because a copy has a temporary one.
+            position = min(original.copied_from(position), copy.reported_from(position))
+            if position >= original.size:
+                break
             data = original.pread(_CHUNK_BYTES, position)
             if not data or data != copy.pread(_CHUNK_BYTES, position):
                 return False
@@ -188,17 +179,17 @@ def same_bytes(path: str, listed: os.stat_result, other: str) -> bool:
 def copy_file(
     disk: Durable,
     path: str,
-    listed: os.stat_result,
+    listed_status: os.stat_result,
     target: str,
     attributes: Attributes[str],
-    advance: Advance,
+    report_bytes: ReportBytes,
 ) -> None:
     """Copy a file, sync the copy, and compare it with the original.
 
     The copy keeps the modification time, and a sparse file stays sparse.
     """
     with (
-        _open_unchanged(path, listed) as original,
+        _open_unchanged(path, listed_status) as original,
         _errors_with_path(target),
         disk.create(target) as copy,
     ):
@@ -209,18 +200,18 @@ def copy_file(
             if not data:
                 break  # the file has become shorter, which ``_open_unchanged`` reports
             # An index is mostly one hole, which begins inside its first piece.
-            if used := len(data.rstrip(b"\0")):
+            if used_bytes := len(data.rstrip(b"\0")):
                 if copy.size < position:
                     copy.truncate(position)
-                copy.append(data[:used])
+                copy.append(data[:used_bytes])
             position += len(data)
-            advance(used)
+            report_bytes(used_bytes)
         if copy.size < original.size:
             copy.truncate(original.size)
-        attributes.set_time(target, listed.st_mtime_ns)
+        attributes.set_time(target, listed_status.st_mtime_ns)
         attributes.give(target)
         copy.fsync()
-    if not same_bytes(path, listed, target):
+    if not has_same_bytes(path, listed_status, target):
         raise ReplaceError(f"{target} differs from {path} after it was copied. Check both disks")
 
 

@@ -75,7 +75,8 @@ def forward(module: str) -> None:
         if module in MOVED:
             names = vars(import_module(MOVED[module]))
             if name == "__all__":
-                old = [key.partition(":")[2] for key in RENAMED if key.startswith(f"{module}:")]
+                prefix = f"{module}:"
+                old = [key.removeprefix(prefix) for key in RENAMED if key.startswith(prefix)]
                 return [key for key in (*names, *old) if not key.startswith("_")]
             if name in names and not name.startswith("__"):
                 return names[name]
@@ -91,13 +92,14 @@ def old_fields(**fields: str | None) -> Callable[[type[T]], type[T]]:
         initialise = cls.__init__
 
         @wraps(initialise)
-        def accept(self: object, *arguments: Any, **options: Any) -> None:
-            renamed = {
-                new: value for old, value in options.items() if (new := fields.get(old, old))
-            }
+        def init_with_old_names(self: object, *arguments: Any, **options: Any) -> None:
+            renamed = {}
+            for name, value in options.items():
+                if new_name := fields.get(name, name):
+                    renamed[new_name] = value
             initialise(self, *arguments, **renamed)
 
-        cls.__init__ = accept
+        cls.__init__ = init_with_old_names
         for old, new in fields.items():
             if new:
                 setattr(cls, old, property(attrgetter(new)))

@@ -35,8 +35,10 @@ class PartitionCheckpoints:
         self.warning: str | None = None
         self._target = (files, log_dir, topic, partition)
         self._stored_hwm, self._hwm = stored_hwm, hwm
-        self._producers, self._producers_changed = producers, False
-        self._clock, self._next_flush_ns = clock, clock()
+        self._producers = producers
+        self._producers_changed = False
+        self._clock = clock
+        self._next_flush_ns = clock()
 
     @property
     def dirty(self) -> bool:

@@ -35,21 +35,23 @@ class _StartWrapper(partial[Any]):
     """
 
     def __call__(self, cls: type, /, *arguments: Any, **options: Any) -> Any:
-        def blocking() -> Any:
-            threaded = import_module("cursus.compatibility.storage").ThreadedRuntime
-            return threaded(*arguments, **options)
+        def start_blocking() -> Any:
+            runtime_class = import_module("cursus.compatibility.storage").ThreadedRuntime
+            return runtime_class(*arguments, **options)
 
         if "background" in options:  # only the blocking interface has this option
-            return blocking()
-        return _CoroutineOrRuntime(self.func(cls, *arguments, **options), blocking)
+            return start_blocking()
+        return _CoroutineOrRuntime(self.func(cls, *arguments, **options), start_blocking)
 
 
 class _CoroutineOrRuntime(Coroutine[Any, Any, Any]):
     """The coroutine of ``start``. Used as a runtime, it starts a blocking runtime instead."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], blocking: Callable[[], Any]) -> None:
+    def __init__(
+        self, coroutine: Coroutine[Any, Any, Any], start_blocking: Callable[[], Any]
+    ) -> None:
         self._coroutine = coroutine
-        self._blocking = blocking
+        self._start_blocking = start_blocking
         self._runtime: Any = None
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -67,7 +69,7 @@ class _CoroutineOrRuntime(Coroutine[Any, Any, Any]):
     def __enter__(self) -> Any:
         if self._runtime is None:
             self._coroutine.close()
-            self._runtime = self._blocking()
+            self._runtime = self._start_blocking()
         return self._runtime
 
     def __exit__(self, *_exception: object) -> None:

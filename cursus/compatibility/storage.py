@@ -35,7 +35,7 @@ class _EngineThread:
         self.loop = CallersLoop(pause=self._pause)
         # The loop also runs between calls, so a fork can copy any half-done work.
         self.loop.engine_lock.inheritable = False
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
         self._calls: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         self._call_arrived = threading.Condition()
         self._between_calls = False
@@ -43,7 +43,7 @@ class _EngineThread:
 
     def call(self, work: Callable[[], Any]) -> Any:
         """Run ``work`` on the engine's thread, and return its result."""
-        if self._process != os.getpid():
+        if self._owner_pid != os.getpid():
             return work()  # a fork copies no threads, and the engine refuses to write
         future: Future[Any] = Future()
         with self._call_arrived:
@@ -99,12 +99,12 @@ class _ThreadProxy:
         if isinstance(value, MethodType):
             return partial(self._call, value)
         if isinstance(value, GeneratorType):
-            return self._items(value)
+            return self._iterate_on_thread(value)
         if isinstance(value, BlockingLog):
             return _LogProxy(self._thread, value)
         return _ThreadProxy(self._thread, value) if isinstance(value, BlockingAggregates) else value
 
-    def _items(self, items: Iterator[Any]) -> Iterator[Any]:
+    def _iterate_on_thread(self, items: Iterator[Any]) -> Iterator[Any]:
         while (item := self._call(next, items, None)) is not None:
             yield item
 

@@ -42,8 +42,17 @@ from cursus.storage.errors import reason
 _SMALL_FILE_BYTES: Final = 64 << 10
 _MAX_MEMORY_BYTES: Final = 64 << 20
 
-#: What a job is about to do to a path. An append changes only the status (the size).
-Change = Literal["change_status", "rename_or_remove", "truncate"]
+
+@dataclass(frozen=True, slots=True)
+class Truncation:
+    """The change of a file to ``new_size`` bytes."""
+
+    new_size: int
+
+
+#: What a job is about to do to a path. "status" destroys no content: it creates a file, appends to
+#: it, or sets its mode or time.
+Change = Literal["status", "rename_or_remove"] | Truncation
 Opener = Callable[[str], ReadableFile]
 
 
@@ -116,7 +125,7 @@ class Cut:
 
     # -- for the broker --------------------------------------------------------------------
 
-    def prepare_for_change(self, full_path: str, change: Change, new_size: int = 0) -> None:
+    def before(self, full_path: str, change: Change) -> None:
         """Save what a change would destroy. This never raises."""
         path = full_path.removeprefix(self._root)
         with self._lock:
@@ -130,7 +139,7 @@ class Cut:
                     self._safe.add(path)  # the reader has it open, and no job can reach it now
                 elif change == "rename_or_remove":
                     self._preserve(path, status.size, in_place=False)
-                elif change == "truncate" and new_size < status.size:
+                elif isinstance(change, Truncation) and change.new_size < status.size:
                     self._preserve(path, status.size, in_place=True)
             except OSError as error:
                 self._end(f"the broker could not keep {path}: {reason(error)}")
@@ -323,12 +332,12 @@ class _WatchedFiles:
         self._files = files
         self._job = job
 
-    def prepare_for_change(self, path: str, change: Change, new_size: int = 0) -> None:
+    def prepare_for_change(self, path: str, change: Change) -> None:
         for cut in self._job.cuts:
-            cut.prepare_for_change(path, change, new_size)
+            cut.before(path, change)
 
     def create(self, path: str) -> WritableFile:
-        self.prepare_for_change(path, "change_status")
+        self.prepare_for_change(path, "status")
         return _WatchedFile(self._files.create(path), self)
 
     def open(self, path: str) -> WritableFile:
@@ -349,19 +358,19 @@ class _WatchedFiles:
         self._files.unlink(path)
 
     def make_directory(self, path: str) -> None:
-        self.prepare_for_change(path, "change_status")
+        self.prepare_for_change(path, "status")
         self._files.make_directory(path)
 
     def remove_directory(self, path: str) -> None:
-        self.prepare_for_change(path, "change_status")
+        self.prepare_for_change(path, "status")
         self._files.remove_directory(path)
 
     def change_mode(self, path: str, mode: int) -> None:
-        self.prepare_for_change(path, "change_status")
+        self.prepare_for_change(path, "status")
         self._files.change_mode(path, mode)
 
     def set_modified(self, path: str, mtime_ns: int) -> None:
-        self.prepare_for_change(path, "change_status")
+        self.prepare_for_change(path, "status")
         self._files.set_modified(path, mtime_ns)
 
     def sync_directory(self, path: str) -> None:
@@ -410,15 +419,15 @@ class _WatchedFile:
         self._file.durable = size
 
     def append(self, data: bytes | memoryview) -> int:
-        self._files.prepare_for_change(self.path, "change_status")
+        self._files.prepare_for_change(self.path, "status")
         return self._file.append(data)
 
     def overwrite(self, position: int, data: bytes) -> None:
-        self._files.prepare_for_change(self.path, "change_status")
+        self._files.prepare_for_change(self.path, "status")
         self._file.overwrite(position, data)
 
     def truncate(self, size: int) -> None:
-        self._files.prepare_for_change(self.path, "truncate", new_size=size)
+        self._files.prepare_for_change(self.path, Truncation(size))
         self._file.truncate(size)
 
     def fsync(self) -> None:

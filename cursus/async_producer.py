@@ -30,7 +30,7 @@ class AsyncProducer:
         self._config = config
         self._bookkeeping = Bookkeeping(config, metrics=None)
         # With a limit of 0, send() would wait forever.
-        self._bookkeeping.max_unacknowledged = max(config.buffer_size, 1)
+        self._bookkeeping.most = max(config.buffer_size, 1)
         self._options = producer_options(config)
         self._client: client.Client | None = None
         self._producer: client.Producer | None = None
@@ -82,7 +82,7 @@ class AsyncProducer:
         partition = bookkeeping.choose(key)
         waiters = self._waiters[partition]
         try:
-            if waiters or bookkeeping.unacknowledged[partition] >= bookkeeping.max_unacknowledged:
+            if waiters or bookkeeping.waiting[partition] >= bookkeeping.most:
                 # Reject a call from another event loop now. put() would do so only after the wait.
                 producer._affinity.check_call()
                 await self._wait_for_space(partition)
@@ -125,7 +125,7 @@ class AsyncProducer:
             waiters.popleft()
         if not waiters or waiters[0].done():
             return
-        if self._bookkeeping.unacknowledged[partition] < self._bookkeeping.max_unacknowledged:
+        if self._bookkeeping.waiting[partition] < self._bookkeeping.most:
             waiters[0].set_result(None)
             return
         sender = self._producer._partition_senders.get((self._config.topic, partition))

@@ -50,12 +50,13 @@ class Bookkeeping:
         self.metrics = metrics or ClientMetrics()
         self.acknowledged = 0
         self._partitions = config.partitions
-        self.max_unacknowledged = config.buffer_size
+        #: The limit of unacknowledged records in each partition.
+        self.most = config.buffer_size
         self._counts_acks = str(enum_text(config.acks)) != "0"
         self._round_robin = 0
         self._sequences: dict[int, Iterator[int]] = defaultdict(partial(itertools.count, 1))
         #: The number of unacknowledged records of each partition.
-        self.unacknowledged: dict[int, int] = defaultdict(int)
+        self.waiting: dict[int, int] = defaultdict(int)
 
     def limit(self, partitions: int) -> None:
         """Use only partitions that the topic has."""
@@ -68,12 +69,12 @@ class Bookkeeping:
         """
         # This runs for every record, so it saves the calls of choose() and enter().
         partition = (fnv1a32(key) if key else self._round_robin) % self._partitions
-        if self.unacknowledged[partition] >= self.max_unacknowledged:
-            limit = self.max_unacknowledged
+        if self.waiting[partition] >= self.most:
+            limit = self.most
             raise BufferError(f"partition {partition} has {limit} records in its queue")
         if not key:
             self._round_robin += 1
-        self.unacknowledged[partition] += 1
+        self.waiting[partition] += 1
         self.metrics.increment("cursus.producer.messages.sent")
         return partition, next(self._sequences[partition])
 
@@ -86,16 +87,16 @@ class Bookkeeping:
 
     def enter(self, partition: int) -> int:
         """Count a record that joins the queue of a partition, and return its sequence number."""
-        self.unacknowledged[partition] += 1
+        self.waiting[partition] += 1
         return next(self._sequences[partition])
 
     def withdraw(self, partition: int) -> None:
         """Stop counting a record that was not queued, because its call has failed."""
-        self.unacknowledged[partition] -= 1
+        self.waiting[partition] -= 1
 
     def answered(self, _topic: str, partition: int, count: int, error: CursusError | None) -> None:
         """Count records that were acknowledged or have failed."""
-        self.unacknowledged[partition] -= count
+        self.waiting[partition] -= count
         if error is None and self._counts_acks:
             self.acknowledged += count
         outcome = "acked" if error is None else "failed"

@@ -7,18 +7,14 @@ checksum list of its backup fills nothing.
 Only offsets that the directory itself shows as lost are filled, and those that retention cannot
 have removed. So nothing comes back that the broker has removed on purpose.
 
-In identifiers, a ``copy`` is a backup, and ``plan`` the result of the startup check. ``rows`` are
-NumPy arrays of *extents*: runs of ``size`` records with consecutive offsets, in ``length`` bytes. A
-log's ``good`` extents are the trusted ones, its ``own`` segments those of the directory, and
-``reasons.bases`` the base offsets of all segments that have left any file. ``limits`` says that
-offsets below ``expired`` have expired, and those from ``kept`` on have not. It is ``off`` if there
-is no retention limit, and ``by_age`` if there is only one of age.
+``plan`` is the result of the startup check. An *extent* is a byte range of a segment whose records
+have consecutive offsets, and ``Extents`` is a NumPy array of them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -31,16 +27,27 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.plan import Plan
 from inspect_db.check.scrub_result import Scrub
-from inspect_db.salvage import extents
 from inspect_db.salvage.comparison import Comparison, find_first_difference, find_nearest_offsets
 from inspect_db.salvage.expiry import Expiry, find_expiry
-from inspect_db.salvage.extents import Extents
+from inspect_db.salvage.extents import (
+    NO_EXTENTS,
+    Extents,
+    continues_previous,
+    find_common_spans,
+)
 from inspect_db.salvage.frames import split_into_records
 from inspect_db.salvage.log import Log
 
 _END: Final = layout.MAX_OFFSET
-#: The reason for a refusal that would hold for every other backup too.
-MAY_HAVE_EXPIRED: Final = "retention may have removed them"
+_MAY_HAVE_EXPIRED: Final = "retention may have removed them"
+
+
+class _Refusal(NamedTuple):
+    """A range of offsets that a backup may not fill, with a message that says why."""
+
+    start: int
+    stop: int
+    message: str
 
 
 def fill_gaps(
@@ -53,44 +60,61 @@ def fill_gaps(
     """
     storage = log.plan.topics.topics.get(log.key[0])
     # If somebody has deleted or truncated the topic, what the backups have is only counted.
-    removed = storage is not None and storage.directory and storage.state != "live"
-    # The start, stop and description of each range that a backup may not fill.
-    refusals: list[tuple[int, int, str]] = []
+    is_topic_removed = storage is not None and storage.directory and storage.state != "live"
+    log_start = min(log.gap_classifier.segment_bases, default=None)
+    log_bytes = sum(segment.ref.size for segment in log.own_segments)
+    refusals: list[_Refusal] = []
     fillers = []
-    start, size = min(log.reasons.bases, default=None), sum(it.ref.size for it in log.own)
-    # Only a backup from after a compaction shows exactly which records that has kept.
-    markers = [item.path for item in log.files.files.markers]
-    for comparison in sorted(
-        comparisons, key=lambda it: not all(map(it.copy.evidence.get, markers))
-    ):
-        if backup_partition := comparison.copy.plan.partitions.get(log.key):
-            limits = find_expiry(
-                comparison.copy, log.key, log.definition, settings, start=start, size=size
+    for comparison in _prefer_compacted_backups(log, comparisons):
+        backup_partition = comparison.copy.plan.partitions.get(log.key)
+        if not backup_partition:
+            continue
+        backup_log = backup_partition.log
+        expiry = find_expiry(
+            comparison.copy, log.key, log.definition, settings, start=log_start, size=log_bytes
+        )
+        if not is_topic_removed and has_lost_head(log.plan, log.key, comparison, expiry):
+            log.rule_out_expiry(
+                max(backup_log.log_start, expiry.unexpired_from if expiry.has_only_age_limit else 0)
             )
-            if not removed and has_lost_head(log.plan, log.key, comparison, limits):
-                log.rule_out_expiry(
-                    max(backup_partition.log.log_start, limits.kept * limits.by_age)
-                )
-            if _list_lost_ranges(log) or may_have_more_records(
-                backup_partition.log, limits, start or 0, log.end
-            ):
-                fillers.append(_GapFiller(log, comparison, limits))
-                refusals += () if removed else fillers[-1].run()
+        may_have_more = may_have_more_records(backup_log, expiry, log_start or 0, log.end)
+        if _list_lost_ranges(log) or may_have_more:
+            filler = _GapFiller(log, comparison, expiry)
+            fillers.append(filler)
+            if not is_topic_removed:
+                filler.fill_log()
+                refusals += filler.refusals
     # Without a segment, the directory itself cannot show where its log began.
     first_unexpired = 0
-    if fillers and not (log.own or removed):
-        first_unexpired = max(item.find_first_unexpired() for item in fillers)
+    if fillers and not (log.own_segments or is_topic_removed):
+        first_unexpired = max(filler.find_first_unexpired() for filler in fillers)
         log.accept_expiry(first_unexpired)
-    log.unused = {item.name: item.count_unused(first_unexpired) for item in fillers}
-    if log.filled:
-        log.filled.sort(key=lambda item: item.first)
+    log.unused_backup_records = {
+        filler.backup_name: filler.count_unused(first_unexpired) for filler in fillers
+    }
+    if log.filled_ranges:
+        log.filled_ranges.sort(key=lambda item: item.first)
         log.forget_repaired_damage()
+    # A refusal is reported only if no other backup has filled its range.
     remaining_gaps = [*_list_lost_ranges(log), *_list_expired_ranges(log)] if refusals else []
-    log.unfilled += [
-        text
-        for start, stop, text in refusals
-        if any(a < stop and start < b for a, b in remaining_gaps)
-    ]
+    for refusal in refusals:
+        if any(start < refusal.stop and refusal.start < stop for start, stop in remaining_gaps):
+            log.fill_refusals.append(refusal.message)
+
+
+def _prefer_compacted_backups(log: Log, comparisons: Sequence[Comparison]) -> list[Comparison]:
+    """Put the backups from after the last compaction first. Only they show what it has kept."""
+    marker_paths = [marker.path for marker in log.files.files.markers]
+
+    def lacks_a_marker(comparison: Comparison) -> bool:
+        return not all(comparison.copy.evidence.get(path) for path in marker_paths)
+
+    return sorted(comparisons, key=lacks_a_marker)
+
+
+def is_about_expiry(refusal: str) -> bool:
+    """Does this refusal in a report blame retention? Then no other backup would help."""
+    return refusal.endswith(_MAY_HAVE_EXPIRED)
 
 
 def apply_scrub(log: Log, scrub: Scrub, comparisons: Sequence[Comparison]) -> None:
@@ -101,45 +125,55 @@ def apply_scrub(log: Log, scrub: Scrub, comparisons: Sequence[Comparison]) -> No
     key = log.key
     log.differences = [it for it in scrub.differences if (it.topic, it.partition) == key]
     log.lost_keys = [it for it in scrub.lost_keys if (it.topic, it.partition) == key]
-    for copy in (each.copy for each in comparisons):
-        differences = [item for item in log.differences if item.copy == copy.name]
-        restored = scrub.restored.get(key, {}).get(copy.name, [])
-        if not (differences or restored):
+    for backup in (comparison.copy for comparison in comparisons):
+        differences = [item for item in log.differences if item.copy == backup.name]
+        restored_offsets = scrub.restored.get(key, {}).get(backup.name, [])
+        if not (differences or restored_offsets):
             continue
-        backup_log, replaced = copy.log(key), [item.offset for item in differences if item.replaced]
-        log.replaced += log.find_records(replaced).values()
-        log.differing += backup_log.find_records(
-            [it.offset for it in differences if not it.replaced]
-        ).values()
-        if restored:
-            log.witnessed_end = max(log.witnessed_end, backup_log.after_last)
-        if replaced or restored:
-            log.filled += _group_ranges(log.take(backup_log, [*replaced, *restored]), copy.name)
-    log.filled.sort(key=lambda item: item.first)
+        backup_log = backup.read_log(key)
+        replaced_offsets = [item.offset for item in differences if item.replaced]
+        log.replaced_records += log.find_records(replaced_offsets).values()
+        unreplaced_offsets = [item.offset for item in differences if not item.replaced]
+        log.rejected_backup_records += backup_log.find_records(unreplaced_offsets).values()
+        if restored_offsets:
+            log.key_source_end = max(log.key_source_end, backup_log.trusted_end)
+        if replaced_offsets or restored_offsets:
+            log.filled_ranges += _group_ranges(
+                log.replace_from_backup(backup_log, [*replaced_offsets, *restored_offsets]),
+                backup.name,
+            )
+    log.filled_ranges.sort(key=lambda item: item.first)
 
 
-def has_lost_head(plan: Plan, key: PartitionKey, comparison: Comparison, limits: Expiry) -> bool:
+def has_lost_head(plan: Plan, key: PartitionKey, comparison: Comparison, expiry: Expiry) -> bool:
     """Does a backup show that the log once began earlier, although retention cannot be the reason?
 
     A limit of age counts only if the backup has kept its times. Otherwise it looks too young.
     """
-    partition, backup_log = plan.partitions.get(key), comparison.copy.plan.partitions[key].log
+    partition = plan.partitions.get(key)
+    backup_log = comparison.copy.plan.partitions[key].log
     # A ``.deleted`` segment shows that retention has run, whatever the configuration says today.
-    if partition is None or partition.log.deleted or not (limits.off or limits.by_age):
+    if partition is None or partition.log.deleted:
         return False
-    first = backup_log.log_start if limits.off else max(backup_log.log_start, limits.kept)
-    if first >= min(partition.log.log_start, backup_log.log_end):
+    if expiry.retention_is_off:
+        first_unexpired = backup_log.log_start
+    elif expiry.has_only_age_limit:
+        first_unexpired = max(backup_log.log_start, expiry.unexpired_from)
+    else:
+        return False
+    if first_unexpired >= min(partition.log.log_start, backup_log.log_end):
         return False
     # If all records of the backup are gone, no shared one is left to prove that the log is the
     # same.
-    related = comparison.relation(key[0]) in {"same", "unproven"}
-    return related and (limits.off or comparison.has_kept_times)
+    may_be_same_log = comparison.relation(key[0]) in {"same", "unproven"}
+    return may_be_same_log and (expiry.retention_is_off or comparison.has_kept_times)
 
 
-def may_have_more_records(backup_log: CheckedLog, limits: Expiry, start: int, end: int) -> bool:
+def may_have_more_records(backup_log: CheckedLog, expiry: Expiry, start: int, end: int) -> bool:
     """Can the log of a backup have records before ``start`` or from ``end`` on that still count?"""
-    earlier = max(limits.expired, backup_log.log_start) < min(start, backup_log.log_end)
-    return earlier or backup_log.damaged or backup_log.log_end > end
+    backup_start = max(expiry.expired_below, backup_log.log_start)
+    begins_earlier = backup_start < min(start, backup_log.log_end)
+    return begins_earlier or backup_log.damaged or backup_log.log_end > end
 
 
 def _list_expired_ranges(log: Log) -> list[tuple[int, int]]:
@@ -153,173 +187,206 @@ def _list_expired_ranges(log: Log) -> list[tuple[int, int]]:
 def _list_lost_ranges(log: Log) -> list[tuple[int, int]]:
     """The start and stop of each range without records. Damage at the end has an empty range."""
     spans = [(gap.first, gap.last + 1) for gap in log.gaps if gap.reason in {"damaged", "missing"}]
-    # Indexes and committed offsets can imply a later end. Item 1 is that offset.
-    end = max(log.end, log.implied_end()[1])
-    if not (log.reasons.bases or log.hwm):
+    # Indexes and committed offsets can imply a later end.
+    end = max(log.end, log.find_implied_end().offset)
+    if not (log.gap_classifier.segment_bases or log.hwm):
         end = _END  # no file shows how long the log was
-    if end > log.end or log.tail():
+    if end > log.end or log.find_damaged_tail():
         spans.append((log.end, end))
     merged: list[tuple[int, int]] = []
     for start, stop in spans:
-        # A range that begins where the previous one stops extends it.
-        merged.append((merged.pop()[0] if merged and merged[-1][1] == start else start, stop))
+        if merged:
+            previous_start, previous_stop = merged[-1]
+            if previous_stop == start:
+                merged[-1] = previous_start, stop
+                continue
+        merged.append((start, stop))
     return merged
 
 
 class _GapFiller:
     """Fills one log from one backup."""
 
-    def __init__(self, log: Log, comparison: Comparison, limits: Expiry) -> None:
-        self._log, self._comparison, self._limits = log, comparison, limits
-        self._backup, self.name = comparison.copy, comparison.copy.name
-        self._backup_log = self._backup.log(log.key)
-        self._shared = extents.find_common_spans(log.good, self._backup_log.good)
+    def __init__(self, log: Log, comparison: Comparison, expiry: Expiry) -> None:
+        self._log = log
+        self._comparison = comparison
+        self._expiry = expiry
+        self._backup, self.backup_name = comparison.copy, comparison.copy.name
+        self._backup_log = self._backup.read_log(log.key)
+        self._shared_spans = find_common_spans(
+            log.trusted_extents, self._backup_log.trusted_extents
+        )
+        self.refusals: list[_Refusal] = []
 
-    def run(self) -> Iterator[tuple[int, int, str]]:
-        """Fill the log. Yields the start, stop and description of each range that is refused."""
-        log, backup_log, name = self._log, self._backup_log, self.name
-        taken, compacted, first_unexpired = [], [], self._limits.kept
-        for start, lost_stop in (*_list_expired_ranges(log), *_list_lost_ranges(log)):
-            stop = max(lost_stop, self._find_tail_stop()) if lost_stop >= log.end else lost_stop
-            start = max(start, self._limits.expired)
-            if start >= stop:
-                continue
-            if start < first_unexpired and len(
-                backup_log.between(start, min(first_unexpired, stop))
-            ):
-                span = start, min(first_unexpired, stop)
-                yield *span, self._describe_refusal(*span, MAY_HAVE_EXPIRED)
-            rows = (
-                backup_log.between(max(start, first_unexpired), stop)
-                if first_unexpired < stop
-                else backup_log.good[:0]
-            )
-            if not len(rows):
-                continue
-            if objection := self._explain_mismatch(start, stop):
-                yield start, stop, self._describe_refusal(start, stop, objection)
-                continue
-            for number in np.unique(rows["segment"]).tolist():
-                if has_changed(
-                    self._backup.plan.findings, path := backup_log.segments[number].ref.path
-                ):
-                    wrong, rows = rows[rows["segment"] == number], rows[rows["segment"] != number]
-                    span = int(wrong["offset"][0]), int((wrong["offset"] + wrong["size"])[-1])
-                    yield (
-                        *span,
-                        self._describe_refusal(*span, f"{path} differs from the checksum list"),
-                    )
-            if not len(rows):
-                continue
-            taken.append(rows)
-            compacted += [
-                Gap(max(gap.first, start, first_unexpired), min(gap.last, stop - 1), "compacted")
-                for gap in backup_log.gaps
-                if gap.reason == "compacted"
-                and gap.first < stop
-                and gap.last >= max(start, first_unexpired)
-            ]
-        if taken:
-            rows, removed = self._without_compacted(np.concatenate(taken))
-            log.filled += _group_ranges(rows, name)
-            log.adopt(backup_log, rows, compacted + removed)
-        if backup_log.after_last > log.end and not self._explain_mismatch(log.end, _END):
-            log.longer[name] = backup_log.after_last
+    def fill_log(self) -> None:
+        """Add the backup's records to each gap of the log, or note why not in ``refusals``."""
+        log = self._log
+        extents_by_gap = []
+        compacted_gaps: list[Gap] = []
+        for start, stop in (*_list_expired_ranges(log), *_list_lost_ranges(log)):
+            if stop >= log.end:
+                stop = max(stop, self._find_tail_stop())
+            start = max(start, self._expiry.expired_below)
+            if start < stop and len(extents := self._select_usable_extents(start, stop)):
+                extents_by_gap.append(extents)
+                compacted_gaps += self._list_compacted_gaps(
+                    max(start, self._expiry.unexpired_from), stop
+                )
+        if extents_by_gap:
+            extents, superseded_gaps = self._drop_superseded_records(np.concatenate(extents_by_gap))
+            log.filled_ranges += _group_ranges(extents, self.backup_name)
+            log.add_backup_extents(self._backup_log, extents, compacted_gaps + superseded_gaps)
+        backup_end = self._backup_log.trusted_end
+        if backup_end > log.end and not self._explain_mismatch(log.end, _END):
+            log.longer_backup_ends[self.backup_name] = backup_end
+
+    def _select_usable_extents(self, start: int, stop: int) -> Extents:
+        """Return the backup's extents that may fill this range, and refuse the others."""
+        first_unexpired = self._expiry.unexpired_from
+        uncertain_stop = min(first_unexpired, stop)
+        if start < uncertain_stop and len(self._backup_log.slice_extents(start, uncertain_stop)):
+            self._refuse_range(start, uncertain_stop, _MAY_HAVE_EXPIRED)
+        if first_unexpired >= stop:
+            return NO_EXTENTS
+        extents = self._backup_log.slice_extents(max(start, first_unexpired), stop)
+        if len(extents) and (mismatch := self._explain_mismatch(start, stop)):
+            self._refuse_range(start, stop, mismatch)
+            return NO_EXTENTS
+        return self._drop_corrupt_segments(extents)
+
+    def _drop_corrupt_segments(self, extents: Extents) -> Extents:
+        """Refuse the extents of segments that differ from the backup's checksum list."""
+        for number in np.unique(extents["segment"]).tolist():
+            path = self._backup_log.segments[number].ref.path
+            if has_changed(self._backup.plan.findings, path):
+                corrupt = extents[extents["segment"] == number]
+                start = int(corrupt["offset"][0])
+                stop = int((corrupt["offset"] + corrupt["record_count"])[-1])
+                self._refuse_range(start, stop, f"{path} differs from the checksum list")
+                extents = extents[extents["segment"] != number]
+        return extents
+
+    def _list_compacted_gaps(self, start: int, stop: int) -> Iterator[Gap]:
+        """Yield the parts of this range that compaction had removed before the backup."""
+        for gap in self._backup_log.gaps:
+            if gap.reason == "compacted" and gap.first < stop and gap.last >= start:
+                yield Gap(max(gap.first, start), min(gap.last, stop - 1), "compacted")
 
     def find_first_unexpired(self) -> int:
         """Return the offset below which retention had removed the records in the backup, or 0."""
         ends = (gap.last + 1 for gap in self._backup_log.gaps if gap.reason == "expired")
-        stop = min(max(ends, default=0), self._limits.expired)
-        return 0 if not stop or self._limits.off or self._explain_mismatch(0, stop) else stop
+        stop = min(max(ends, default=0), self._expiry.expired_below)
+        if not stop or self._expiry.retention_is_off or self._explain_mismatch(0, stop):
+            return 0
+        return stop
 
-    def _describe_refusal(self, start: int, stop: int, reason: str) -> str:
-        offsets = spanned("offset", start, min(stop, self._backup_log.after_last) - 1)
-        return f"{self.name} does not fill {offsets}, because {reason}"
+    def _refuse_range(self, start: int, stop: int, reason: str) -> None:
+        offsets = spanned("offset", start, min(stop, self._backup_log.trusted_end) - 1)
+        message = f"{self.backup_name} does not fill {offsets}, because {reason}"
+        self.refusals.append(_Refusal(start, stop, message))
 
     def count_unused(self, first_unexpired: int) -> int:
         """Count the backup's records that the log is missing and the broker has not removed."""
-        log, count = self._log, 0
+        log = self._log
+        count = 0
         spans = [(gap.first, gap.last + 1) for gap in log.gaps if gap.reason != "compacted"]
         for start, stop in (*spans, (log.end, _END)):
-            if (start := max(start, self._limits.expired, first_unexpired)) < stop:
-                rows = self._backup_log.between(start, stop)
-                count += int((rows["size"] - rows["markers"]).sum())
+            if (start := max(start, self._expiry.expired_below, first_unexpired)) < stop:
+                extents = self._backup_log.slice_extents(start, stop)
+                count += int((extents["record_count"] - extents["marker_count"]).sum())
         return count
 
     def _find_tail_stop(self) -> int:
         """The offset after those records of the backup that fit into the damaged end of the log."""
-        tail = self._log.tail()
+        tail = self._log.find_damaged_tail()
         if tail is None or tail.start >= _END:
             return 0
-        rows = self._backup_log.between(tail.start, _END)
-        rows = rows[: np.searchsorted(np.cumsum(rows["length"]), tail.length) + 1]
-        rows = np.concatenate([rows[:-1], split_into_records(self._backup_log.segments, rows[-1:])])
+        extents = self._backup_log.slice_extents(tail.start, _END)
+        # Keep the extents up to the one that fills the damaged bytes, and split that one.
+        extents = extents[: np.searchsorted(np.cumsum(extents["length"]), tail.length) + 1]
+        extents = np.concatenate(
+            [extents[:-1], split_into_records(self._backup_log.segments, extents[-1:])]
+        )
         # After a hole in the backup, the sizes prove nothing.
-        joins = np.append(rows["offset"][:1] == tail.start, extents.follows(rows))
-        fits = np.logical_and.accumulate(joins) & (np.cumsum(rows["length"]) <= tail.length)
-        return tail.start + int(rows["size"][fits].sum())
+        is_consecutive = np.append(extents["offset"][:1] == tail.start, continues_previous(extents))
+        precedes_first_hole = np.logical_and.accumulate(is_consecutive)
+        fits = precedes_first_hole & (np.cumsum(extents["length"]) <= tail.length)
+        return tail.start + int(extents["record_count"][fits].sum())
 
     def _explain_mismatch(self, start: int, stop: int) -> str | None:
         """Return why the backup may hold another log in this range, or ``None``."""
-        log, topic = self._log, self._log.key[0]
+        log = self._log
+        topic = self._log.key[0]
         own_epoch, backup_epoch = self._comparison.epochs(topic)
         if own_epoch != backup_epoch:
             return f"its topic has lifecycle epoch {backup_epoch}, not {own_epoch}"
-        if log.good["estimated"].any() or self._backup_log.good["estimated"].any():
+        if (
+            log.trusted_extents["estimated"].any()
+            or self._backup_log.trusted_extents["estimated"].any()
+        ):
             return "the offsets of this format are unknown after a loss"
-        damaged = self._comparison.list_damaged_offsets(log.key)
-        offsets = [
+        damaged_offsets = self._comparison.list_damaged_offsets(log.key)
+        shared_neighbours = [
             offset
-            for offset in find_nearest_offsets(self._shared, start, stop)
-            if offset not in damaged
+            for offset in find_nearest_offsets(self._shared_spans, start, stop)
+            if offset not in damaged_offsets
         ]
-        if offsets and (other := find_first_difference(log, self._backup_log, offsets)) is not None:
-            return f"it has another record at offset {other}"
-        # Only a later record that both have shows that a range is from before they parted.
-        if self._backup.is_rotated or (offsets and offsets[-1] >= stop):
+        if shared_neighbours:
+            differing_offset = find_first_difference(log, self._backup_log, shared_neighbours)
+            if differing_offset is not None:
+                return f"it has another record at offset {differing_offset}"
+        # Only a later record that both have shows that a range is from before the logs diverged.
+        if self._backup.is_rotated or (shared_neighbours and shared_neighbours[-1] >= stop):
             return None
         if self._comparison.has_diverged:
             return "its history has continued differently"
-        if offsets:
+        if shared_neighbours:
             return None
         relation = self._comparison.relation(topic)
-        # A definition does not show whether a backup that has gone on has received other records.
-        # ``has_gone_on`` means that some log continues in the backup, after its end in the
-        # directory.
-        proven = self._comparison.shares_records(topic) or not self._comparison.has_gone_on
-        if relation == "same" and proven:
+        # An equal topic definition is no proof if the backup is ahead of the directory, because it
+        # may have received other records.
+        is_proven = self._comparison.shares_records(topic) or not self._comparison.has_gone_on
+        if relation == "same" and is_proven:
             return None
         if relation in {"same", "unproven"}:
             return "no record that both have shows that it is the same log"
         return "another partition has other records"
 
-    def _without_compacted(self, rows: Extents) -> tuple[Extents, list[Gap]]:
+    def _drop_superseded_records(self, extents: Extents) -> tuple[Extents, list[Gap]]:
         """Omit superseded records of segments that were compacted after the backup was made."""
         log, backup_log = self._log, self._backup_log
-        sizes = {it.ref.base: it.ref.size for it in backup_log.own if it.ref.gaps_allowed}
-        bases = np.array([0, *log.reasons.bases], np.uint64)
+        compacted_sizes_in_backup = {
+            it.ref.base: it.ref.size for it in backup_log.own_segments if it.ref.gaps_allowed
+        }
+        bases = np.array([0, *log.gap_classifier.segment_bases], np.uint64)
         # The ``number`` of a compaction marker is the size of the compacted segment.
-        compacted_bases = [
-            it.base or 0 for it in log.files.files.markers if sizes.get(it.base or 0) != it.number
+        bases_compacted_since = [
+            it.base or 0
+            for it in log.files.files.markers
+            if compacted_sizes_in_backup.get(it.base or 0) != it.number
         ]
-        row_bases = bases[np.searchsorted(bases, rows["offset"], "right") - 1]
-        affected = np.isin(row_bases, np.array(compacted_bases, np.uint64))
-        if log.files.internal or not affected.any():
-            return rows, []
-        singles = split_into_records(backup_log.segments, rows[affected])
-        keys = [record.key for _, record in backup_log.records(singles)]
-        latest = dict.fromkeys(keys, 0)
-        later = log.between(int(singles["offset"][0]), _END)
-        for source in (backup_log.records(rows), log.records(later)):
+        segment_bases = bases[np.searchsorted(bases, extents["offset"], "right") - 1]
+        is_affected = np.isin(segment_bases, np.array(bases_compacted_since, np.uint64))
+        if log.files.internal or not is_affected.any():
+            return extents, []
+        single_records = split_into_records(backup_log.segments, extents[is_affected])
+        keys = [record.key for _, record in backup_log.read_records(single_records)]
+        last_offset_by_key = dict.fromkeys(keys, 0)
+        later_extents = log.slice_extents(int(single_records["offset"][0]), _END)
+        for source in (backup_log.read_records(extents), log.read_records(later_extents)):
             for _, record in source:
-                if record.key in latest and _supersedes(record):
-                    latest[record.key] = max(latest[record.key], record.offset)
-        superseded = singles["offset"] < np.array([latest[key] for key in keys], np.uint64)
-        kept = np.concatenate([rows[~affected], singles[~superseded]])
-        removed = [
-            Gap(it.first, it.last, "compacted") for it in _group_ranges(singles[superseded], "")
+                if record.key in last_offset_by_key and _supersedes(record):
+                    last_offset_by_key[record.key] = max(
+                        last_offset_by_key[record.key], record.offset
+                    )
+        last_offsets = np.array([last_offset_by_key[key] for key in keys], np.uint64)
+        is_superseded = single_records["offset"] < last_offsets
+        surviving = np.concatenate([extents[~is_affected], single_records[~is_superseded]])
+        gaps = [
+            Gap(it.first, it.last, "compacted")
+            for it in _group_ranges(single_records[is_superseded], "")
         ]
-        return kept[np.argsort(kept["offset"], kind="stable")], removed
+        return surviving[np.argsort(surviving["offset"], kind="stable")], gaps
 
 
 def _supersedes(record: Record) -> bool:
@@ -327,15 +394,17 @@ def _supersedes(record: Record) -> bool:
     return bool(record.key) and not record.is_control and record.transaction_state != b"aborted"
 
 
-def _group_ranges(rows: Extents, origin: str) -> list[Filled]:
-    """Group ``rows`` into runs of consecutive offsets that come from the backup ``origin``."""
-    if not len(rows):
+def _group_ranges(extents: Extents, origin: str) -> list[Filled]:
+    """Group ``extents`` into runs of consecutive offsets that come from the backup ``origin``."""
+    if not len(extents):
         return []
-    rows = rows[np.unique(rows["offset"], return_index=True)[1]]
-    starts = np.flatnonzero(np.append(True, ~extents.follows(rows)))
-    sizes = np.add.reduceat(rows["size"].astype(np.int64), starts).tolist()
-    markers = np.add.reduceat(rows["markers"].astype(np.int64), starts).tolist()
+    extents = extents[np.unique(extents["offset"], return_index=True)[1]]
+    starts = np.flatnonzero(np.append(True, ~continues_previous(extents)))
+    sizes = np.add.reduceat(extents["record_count"].astype(np.int64), starts).tolist()
+    markers = np.add.reduceat(extents["marker_count"].astype(np.int64), starts).tolist()
     return [
         Filled(first, first + size - 1, size - count, origin)
-        for first, size, count in zip(rows["offset"][starts].tolist(), sizes, markers, strict=True)
+        for first, size, count in zip(
+            extents["offset"][starts].tolist(), sizes, markers, strict=True
+        )
     ]

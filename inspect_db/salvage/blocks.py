@@ -1,13 +1,11 @@
 """Read long runs of records as NumPy columns, without a Python call for each record.
 
 This is the fast path of ``partition``, which writes a salvage's JSON lines. It works on *extents*:
-byte ranges of a segment that hold consecutive offsets (see ``extents``). ``frames.read`` and
-``PartitionSalvage`` define the result, one record at a time. They also handle every extent that
+byte ranges of a segment that hold consecutive offsets (see ``extents``). ``frames.read_extents``
+and ``PartitionSalvage`` define the result, one record at a time. They also handle every extent that
 this module declines: short ones, and those in later formats.
 
-A ``row`` is one extent, with ``size`` records in ``length`` bytes, and ``rows`` an array of them.
-``log.good`` has the extents of trusted records. ``distinct()`` returns the different values of a
-column, and for each record its ``code``, the index of its value.
+A column's ``distinct()`` returns its different values, and for each record the index of its value.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ from cursus.formats.segment.columns import (
 )
 from cursus.formats.segment.text_column import Mask, TextColumn
 from inspect_db.salvage.extents import Extent, Extents
-from inspect_db.salvage.frames import Segment
+from inspect_db.salvage.frames import LENGTH_BYTES, Segment
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import Entry
 
@@ -43,134 +41,143 @@ MIN_COLUMN_RECORDS: Final = 64
 _EXTENTS_PER_GROUP: Final = 1000
 
 
-def read_sorted_columns(segment: Segment, row: Extent) -> RecordColumns | None:
+def read_sorted_columns(log: Log, extent: Extent) -> RecordColumns | None:
     """The records of an extent, ordered by offset, or ``None`` if they must be read one by one."""
-    if (columns := decode_columns(segment, row)) is None:
+    if (columns := decode_columns(log.segments[extent.segment], extent)) is None:
         return None
-    wanted = np.arange(row.size, dtype=np.uint64) + np.uint64(row.offset)
-    if not np.array_equal(columns.offset, wanted):
+    expected_offsets = np.arange(extent.record_count, dtype=np.uint64) + np.uint64(extent.offset)
+    if not np.array_equal(columns.offset, expected_offsets):
         columns = columns.rows(np.argsort(columns.offset))
-    return columns if np.array_equal(columns.offset, wanted) else None
+    return columns if np.array_equal(columns.offset, expected_offsets) else None
 
 
-def decode_columns(segment: Segment, row: Extent) -> RecordColumns | None:
+def decode_columns(segment: Segment, extent: Extent) -> RecordColumns | None:
     """Like :func:`read_sorted_columns`, but in the order of the file, and with any offsets."""
     with segment.evidence.open(segment.ref.path) as source:
-        buffer = bytearray(source.pread(row.length, row.position))
-    filled, topic, partition = len(buffer), os.fsencode(segment.ref.topic), segment.ref.partition
-    layout, prefix, min_frame_bytes = None, record_prefix(topic, partition), MIN_RECORD_BYTES
-    # Older formats have no magic after the 4-byte length. The first record shows their field
-    # layout.
-    if buffer[4:8] != MAGIC:
-        layouts = (
+        buffer = bytearray(source.pread(extent.length, extent.position))
+    bytes_read = len(buffer)
+    topic = os.fsencode(segment.ref.topic)
+    partition = segment.ref.partition
+    prefix = record_prefix(topic, partition)
+    min_frame_bytes = MIN_RECORD_BYTES
+    older_layout = None
+    if not buffer.startswith(MAGIC, LENGTH_BYTES):
+        # Older formats have no magic. The first record shows which fields they have.
+        candidates = (
             older_records.UNVERSIONED if segment.ref.number is None else older_records.NUMBERED
         )
-        first = bytes(buffer[4 : 4 + int.from_bytes(buffer[:4])])
-        if (decoded := older_records.decode(first, topic, partition, layouts)) is None:
+        first_length = int.from_bytes(buffer[:LENGTH_BYTES])
+        first_body = bytes(buffer[LENGTH_BYTES : LENGTH_BYTES + first_length])
+        if (decoded := older_records.decode(first_body, topic, partition, candidates)) is None:
             return None
-        layout, prefix, min_frame_bytes = decoded[0], prefix[4:], older_records.MIN_OLDER_BYTES
+        older_layout, _ = decoded
+        prefix = prefix.removeprefix(MAGIC)
+        min_frame_bytes = older_records.MIN_OLDER_BYTES
     buffer += bytes(PADDING_BYTES)
-    data, mean_frame_bytes = np.frombuffer(buffer, np.uint8), row.length // row.size
-    walked = walk(
+    data = np.frombuffer(buffer, np.uint8)
+    mean_frame_bytes = extent.length // extent.record_count
+    boundaries = walk(
         buffer,
         data,
-        filled,
+        bytes_read,
         record_prefix=prefix,
         frame_bytes=mean_frame_bytes,
         least=min_frame_bytes,
     )
-    starts = walked.starts
-    if len(starts) != row.size or walked.stop != row.length:
+    starts = boundaries.starts
+    if len(starts) != extent.record_count or boundaries.stop != extent.length:
         return None
-    frame_arguments = (data, starts, np.diff(starts, append=walked.stop), starts + row.position)
-    if layout is None:
-        columns, is_uniform = decode_frames(*frame_arguments, prefix)
-    else:
-        columns, is_uniform = decode_older(*frame_arguments, prefix, layout, row.offset), True
+    lengths = np.diff(starts, append=boundaries.stop)
+    file_positions = starts + extent.position
+    if older_layout is not None:
+        return decode_older(
+            data, starts, lengths, file_positions, prefix, older_layout, extent.offset
+        )
+    columns, is_uniform = decode_frames(data, starts, lengths, file_positions, prefix)
     return columns if is_uniform else None
 
 
-def group_extents(rows: Extents) -> Iterator[tuple[Extents, Extent | None]]:
+def group_extents(extents: Extents) -> Iterator[tuple[Extents, Extent | None]]:
     """Split the extents of a log into groups, and yield ``(group, long_extent)``.
 
     A long extent is a group by itself, and shares no offset with another extent. For a group of
     short extents, ``long_extent`` is ``None``.
     """
-    long_indexes = np.flatnonzero(rows["size"] >= MIN_COLUMN_RECORDS)
+    long_indexes = np.flatnonzero(extents["record_count"] >= MIN_COLUMN_RECORDS)
     # Copies of one offset must stay in one part. The other cuts only serve the progress bar.
-    offset_changes = np.flatnonzero(rows["offset"][1:] != rows["offset"][:-1]) + 1
-    for part in np.split(
-        rows,
-        np.unique(
-            np.r_[
-                long_indexes,
-                long_indexes + 1,
-                offset_changes[_EXTENTS_PER_GROUP::_EXTENTS_PER_GROUP],
-            ]
-        ),
-    ):
-        is_long = len(part) == 1 and part["size"][0] >= MIN_COLUMN_RECORDS
+    offset_changes = np.flatnonzero(extents["offset"][1:] != extents["offset"][:-1]) + 1
+    progress_cuts = offset_changes[_EXTENTS_PER_GROUP::_EXTENTS_PER_GROUP]
+    cuts = np.unique(np.concatenate([long_indexes, long_indexes + 1, progress_cuts]))
+    for part in np.split(extents, cuts):
+        is_long = len(part) == 1 and part["record_count"][0] >= MIN_COLUMN_RECORDS
         yield part, Extent._make(part[0].tolist()) if is_long else None
 
 
 def read_last_of_keys(log: Log) -> Iterator[tuple[Record, int]]:
-    """The good records, each with the number of records of its key that it stands for.
+    """Yield ``(record, count)``, for a caller that needs each key's last record and total count.
 
-    A long extent gives only the last record of each key, in the order in which the keys appear.
+    A long extent yields only the last record of each key, with the key's count in that extent.
+    Other extents yield every record, with a count of 1.
     """
-    for rows, row in group_extents(log.good):
-        is_non_transactional = row and not row.transactional
-        if not (
-            row
-            and is_non_transactional
-            and (columns := read_sorted_columns(log.segments[row.segment], row))
-        ):
-            yield from ((record, 1) for _, record in log.records(rows))
+    for extents, long_extent in group_extents(log.trusted_extents):
+        columns = None
+        if long_extent and not long_extent.transactional:
+            columns = read_sorted_columns(log, long_extent)
+        if not columns:
+            yield from ((record, 1) for _, record in log.read_records(extents))
             continue
-        _, codes = columns.key.distinct()
+        _, key_indexes = columns.key.distinct()
         # The first occurrence in the reversed column is the last record of a key.
-        _, from_end, counts = np.unique(codes[::-1], return_index=True, return_counts=True)
-        last = columns.rows(len(codes) - 1 - from_end)
-        yield from zip(last.records(), counts.tolist(), strict=True)
+        _, from_end, counts = np.unique(key_indexes[::-1], return_index=True, return_counts=True)
+        last_records = columns.rows(len(key_indexes) - 1 - from_end)
+        yield from zip(last_records.records(), counts.tolist(), strict=True)
 
 
-def transaction_entries(log: Log) -> Iterator[Entry]:
-    """The good markers and records of transactions, in the order that ``Decisions`` needs.
+def read_transaction_entries(log: Log) -> Iterator[Entry]:
+    """Yield ``((transactional ID, epoch), offset, marker)`` for transactions' records and markers.
 
-    The first record of a run may stand for the others, because the same marker follows them all.
+    Of consecutive records of one transaction, only the first may be yielded, because the same
+    marker decides them all. ``marker`` is empty for a record.
     """
-    for rows, row in group_extents(log.good[log.good["transactional"]]):
-        if row and (columns := read_sorted_columns(log.segments[row.segment], row)):
-            chosen = np.flatnonzero(in_transactions(columns) | columns.transaction_marker.present)
-            # ``heads`` are the first records of the runs, and a key is a transactional ID and
-            # epoch.
-            heads, keys = columns.transaction_runs(chosen)
-            kinds, codes = columns.transaction_marker.rows(chosen[heads]).distinct()
-            markers = map(kinds.__getitem__, codes.tolist())
-            yield from zip(keys, columns.offset[chosen[heads]].tolist(), markers, strict=True)
+    transactional = log.trusted_extents[log.trusted_extents["transactional"]]
+    for extents, long_extent in group_extents(transactional):
+        if long_extent and (columns := read_sorted_columns(log, long_extent)):
+            indexes = np.flatnonzero(
+                is_in_transaction(columns) | columns.transaction_marker.present
+            )
+            run_starts, transaction_keys = columns.transaction_runs(indexes)
+            kinds, kind_indexes = columns.transaction_marker.rows(indexes[run_starts]).distinct()
+            markers = map(kinds.__getitem__, kind_indexes.tolist())  # the kind of each marker
+            yield from zip(
+                transaction_keys, columns.offset[indexes[run_starts]].tolist(), markers, strict=True
+            )
         else:
             entries = [
                 ((it.transactional_id, it.epoch), it.offset, it.transaction_marker)
-                for _, it in log.records(rows)
+                for _, it in log.read_records(extents)
                 if it.transactional_id or it.transaction_state or it.transaction_marker
             ]
-            # Sort by offset, with markers first if an offset is repeated.
-            yield from sorted(entries, key=lambda entry: (entry[1], not entry[2]))
+            yield from sorted(entries, key=_by_offset_with_markers_first)
 
 
-def in_transactions(columns: RecordColumns) -> Mask:
+def _by_offset_with_markers_first(entry: Entry) -> tuple[int, bool]:
+    _, offset, marker = entry
+    return offset, not marker
+
+
+def is_in_transaction(columns: RecordColumns) -> Mask:
     """Mark the records that belong to a transaction."""
     return columns.transactional_id.present | columns.transaction_state.present
 
 
-def marker_offsets(log: Log, rows: Extents) -> NDArray[np.uint64]:
-    """The offsets of the markers in ``rows``, which are some of the good extents."""
+def read_marker_offsets(log: Log, extents: Extents) -> NDArray[np.uint64]:
+    """The offsets of the markers in ``extents``, which are some of the trusted extents."""
     arrays = [np.empty(0, np.uint64)]
-    for part, row in group_extents(rows[rows["markers"] > 0]):
-        if row and (columns := read_sorted_columns(log.segments[row.segment], row)):
+    for part, long_extent in group_extents(extents[extents["marker_count"] > 0]):
+        if long_extent and (columns := read_sorted_columns(log, long_extent)):
             arrays.append(columns.offset[columns.transaction_marker.present])
         else:
-            offsets = (it.offset for _, it in log.records(part) if it.transaction_marker)
+            offsets = (it.offset for _, it in log.read_records(part) if it.transaction_marker)
             arrays.append(np.fromiter(offsets, np.uint64))
     return np.concatenate(arrays)
 
@@ -205,13 +212,20 @@ def _to_json_values(column: TextColumn) -> list[jsonl.Data]:
 def find_highest_by_name(
     names: TextColumn, *numbers: NDArray[np.uint64] | NDArray[np.int64]
 ) -> Iterator[tuple[bytes, tuple[int, ...]]]:
-    """For each name, the highest tuple of ``numbers`` whose last number is not 0."""
-    chosen = np.flatnonzero(numbers[-1])
-    if not len(chosen):
+    """Yield the highest ``numbers`` for each name, such as a producer's epoch and sequence.
+
+    Records whose last number is 0 are ignored, because they have no sequence or version.
+    """
+    indexes = np.flatnonzero(numbers[-1])
+    if not len(indexes):
         return iter(())
-    distinct, codes = names.rows(chosen).distinct()
+    distinct_names, name_indexes = names.rows(indexes).distinct()
     # Sort by name and then by the numbers, and take the last record of each name.
-    order = np.lexsort([*(column[chosen] for column in reversed(numbers)), codes])
-    last = order[np.append(codes[order][1:] != codes[order][:-1], True)]
-    values = zip(*(column[chosen[last]].tolist() for column in numbers), strict=True)
-    return zip((distinct[code] for code in codes[last].tolist()), values, strict=True)
+    order = np.lexsort([*(column[indexes] for column in reversed(numbers)), name_indexes])
+    sorted_names = name_indexes[order]
+    is_last_of_name = np.append(sorted_names[1:] != sorted_names[:-1], True)
+    last = order[is_last_of_name]
+    values = zip(*(column[indexes[last]].tolist() for column in numbers), strict=True)
+    return zip(
+        (distinct_names[index] for index in name_indexes[last].tolist()), values, strict=True
+    )

@@ -25,7 +25,7 @@ from inspect_db import sources
 from inspect_db.check.judgement import open_and_check
 from inspect_db.check.renames import Rename, view_of_one_folder, with_rotated_logs
 from inspect_db.failure import Failure
-from inspect_db.salvage.definitions import declared_topics
+from inspect_db.salvage.definitions import read_declared_topics
 from inspect_db.salvage.log import Log
 
 
@@ -33,10 +33,12 @@ from inspect_db.salvage.log import Log
 class Backup:
     """A backup of the log directory, or of one of its topics. ``name`` is its absolute path.
 
-    ``evidence`` reads its files, and ``plan`` is the result of the startup check on them. A backup
-    without a ``source`` is inside the log directory. It is then the subdirectory ``folder``, read
-    under the name ``topic`` that its records have, or else the log directory itself with rotated
-    files in place of their logs.
+    ``evidence`` reads its files, and ``plan`` is the result of the startup check on them. There are
+    three kinds:
+
+    * one that the user has passed, which has a ``source``;
+    * a subdirectory ``folder`` of the log directory, which is a copy of ``topic``;
+    * the log directory itself, with rotated files in place of their logs, which has neither.
     """
 
     name: str
@@ -51,7 +53,7 @@ class Backup:
         """Is this a view of rotated files? The broker wrote them, so they share its history."""
         return self.source is None and self.folder is None
 
-    def log(self, key: PartitionKey) -> Log:
+    def read_log(self, key: PartitionKey) -> Log:
         """Locate the records of one of the backup's partitions."""
         return Log(self.evidence, self.plan, key, self.plan.manifest.by_name.get(key[0]))
 
@@ -88,10 +90,9 @@ def open_backups(
         backups = [Backup(*item) for item in stack.enter_context(with_rotated_logs(evidence, plan))]
         for path in dict.fromkeys(paths):
             source = stack.enter_context(sources.open_source(path))
-            backups.append(
-                Backup(source.name, *stack.enter_context(open_and_check(source.files())), source)
-            )
-            reject_interrupted_replace(source.name, backups[-1].plan)
+            backup_evidence, backup_plan = stack.enter_context(open_and_check(source.files()))
+            reject_interrupted_replace(source.name, backup_plan)
+            backups.append(Backup(source.name, backup_evidence, backup_plan, source))
         yield (*backups, *find_copied_topics(evidence, plan))
 
 
@@ -109,7 +110,7 @@ def find_copied_topics(evidence: Evidence, plan: Plan) -> Iterator[Backup]:
             and folder not in topic_by_folder
         ):
             topic_by_folder[folder] = topic_in(evidence, folder) or folder
-    declared = declared_topics(evidence, plan) if topic_by_folder else None
+    declared = read_declared_topics(evidence, plan) if topic_by_folder else None
     for folder, topic in sorted(topic_by_folder.items()):
         if folder in {topic, layout.INTERNAL_TOPIC, *(declared or ())}:
             continue
@@ -122,7 +123,7 @@ def find_copied_topics(evidence: Evidence, plan: Plan) -> Iterator[Backup]:
         # A damaged name in a few records does not make a copy.
         if all(it.detail.get("found_topic") != folder for it in view_plan.findings):
             yield Backup(
-                os.path.join(evidence.log_dir, folder), view, view_plan, None, folder, topic
+                os.path.join(evidence.log_dir, folder), view, view_plan, folder=folder, topic=topic
             )
 
 

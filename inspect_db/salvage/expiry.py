@@ -5,7 +5,7 @@ The salvage and the verdict ask this, so that they never bring back expired reco
 Retention removes a closed segment if its file is too old or the log is too large, and it never
 removes the active one. A backup that has not kept the times of its files looks younger than it is.
 
-``copy`` is the backup, and its ``plan`` the result of the startup check on it.
+A backup's ``plan`` is the result of the startup check on it.
 
 Source: docs/spec/segments.md, section 12.
 """
@@ -27,16 +27,15 @@ _HOUR_NS: Final = 3600 * 1_000_000_000
 
 
 class Expiry(NamedTuple):
-    """The offsets below ``expired`` have expired, and those from ``kept`` on have not.
+    """Which offsets have expired. The files cannot decide those between the two bounds.
 
-    The files cannot decide those in between. ``off`` means that the topic and the broker are known
-    to have no limit of age or size. ``by_age`` means that they are known to have one of age only.
+    The flags are true only if the settings of both the topic and the broker are known.
     """
 
-    expired: int
-    kept: int
-    off: bool = False
-    by_age: bool = False
+    expired_below: int
+    unexpired_from: int
+    retention_is_off: bool = False
+    has_only_age_limit: bool = False
 
 
 class _RetentionLimits(NamedTuple):
@@ -51,7 +50,7 @@ class _RetentionLimits(NamedTuple):
 
 
 def find_expiry(
-    copy: Backup,
+    backup: Backup,
     key: PartitionKey,
     definition: TopicDefinition | None,
     settings: Mapping[str, Any] | None,
@@ -67,33 +66,34 @@ def find_expiry(
     # Retention never removes the first segments of such a topic.
     if keeps_head(definition, internal=key[0] == layout.INTERNAL_TOPIC):
         return Expiry(0, 0)
-    backup_log = copy.plan.partitions[key].log
+    backup_log = backup.plan.partitions[key].log
     stop = layout.MAX_OFFSET if start is None else start
-    expired = min(backup_log.log_start, stop)
-    limits = _find_limits(copy.plan.manifest.by_name.get(key[0]), definition, settings)
+    expired_below = min(backup_log.log_start, stop)
+    limits = _find_limits(backup.plan.manifest.by_name.get(key[0]), definition, settings)
     if limits is None:
-        return Expiry(expired, stop)
+        return Expiry(expired_below, stop)
     # Retention never removes the active segment, so only a later one shows that it may have run.
-    may_have_run = start is not None
-    kept = stop if limits.size or (may_have_run and not limits.known) else 0
+    retention_may_have_run = start is not None
+    unexpired_from = stop if limits.size or (retention_may_have_run and not limits.known) else 0
     earlier_segments = [item.segment for item in backup_log.segments if item.segment.base < stop]
-    total = size + sum(segment.size for segment in earlier_segments)
+    remaining_bytes = size + sum(segment.size for segment in earlier_segments)
     for segment in earlier_segments:
         # ``following`` is the base offset of the next segment.
         end = min(segment.following or stop, stop)
-        is_too_old = _is_older(copy, segment.path, limits.hours)
+        is_too_old = _is_older(backup, segment.path, limits.hours)
         if is_too_old:
-            kept = max(kept, end)
+            unexpired_from = max(unexpired_from, end)
         # Even if the broker has appended to the backup's active segment, these records are too old.
-        if may_have_run and (is_too_old or 0 < limits.size < total):
-            expired = end
-        total -= segment.size
-    has_age_limit, has_no_size_limit = bool(limits.hours), limits.known and not limits.size
+        if retention_may_have_run and (is_too_old or 0 < limits.size < remaining_bytes):
+            expired_below = end
+        remaining_bytes -= segment.size
+    has_age_limit = bool(limits.hours)
+    has_no_size_limit = limits.known and not limits.size
     return Expiry(
-        expired,
-        max(kept, expired),
-        has_no_size_limit and not has_age_limit,
-        has_no_size_limit and has_age_limit,
+        expired_below=expired_below,
+        unexpired_from=max(unexpired_from, expired_below),
+        retention_is_off=has_no_size_limit and not has_age_limit,
+        has_only_age_limit=has_no_size_limit and has_age_limit,
     )
 
 
@@ -112,16 +112,16 @@ def _find_limits(
     size = broker_settings.get("log_retention_bytes", DEFAULTS.log_retention_bytes)
     is_set_by_topic = all(item.retention_hours and item.retention_bytes for item in policies)
     return _RetentionLimits(
-        _strictest(item.retention_hours or hours for item in policies),
-        _strictest(item.retention_bytes or size for item in policies),
+        _pick_strictest(item.retention_hours or hours for item in policies),
+        _pick_strictest(item.retention_bytes or size for item in policies),
         known=is_set_by_topic or settings is not None,
     )
 
 
-def _strictest(limits: Iterable[int]) -> int:
+def _pick_strictest(limits: Iterable[int]) -> int:
     return min((limit for limit in limits if limit > 0), default=0)
 
 
-def _is_older(copy: Backup, path: str, hours: int) -> bool:
-    entry = copy.evidence.get(path)
+def _is_older(backup: Backup, path: str, hours: int) -> bool:
+    entry = backup.evidence.get(path)
     return bool(hours and entry and time.time_ns() - entry.mtime_ns > hours * _HOUR_NS)

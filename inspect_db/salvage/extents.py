@@ -3,8 +3,8 @@
 The other salvage modules keep these descriptions in NumPy arrays, and query them here.
 
 An *extent* is a part of a segment that holds nothing but the records with the offsets ``offset`` to
-``offset + size - 1``, each of them once. In the logs of older releases, their order within the
-extent can be any. A record with a flaw is always an extent of its own.
+``offset + record_count - 1``, each of them once. In the logs of older releases, their order within
+the extent can be any. A record with a flaw is always an extent of its own.
 """
 
 from __future__ import annotations
@@ -17,26 +17,28 @@ from numpy.typing import NDArray
 
 
 class Extent(NamedTuple):
-    """One row of :data:`Extents`. ``size`` is in records, and ``length`` in bytes.
-
-    ``segment`` is the number of the file. ``estimated`` offsets give only the order of the records.
-    ``markers`` counts the transaction markers among the records. A ``repaired`` record has a wrong
-    length field. ``transactional`` means that a record of the extent may have transaction fields.
-    ``special`` means that one may have an aggregate version, the state ``aborted``, or a control
-    type without being a marker.
-    """
+    """One row of :data:`Extents`."""
 
     offset: int
-    size: int
+    record_count: int
+    #: The byte range in the file.
     position: int
     length: int
+    #: The index of the file among the segments of the log.
     segment: int
-    markers: int
+    #: How many of the records are transaction markers.
+    marker_count: int
+    #: The format stores no offsets and earlier records are lost, so only the order is known.
     estimated: bool
+    #: The record was read despite a wrong length field.
     repaired: bool
+    #: The record may be corrupt.
     doubtful: bool
+    #: A record may have transaction fields.
     transactional: bool
-    special: bool
+    #: A record may have an aggregate version, the state ``aborted``, or a control type without
+    #: being a marker. A restore can skip such records, so counting them is not enough.
+    needs_decoding: bool
 
 
 # The NumPy type of each field of ``Extent``, in order. ``?`` is a boolean.
@@ -53,156 +55,188 @@ _EXTENT_BYTES: Final = 1 << 20
 _MAX_REORDERING: Final = 64
 
 
-def last_offsets(rows: Extents) -> NDArray[np.uint64]:
+def get_last_offsets(extents: Extents) -> NDArray[np.uint64]:
     """The highest offset of each extent."""
-    return np.asarray(rows["offset"] + (rows["size"] - 1), np.uint64)
+    return np.asarray(extents["offset"] + (extents["record_count"] - 1), np.uint64)
 
 
-def with_data(rows: Extents) -> Extents:
+def drop_marker_only(extents: Extents) -> Extents:
     """The extents that have a record other than a transaction marker."""
-    return rows[rows["markers"] < rows["size"]]
+    return extents[extents["marker_count"] < extents["record_count"]]
 
 
-def follows(rows: Extents) -> Mask:
+def continues_previous(extents: Extents) -> Mask:
     """For each extent but the first: do its offsets continue those of the extent before it?"""
-    first, last = rows["offset"][1:], last_offsets(rows)[:-1]
+    first, last = extents["offset"][1:], get_last_offsets(extents)[:-1]
     mask: Mask = (first > last) & (first - last == 1)
     return mask
 
 
-def within(rows: Extents, start: int, stop: int) -> Mask:
+def begins_within(extents: Extents, start: int, stop: int) -> Mask:
     """Which extents begin at an offset from ``start`` up to ``stop``?"""
-    mask: Mask = (rows["offset"] >= start) & (rows["offset"] < stop)
+    mask: Mask = (extents["offset"] >= start) & (extents["offset"] < stop)
     return mask
 
 
-def holds(rows: Extents, offsets: NDArray[np.uint64]) -> Mask:
-    """For each offset: is it in one of the extents? ``rows`` are ordered by offset."""
-    if not len(rows):
+def covers_offsets(extents: Extents, offsets: NDArray[np.uint64]) -> Mask:
+    """For each offset: is it in one of the extents? ``extents`` are ordered by offset."""
+    if not len(extents):
         return np.zeros(len(offsets), np.bool_)
-    after = np.searchsorted(rows["offset"], offsets, "right")
-    mask: Mask = (after > 0) & (offsets <= last_offsets(rows)[after - 1])
+    next_index = np.searchsorted(extents["offset"], offsets, "right")
+    mask: Mask = (next_index > 0) & (offsets <= get_last_offsets(extents)[next_index - 1])
     return mask
 
 
-def have_any(rows: Extents, offsets: Sequence[int]) -> Mask:
+def has_any_offset(extents: Extents, offsets: Sequence[int]) -> Mask:
     """Which extents have one of these offsets?"""
-    wanted = np.sort(np.array(offsets, np.uint64))
-    after = np.searchsorted(wanted, last_offsets(rows), "right")
-    mask: Mask = np.searchsorted(wanted, rows["offset"]) < after
+    sorted_offsets = np.sort(np.array(offsets, np.uint64))
+    next_index = np.searchsorted(sorted_offsets, get_last_offsets(extents), "right")
+    mask: Mask = np.searchsorted(sorted_offsets, extents["offset"]) < next_index
     return mask
 
 
-def spans(rows: Extents) -> list[tuple[int, int]]:
-    """The start and stop of each run of consecutive offsets. ``rows`` are ordered by offset."""
-    if not len(rows):
+def list_offset_spans(extents: Extents) -> list[tuple[int, int]]:
+    """The start and stop of each run of consecutive offsets. ``extents`` are ordered by offset."""
+    if not len(extents):
         return []
-    first, last = rows["offset"], np.maximum.accumulate(last_offsets(rows))
-    cuts = (first[1:] > last[:-1]) & (first[1:] - last[:-1] > 1)
-    starts, ends = first[np.append(True, cuts)].tolist(), last[np.append(cuts, True)].tolist()
+    first = extents["offset"]
+    last = np.maximum.accumulate(get_last_offsets(extents))
+    precedes_gap = (first[1:] > last[:-1]) & (first[1:] - last[:-1] > 1)
+    starts = first[np.append(True, precedes_gap)].tolist()
+    ends = last[np.append(precedes_gap, True)].tolist()
     return [(start, end + 1) for start, end in zip(starts, ends, strict=True)]
 
 
 def find_common_spans(one: Extents, other: Extents) -> list[tuple[int, int]]:
     """The start and stop of each run of offsets that both have."""
-    shared_spans, one_spans, other_spans = [], spans(one), spans(other)
+    shared_spans = []
+    one_spans = list_offset_spans(one)
+    other_spans = list_offset_spans(other)
     while one_spans and other_spans:
-        start, stop = (
-            max(one_spans[-1][0], other_spans[-1][0]),
-            min(one_spans[-1][1], other_spans[-1][1]),
-        )
+        one_start, one_stop = one_spans[-1]
+        other_start, other_stop = other_spans[-1]
+        start = max(one_start, other_start)
+        stop = min(one_stop, other_stop)
         if start < stop:
             shared_spans.append((start, stop))
         # Going backwards, the span that starts later cannot overlap any other.
-        (one_spans if one_spans[-1][0] == start else other_spans).pop()
+        if one_start >= other_start:
+            one_spans.pop()
+        else:
+            other_spans.pop()
     return shared_spans[::-1]
 
 
-def overlapping(rows: Extents) -> Mask:
-    """Which extents share an offset with another one? ``rows`` are ordered by offset."""
-    mask, last = np.zeros(len(rows), np.bool_), last_offsets(rows)
-    mask[1:] = rows["offset"][1:] <= np.maximum.accumulate(last)[:-1]
-    mask[:-1] |= rows["offset"][1:] <= last[:-1]
+def overlaps_another(extents: Extents) -> Mask:
+    """Which extents share an offset with another one? ``extents`` are ordered by offset."""
+    mask = np.zeros(len(extents), np.bool_)
+    last = get_last_offsets(extents)
+    mask[1:] = extents["offset"][1:] <= np.maximum.accumulate(last)[:-1]
+    mask[:-1] |= extents["offset"][1:] <= last[:-1]
     return mask
 
 
-def merge_adjacent(rows: Extents, *, older: bool) -> Extents:
-    """Describe the same records with fewer extents. ``rows`` are in the order of their files.
+def merge_adjacent(extents: Extents, *, older_release: bool) -> Extents:
+    """Describe the same records with fewer extents. ``extents`` are in the order of their files.
 
-    In an ``older`` log, markers stay apart, so that :func:`find_suspect_offsets` checks each of
-    them.
+    In the log of an older release, markers stay apart, so that :func:`find_suspect_offsets` checks
+    each of them.
     """
-    if len(rows) < 2:
-        return rows
-    position, length = rows["position"], rows["length"]
-    mergeable = ~(rows["repaired"] | rows["doubtful"] | (older & (rows["markers"] > 0)))
-    # Element n of ``links`` is about the border after row n.
-    links = position[1:] == (position + length)[:-1]
-    links &= rows["segment"][1:] == rows["segment"][:-1]
-    links &= mergeable[1:] & mergeable[:-1] & (rows["estimated"][1:] == rows["estimated"][:-1])
-    in_order = follows(rows)
-    if older and not in_order.all():
-        links = _link_unordered(rows, links)
+    if len(extents) < 2:
+        return extents
+    position, length = extents["position"], extents["length"]
+    mergeable = ~(extents["repaired"] | extents["doubtful"])
+    if older_release:
+        mergeable &= extents["marker_count"] == 0
+    merges_with_next = position[1:] == (position + length)[:-1]
+    merges_with_next &= extents["segment"][1:] == extents["segment"][:-1]
+    merges_with_next &= extents["estimated"][1:] == extents["estimated"][:-1]
+    merges_with_next &= mergeable[1:] & mergeable[:-1]
+    in_order = continues_previous(extents)
+    if older_release and not in_order.all():
+        merges_with_next = _link_unordered(extents, merges_with_next)
     else:
-        links &= in_order & (position[1:] // _EXTENT_BYTES == position[:-1] // _EXTENT_BYTES)
-    starts = np.flatnonzero(np.append(True, ~links))
-    merged = rows[starts]
-    merged["offset"] = np.minimum.reduceat(rows["offset"], starts)
-    for name in ("transactional", "special"):
-        merged[name] = np.logical_or.reduceat(rows[name], starts)
-    for name in ("size", "length", "markers"):
-        merged[name] = np.add.reduceat(rows[name], starts)
+        file_chunk = position // _EXTENT_BYTES
+        merges_with_next &= in_order & (file_chunk[1:] == file_chunk[:-1])
+    starts = np.flatnonzero(np.append(True, ~merges_with_next))
+    merged = extents[starts]
+    merged["offset"] = np.minimum.reduceat(extents["offset"], starts)
+    for name in ("transactional", "needs_decoding"):
+        merged[name] = np.logical_or.reduceat(extents[name], starts)
+    for name in ("record_count", "length", "marker_count"):
+        merged[name] = np.add.reduceat(extents[name], starts)
     return merged
 
 
-def _link_unordered(rows: Extents, links: Mask) -> Mask:
+def _link_unordered(extents: Extents, merges_with_next: Mask) -> Mask:
     """Decide which neighbours of an unordered log can be merged.
 
     It finds the smallest groups of rows that sorting keeps in place, and merges only whole groups.
+    For example, the offsets 1, 0, 2, 4, 3 form the groups (1, 0), (2) and (4, 3).
     """
-    highest = np.maximum.accumulate(last_offsets(rows))
-    lowest = np.minimum.accumulate(rows["offset"][::-1])[::-1]
+    highest_so_far = np.maximum.accumulate(get_last_offsets(extents))
+    lowest_from_here = np.minimum.accumulate(extents["offset"][::-1])[::-1]
     # A group ends where all offsets so far are lower than all that follow.
-    cuts = highest[:-1] < lowest[1:]
-    links = links & follows(rows[np.argsort(rows["offset"], kind="stable")])
-    group = np.append(0, np.cumsum(cuts))
+    ends_group = highest_so_far[:-1] < lowest_from_here[1:]
+    by_offset = extents[np.argsort(extents["offset"], kind="stable")]
+    merges_with_next = merges_with_next & continues_previous(by_offset)
+    group_numbers = np.append(0, np.cumsum(ends_group))
     # A group is broken if it has a border inside that cannot be merged.
-    broken = np.zeros(group[-1] + 1, np.bool_)
-    broken[group[1:][~cuts & ~links]] = True
-    part = (rows["position"][np.append(True, cuts)] // _EXTENT_BYTES)[group]
-    whole = ~broken[group]
-    mask: Mask = links & whole[1:] & whole[:-1] & (part[1:] == part[:-1])
+    is_broken = np.zeros(group_numbers[-1] + 1, np.bool_)
+    is_broken[group_numbers[1:][~ends_group & ~merges_with_next]] = True
+    group_positions = extents["position"][np.append(True, ends_group)]
+    file_chunk = (group_positions // _EXTENT_BYTES)[group_numbers]
+    in_whole_group = ~is_broken[group_numbers]
+    mask: Mask = (
+        merges_with_next
+        & in_whole_group[1:]
+        & in_whole_group[:-1]
+        & (file_chunk[1:] == file_chunk[:-1])
+    )
     return mask
 
 
-def find_suspect_offsets(rows: Extents, start: int, end: int) -> Mask:
+def find_suspect_offsets(extents: Extents, start: int, end: int) -> Mask:
     """Mark the single records of an older release's log that may have a wrong offset.
 
-    Their place in the file says little, so they are compared with the whole log. ``rows`` are in
+    Their place in the file says little, so they are compared with the whole log. ``extents`` are in
     the order of its files. Other files show that it has the offsets from ``start`` up to ``end``.
     """
-    single: Mask = (rows["size"] == 1) & ~rows["estimated"]
-    if not single.any():
-        return single
-    offsets, order = rows["offset"], np.argsort(rows["offset"], kind="stable")
-    shared, trusted = np.empty(len(rows), np.bool_), ~single
-    shared[order] = overlapping(rows[order])
-    joins = follows(rows[order])
+    is_single: Mask = (extents["record_count"] == 1) & ~extents["estimated"]
+    if not is_single.any():
+        return is_single
+    offsets = extents["offset"]
+    order = np.argsort(extents["offset"], kind="stable")
+    repeats_offset = np.empty(len(extents), np.bool_)
+    is_trusted = ~is_single
+    repeats_offset[order] = overlaps_another(extents[order])
+    is_consecutive = continues_previous(extents[order])
     # A single record is trusted if its offset continues another extent, or is continued by one.
-    trusted[order] |= np.append(joins, False) | np.append(False, joins)
-    low = int(offsets[trusted].min(initial=start))
-    high = int(last_offsets(rows)[trusted].max(initial=max(start, end - 1)))
-    outside = (offsets < low) | (offsets > high)
-    # A killed broker loses the records that it would have written late: 1, 3, 5 and no more.
-    tail = len(rows)
-    while tail and offsets[tail - 1] > high:
-        tail -= 1
-    for row, offset in enumerate(offsets[tail:].tolist(), tail):
-        if not high < offset <= high + _MAX_REORDERING:
-            break
-        outside[row], high = False, offset
-    joins = follows(rows)
-    # These records continue both of their neighbours in the file.
-    in_place = np.append(joins, True) & np.append(offsets[0] == start, joins)
-    suspect: Mask = single & (outside | (shared & ~in_place))
+    is_trusted[order] |= np.append(is_consecutive, False) | np.append(False, is_consecutive)
+    lowest_trusted = int(offsets[is_trusted].min(initial=start))
+    highest_trusted = int(get_last_offsets(extents)[is_trusted].max(initial=max(start, end - 1)))
+    is_out_of_range = (offsets < lowest_trusted) | (offsets > highest_trusted)
+    is_out_of_range[_find_reordered_tail(offsets, highest_trusted)] = False
+    is_consecutive = continues_previous(extents)
+    # Of two records with one offset, trust the one that fits its neighbours in the file.
+    fits_previous = np.append(offsets[0] == start, is_consecutive)
+    fits_neighbours = fits_previous & np.append(is_consecutive, True)
+    suspect: Mask = is_single & (is_out_of_range | (repeats_offset & ~fits_neighbours))
     return suspect
+
+
+def _find_reordered_tail(offsets: NDArray[np.uint64], highest_trusted: int) -> slice:
+    """Find the last records of a log that rise above ``highest_trusted`` in small steps.
+
+    A killed broker loses the records that it would have written late, so a log can end 1, 3, 5.
+    """
+    start = len(offsets)
+    while start and offsets[start - 1] > highest_trusted:
+        start -= 1
+    stop = start
+    for offset in offsets[start:].tolist():
+        if not highest_trusted < offset <= highest_trusted + _MAX_REORDERING:
+            break
+        highest_trusted = offset
+        stop += 1
+    return slice(start, stop)

@@ -2,7 +2,7 @@
 
 ``directory`` and ``last_commits`` call this if the log directory has lost its own. The newest
 backup wins. ``plan`` is the result of the startup check on the directory, and each ``Comparison``
-relates the directory to one backup, its ``copy``.
+relates the directory to one backup.
 
 ``relation`` is ``same`` for one log, ``truncated`` if the backup is from before a truncation, and
 ``other`` or ``diverged`` if their records differ from the start or later. A definition's
@@ -37,39 +37,51 @@ class BackupDefinition(NamedTuple):
     """The settings of a topic, and where they come from."""
 
     definition: TopicDefinition
-    copy: Backup
+    backup: Backup
 
 
 def find_newer_definitions(
     plan: Plan,
-    own: Mapping[str, TopicDefinition],
+    own_definitions: Mapping[str, TopicDefinition],
     comparisons: Sequence[Comparison],
-    staged: Iterable[PartitionKey] = (),
+    journal_partitions: Iterable[PartitionKey] = (),
 ) -> Iterator[tuple[str, BackupDefinition]]:
     """The topics of the directory for which a backup has the only settings, or a higher revision.
 
-    The journal has records of the partitions in ``staged``, so they count even without a file.
+    The journal has records of the partitions in ``journal_partitions``, so they count even without
+    a file.
     """
-    keys = sorted({*plan.partitions, *staged}) if comparisons else ()
-    counts = {topic: partition + 1 for topic, partition in keys}
-    copies = [
+    if not comparisons:
+        return
+    partition_counts = {
+        topic: partition + 1 for topic, partition in sorted({*plan.partitions, *journal_partitions})
+    }
+    with_intact_manifest = [
         comparison
-        for comparison in newest_first(comparisons)
+        for comparison in sort_newest_first(comparisons)
         if not has_changed(comparison.copy.plan.findings, layout.MANIFEST)
     ]
-    for topic in sorted({*counts, *own} - {layout.INTERNAL_TOPIC}) if comparisons else ():
+    for topic in sorted({*partition_counts, *own_definitions} - {layout.INTERNAL_TOPIC}):
         candidates = [
-            comparison for comparison in copies if topic in comparison.copy.plan.manifest.by_name
+            comparison
+            for comparison in with_intact_manifest
+            if topic in comparison.copy.plan.manifest.by_name
         ]
-        if topic in own:
-            same = [comparison.copy for comparison in candidates if _is_same_log(comparison, topic)]
-            newer = [copy for copy in same if _revision(copy, topic) > own[topic].revision]
-            best = max(newer, key=partial(_revision, topic=topic), default=None)
+        if topic in own_definitions:
+            same_log_backups = [
+                comparison.copy for comparison in candidates if _is_same_log(comparison, topic)
+            ]
+            newer = [
+                backup
+                for backup in same_log_backups
+                if _get_revision(backup, topic) > own_definitions[topic].revision
+            ]
+            best = max(newer, key=partial(_get_revision, topic=topic), default=None)
         else:
             best = _pick_substitute(candidates, topic)
         if best is not None:
             definition = best.plan.manifest.by_name[topic]
-            count = max(definition.partitions, counts.get(topic, 0))
+            count = max(definition.partitions, partition_counts.get(topic, 0))
             yield topic, BackupDefinition(replace(definition, partitions=count), best)
 
 
@@ -82,19 +94,20 @@ def _pick_substitute(candidates: Sequence[Comparison], topic: str) -> Backup | N
     if not candidates:
         return None
     # The history comes before the times of the files, because ``cp -r`` resets them.
-    best, *others = (it.copy for it in sorted(candidates, key=partial(_is_foreign, topic=topic)))
-    for copy in others:
-        is_higher = _revision(copy, topic) > _revision(best, topic)
-        if is_higher and _is_same_log(Comparison(best.evidence, best.plan, copy), topic):
-            best = copy
+    same_history_first = sorted(candidates, key=partial(_has_other_history, topic=topic))
+    best, *others = (comparison.copy for comparison in same_history_first)
+    for backup in others:
+        is_higher = _get_revision(backup, topic) > _get_revision(best, topic)
+        if is_higher and _is_same_log(Comparison(best.evidence, best.plan, backup), topic):
+            best = backup
     return best
 
 
-def _revision(copy: Backup, topic: str) -> int:
-    return copy.plan.manifest.by_name[topic].revision
+def _get_revision(backup: Backup, topic: str) -> int:
+    return backup.plan.manifest.by_name[topic].revision
 
 
-def _is_foreign(comparison: Comparison, topic: str) -> bool:
+def _has_other_history(comparison: Comparison, topic: str) -> bool:
     """Is the backup's topic from another history, or from before a truncation?
 
     A recovery keeps a topic's records, so only ``__consumer_offsets`` shows that one has happened.
@@ -105,7 +118,7 @@ def _is_foreign(comparison: Comparison, topic: str) -> bool:
 
 def _is_same_log(comparison: Comparison, topic: str) -> bool:
     """May revisions be compared? They begin again after a recovery and after a deletion."""
-    if comparison.relation(topic) != "same" or _is_foreign(comparison, topic):
+    if comparison.relation(topic) != "same" or _has_other_history(comparison, topic):
         return False
     partitions = comparison.copy.plan.partitions
     has_records = any(partitions[key].log.record_count for key in comparison.keys.get(topic, ()))
@@ -113,54 +126,57 @@ def _is_same_log(comparison: Comparison, topic: str) -> bool:
     return has_records or not comparison.is_past
 
 
-def unknown_groups(
+def find_backup_only_groups(
     plan: Plan,
-    own: Sequence[SavedGroup],
+    own_groups: Sequence[SavedGroup],
     topics: Collection[str],
     comparisons: Sequence[Comparison],
 ) -> Iterator[tuple[Backup, SavedGroup]]:
     """The groups that read one of ``topics`` in a backup, unless a deletion is known."""
-    seen = {DEFAULT_GROUP, *(item.group for item in own)}
+    seen_names = {DEFAULT_GROUP, *(item.group for item in own_groups)}
     # A tombstone after damage is not replayed.
     readable = (row.decoded for row in plan.consumers.others if row.decoded is not None)
-    deleted = {
-        it.group: it.epoch for it in readable if it.type == TOMBSTONE
-    } | plan.consumers.deleted
-    for comparison in newest_first(comparisons):
+    deletion_epochs = {it.group: it.epoch for it in readable if it.type == TOMBSTONE}
+    deletion_epochs.update(plan.consumers.deleted)
+    for comparison in sort_newest_first(comparisons):
         backup_consumers = comparison.copy.plan.consumers
-        for group in definitions.replayed_groups(comparison.copy.plan):
-            alive = backup_consumers.groups[group.group].epoch > deleted.get(group.group, 0)
-            reads = any(topic_matches(group.topic, topic) for topic in topics)
-            if group.group not in seen and alive and reads:
+        for group in definitions.list_replayed_groups(comparison.copy.plan):
+            epoch = backup_consumers.groups[group.group].epoch
+            is_alive = epoch > deletion_epochs.get(group.group, 0)
+            reads_a_topic = any(topic_matches(group.topic, topic) for topic in topics)
+            if group.group not in seen_names and is_alive and reads_a_topic:
                 yield comparison.copy, group
-        seen.update(backup_consumers.groups, backup_consumers.deleted)
+        seen_names.update(backup_consumers.groups, backup_consumers.deleted)
 
 
 def find_backup_offsets(
     plan: Plan, doubted: Collection[str], comparisons: Sequence[Comparison]
 ) -> DatedPositions | None:
     """Return offsets for the ``doubted`` groups from the newest backup of the same logs."""
-    epochs = plan.consumers.highest_epochs
-    for comparison in newest_first(comparisons) if doubted else ():
+    if not doubted:
+        return None
+    latest_epochs = plan.consumers.highest_epochs
+    for comparison in sort_newest_first(comparisons):
         # Its groups have read on after the histories diverged, even in topics that are still equal.
         if comparison.has_diverged:
             continue
-        backup_plan, groups = comparison.copy.plan, []
+        backup_plan = comparison.copy.plan
         if backup_plan.release.age != "current" or definitions.doubt_about_offsets(backup_plan):
             continue
-        for group in definitions.replayed_groups(backup_plan):
-            name = group.group
-            if name in doubted and backup_plan.consumers.groups[name].epoch >= epochs.get(name, 0):
-                offsets = {
-                    topic: by_partition
-                    for topic, by_partition in _apply_journal_commits(
-                        plan, group, backup_plan.consumers.groups[name].epoch
-                    ).items()
-                    if any(by_partition.values())
-                    and topic in comparison.keys
-                    and comparison.relation(topic) == "same"
-                }
-                groups += [structs.replace(group, offsets=offsets)] * bool(offsets)
+        groups = []
+        for group in definitions.list_replayed_groups(backup_plan):
+            if group.group not in doubted:
+                continue
+            epoch = backup_plan.consumers.groups[group.group].epoch
+            if epoch < latest_epochs.get(group.group, 0):
+                continue  # the group was deleted after the backup
+            offsets = {}
+            for topic, by_partition in _apply_journal_commits(plan, group, epoch).items():
+                has_progress = any(by_partition.values()) and topic in comparison.keys
+                if has_progress and comparison.relation(topic) == "same":
+                    offsets[topic] = by_partition
+            if offsets:
+                groups.append(structs.replace(group, offsets=offsets))
         if groups:
             return DatedPositions(comparison.copy.name, comparison.copy.date, tuple(groups))
     return None
@@ -179,7 +195,7 @@ def _apply_journal_commits(plan: Plan, group: SavedGroup, epoch: int) -> dict[st
     return offsets
 
 
-def newest_first(comparisons: Sequence[Comparison]) -> list[Comparison]:
+def sort_newest_first(comparisons: Sequence[Comparison]) -> list[Comparison]:
     """Sort backups by age: by the length of ``__consumer_offsets``, or else by file times."""
     return sorted(comparisons, key=cmp_to_key(_compare_age), reverse=True)
 
@@ -187,14 +203,15 @@ def newest_first(comparisons: Sequence[Comparison]) -> list[Comparison]:
 def _compare_age(first: Comparison, second: Comparison) -> int:
     """Positive if the first backup is newer. Times come last, because ``cp -r`` resets them."""
     one, other = first.copy, second.copy
-    first_length, second_length = (
-        sum(
-            it.log.next_offset
-            for (topic, _), it in copy.plan.partitions.items()
-            if topic == layout.INTERNAL_TOPIC
-        )
-        for copy in (one, other)
-    )
+    length_difference = _sum_offsets_topic_ends(one) - _sum_offsets_topic_ends(other)
     relation = Comparison(one.evidence, one.plan, other).relation(layout.INTERNAL_TOPIC)
-    same = relation == "same" and first_length != second_length
-    return first_length - second_length if same else one.changed_ns - other.changed_ns
+    if relation == "same" and length_difference:
+        return length_difference
+    return one.changed_ns - other.changed_ns
+
+
+def _sum_offsets_topic_ends(backup: Backup) -> int:
+    partitions = backup.plan.partitions.items()
+    return sum(
+        it.log.next_offset for (topic, _), it in partitions if topic == layout.INTERNAL_TOPIC
+    )

@@ -19,15 +19,32 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.salvage_report import Gap, Reason
 from cursus.replay.losses import keeps_head
 from cursus.replay.survey.partition_files import PartitionListing
-from inspect_db.salvage.extents import Extents, last_offsets
+from inspect_db.salvage.extents import (
+    Extents,
+    get_last_offsets,
+)
 from inspect_db.salvage.frames import Segment
+
+
+def _can_head_expire(
+    segments: Sequence[Segment], definition: TopicDefinition | None, *, predates_manifests: bool
+) -> bool:
+    """Can retention have removed the offsets before the first segment?"""
+    refs = [segment.ref for segment in segments]
+    if predates_manifests:
+        # Segments named by a counter never expired, and a release that leaves .deleted files
+        # leaves all of them.
+        return bool(refs) and not any(ref.deleted or ref.number is not None for ref in refs)
+    if definition is None or all(ref.deleted for ref in refs):
+        return False
+    return not keeps_head(definition, internal=definition.name == layout.INTERNAL_TOPIC)
 
 
 class GapClassifier:
     """Finds the reason for a gap from the segment that should hold its offsets.
 
-    ``undefined`` is true if the release that wrote the log stored no definitions of topics. With
-    ``partial``, an archive has left files out, so a missing segment has not expired.
+    ``predates_manifests`` means that the release that wrote the log stored no topic definitions.
+    An incremental archive leaves files out, so a segment that it lacks has not expired.
     """
 
     def __init__(
@@ -36,61 +53,62 @@ class GapClassifier:
         files: PartitionListing,
         definition: TopicDefinition | None,
         *,
-        undefined: bool,
-        partial: bool,
+        predates_manifests: bool,
+        is_incremental_archive: bool,
     ) -> None:
-        self._live = {item.ref.base: item for item in segments if not item.ref.deleted}
+        self._live_segments = {item.ref.base: item for item in segments if not item.ref.deleted}
         #: The holes of each live segment, which are byte ranges without a readable record.
-        self._damaged = {base: sorted(item.holes()) for base, item in self._live.items()}
-        internal = definition is not None and definition.name == layout.INTERNAL_TOPIC
-        known = bool(self._live and definition)
-        #: Can retention have removed the offsets before the first segment?
-        self._expires = known and not keeps_head(definition, internal=internal)
-        if undefined:
-            # Numbered segments never expired, and a release that leaves .deleted files leaves all.
-            refs = [item.ref for item in segments]
-            self._expires = bool(refs) and not any(r.deleted or r.number is not None for r in refs)
-        self._expires &= not partial
+        self._holes_by_base = {
+            base: sorted(item.list_holes()) for base, item in self._live_segments.items()
+        }
+        self._head_can_expire = not is_incremental_archive and _can_head_expire(
+            segments, definition, predates_manifests=predates_manifests
+        )
         # Retention can leave a compaction marker behind, but only before the first segment.
-        first = min(self._live, default=0)
-        marked = {entry.base for entry in files.markers if entry.base and entry.base > first}
+        first_base = min(self._live_segments, default=0)
+        compacted_bases = {
+            entry.base for entry in files.markers if entry.base and entry.base > first_base
+        }
+        log_bases = {it.base for it in files.logs + files.deleted}
         #: The base offsets of segments whose log is gone, although other files of them remain.
-        self.vanished = {*files.indexes, *marked} - {it.base for it in files.logs + files.deleted}
-        self.bases = sorted({*self._live, *self.vanished})
+        self.vanished_bases = {*files.indexes, *compacted_bases} - log_bases
+        self.segment_bases = sorted({*self._live_segments, *self.vanished_bases})
 
-    def find_gaps(self, rows: Extents, end: int) -> Iterator[Gap]:
-        """The gaps from 0 up to ``end``. ``rows`` are ordered by offset.
+    def find_gaps(self, extents: Extents, end: int) -> Iterator[Gap]:
+        """The gaps from 0 up to ``end``. ``extents`` are ordered by offset.
 
         After estimated offsets, nobody knows which offsets the lost records had.
         """
-        if not len(rows):
+        if not len(extents):
             yield from self._explain_range(0, end)
             return
-        first, last, known = rows["offset"], last_offsets(rows), ~rows["estimated"]
+        first = extents["offset"]
+        last = get_last_offsets(extents)
+        has_exact_offsets = ~extents["estimated"]
         yield from self._explain_range(0, int(first[0]))
-        for row in np.flatnonzero((first[1:] - last[:-1] > 1) & known[:-1]).tolist():
-            yield from self._explain_range(int(last[row]) + 1, int(first[row + 1]))
-        if known[-1]:
+        for index in np.flatnonzero((first[1:] - last[:-1] > 1) & has_exact_offsets[:-1]).tolist():
+            yield from self._explain_range(int(last[index]) + 1, int(first[index + 1]))
+        if has_exact_offsets[-1]:
             yield from self._explain_range(int(last[-1]) + 1, end)
 
     def _explain_range(self, start: int, stop: int) -> Iterator[Gap]:
         """Split a range at the base offsets of segments, and yield each part with its reason."""
         while start < stop:
-            after = bisect_right(self.bases, start)
-            border = min([stop, *self.bases[after : after + 1]])
-            reason: Reason = "expired" if self._expires else "missing"
-            if after:
-                reason = self._find_reason(self.bases[after - 1], start)
+            next_index = bisect_right(self.segment_bases, start)
+            border = min([stop, *self.segment_bases[next_index : next_index + 1]])
+            reason: Reason = "expired" if self._head_can_expire else "missing"
+            if next_index:
+                reason = self._find_reason(self.segment_bases[next_index - 1], start)
             yield Gap(start, border - 1, reason)
             start = border
 
     def _find_reason(self, base: int, offset: int) -> Reason:
-        segment = self._live.get(base)
+        segment = self._live_segments.get(base)
         if segment is None:
             return "missing"
-        damaged = self._damaged[base]
-        after = bisect_right(damaged, offset, key=lambda span: span.start)
-        if after and offset < damaged[after - 1].stop:
-            return "later_release" if damaged[after - 1].later else "damaged"
+        holes = self._holes_by_base[base]
+        next_index = bisect_right(holes, offset, key=lambda hole: hole.start)
+        if next_index and offset < holes[next_index - 1].stop:
+            return "later_release" if holes[next_index - 1].is_later_format else "damaged"
         # ``gaps_allowed`` marks a compacted segment.
         return "compacted" if segment.ref.gaps_allowed else "missing"

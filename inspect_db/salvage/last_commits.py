@@ -9,10 +9,8 @@ First, no deletion of its group can be lost, or none of an older group of the sa
 backup has the same log, and knows of no later epoch of the group. Third, the manifest or a log of
 the topic was last written before the group's last record.
 
-``positions.lives`` has a ``GroupEpoch`` for each group: its last registration, with the last
-readable offsets. ``positions.withheld`` has the last commits that were rejected only because of a
-limit or of a backup's later commit. A *limit* is the highest offset of a partition that skips no
-record.
+An offset is *safe* if one of these cases holds, and otherwise *unproven*. A *limit* is the highest
+offset of a partition that skips no record. ``plan`` is the result of the startup check.
 """
 
 from __future__ import annotations
@@ -57,77 +55,107 @@ def find_fallback_offsets(
         return FallbackOffsets()
     from_backup = find_backup_offsets(plan, doubted, comparisons)
     safe = {item.group: item for item in (from_backup.groups if from_backup else ())}
-    # The groups whose fallback comes from the directory's own last readable commit.
-    readable = set()
-    for group in positions.withheld:
-        known = safe[group.group].offsets if group.group in safe else {}
-        merged = {
-            topic: _merge_highest(known.get(topic, {}), by_partition)
-            for topic, by_partition in group.offsets.items()
-        }
-        # The union differs if the withheld commit is ahead of the backup in any partition.
-        if known | merged != known:
-            safe[group.group] = structs.replace(group, offsets=known | merged)
-            readable.add(group.group)
-    proof, used = _EpochProof(evidence, plan, positions.lives, comparisons), []
-    unproven: dict[str, SavedGroup] = {}
-    for state in (item for item in positions.lives if item.group.group in doubted):
-        name, unproven_offsets = state.group.group, {}
-        if proof.has_later_epoch(state):
+    groups_with_own_commit = _add_rejected_commits(safe, positions.rejected_commits)
+    proof = _EpochProof(evidence, plan, positions.last_epochs, comparisons)
+    candidates = [
+        group_epoch for group_epoch in positions.last_epochs if group_epoch.group.group in doubted
+    ]
+    proven_epochs, unproven = _add_last_readable_commits(safe, candidates, proof)
+    groups_with_own_commit.update(group_epoch.group.group for group_epoch in proven_epochs)
+
+    safe_groups, unproven_groups = _apply_limits(safe, unproven, positions.limits)
+    if not safe_groups:
+        return FallbackOffsets(unproven=unproven_groups)
+    day = _format_day(max(it.last_seen for it in proven_epochs)) if proven_epochs else _UNDATED
+    origin = from_backup or DatedPositions(plan.log_dir, day, groups=())
+    names = tuple(item.group for item in safe_groups if item.group in groups_with_own_commit)
+    return FallbackOffsets(
+        safe=structs.replace(origin, groups=safe_groups, last_readable=names),
+        unproven=unproven_groups,
+    )
+
+
+def _add_rejected_commits(safe: dict[str, SavedGroup], commits: Iterable[SavedGroup]) -> set[str]:
+    """Raise ``safe`` to intact commits that only a limit or a backup's later commit has rejected.
+
+    Returns the names of the groups whose offsets have risen.
+    """
+    raised_groups = set()
+    for group in commits:
+        old_offsets = safe[group.group].offsets if group.group in safe else {}
+        new_offsets = dict(old_offsets)
+        for topic, offsets in group.offsets.items():
+            new_offsets[topic] = _merge_highest(old_offsets.get(topic, {}), offsets)
+        if new_offsets != old_offsets:
+            safe[group.group] = structs.replace(group, offsets=new_offsets)
+            raised_groups.add(group.group)
+    return raised_groups
+
+
+def _add_last_readable_commits(
+    safe: dict[str, SavedGroup], group_epochs: Iterable[GroupEpoch], proof: _EpochProof
+) -> tuple[list[GroupEpoch], dict[str, SavedGroup]]:
+    """Raise ``safe`` to the last readable commits that belong to their topic's present epoch.
+
+    Returns the group epochs that were used, and the unproven offsets by group name.
+    """
+    proven_epochs = []
+    unproven = {}
+    for group_epoch in group_epochs:
+        if proof.has_later_epoch(group_epoch):
             continue
-        for topic, offsets in state.group.offsets.items():
-            known = safe[name].offsets if name in safe else {}
-            highest = _merge_highest(known.get(topic, {}), offsets)
-            if not group_reads(state.group.topic, topic) or highest == known.get(topic, {}):
+        name = group_epoch.group.group
+        unproven_offsets = {}
+        for topic, offsets in group_epoch.group.offsets.items():
+            safe_offsets = safe[name].offsets if name in safe else {}
+            highest = _merge_highest(safe_offsets.get(topic, {}), offsets)
+            is_higher = highest != safe_offsets.get(topic, {})
+            if not (is_higher and group_reads(group_epoch.group.topic, topic)):
                 continue
-            if proof.is_in_present_epoch(state, topic):
-                safe[name] = structs.replace(state.group, offsets={**known, topic: highest})
-                used.append(state)
+            if proof.is_in_present_epoch(group_epoch, topic):
+                safe[name] = structs.replace(
+                    group_epoch.group, offsets={**safe_offsets, topic: highest}
+                )
+                proven_epochs.append(group_epoch)
             else:
                 unproven_offsets[topic] = highest
         if unproven_offsets:
-            unproven[name] = structs.replace(state.group, offsets=unproven_offsets)
-    groups, risky = _apply_limits(safe, unproven, positions.limits)
-    if not groups:
-        return FallbackOffsets(None, risky)
-    day = _format_day(max(it.last_seen for it in used)) if used else _UNDATED
-    dated = from_backup or DatedPositions(plan.log_dir, day, ())
-    readable.update(item.group.group for item in used)
-    names = tuple(item.group for item in groups if item.group in readable)
-    return FallbackOffsets(structs.replace(dated, groups=groups, last_readable=names), risky)
+            unproven[name] = structs.replace(group_epoch.group, offsets=unproven_offsets)
+    return proven_epochs, unproven
 
 
 def _apply_limits(
     safe: Mapping[str, SavedGroup], unproven: Mapping[str, SavedGroup], limits: Limits
 ) -> tuple[tuple[SavedGroup, ...], tuple[SavedGroup, ...]]:
     """Lower the safe offsets to every limit, and the unproven ones to the proven limits."""
-    proven = {key: limit for key, limit in limits.items() if limit.proven}
-    kept, risky = [], []
+    proven_limits = {key: limit for key, limit in limits.items() if limit.proven}
+    safe_groups, unproven_groups = [], []
     for name in sorted({*safe, *unproven}):
         group = safe.get(name) or structs.replace(unproven[name], offsets={})
         lowered = lower_offsets(group, limits)
-        more = unproven[name].offsets if name in unproven else {}
-        highest = lower_offsets(structs.replace(group, offsets=group.offsets | more), proven)
-        rest = {
+        unproven_offsets = unproven[name].offsets if name in unproven else {}
+        highest = lower_offsets(
+            structs.replace(group, offsets=group.offsets | unproven_offsets), proven_limits
+        )
+        beyond_safe = {
             topic: by_partition
             for topic, by_partition in highest.offsets.items()
             if any(by_partition.values()) and by_partition != lowered.offsets.get(topic)
         }
-        kept += [lowered] * any(lowered.offsets_by_partition().values())
-        risky += [structs.replace(group, offsets=rest)] * bool(rest)
-    return tuple(kept), tuple(risky)
+        if any(lowered.offsets_by_partition().values()):
+            safe_groups.append(lowered)
+        if beyond_safe:
+            unproven_groups.append(structs.replace(group, offsets=beyond_safe))
+    return tuple(safe_groups), tuple(unproven_groups)
 
 
-def _merge_highest(known: Mapping[int, int], more: Mapping[int, int]) -> dict[int, int]:
+def _merge_highest(first: Mapping[int, int], second: Mapping[int, int]) -> dict[int, int]:
     """Return the higher offset of each partition."""
-    return {
-        **known,
-        **{
-            partition: offset
-            for partition, offset in more.items()
-            if offset > known.get(partition, 0)
-        },
-    }
+    highest = dict(first)
+    for partition, offset in second.items():
+        if offset > first.get(partition, 0):
+            highest[partition] = offset
+    return highest
 
 
 def _format_day(timestamp: int) -> str:
@@ -141,7 +169,7 @@ class _EpochProof:
         self,
         evidence: Evidence,
         plan: Plan,
-        states: Sequence[GroupEpoch],
+        group_epochs: Sequence[GroupEpoch],
         comparisons: Sequence[Comparison],
     ) -> None:
         self._evidence, self._plan = evidence, plan
@@ -149,34 +177,44 @@ class _EpochProof:
             it for it in comparisons if not definitions.doubt_about_offsets(it.copy.plan)
         ]
         #: For each topic, the earliest registration of a group that provably still exists.
-        self._since: dict[str, int] = {}
-        for state in states:
-            if state.is_current and state.registered is not None:
-                topic = state.group.topic
-                self._since[topic] = min(state.registered, self._since.get(topic, state.registered))
-        self._last_write = max(
+        self._oldest_registration: dict[str, int] = {}
+        for group_epoch in group_epochs:
+            if group_epoch.is_current and group_epoch.registered is not None:
+                topic = group_epoch.group.topic
+                self._oldest_registration[topic] = min(
+                    group_epoch.registered,
+                    self._oldest_registration.get(topic, group_epoch.registered),
+                )
+        self._offsets_topic_mtime_ns = max(
             self._list_precise_times(self._list_log_paths(layout.INTERNAL_TOPIC)), default=0
         )
 
-    def has_later_epoch(self, state: GroupEpoch) -> bool:
+    def has_later_epoch(self, group_epoch: GroupEpoch) -> bool:
         """Does a backup of the same history have the deletion that the directory has lost?"""
         foreign = {"other", "diverged"}
-        same = (it for it in self._backups if it.relation(layout.INTERNAL_TOPIC) not in foreign)
-        return any(_shows_epoch_ended(comparison, state) for comparison in same)
+        matching_backups = (
+            it for it in self._backups if it.relation(layout.INTERNAL_TOPIC) not in foreign
+        )
+        return any(_shows_epoch_ended(comparison, group_epoch) for comparison in matching_backups)
 
-    def is_in_present_epoch(self, state: GroupEpoch, topic: str) -> bool:
+    def is_in_present_epoch(self, group_epoch: GroupEpoch, topic: str) -> bool:
         """Is it certain that the topic was not truncated or created again after the commit?"""
-        if state.is_current or self._since.get(topic, state.last_seen) < state.last_seen:
-            return True
-        return self._is_confirmed_by_backup(state, topic) or self._is_unchanged_since(
-            state.last_seen, topic
+        last_seen = group_epoch.last_seen
+        has_older_live_group = self._oldest_registration.get(topic, last_seen) < last_seen
+        return (
+            group_epoch.is_current
+            or has_older_live_group
+            or self._is_confirmed_by_backup(group_epoch, topic)
+            or self._is_unchanged_since(last_seen, topic)
         )
 
-    def _is_confirmed_by_backup(self, state: GroupEpoch, topic: str) -> bool:
-        same = (it for it in self._backups if topic in it.keys and it.relation(topic) == "same")
+    def _is_confirmed_by_backup(self, group_epoch: GroupEpoch, topic: str) -> bool:
+        matching_backups = (
+            it for it in self._backups if topic in it.keys and it.relation(topic) == "same"
+        )
         return any(
-            comparison.shares_records(topic) and not _shows_epoch_ended(comparison, state)
-            for comparison in same
+            comparison.shares_records(topic) and not _shows_epoch_ended(comparison, group_epoch)
+            for comparison in matching_backups
         )
 
     def _is_unchanged_since(self, timestamp: int, topic: str) -> bool:
@@ -184,12 +222,16 @@ class _EpochProof:
 
         A truncation or a creation writes the manifest, and begins new logs.
         """
-        stale = any(item.code in codes_with(Trait.STALE_MANIFEST) for item in self._plan.findings)
-        paths = [*self._list_log_paths(topic), *[layout.MANIFEST] * (not stale)]
+        is_manifest_stale = any(
+            item.code in codes_with(Trait.STALE_MANIFEST) for item in self._plan.findings
+        )
+        paths = list(self._list_log_paths(topic))
+        if not is_manifest_stale:
+            paths.append(layout.MANIFEST)
         commit_ns = timestamp - timestamps.from_unix_ns(0)
         # Times that were set by hand, or come from another clock, can be before the commit itself.
-        credible = self._last_write + _TICK_NS >= commit_ns
-        return credible and any(
+        are_times_credible = self._offsets_topic_mtime_ns + _TICK_NS >= commit_ns
+        return are_times_credible and any(
             time + _TICK_NS < commit_ns for time in self._list_precise_times(paths)
         )
 
@@ -206,9 +248,8 @@ class _EpochProof:
         return (entry.mtime_ns for entry in entries if entry.mtime_ns % _SECOND_NS)
 
 
-def _shows_epoch_ended(comparison: Comparison, state: GroupEpoch) -> bool:
+def _shows_epoch_ended(comparison: Comparison, group_epoch: GroupEpoch) -> bool:
     """Does the backup show that this epoch of the group has ended?"""
-    backup_consumers, name = comparison.copy.plan.consumers, state.group.group
-    return backup_consumers.highest_epochs.get(name, 0) > state.epoch or (
-        backup_consumers.deleted.get(name, 0) >= state.epoch
-    )
+    backup_consumers, name = comparison.copy.plan.consumers, group_epoch.group.group
+    has_registered_again = backup_consumers.highest_epochs.get(name, 0) > group_epoch.epoch
+    return has_registered_again or backup_consumers.deleted.get(name, 0) >= group_epoch.epoch

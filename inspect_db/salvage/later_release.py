@@ -39,7 +39,8 @@ def is_decoded(item: Finding, plan: Plan) -> bool:
 
 def list_unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | None]]:
     """Yield each reason why records may be elsewhere, with its topic and partition if any."""
-    unknown_paths, is_cluster = [], False
+    unknown_paths = []
+    is_cluster = False
     for entry in evidence.entries:
         is_cluster |= entry.kind in _CLUSTER
         if entry.kind is FileKind.BOOTSTRAP_PENDING:
@@ -48,7 +49,8 @@ def list_unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | N
         elif entry.kind is FileKind.COMPACTED_RANGE:
             yield f"{entry.path}: a compaction is unfinished", entry.topic, entry.partition
         elif entry.kind is FileKind.UNKNOWN and entry.type != "directory":
-            first, name = entry.path.partition("/")[0], entry.path.rpartition("/")[2]
+            first = entry.path.partition("/")[0]
+            name = entry.path.rpartition("/")[2]
             is_ignored = layout.is_litter(first, directory=True)
             if not (is_ignored or layout.is_litter(name, directory=False)) and entry.size:
                 unknown_paths.append(entry.path)

@@ -36,13 +36,13 @@ _REASONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Leftover:
-    """One thing that only the backup ``copy`` has. ``text`` continues the words "BACKUP has".
+    """One thing that only ``backup`` has. ``text`` continues the words "BACKUP has".
 
     ``deliberate`` means that a deletion, a truncation or retention explains it, so nothing is lost.
     """
 
     kind: Kind
-    copy: Backup
+    backup: Backup
     topic: str
     text: str
     deliberate: bool
@@ -54,7 +54,7 @@ class Leftover:
     precedes_log: bool = False
 
     def __str__(self) -> str:
-        return f"{self.copy.label} has {self.text}"
+        return f"{self.backup.label} has {self.text}"
 
 
 def describe_topic(
@@ -71,57 +71,68 @@ def describe_topic(
     if the directory does not have the topic. Another of the ``comparisons`` can show that the topic
     is the same log.
     """
-    copy, keys = comparison.copy, comparison.keys[topic]
-    storage = copy.plan.topics.topics.get(topic)
+    backup = comparison.copy
+    keys = comparison.keys[topic]
+    storage = backup.plan.topics.topics.get(topic)
     if topic == layout.INTERNAL_TOPIC or (storage and storage.state != "live"):
         return
     if count_unused is None:
-        count = readable_records(copy.plan, keys)
+        count = readable_records(backup.plan, keys)
         text = f'the topic "{topic}" with {counted(count, "record")}, which the directory lacks'
-        # ``is_past``: the backup can be an earlier state, so the topic was deleted on purpose.
-        yield Leftover("absent", copy, topic, text, comparison.is_past, count)
+        # If the backup can be an earlier state, the topic was deleted on purpose.
+        yield Leftover("absent", backup, topic, text, deliberate=comparison.is_past, records=count)
         return
     relation = comparison.relation(topic)
-    if relation == "unproven" and any(_continues_backup(it, copy, topic) for it in comparisons):
+    if relation == "unproven" and any(_continues_backup(it, backup, topic) for it in comparisons):
         relation = "same"
     count = (
-        sum(map(count_unused, keys)) if relation == "same" else readable_records(copy.plan, keys)
+        sum(map(count_unused, keys)) if relation == "same" else readable_records(backup.plan, keys)
     )
     if count:
         text = f'{counted(count, "record")} of "{topic}", {_REASONS[relation]}'
         # A longer backup is a problem of its partition, and an undecided expiry only a note.
         deliberate = relation == "same" or comparison.is_past
-        kind, expired = _KINDS.get(relation, "other_history"), may_have_expired
-        precedes = (
-            comparison.begins_earlier(topic)
-            and relation == "unproven"
-            and comparison.has_moved_past(topic)
+        begins_earlier = comparison.begins_earlier(topic)
+        precedes_log = (
+            begins_earlier and relation == "unproven" and comparison.has_moved_past(topic)
         )
-        expired &= relation == "same"
-        yield Leftover(kind, copy, topic, text, deliberate, count, None, expired, precedes)
+        yield Leftover(
+            kind=_KINDS.get(relation, "other_history"),
+            backup=backup,
+            topic=topic,
+            text=text,
+            deliberate=deliberate,
+            records=count,
+            may_have_expired=may_have_expired and relation == "same",
+            precedes_log=precedes_log,
+        )
 
 
 def _continues_backup(newer: Comparison, older: Backup, topic: str) -> bool:
     """Is a topic of ``newer`` the directory's log, and does it continue that of ``older``?"""
     if newer.copy is older or topic not in newer.keys or newer.relation(topic) != "same":
         return False
-    link = Comparison(newer.copy.evidence, newer.copy.plan, older)
+    between_backups = Comparison(newer.copy.evidence, newer.copy.plan, older)
     newer_partitions, older_partitions = newer.copy.plan.partitions, older.plan.partitions
-    keys = link.keys[topic]
-    behind = all(
+    keys = between_backups.keys[topic]
+    is_older_behind = all(
         it in newer_partitions
         and older_partitions[it].log.log_end <= newer_partitions[it].log.log_end
         for it in keys
     )
-    return behind and link.relation(topic) == "same" and link.shares_records(topic)
+    return (
+        is_older_behind
+        and between_backups.relation(topic) == "same"
+        and between_backups.shares_records(topic)
+    )
 
 
-def describe_settings(copy: Backup, topic: str) -> Leftover:
+def describe_settings(backup: Backup, topic: str) -> Leftover:
     """Describe topic settings with a higher revision than those of the directory."""
-    return Leftover("settings", copy, topic, f'newer settings of "{topic}"', deliberate=False)
+    return Leftover("settings", backup, topic, f'newer settings of "{topic}"', deliberate=False)
 
 
-def describe_group(copy: Backup, group: SavedGroup) -> Leftover:
+def describe_group(backup: Backup, group: SavedGroup) -> Leftover:
     """Describe a group of which the directory knows nothing, not even a deletion."""
     text = f'the group "{group.group}", which the directory lacks'
-    return Leftover("group", copy, group.topic, text, deliberate=False, group=group.group)
+    return Leftover("group", backup, group.topic, text, deliberate=False, group=group.group)

@@ -5,7 +5,7 @@ writes them all. Records are not kept in memory. They are described by *extents*
 ranges of a segment with consecutive offsets. A *hole* is a byte range without a readable record,
 and a *gap* is a range of offsets without one.
 
-``rows`` are NumPy arrays of extents. ``evidence`` reads the directory's files, and ``plan`` is the
+``Extents`` is a NumPy array. ``evidence`` reads the directory's files, and ``plan`` is the
 result of the startup check on them. A *deleted* segment is one that retention has renamed but not
 yet removed.
 """
@@ -28,135 +28,161 @@ from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import PartitionListing, survey_partition
-from inspect_db.salvage import extents
-from inspect_db.salvage.extents import EXTENT_DTYPE, NO_EXTENTS, Extent, Extents
-from inspect_db.salvage.frames import Hole, Segment, read, split_into_records
+from inspect_db.salvage.extents import (
+    EXTENT_DTYPE,
+    NO_EXTENTS,
+    Extent,
+    Extents,
+    begins_within,
+    covers_offsets,
+    drop_marker_only,
+    find_suspect_offsets,
+    get_last_offsets,
+    has_any_offset,
+    merge_adjacent,
+    overlaps_another,
+)
+from inspect_db.salvage.frames import Hole, Segment, read_extents, split_into_records
 from inspect_db.salvage.gaps import GapClassifier
-from inspect_db.salvage.problems import KnownEnd, has_no_manifest, list_known_ends
+from inspect_db.salvage.problems import KnownEnd, list_known_ends, predates_manifests
 
 
 class Log:
     """Where the records of one partition are.
 
-    ``good`` has the extents of trusted records, ordered by offset, and ``doubtful`` those of
-    possibly corrupt records. ``end`` is the log end offset, and ``gaps`` explains each offset below
-    it that has no record. ``older`` means that an older release wrote the log.
-
-    ``own`` are the segments of the directory, and ``segments`` continues with those of backups.
-    ``filled`` has the ranges that come from backups, ``unfilled`` says why a backup was not used,
-    and ``longer`` has the end of each backup that continues after ``end``. ``repaired`` are the
-    holes whose records all come from backups.
+    ``trusted_extents`` are ordered by offset, and ``doubtful_extents`` may be corrupt. ``end`` is
+    the log end offset, and ``gaps`` explains each offset below it that has no record.
     """
 
     def __init__(
         self, evidence: Evidence, plan: Plan, key: PartitionKey, definition: TopicDefinition | None
     ) -> None:
-        self.evidence, self.plan, self.key, self.definition = evidence, plan, key, definition
-        storage, checked = plan.topics.topics.get(key[0]), plan.partitions.get(key)
-        listing = (storage.partitions.get(key[1]) if storage else None) or PartitionListing()
-        internal = key[0] == layout.INTERNAL_TOPIC
-        self.files = survey_partition(evidence, *key, listing, internal=internal)
-        self.older = bool(checked and checked.log.layouts)
+        self.evidence = evidence
+        self.plan = plan
+        self.key = key
+        self.definition = definition
+        topic, partition = key
+        storage = plan.topics.topics.get(topic)
+        listing = (storage.partitions.get(partition) if storage else None) or PartitionListing()
+        internal = topic == layout.INTERNAL_TOPIC
+        self.files = survey_partition(evidence, topic, partition, listing, internal=internal)
+        startup_log = plan.partitions[key].log if key in plan.partitions else None
+        self.is_older_release = bool(startup_log and startup_log.layouts)
         self.hwm = self._read_high_watermark()
-        scans = (*checked.log.segments, *checked.log.deleted) if checked else ()
-        known = {scan.segment: scan for scan in scans}
-        self.own = [
+        scans = (*startup_log.segments, *startup_log.deleted) if startup_log else ()
+        startup_scans = {scan.segment: scan for scan in scans}
+        self.own_segments = [
             Segment(
-                evidence, item.ref, number, self.hwm, older=self.older, known=known.get(item.ref)
+                evidence,
+                item.ref,
+                number,
+                self.hwm,
+                older_release=self.is_older_release,
+                startup_scan=startup_scans.get(item.ref),
             )
             for number, item in enumerate(self.files.segments)
         ]
-        self.segments = list(self.own)
-        rows = np.concatenate([self._collect_extents(deleted=deleted) for deleted in (False, True)])
-        self.doubtful = rows[rows["doubtful"]]
-        self.good = self._sort_by_offset(rows[~rows["doubtful"]])
-        self.filled: list[Filled] = []
-        self.unfilled: list[str] = []
-        self.repaired: set[Hole] = set()
-        self.longer: dict[str, int] = {}
+        #: The directory's own segments, followed by those of backups.
+        self.segments = list(self.own_segments)
+        extents = np.concatenate(
+            [self._collect_extents(deleted=deleted) for deleted in (False, True)]
+        )
+        self.doubtful_extents = extents[extents["doubtful"]]
+        self.trusted_extents = self._sort_by_offset(extents[~extents["doubtful"]])
+        # What backups have supplied, and why they could not supply more. ``backfill`` sets these.
+        self.filled_ranges: list[Filled] = []
+        self.fill_refusals: list[str] = []
+        self.filled_holes: set[Hole] = set()
+        self.longer_backup_ends: dict[str, int] = {}
         #: For each backup, the number of its records that are neither taken nor explained.
-        self.unused: dict[str, int] = {}
-        #: What ``scrub`` has found, the records that it has replaced, and those that it has left.
+        self.unused_backup_records: dict[str, int] = {}
+        # The results of comparing each record with the backups.
         self.differences: list[Difference] = []
         self.lost_keys: list[LostKeys] = []
-        self.replaced: list[Record] = []
-        self.differing: list[Record] = []
+        self.replaced_records: list[Record] = []
+        self.rejected_backup_records: list[Record] = []
         #: The end of the longest log from which lost keys were restored.
-        self.witnessed_end = 0
-        #: Explains gaps. Its ``bases`` are the base offsets of all segments that have left any
-        #: file.
-        self.reasons = GapClassifier(
-            self.own,
+        self.key_source_end = 0
+        self.gap_classifier = GapClassifier(
+            self.own_segments,
             listing,
             definition,
-            undefined=has_no_manifest(plan),
-            partial=is_incremental(plan),
+            predates_manifests=predates_manifests(plan),
+            is_incremental_archive=is_incremental(plan),
         )
-        self._compacted: list[Gap] = []
+        self._compacted_gaps: list[Gap] = []
         self._first_unexpired = layout.MAX_OFFSET + 1
         self._expired_in_backup = 0
-        self.unread_bytes = sum(item.unread_bytes for item in self.own)
+        self.unread_bytes = sum(item.unread_bytes for item in self.own_segments)
         self._update_gaps()
 
-    def records(self, rows: Extents) -> Iterator[tuple[Extent, Record]]:
-        """Each record of ``rows``, with its extent."""
-        for row, records in read(self.segments, rows):
-            yield from zip(repeat(row), records)
+    def read_records(self, extents: Extents) -> Iterator[tuple[Extent, Record]]:
+        """Each record of ``extents``, with its extent."""
+        for extent, records in read_extents(self.segments, extents):
+            yield from zip(repeat(extent), records)
 
-    def between(self, start: int, stop: int) -> Extents:
-        """The good extents, cut to the offsets from ``start`` up to ``stop``."""
+    def slice_extents(self, start: int, stop: int) -> Extents:
+        """The trusted extents, cut to the offsets from ``start`` up to ``stop``."""
         highest = np.uint64(min(max(stop - 1, 0), layout.MAX_OFFSET))  # ``stop`` can exceed 64 bits
-        rows = self.good[: np.searchsorted(self.good["offset"], highest, "right")]
-        rows = rows[extents.last_offsets(rows) >= start]
-        whole = (rows["offset"] >= start) & (extents.last_offsets(rows) < stop)
-        singles = split_into_records(self.segments, rows[~whole])
-        rows = np.concatenate(
-            [rows[whole], singles[(singles["offset"] >= start) & (singles["offset"] < stop)]]
-        )
-        return rows[np.argsort(rows["offset"], kind="stable")]
+        stop_index = np.searchsorted(self.trusted_extents["offset"], highest, "right")
+        extents = self.trusted_extents[:stop_index]
+        extents = extents[get_last_offsets(extents) >= start]
+        is_inside = (extents["offset"] >= start) & (get_last_offsets(extents) < stop)
+        border_records = split_into_records(self.segments, extents[~is_inside])
+        border_records = border_records[begins_within(border_records, start, stop)]
+        extents = np.concatenate([extents[is_inside], border_records])
+        return extents[np.argsort(extents["offset"], kind="stable")]
 
     def find_records(self, offsets: Sequence[int]) -> dict[int, Record]:
-        """The good records at these offsets. That of a live segment wins over a deleted one."""
+        """The trusted records at these offsets. That of a live segment wins over a deleted one."""
         wanted = set(offsets)
-        rows = self.good[extents.have_any(self.good, offsets)]
-        return {it.offset: it for _, it in self.records(rows[::-1]) if it.offset in wanted}
+        extents = self.trusted_extents[has_any_offset(self.trusted_extents, offsets)]
+        return {it.offset: it for _, it in self.read_records(extents[::-1]) if it.offset in wanted}
 
     def split_at(self, offsets: Sequence[int]) -> tuple[Extents, Extents]:
-        """The good records at these offsets, each as an extent, and the extents of all others."""
-        affected = extents.have_any(self.good, offsets)
-        chosen, others = [NO_EXTENTS], [self.good[~affected]]
-        for row in np.flatnonzero(affected).tolist():
-            singles = split_into_records(self.segments, self.good[row : row + 1])
-            singles = singles[np.argsort(singles["offset"], kind="stable")]
-            mask = extents.have_any(singles, offsets)
-            chosen.append(singles[mask])
-            others.append(
-                singles[~mask]
-                if self.older
-                else extents.merge_adjacent(singles[~mask], older=False)
+        """Return an extent for each record at these offsets, and the extents of all others."""
+        affected = has_any_offset(self.trusted_extents, offsets)
+        selected = [NO_EXTENTS]
+        others = [self.trusted_extents[~affected]]
+        for index in np.flatnonzero(affected).tolist():
+            single_records = split_into_records(
+                self.segments, self.trusted_extents[index : index + 1]
             )
-        return np.concatenate(chosen), np.concatenate(others)
+            single_records = single_records[np.argsort(single_records["offset"], kind="stable")]
+            mask = has_any_offset(single_records, offsets)
+            selected.append(single_records[mask])
+            remainder = single_records[~mask]
+            if not self.is_older_release:
+                remainder = merge_adjacent(remainder, older_release=False)
+            others.append(remainder)
+        return np.concatenate(selected), np.concatenate(others)
 
     @property
-    def after_last(self) -> int:
-        """The offset after the last good record, or 0."""
-        # The slice has one extent or none, so an empty log gives 0.
-        return int(extents.last_offsets(self.good[-1:]).sum()) + bool(len(self.good))
+    def trusted_end(self) -> int:
+        """The offset after the last trusted record, or 0."""
+        return _find_offset_after(self.trusted_extents)
 
-    def after_last_data(self) -> int:
-        """The offset after the last good record that is not a marker, or 0."""
-        rows = extents.with_data(self.good)[-1:]
-        if rows["markers"].any():
-            rows = extents.with_data(split_into_records(self.segments, rows))[-1:]
-        return int(extents.last_offsets(rows).sum()) + len(rows)
+    def find_data_end(self) -> int:
+        """The offset after the last trusted record that is not a marker, or 0."""
+        extents = drop_marker_only(self.trusted_extents)[-1:]
+        if extents["marker_count"].any():
+            extents = drop_marker_only(split_into_records(self.segments, extents))[-1:]
+        return _find_offset_after(extents)
 
-    def tail(self) -> Hole | None:
-        """The damage after the last good record of the active segment."""
-        holes = (hole for item in self.own if item.ref.active for hole in item.holes())
+    def find_damaged_tail(self) -> Hole | None:
+        """The damage after the last trusted record of the active segment."""
+        holes = (
+            hole for item in self.own_segments if item.ref.active for hole in item.list_holes()
+        )
         # Only a hole that no record follows has no upper limit for its offsets.
         return next((hole for hole in holes if hole.stop > layout.MAX_OFFSET), None)
 
-    def implied_end(self, *, groups: bool = True) -> KnownEnd:
+    def has_unfilled_tail(self) -> bool:
+        """Does the log end with damage that no backup has filled?"""
+        tail = self.find_damaged_tail()
+        return tail is not None and tail not in self.filled_holes
+
+    def find_implied_end(self, *, groups: bool = True) -> KnownEnd:
         """The highest end that an index or one of the ``groups`` implies, with its source."""
         ends = list_known_ends(self.evidence, self.plan, self.files)
         candidates = (item for item in ends if groups or not item.of_group)
@@ -164,22 +190,26 @@ class Log:
 
     # -- records of backups -----------------------------------------------------------------
 
-    def adopt(self, backup: Log, rows: Extents, compacted: list[Gap]) -> None:
+    def add_backup_extents(self, backup: Log, extents: Extents, compacted: list[Gap]) -> None:
         """Add extents of a backup, and the offsets among them that compaction has removed."""
-        rows = rows.copy()
-        rows["segment"] += len(self.segments)
+        extents = extents.copy()
+        extents["segment"] += len(self.segments)
         self.segments += backup.segments
-        self.good = self._sort_by_offset(np.concatenate([self.good, rows]))
-        self._compacted += compacted
+        self.trusted_extents = self._sort_by_offset(np.concatenate([self.trusted_extents, extents]))
+        self._compacted_gaps += compacted
         # Retention removes the oldest records first, and it has not removed these.
-        self.rule_out_expiry(int(rows["offset"].min(initial=layout.MAX_OFFSET)))
+        self.rule_out_expiry(int(extents["offset"].min(initial=layout.MAX_OFFSET)))
 
-    def take(self, backup: Log, offsets: Sequence[int]) -> Extents:
+    def replace_from_backup(self, backup: Log, offsets: Sequence[int]) -> Extents:
         """Replace the records at these offsets with the backup's, and return their extents."""
-        rows = backup.split_at(offsets)[0]
-        self.good = self.split_at(rows["offset"].tolist())[1]
-        self.adopt(backup, rows, [])
-        return rows
+        extents, _ = backup.split_at(offsets)
+        _, self.trusted_extents = self.split_at(extents["offset"].tolist())
+        self.add_backup_extents(backup, extents, compacted=[])
+        return extents
+
+    def select_backup_extents(self) -> Extents:
+        """Return the trusted extents that come from backups."""
+        return self.trusted_extents[self.trusted_extents["segment"] >= len(self.own_segments)]
 
     def rule_out_expiry(self, start: int) -> None:
         """Count the offsets without a record as missing from ``start`` on, and not as expired."""
@@ -193,82 +223,79 @@ class Log:
 
     def forget_repaired_damage(self) -> None:
         """Stop counting the damaged bytes and doubtful records that backups have replaced."""
-        # The extents that come from backups.
-        taken = self.good[self.good["segment"] >= len(self.own)]
-        lost = [gap for gap in self.gaps if gap.is_loss]
-        doubtful = self.doubtful
-        replaced = extents.holds(taken, doubtful["offset"])
-        for number, segment in enumerate(self.own):
-            following = None if segment.ref.deleted else segment.ref.following
-            for hole in segment.holes():
-                stop = min(hole.stop, following or layout.MAX_OFFSET)
-                size = int(taken["length"][extents.within(taken, hole.start, stop)].sum())
+        backup_extents = self.select_backup_extents()
+        lost_gaps = [gap for gap in self.gaps if gap.is_loss]
+        doubtful = self.doubtful_extents
+        is_replaced = covers_offsets(backup_extents, doubtful["offset"])
+        for number, segment in enumerate(self.own_segments):
+            next_base = None if segment.ref.deleted else segment.ref.following
+            for hole in segment.list_holes():
+                stop = min(hole.stop, next_base or layout.MAX_OFFSET)
+                replacements = backup_extents[begins_within(backup_extents, hole.start, stop)]
                 # Only its size shows how many records the last hole of a log had.
-                whole = size >= hole.length if stop == layout.MAX_OFFSET else size > 0
-                if not whole or any(gap.first < stop and gap.last >= hole.start for gap in lost):
+                needed_bytes = hole.length if stop == layout.MAX_OFFSET else 1
+                if replacements["length"].sum() < needed_bytes:
                     continue
-                self.repaired.add(hole)
-                inside = (doubtful["segment"] == number) & (doubtful["position"] >= hole.position)
-                inside &= doubtful["position"] < hole.position + hole.length
-                replaced |= inside
-                self.unread_bytes -= hole.length - int(doubtful["length"][inside].sum())
+                if any(gap.first < stop and gap.last >= hole.start for gap in lost_gaps):
+                    continue
+                self.filled_holes.add(hole)
+                is_in_hole = doubtful["segment"] == number
+                is_in_hole &= doubtful["position"] >= hole.position
+                is_in_hole &= doubtful["position"] < hole.position + hole.length
+                is_replaced |= is_in_hole
+                self.unread_bytes -= hole.length - int(doubtful["length"][is_in_hole].sum())
         self.unread_bytes = max(self.unread_bytes, 0)  # an unfinished write was never counted
-        self.doubtful = doubtful[~replaced]
+        self.doubtful_extents = doubtful[~is_replaced]
 
     # -- the directory's own files ---------------------------------------------------------
 
     def _update_gaps(self) -> None:
-        """Recompute ``end`` and ``gaps`` from the good extents."""
-        self.end = max([self.hwm, *self.reasons.bases, self.after_last])
-        rows = self.good
-        if self._compacted:
-            removed = np.zeros(len(self._compacted), EXTENT_DTYPE)
-            removed["offset"] = [gap.first for gap in self._compacted]
-            removed["size"] = [gap.last - gap.first + 1 for gap in self._compacted]
-            rows = np.concatenate([rows, removed])
-            rows = rows[np.argsort(rows["offset"], kind="stable")]
-        gaps = [*self._compacted]
-        for gap in self.reasons.find_gaps(rows, self.end):
-            for part in self._with_expiry(gap) if gap.reason == "missing" else [gap]:
-                gaps += self._without_expiry(part) if part.reason == "expired" else [part]
+        """Recompute ``end`` and ``gaps`` from the trusted extents."""
+        self.end = max([self.hwm, *self.gap_classifier.segment_bases, self.trusted_end])
+        extents = self.trusted_extents
+        if self._compacted_gaps:
+            # Add the compacted ranges as extents, so that they are not classified again.
+            removed = np.zeros(len(self._compacted_gaps), EXTENT_DTYPE)
+            removed["offset"] = [gap.first for gap in self._compacted_gaps]
+            removed["record_count"] = [gap.last - gap.first + 1 for gap in self._compacted_gaps]
+            extents = np.concatenate([extents, removed])
+            extents = extents[np.argsort(extents["offset"], kind="stable")]
+        gaps = [*self._compacted_gaps]
+        for gap in self.gap_classifier.find_gaps(extents, self.end):
+            # Backups can correct the reason in both directions.
+            parts = _split_gap(gap, self._expired_in_backup) if gap.reason == "missing" else [gap]
+            for part in parts:
+                if part.reason == "expired":
+                    gaps += _split_gap(part, self._first_unexpired)
+                else:
+                    gaps.append(part)
         self.gaps = tuple(sorted(gaps, key=lambda gap: gap.first))
-
-    def _with_expiry(self, gap: Gap) -> Iterator[Gap]:
-        """Split a missing gap, and call the part that had expired in a backup expired."""
-        if gap.first < self._expired_in_backup:
-            yield Gap(gap.first, min(gap.last, self._expired_in_backup - 1), "expired")
-        if gap.last >= self._expired_in_backup:
-            yield Gap(max(gap.first, self._expired_in_backup), gap.last, "missing")
-
-    def _without_expiry(self, gap: Gap) -> Iterator[Gap]:
-        """Split an expired gap, and call the part that cannot have expired missing."""
-        if gap.first < self._first_unexpired:
-            yield Gap(gap.first, min(gap.last, self._first_unexpired - 1), "expired")
-        if gap.last >= self._first_unexpired:
-            yield Gap(max(gap.first, self._first_unexpired), gap.last, "missing")
 
     def _collect_extents(self, *, deleted: bool) -> Extents:
         """The extents of the live or of the deleted segments, in the order of the files."""
-        segments = [item for item in self.own if item.ref.deleted == deleted]
-        rows = np.concatenate([NO_EXTENTS, *(item.frames for item in segments)])
-        if self.older and segments:
-            sound = ~rows["doubtful"]
-            end = max(self.hwm, *(item.ref.base for item in self.own))
-            rows["doubtful"][sound] = extents.find_suspect_offsets(
-                rows[sound], segments[0].ref.base, end
+        segments = [item for item in self.own_segments if item.ref.deleted == deleted]
+        extents = np.concatenate([NO_EXTENTS, *(item.extents for item in segments)])
+        if self.is_older_release and segments:
+            is_trusted = ~extents["doubtful"]
+            end = max(self.hwm, *(item.ref.base for item in self.own_segments))
+            extents["doubtful"][is_trusted] = find_suspect_offsets(
+                extents[is_trusted], segments[0].ref.base, end
             )
-            if rows["markers"].any():
-                rows = extents.merge_adjacent(rows, older=False)
-        return rows
+            if extents["marker_count"].any():
+                # The markers were kept apart only for that check.
+                extents = merge_adjacent(extents, older_release=False)
+        return extents
 
-    def _sort_by_offset(self, rows: Extents) -> Extents:
+    def _sort_by_offset(self, extents: Extents) -> Extents:
         """Sort by offset. Among records with the same offset, those of live segments are first."""
-        rows = rows[np.argsort(rows["offset"], kind="stable")]
-        shared = extents.overlapping(rows) & (rows["size"] > 1)
-        if not shared.any():
-            return rows
-        rows = np.concatenate([rows[~shared], split_into_records(self.segments, rows[shared])])
-        return rows[np.lexsort((rows["position"], rows["segment"], rows["offset"]))]
+        extents = extents[np.argsort(extents["offset"], kind="stable")]
+        must_split = overlaps_another(extents) & (extents["record_count"] > 1)
+        if not must_split.any():
+            return extents
+        extents = np.concatenate(
+            [extents[~must_split], split_into_records(self.segments, extents[must_split])]
+        )
+        return extents[np.lexsort((extents["position"], extents["segment"], extents["offset"]))]
 
     def _read_high_watermark(self) -> int:
         path = layout.topic_file(self.key[0], layout.hwm(self.key[1]))
@@ -279,3 +306,16 @@ class Log:
             return checkpoints.decode_any_hwm(data)
         except (FormatError, UnreadableError):
             return 0
+
+
+def _find_offset_after(extents: Extents) -> int:
+    """Return the offset after the last extent, or 0 if there is none."""
+    return int(get_last_offsets(extents[-1:])[0]) + 1 if len(extents) else 0
+
+
+def _split_gap(gap: Gap, first_unexpired: int) -> Iterator[Gap]:
+    """Split a gap into its expired part and its missing part."""
+    if gap.first < first_unexpired:
+        yield Gap(gap.first, min(gap.last, first_unexpired - 1), "expired")
+    if gap.last >= first_unexpired:
+        yield Gap(max(gap.first, first_unexpired), gap.last, "missing")

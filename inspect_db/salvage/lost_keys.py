@@ -11,11 +11,12 @@ Source: docs/spec/segments.md, section 13.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.interfaces import SegmentScan
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.shared_records import read_chunks
@@ -30,57 +31,73 @@ def find_lost_records(
     shows as a loss are left to ``backfill``, and so is everything before the start of its log.
     ``read_filled_log`` gives the log after these gaps were filled.
     """
-    own_side, shared = comparison.list_sides(key)[0], comparison.compare(key)
+    own_side, _ = comparison.list_sides(key)
+    shared = comparison.compare(key)
     # ``unseen_keys`` has the backup's keys for which no value as late has been met in this log,
     # with their last offsets. A record that compaction never removes has its offset as its key.
-    if not shared.unseen_keys or "later" in {
-        comparison.plan.release.age,
-        comparison.copy.plan.release.age,
-    }:
+    release_ages = {comparison.plan.release.age, comparison.copy.plan.release.age}
+    if not shared.unseen_keys or "later" in release_ages:
         return {}
     segments = own_side.partition.log.segments
-    bases = [scan.segment.base for scan in segments]
+    own_bases = [scan.segment.base for scan in segments]
     # Only an undamaged, compacted segment can hide a loss.
     may_hide_loss = [it.segment.gaps_allowed and it.end == "clean" for it in segments]
-    unseen = {
-        name: offset
-        for name, offset in shared.unseen_keys.items()
-        if offset >= bases[0] and may_hide_loss[bisect_right(bases, offset) - 1]
+    candidates = {
+        record_key: offset
+        for record_key, offset in shared.unseen_keys.items()
+        if offset >= own_bases[0] and may_hide_loss[bisect_right(own_bases, offset) - 1]
     }
-    if not unseen:
+    if not candidates:
         return {}
-    offsets = np.array(sorted(unseen.values()), np.uint64)
-    present = np.zeros(len(offsets), np.bool_)  # with another key, which is a difference
-    first = bisect_right(bases, int(offsets[0])) - 1
+    offsets = np.array(sorted(candidates.values()), np.uint64)
+    # An offset that the log has with another key is a differing record, and not a lost one.
+    is_in_log = np.zeros(len(offsets), np.bool_)
+    first_segment = bisect_right(own_bases, int(offsets[0])) - 1
     # The later values are usually in the segments that are newer than the backup.
-    for part in read_chunks(own_side, reversed(segments[first:])):
-        start, end = np.searchsorted(offsets, part.offsets[[0, -1]]).tolist()
-        present[start : end + 1] |= np.isin(offsets[start : end + 1], part.offsets)
-        later = part.find_last_offsets()
-        for name in later.keys() & unseen.keys():
-            if later[name] >= unseen[name]:
-                del unseen[name]
-        if not unseen:
+    for chunk in read_chunks(own_side, reversed(segments[first_segment:])):
+        start, end = np.searchsorted(offsets, chunk.offsets[[0, -1]]).tolist()
+        is_in_log[start : end + 1] |= np.isin(offsets[start : end + 1], chunk.offsets)
+        last_offset_by_key = chunk.find_last_offsets()
+        for record_key in last_offset_by_key.keys() & candidates.keys():
+            if last_offset_by_key[record_key] >= candidates[record_key]:
+                del candidates[record_key]
+        if not candidates:
             return {}
-    absent, log = set(offsets[~present].tolist()), read_filled_log(key)
+    absent_offsets = set(offsets[~is_in_log].tolist())
+    log = read_filled_log(key)
     # A later value can also be among the records that were taken from backups.
-    for _, record in log.records(log.good[log.good["segment"] >= len(log.own)]):
-        if record.offset >= unseen.get(record.key, record.offset + 1):
-            del unseen[record.key]
-    # ``unmatched`` has the backup's segments whose bytes differ from the directory's.
-    backup_bases, gap_starts = (
-        [it.segment.base for it in shared.unmatched],
-        [it.first for it in log.gaps],
-    )
-    losses = [gap.last for gap in log.gaps if gap.is_loss]
-    last_loss = max(losses, default=-1) if log.tail() in {None, *log.repaired} else log.end
+    for _, record in log.read_records(log.select_backup_extents()):
+        if record.key in candidates and record.offset >= candidates[record.key]:
+            del candidates[record.key]
+    absent_keys = {
+        record_key: offset for record_key, offset in candidates.items() if offset in absent_offsets
+    }
+    return _select_hidden_losses(absent_keys, log, own_bases, shared.unequal_backup_segments)
+
+
+def _select_hidden_losses(
+    absent_keys: Mapping[bytes | int, int],
+    log: Log,
+    own_bases: Sequence[int],
+    backup_scans: Sequence[SegmentScan],
+) -> dict[int, tuple[bytes, str]]:
+    """Select the absent records that lie in a compacted gap, unless a known loss explains them."""
+    backup_bases = [scan.segment.base for scan in backup_scans]
+    gap_starts = [gap.first for gap in log.gaps]
+    if log.has_unfilled_tail():
+        last_loss = log.end
+    else:
+        last_loss = max((gap.last for gap in log.gaps if gap.is_loss), default=-1)
     lost_records = {}
-    for name, offset in unseen.items():
+    for record_key, offset in absent_keys.items():
         gap = log.gaps[bisect_right(gap_starts, offset) - 1] if log.gaps else None
-        if offset not in absent or not gap or gap.reason != "compacted" or offset > gap.last:
+        if not gap or gap.reason != "compacted" or offset > gap.last:
             continue
-        segment = shared.unmatched[bisect_right(backup_bases, offset) - 1].segment
+        segment = backup_scans[bisect_right(backup_bases, offset) - 1].segment
         # If the segment is still there, the later value was probably among the known losses.
-        if offset > last_loss or segment.base not in bases:
-            lost_records[offset] = name if isinstance(name, bytes) else b"", segment.path
+        if offset > last_loss or segment.base not in own_bases:
+            lost_records[offset] = (
+                record_key if isinstance(record_key, bytes) else b"",
+                segment.path,
+            )
     return lost_records

@@ -8,8 +8,7 @@ live log of the topic that it names has the same bytes at the same place, or, si
 records, an equal record at the same offset.
 
 ``evidence`` reads the directory's files, and ``plan`` is the result of the startup check on them.
-``rows`` and ``log.good`` are arrays of *extents*: runs of ``size`` records with consecutive
-offsets, in ``length`` bytes.
+An *extent* is a byte range of a segment whose records have consecutive offsets.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ from __future__ import annotations
 import os
 from array import array
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -35,9 +33,12 @@ from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_suspects, names
-from inspect_db.salvage import extents
 from inspect_db.salvage.copies import Backup
-from inspect_db.salvage.extents import Extents
+from inspect_db.salvage.extents import (
+    Extents,
+    get_last_offsets,
+    list_offset_spans,
+)
 from inspect_db.salvage.log import Log
 
 DeletionAdvice = Literal["only a copy", "empty", "keep", "unknown"]
@@ -58,7 +59,7 @@ class Orphan:
     ``unshared`` has, for each partition, the records that the live log lacks. ``markers``, the
     ``unread_bytes`` outside sound records, and ``other_files`` than logs also count only what the
     live directory lacks. ``caveat`` says why no live log can be relied on for the records.
-    ``places`` has the first ranges of offsets with records that the live log lacks.
+    ``unshared_ranges`` has the first ranges of offsets with records that the live log lacks.
     """
 
     folder: str
@@ -69,7 +70,7 @@ class Orphan:
     unread_bytes: int
     other_files: int
     caveat: str | None
-    places: tuple[OffsetRange, ...]
+    unshared_ranges: tuple[OffsetRange, ...]
 
     @property
     def only_here(self) -> int:
@@ -77,7 +78,7 @@ class Orphan:
         return sum(self.unshared.values())
 
     @property
-    def has_more(self) -> bool:
+    def has_unshared_data(self) -> bool:
         """Has the directory anything that the live directory lacks?"""
         return bool(self.only_here or self.markers or self.unread_bytes or self.other_files)
 
@@ -96,9 +97,9 @@ class Orphan:
         ranges = [
             (f"{first:,}" if first == last else f"{first:,} to {last:,}")
             + f" of partition {partition}"
-            for partition, first, last in self.places[:_MAX_RANGES]
+            for partition, first, last in self.unshared_ranges[:_MAX_RANGES]
         ]
-        more = ", and more" * (len(self.places) > _MAX_RANGES)
+        more = ", and more" if len(self.unshared_ranges) > _MAX_RANGES else ""
         return f"Offsets only here: {', '.join(ranges)}{more}." if ranges else ""
 
     @property
@@ -112,7 +113,9 @@ class Orphan:
         elif self.records:
             sentences = [f'The live log of "{self.topic}" has its {records} too.']
         else:
-            sentences = [f"It has no{' readable' * bool(self.unread_bytes)} records."]
+            sentences = [
+                "It has no readable records." if self.unread_bytes else "It has no records."
+            ]
         if self.records and self.caveat:
             sentences.append(self.caveat)
         if self.markers and not self.only_here:
@@ -120,8 +123,8 @@ class Orphan:
                 f"It has {counted(self.markers, 'transaction marker')} that no live log has."
             )
         if self.unread_bytes:
-            unread = counted(self.unread_bytes, "byte")
-            sentences.append(f"Its logs have {unread} that cannot be read or compared.")
+            unread_bytes = counted(self.unread_bytes, "byte")
+            sentences.append(f"Its logs have {unread_bytes} that cannot be read or compared.")
         if self.other_files:
             files = counted(self.other_files, "other file")
             sentences.append(
@@ -134,81 +137,95 @@ def compare_orphan(
     evidence: Evidence,
     plan: Plan,
     folder: str,
-    copy: Backup | None,
-    live_log: Callable[[PartitionKey], Log] | None = None,
+    backup: Backup | None,
+    read_live_log: Callable[[PartitionKey], Log] | None = None,
 ) -> Orphan:
     """Read a directory and the live log. Raises ``Failure`` or ``OSError`` if a file changes.
 
-    ``copy`` is the directory under the name in its records, or ``None`` if that is its own name.
-    ``live_log`` can add the records that a salvage takes from copies.
+    ``backup`` is the directory under the name in its records, or ``None`` if that is its own name.
+    ``read_live_log`` can add the records that a salvage takes from copies.
     """
-    orphan_view = copy or Backup(folder, evidence, plan)
+    orphan_view = backup or Backup(folder, evidence, plan)
     topic = orphan_view.topic or folder
     storage = plan.topics.topics.get(topic)
-    is_served = copy is not None and storage is not None and storage.state == "live"
+    is_served = backup is not None and storage is not None and storage.state == "live"
     definition = storage.definition if storage else None
 
     def is_in_live_log(path: str, start: int, length: int) -> bool:
         return is_served and _has_same_bytes(evidence, orphan_view.evidence, path, start, length)
 
-    records, markers, unread, unshared, scanned = 0, 0, 0, {}, set()
+    records = markers = unread_bytes = 0
+    unshared = {}
+    scanned_paths = set()
     offset_ranges: list[OffsetRange] = []
     for key in sorted(key for key in orphan_view.plan.partitions if key[0] == topic):
-        log = orphan_view.log(key)
-        paths = [segment.ref.path for segment in log.own]
-        scanned.update(paths)
-        spans = log.good[["segment", "position", "length"]].tolist()
-        unmatched = log.good[
-            np.array([not is_in_live_log(paths[n], *span) for n, *span in spans], np.bool_)
+        log = orphan_view.read_log(key)
+        paths = [segment.ref.path for segment in log.own_segments]
+        scanned_paths.update(paths)
+        spans = log.trusted_extents[["segment", "position", "length"]].tolist()
+        has_same_bytes = [
+            is_in_live_log(paths[number], start, length) for number, start, length in spans
         ]
-        # Counts the equal markers under True, and the other equal records under False.
-        equal: Counter[bool] = Counter()
-        shared = array("Q")
+        unmatched = log.trusted_extents[~np.array(has_same_bytes, np.bool_)]
+        # Compaction moves records, so compare the other extents record by record.
+        equal_markers = 0
+        shared_offsets = array("Q")
         if len(unmatched) and is_served:
-            live = live_log(key) if live_log else Log(evidence, plan, key, definition)
-            for record in _equal_records(log, unmatched, live):
-                equal[bool(record.transaction_marker)] += 1
-                shared.append(record.offset)
-        records += int((log.good["size"] - log.good["markers"]).sum())
-        unshared[key[1]] = int((unmatched["size"] - unmatched["markers"]).sum()) - equal[False]
-        if unshared[key[1]]:
-            ranges = islice(
-                _ranges_without(unmatched, shared), _MAX_RANGES + 1 - len(offset_ranges)
-            )
-            offset_ranges += [(key[1], *it) for it in ranges]
-        markers += int(unmatched["markers"].sum()) - equal[True]
-        holes = ((it.ref.path, hole) for it in log.own for hole in it.holes())
-        unread += sum(
+            live = read_live_log(key) if read_live_log else Log(evidence, plan, key, definition)
+            for record in _find_equal_records(log, unmatched, live):
+                if record.transaction_marker:
+                    equal_markers += 1
+                shared_offsets.append(record.offset)
+        records += int(
+            (log.trusted_extents["record_count"] - log.trusted_extents["marker_count"]).sum()
+        )
+        _, partition = key
+        unshared_markers = int(unmatched["marker_count"].sum()) - equal_markers
+        markers += unshared_markers
+        unshared[partition] = (
+            int(unmatched["record_count"].sum()) - len(shared_offsets) - unshared_markers
+        )
+        if unshared[partition]:
+            free_slots = _MAX_RANGES + 1 - len(offset_ranges)  # the extra one gives "and more"
+            for first, last in islice(_list_unshared_ranges(unmatched, shared_offsets), free_slots):
+                offset_ranges.append((partition, first, last))
+        holes = ((it.ref.path, hole) for it in log.own_segments for hole in it.list_holes())
+        unread_bytes += sum(
             it.length for path, it in holes if not is_in_live_log(path, it.position, it.length)
         )
     other_files = sum(
         not is_in_live_log(it.path, 0, it.size)
         for it in _list_irreplaceable_files(orphan_view.evidence, topic)
-        if it.path not in scanned
+        if it.path not in scanned_paths
     )
     # A directory that cannot be listed may have anything.
-    hidden = (it.path for it in evidence.walk_findings if it.code == "file_unreadable")
-    other_files += sum(path.partition("/")[0] == folder for path in hidden)
+    unreadable_paths = (it.path for it in evidence.walk_findings if it.code == "file_unreadable")
+    other_files += sum(path.partition("/")[0] == folder for path in unreadable_paths)
     caveat = _find_caveat(plan, folder, topic)
     return Orphan(
-        folder, topic, records, unshared, markers, unread, other_files, caveat, tuple(offset_ranges)
+        folder,
+        topic,
+        records=records,
+        unshared=unshared,
+        markers=markers,
+        unread_bytes=unread_bytes,
+        other_files=other_files,
+        caveat=caveat,
+        unshared_ranges=tuple(offset_ranges),
     )
 
 
-def _ranges_without(rows: Extents, shared: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Yield the offsets of ``rows`` that are not in ``shared``, as inclusive ranges.
+def _list_unshared_ranges(
+    extents: Extents, shared_offsets: Sequence[int]
+) -> Iterator[tuple[int, int]]:
+    """Yield the offsets of ``extents`` that are not in ``shared_offsets``, as inclusive ranges.
 
     Both are ordered by offset.
     """
-    joined: list[list[int]] = []
-    for first, size in rows[["offset", "size"]].tolist():
-        if joined and first <= joined[-1][1]:
-            joined[-1][1] = max(joined[-1][1], first + size)
-        else:
-            joined.append([first, first + size])
-    for start, end in joined:
+    for start, end in list_offset_spans(extents):
         first = start
-        for offset in chain(shared[bisect_left(shared, start) : bisect_left(shared, end)], [end]):
+        cuts = shared_offsets[bisect_left(shared_offsets, start) : bisect_left(shared_offsets, end)]
+        for offset in chain(cuts, [end]):
             if first < offset:
                 yield first, offset - 1
             first = offset + 1
@@ -258,24 +275,26 @@ def _has_same_bytes(live: Evidence, orphan: Evidence, path: str, start: int, len
     return False
 
 
-def _equal_records(log: Log, rows: Extents, live: Log) -> Iterator[Record]:
-    """The records in ``rows`` that ``live`` has at the same offset."""
-    kept = np.array([not segment.ref.deleted for segment in live.segments], np.bool_)
-    live_rows = _select_overlapping(live.good[kept[live.good["segment"]]], rows)
-    candidates = (record for _, record in live.records(live_rows))
+def _find_equal_records(log: Log, extents: Extents, live: Log) -> Iterator[Record]:
+    """The records in ``extents`` that ``live`` has at the same offset."""
+    is_live_segment = np.array([not segment.ref.deleted for segment in live.segments], np.bool_)
+    live_extents = _select_overlapping(
+        live.trusted_extents[is_live_segment[live.trusted_extents["segment"]]], extents
+    )
+    candidates = (record for _, record in live.read_records(live_extents))
     candidate = next(candidates, None)
-    for _, record in log.records(_select_overlapping(rows, live_rows)):
+    for _, record in log.read_records(_select_overlapping(extents, live_extents)):
         while candidate is not None and candidate.offset < record.offset:
             candidate = next(candidates, None)
         if candidate == record:
             yield record
 
 
-def _select_overlapping(rows: Extents, others: Extents) -> Extents:
+def _select_overlapping(extents: Extents, others: Extents) -> Extents:
     """The extents that share an offset with one of ``others``. Both are ordered by offset."""
     if not len(others):
-        return rows[:0]
-    after = np.searchsorted(others["offset"], extents.last_offsets(rows), "right")
+        return extents[:0]
+    after = np.searchsorted(others["offset"], get_last_offsets(extents), "right")
     # The highest offset in each of ``others`` and all before it.
-    reach = np.maximum.accumulate(extents.last_offsets(others))
-    return rows[(after > 0) & (reach[after - 1] >= rows["offset"])]
+    highest_so_far = np.maximum.accumulate(get_last_offsets(others))
+    return extents[(after > 0) & (highest_so_far[after - 1] >= extents["offset"])]

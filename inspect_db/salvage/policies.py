@@ -23,7 +23,7 @@ from cursus.formats.recovery.salvage_report import Report
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.plan import Plan
 from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.definitions import declared_topics
+from inspect_db.salvage.definitions import read_declared_topics
 
 _MANIFEST_BYTES: Final = 64 << 20
 #: The policy of a topic with only a compaction marker, which shows neither who had access, nor
@@ -45,38 +45,38 @@ def by_source(
     evidence: Evidence, plan: Plan, comparisons: Sequence[Comparison]
 ) -> dict[str, dict[str, Policy]]:
     """Return the topic policies of the directory and of each backup, by the source's label."""
-    copies = {it.copy.label: _read_policies(it.copy.evidence, it.copy.plan) for it in comparisons}
+    backup_policies = {
+        it.copy.label: _read_policies(it.copy.evidence, it.copy.plan) for it in comparisons
+    }
     # If the settings of a topic are lost, only its markers show that it was compacted.
-    marked = {it.topic for it in evidence.entries if it.kind is layout.FileKind.COMPACTION_MARKER}
-    undeclared = marked.difference(declared_topics(evidence, plan) or ())
+    topics_with_marker = {
+        it.topic for it in evidence.entries if it.kind is layout.FileKind.COMPACTION_MARKER
+    }
+    undeclared = topics_with_marker.difference(read_declared_topics(evidence, plan) or ())
     compacted = {topic: _COMPACTED for topic in undeclared if topic}
     return {
         "the old manifest": _read_policies(evidence, plan),
-        **copies,
+        **backup_policies,
         "the old broker": compacted,
     }
 
 
-def with_risks(report: Report, sources: Mapping[str, access_risks.Policies]) -> Report:
+def add_access_risks(report: Report, sources: Mapping[str, access_risks.Policies]) -> Report:
     """Add the access risks to a report, and the policies needed to check other settings later."""
-    saved = access_risks.policies_by_topic(
+    saved_policies = access_risks.policies_by_topic(
         item.definition for item in report.topics if item.definition
     )
     topics = [item.topic for item in report.topics]
     # Also for a topic that has left no file, because an ``expected.json`` can create it.
-    differing = {
-        name: {
-            topic: policy for topic, policy in source_policies.items() if policy != saved.get(topic)
-        }
-        for name, source_policies in sources.items()
-    }
-    others = {
-        name: source_policies for name, source_policies in differing.items() if source_policies
-    }
-    report = msgspec.structs.replace(report, other_policies=others)
+    other_policies = {}
+    for name, policies in sources.items():
+        differing = {topic: it for topic, it in policies.items() if it != saved_policies.get(topic)}
+        if differing:
+            other_policies[name] = differing
+    report = msgspec.structs.replace(report, other_policies=other_policies)
     # Without an ``expected.json``, a restore gives the other topics the default policy.
-    restored = {topic: saved.get(topic, Policy()) for topic in topics}
-    return msgspec.structs.replace(report, access=report.risks(restored))
+    restored_policies = {topic: saved_policies.get(topic, Policy()) for topic in topics}
+    return msgspec.structs.replace(report, access=report.risks(restored_policies))
 
 
 def written_topics(evidence: Evidence) -> tuple[dict[str, dict[str, Any]], bool]:
@@ -93,20 +93,21 @@ def written_topics(evidence: Evidence) -> tuple[dict[str, dict[str, Any]], bool]
 
 def remaining_policy(entry: Mapping[str, Any]) -> Policy:
     """The fields of a policy that are still valid in an entry of a damaged manifest."""
-    written = entry.get("policy")
-    valid: dict[str, Any] = {}
-    for name, value in written.items() if isinstance(written, dict) else ():
+    raw_policy = entry.get("policy")
+    valid_fields: dict[str, Any] = {}
+    for name, value in raw_policy.items() if isinstance(raw_policy, dict) else ():
         with suppress(msgspec.ValidationError, FormatError):
             topic_manifest.normalize_policy(msgspec.convert({name: value}, Policy))
-            valid[name] = value
-    policy = topic_manifest.normalize_policy(msgspec.convert(valid, Policy))
-    if "auth_policy" not in valid and (policy.read_acl or policy.write_acl):
+            valid_fields[name] = value
+    policy = topic_manifest.normalize_policy(msgspec.convert(valid_fields, Policy))
+    if "auth_policy" not in valid_fields and (policy.read_acl or policy.write_acl):
         return replace(policy, auth_policy="acl")
     return policy
 
 
 def _read_policies(evidence: Evidence, plan: Plan) -> dict[str, Policy]:
     """Return the policies that a manifest still shows, even if it is damaged."""
-    if (declared := declared_topics(evidence, plan)) is not None:
+    if (declared := read_declared_topics(evidence, plan)) is not None:
         return access_risks.policies_by_topic(declared.values())
-    return {name: remaining_policy(entry) for name, entry in written_topics(evidence)[0].items()}
+    entries, _ = written_topics(evidence)
+    return {name: remaining_policy(entry) for name, entry in entries.items()}

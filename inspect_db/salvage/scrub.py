@@ -35,7 +35,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import select_faults
 from inspect_db.check.scrub_result import Compared, Scrub
 from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.from_copies import newest_first
+from inspect_db.salvage.from_copies import sort_newest_first
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.lost_keys import find_lost_records
 from inspect_db.salvage.shared_records import ENOUGH_ANCHORS, Change, ChangeRun
@@ -72,7 +72,7 @@ def scrub(
             if (records := find_lost_records(comparison, key, read_filled_log))
         }
         if lost:
-            ordered = ordered or newest_first(comparisons)
+            ordered = ordered or sort_newest_first(comparisons)
             _decide_lost_keys(
                 key,
                 {comparison: lost[comparison] for comparison in ordered if comparison in lost},
@@ -115,7 +115,7 @@ def _decide_differences(
     for comparison, by_offset in zip(comparisons, changes, strict=True):
         # From this offset on, the backup has another history.
         stop = comparison.compare(key).parted_at
-        records = comparison.copy.log(key).find_records(
+        records = comparison.copy.read_log(key).find_records(
             [it for it in offsets if not stop or it < stop]
         )
         doubt = _find_doubt_about_log(comparison, log) if by_offset else None

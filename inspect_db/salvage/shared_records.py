@@ -8,8 +8,7 @@ Records are *anchors* if they are equal in both logs. Transaction markers are no
 histories of one application write the same markers.
 
 A *history* is one sequence of writes: after a restore, the same offsets can get other records.
-``rows`` are either indexes into a chunk, or ``Extents``, which describe runs of records with
-consecutive offsets.
+An *extent* is a byte range of a segment whose records have consecutive offsets.
 """
 
 from __future__ import annotations
@@ -37,9 +36,14 @@ from cursus.formats.segment.columns import (
 from cursus.layout import MAX_OFFSET
 from cursus.replay.interfaces import Evidence, SegmentScan
 from cursus.replay.plan import Partition
-from inspect_db.salvage import blocks, extents
-from inspect_db.salvage.extents import Extent, Extents, Mask
-from inspect_db.salvage.frames import Segment, split_into_records
+from inspect_db.salvage import blocks
+from inspect_db.salvage.extents import (
+    Extent,
+    Extents,
+    Mask,
+    overlaps_another,
+)
+from inspect_db.salvage.frames import LENGTH_BYTES, Segment, split_into_records
 
 #: This many anchors in a row show that the records before them belong to one history.
 ENOUGH_ANCHORS: Final = 4
@@ -51,7 +55,6 @@ _PIECE_BYTES: Final = 1 << 18
 _CHUNK_BYTES: Final = 1 << 20
 _WINDOW_BYTES: Final = 4 << 20
 _END: Final = MAX_OFFSET + 1
-_LENGTH_BYTES: Final = 4
 _RESTORE: Final = RESTORE_PRODUCER.encode()
 
 
@@ -115,8 +118,10 @@ class ChangeRun:
             return True
         if self.anchors or all(item.zeroed for item in self.changes):
             return False
-        first, *others = self.changes
-        return bool(others) or not (first.one_byte or first.same_producer)
+        if len(self.changes) > 1:
+            return True
+        (change,) = self.changes
+        return not (change.one_byte or change.same_producer)
 
 
 @dataclass(slots=True)
@@ -125,9 +130,9 @@ class SharedRecords:
 
     ``compared`` counts the records without markers, and ``anchors`` the equal ones among them.
     ``parted_at`` is the first offset of another history, and ``runs`` are the differences before
-    it. ``unmatched`` has the segments of the other log that are not equal as bytes. If our log is
-    compacted, ``unseen_keys`` has those of their keys for which the comparison has met no value as
-    late in our log, with their last offsets.
+    it. ``unequal_backup_segments`` has the segments of the other log that are not equal as bytes.
+    If our log is compacted, ``unseen_keys`` has those of their keys for which the comparison has
+    met no value as late in our log, with their last offsets.
     """
 
     compared: int = 0
@@ -136,7 +141,7 @@ class SharedRecords:
     last_anchor: int | None = None
     runs: list[ChangeRun] = field(default_factory=list)
     parted_at: int | None = None
-    unmatched: list[SegmentScan] = field(default_factory=list)
+    unequal_backup_segments: list[SegmentScan] = field(default_factory=list)
     unseen_keys: dict[bytes | int, int] = field(default_factory=dict)
 
     def add_anchors(self, count: int, last: int) -> None:
@@ -154,25 +159,25 @@ class SharedRecords:
             self.runs.append(ChangeRun([]))
         self.runs[-1].changes.append(change)
 
-    def see_offset(self, offset: int) -> None:
+    def note_shared_offset(self, offset: int) -> None:
         """Note an offset that both logs have. They come in ascending order."""
         if self.first_offset is None:
             self.first_offset = offset
 
-    def cut_other_history(self, *, gave_up: bool) -> None:
+    def find_divergence(self, *, gave_up: bool) -> None:
         """Set ``parted_at``, and drop the runs from there on."""
         # Step back over the last runs, which too few anchors follow to confirm a common history.
-        cut = len(self.runs)
-        while cut and self.runs[cut - 1].anchors < ENOUGH_ANCHORS:
-            cut -= 1
+        confirmed_runs = len(self.runs)
+        while confirmed_runs and self.runs[confirmed_runs - 1].anchors < ENOUGH_ANCHORS:
+            confirmed_runs -= 1
         changes = [item for run in self.runs for item in run.changes]
         unexplained = sum(not (item.zeroed or item.same_producer) for item in changes)
         if unexplained > self.anchors or len(changes) > _MOST_CHANGES:
-            cut = 0
-        elif not (gave_up or any(run.is_foreign for run in self.runs[cut:])):
+            confirmed_runs = 0
+        elif not (gave_up or any(run.is_foreign for run in self.runs[confirmed_runs:])):
             return
-        self.parted_at = self.runs[cut].changes[0].offset
-        del self.runs[cut:]
+        self.parted_at = self.runs[confirmed_runs].changes[0].offset
+        del self.runs[confirmed_runs:]
 
 
 class RecordChunk:
@@ -189,7 +194,10 @@ class RecordChunk:
         columns: RecordColumns | None,
         frames: Sequence[tuple[int, int, Record]] = (),
     ) -> None:
-        self.path, self._start, self._data, self.columns = path, start, data, columns
+        self.path = path
+        self._start = start
+        self._data = data
+        self.columns = columns
         self._records = [record for _, _, record in frames]
         if columns is not None:
             self.offsets, self.positions = columns.offset, columns.position
@@ -200,30 +208,33 @@ class RecordChunk:
             self.positions, self.lengths = np.array([frame[:2] for frame in frames], np.int64).T
             self.markers = np.array([bool(record.transaction_marker) for record in self._records])
 
-    def list_bodies(self, rows: NDArray[np.intp]) -> list[bytes]:
+    def list_bodies(self, indexes: NDArray[np.intp]) -> list[bytes]:
         """The bytes of these records. A wrong length field is a finding, and no difference."""
-        starts, data = self.positions[rows] - self._start, self._data
-        spans = (starts + _LENGTH_BYTES).tolist(), (starts + self.lengths[rows]).tolist()
+        starts = self.positions[indexes] - self._start
+        data = self._data
+        spans = (starts + LENGTH_BYTES).tolist(), (starts + self.lengths[indexes]).tolist()
         return [data[start:stop] for start, stop in zip(*spans, strict=True)]
 
-    def decode(self, rows: NDArray[np.intp]) -> list[Record]:
+    def decode(self, indexes: NDArray[np.intp]) -> list[Record]:
         """These records as objects."""
         if self.columns is None:
-            return [self._records[row] for row in rows.tolist()]
-        return list(self.columns.rows(rows).records()) if len(rows) else []
+            return [self._records[index] for index in indexes.tolist()]
+        return list(self.columns.rows(indexes).records()) if len(indexes) else []
 
     def find_last_offsets(self) -> dict[bytes | int, int]:
         """The last offset of each key. A record that compaction never removes is its own key."""
-        names: list[bytes | int]
+        keys: list[bytes | int]
         offsets = self.offsets.tolist()
         if (columns := self.columns) is None:
-            names = [it.key if _is_removable(it) else it.offset for it in self._records]
+            keys = [it.key if _is_removable(it) else it.offset for it in self._records]
         else:
-            names = [*columns.key.values()]
-            stays = blocks.in_transactions(columns) | self.markers | columns.control_type.present
-            for row in np.flatnonzero(stays | ~columns.key.present).tolist():
-                names[row] = offsets[row]
-        return dict(zip(names, offsets, strict=True))
+            keys = [*columns.key.values()]
+            is_never_compacted = (
+                blocks.is_in_transaction(columns) | self.markers | columns.control_type.present
+            )
+            for index in np.flatnonzero(is_never_compacted | ~columns.key.present).tolist():
+                keys[index] = offsets[index]
+        return dict(zip(keys, offsets, strict=True))
 
 
 def _is_removable(record: Record) -> bool:
@@ -234,16 +245,17 @@ def _is_removable(record: Record) -> bool:
 def read_chunks(side: Side, scans: Iterable[SegmentScan]) -> Iterator[RecordChunk]:
     """The records of these segments that are not doubtful, and whose offset is certain."""
     for scan in scans:
-        done = 0
+        bytes_read = 0
         if not (scan.findings or scan.layouts) and scan.record_count >= blocks.MIN_COLUMN_RECORDS:
-            done = yield from _read_intact_chunks(side, scan)
-        if not done or done < scan.end_position:
-            yield from _read_any_chunks(side, scan, done)
+            bytes_read = yield from _read_intact_chunks(side, scan)
+        if not bytes_read or bytes_read < scan.end_position:
+            yield from _read_any_chunks(side, scan, bytes_read)
 
 
 def _read_intact_chunks(side: Side, scan: SegmentScan) -> Generator[RecordChunk, None, int]:
     """Read a faultless segment without another scan. Returns the byte at which columns fail."""
-    ref, start = scan.segment, 0
+    ref = scan.segment
+    start = 0
     prefix = record_prefix(os.fsencode(ref.topic), ref.partition)
     mean_frame_bytes = scan.end_position // scan.record_count
     while start < scan.end_position:
@@ -251,98 +263,138 @@ def _read_intact_chunks(side: Side, scan: SegmentScan) -> Generator[RecordChunk,
             data = source.pread(min(_WINDOW_BYTES, scan.end_position - start), start)
         buffer = bytearray(data) + bytes(PADDING_BYTES)
         array = np.frombuffer(buffer, np.uint8)
-        walked = walk(buffer, array, len(data), record_prefix=prefix, frame_bytes=mean_frame_bytes)
-        if not len(starts := walked.starts):
+        boundaries = walk(
+            buffer, array, len(data), record_prefix=prefix, frame_bytes=mean_frame_bytes
+        )
+        if not len(starts := boundaries.starts):
             break
-        lengths = np.diff(starts, append=walked.stop)
+        lengths = np.diff(starts, append=boundaries.stop)
         columns, is_uniform = decode_frames(array, starts, lengths, starts + start, prefix)
         if not is_uniform or len(columns) < len(starts):
             break
         tick()
         yield RecordChunk(ref.path, start, data, columns)
-        start += walked.stop
+        start += boundaries.stop
     return start
 
 
 def _read_any_chunks(side: Side, scan: SegmentScan, first_byte: int) -> Iterator[RecordChunk]:
     """Read a segment in any format and state, from ``first_byte`` on."""
-    log, hwm = side.partition.log, side.partition.hwm.stored or 0
-    segment = Segment(side.evidence, scan.segment, 0, hwm, older=bool(log.layouts), known=scan)
-    rows = segment.frames[~(segment.frames["doubtful"] | segment.frames["estimated"])]
-    is_already_read = rows["position"] < first_byte
-    rest = split_into_records([segment], rows[is_already_read][-1:])
-    rows = np.concatenate([rest[rest["position"] >= first_byte], rows[~is_already_read]])
-    rows = rows[np.argsort(rows["offset"], kind="stable")]
-    rows = rows[~extents.overlapping(rows)]
-    position = rows["position"]
-    joins = position[1:] == (position + rows["length"])[:-1]
-    joins &= position[1:] // _CHUNK_BYTES == position[:-1] // _CHUNK_BYTES
-    joins &= ~(rows["repaired"][1:] | rows["repaired"][:-1])
-    borders = [0, *(np.flatnonzero(~joins) + 1).tolist(), len(rows)] if len(rows) else []
+    log = side.partition.log
+    hwm = side.partition.hwm.stored or 0
+    segment = Segment(
+        side.evidence,
+        scan.segment,
+        number=0,
+        hwm=hwm,
+        older_release=bool(log.layouts),
+        startup_scan=scan,
+    )
+    extents = segment.extents[~(segment.extents["doubtful"] | segment.extents["estimated"])]
+    is_already_read = extents["position"] < first_byte
+    rest = split_into_records([segment], extents[is_already_read][-1:])
+    extents = np.concatenate([rest[rest["position"] >= first_byte], extents[~is_already_read]])
+    extents = extents[np.argsort(extents["offset"], kind="stable")]
+    extents = extents[~overlaps_another(extents)]
+    position = extents["position"]
+    # Adjacent extents are read as one chunk, up to a size limit. A repaired record is read alone.
+    joins_next = position[1:] == (position + extents["length"])[:-1]
+    joins_next &= position[1:] // _CHUNK_BYTES == position[:-1] // _CHUNK_BYTES
+    joins_next &= ~(extents["repaired"][1:] | extents["repaired"][:-1])
+    borders = [0, *(np.flatnonzero(~joins_next) + 1).tolist(), len(extents)] if len(extents) else []
     for start, stop in pairwise(borders):
         tick()
-        yield _read_chunk(segment, rows[start:stop])
+        yield _read_chunk(segment, extents[start:stop])
 
 
-def _read_chunk(segment: Segment, rows: Extents) -> RecordChunk:
-    path, whole = segment.ref.path, Extent._make(rows[0].tolist())
-    whole = whole._replace(size=int(rows["size"].sum()), length=int(rows["length"].sum()))
-    if whole.size >= blocks.MIN_COLUMN_RECORDS and (
+def _read_chunk(segment: Segment, extents: Extents) -> RecordChunk:
+    path = segment.ref.path
+    whole = Extent._make(extents[0].tolist())
+    whole = whole._replace(
+        record_count=int(extents["record_count"].sum()), length=int(extents["length"].sum())
+    )
+    if whole.record_count >= blocks.MIN_COLUMN_RECORDS and (
         columns := blocks.decode_columns(segment, whole)
     ):
         return RecordChunk(path, whole.position, columns.data.tobytes(), columns.by_offset())
     with segment.evidence.open(path) as source:
         data = source.pread(whole.length, whole.position)
-        selected = map(Extent._make, rows.tolist())
-        frames = [frame for row in selected for frame in segment.frames_of(source, row)]
+        selected = map(Extent._make, extents.tolist())
+        frames = [frame for extent in selected for frame in segment.read_frames(source, extent)]
     frames.sort(key=lambda frame: frame[2].offset)
-    return RecordChunk(path, whole.position, data, None, frames)
+    return RecordChunk(path, whole.position, data, columns=None, frames=frames)
+
+
+class _EqualSegment(NamedTuple):
+    """The shorter of two segments with equal bytes, and its number of records without markers."""
+
+    data_records: int
+    scan: SegmentScan
+
+
+def _find_equal_segments(ours: Side, theirs: Side) -> dict[int, _EqualSegment]:
+    """Return the segments that need no decoding, by ascending base offset."""
+    own_scans = ours.list_segments()
+    backup_scans = theirs.list_segments()
+    equal = {}
+    for base in sorted(own_scans.keys() & backup_scans.keys()):
+        own_scan, backup_scan = own_scans[base], backup_scans[base]
+        if own_scan.end_position <= backup_scan.end_position:
+            shorter_side, scans = ours, own_scans
+        else:
+            shorter_side, scans = theirs, backup_scans
+        # Only the last segment of a log can continue in the other log.
+        is_last = base == next(reversed(scans))
+        is_comparable = is_last or own_scan.end_position == backup_scan.end_position
+        if is_comparable and _have_same_bytes(ours, own_scan, theirs, backup_scan):
+            equal[base] = _EqualSegment(shorter_side.count_records(scans[base]), scans[base])
+    return equal
 
 
 def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
     """Compare two logs of a partition. Raises ``OSError`` and ``Failure`` if a file changes."""
-    own_scans, backup_scans = ours.list_segments(), theirs.list_segments()
-    # For each segment that is equal as bytes: its number of records and its scan, by base offset.
-    equal = {}
-    for base in sorted(own_scans.keys() & backup_scans.keys()):
-        pairs = (ours, own_scans), (theirs, backup_scans)
-        side, scans = min(pairs, key=lambda pair: pair[1][base].end_position)
-        # Only the last segment of a log can continue in the other log.
-        is_whole = own_scans[base].end_position == backup_scans[base].end_position
-        is_comparable = is_whole or base == next(reversed(scans))
-        if is_comparable and _have_same_bytes(ours, own_scans[base], theirs, backup_scans[base]):
-            equal[base] = side.count_records(scans[base]), scans[base]
+    own_scans = ours.list_segments()
+    backup_scans = theirs.list_segments()
+    equal = _find_equal_segments(ours, theirs)
     shared = SharedRecords(
-        unmatched=[scan for base, scan in backup_scans.items() if base not in equal]
+        unequal_backup_segments=[scan for base, scan in backup_scans.items() if base not in equal]
     )
-    # The equal segments that are not counted yet. The lowest is last, so that it is taken first.
-    waiting = [item for item in reversed(equal.values()) if item[1].record_count]
+    # Anchors must be counted in offset order, so equal segments wait for the chunks before them.
+    uncounted = deque(item for item in equal.values() if item.scan.record_count)
 
-    def add_equal_segments(before: int | None) -> None:
-        while waiting and (before is None or waiting[-1][1].segment.base < before):
-            count, scan = waiting.pop()
-            shared.see_offset(scan.segment.base)
+    def add_equal_segments(before: int) -> None:
+        while uncounted and uncounted[0].scan.segment.base < before:
+            count, scan = uncounted.popleft()
+            shared.note_shared_offset(scan.segment.base)
             shared.add_anchors(count, scan.last_offset or 0)
 
-    rest = [scan for base, scan in own_scans.items() if base not in equal]
-    own_chunks = read_chunks(ours, _select_overlapping(rest, shared.unmatched))
-    backup_chunks = read_chunks(theirs, _select_overlapping(shared.unmatched, rest))
+    own_unmatched = [scan for base, scan in own_scans.items() if base not in equal]
+    own_chunks = read_chunks(
+        ours, _select_overlapping(own_unmatched, shared.unequal_backup_segments)
+    )
+    backup_chunks = read_chunks(
+        theirs, _select_overlapping(shared.unequal_backup_segments, own_unmatched)
+    )
     own_keys: dict[bytes | int, int] = {}
-    other_keys: dict[bytes | int, int] = {}
+    backup_keys: dict[bytes | int, int] = {}
     log = ours.partition.log
     if tracks_keys := log.was_compacted and not log.internal:
-        kept = (it for it in shared.unmatched if (it.segment.following or _END) > log.log_start)
+        unexpired_scans = (
+            it
+            for it in shared.unequal_backup_segments
+            if (it.segment.following or _END) > log.log_start
+        )
         own_chunks = _note_keys(own_chunks, own_keys)
-        backup_chunks = _note_keys(read_chunks(theirs, kept), other_keys)
-    changes, gave_up = 0, False
-    for first, second in _pair_chunks(own_chunks, backup_chunks):
-        add_equal_segments(int(max(first.offsets[0], second.offsets[0])))
-        changes += _compare_chunks(first, second, shared)
-        if gave_up := changes > _MOST_CHANGES or _has_endless_run(shared):
+        backup_chunks = _note_keys(read_chunks(theirs, unexpired_scans), backup_keys)
+    change_count, gave_up = 0, False
+    for own_chunk, backup_chunk in _pair_chunks(own_chunks, backup_chunks):
+        add_equal_segments(int(max(own_chunk.offsets[0], backup_chunk.offsets[0])))
+        change_count += _compare_chunks(own_chunk, backup_chunk, shared)
+        if gave_up := change_count > _MOST_CHANGES or _has_overlong_run(shared):
             break
     else:
-        add_equal_segments(None)
-    shared.cut_other_history(gave_up=gave_up)
+        add_equal_segments(before=_END)
+    shared.find_divergence(gave_up=gave_up)
     if tracks_keys:
         deque(backup_chunks, maxlen=0)  # reads the keys of the chunks that we lack
         stop = _END
@@ -350,7 +402,7 @@ def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
             # Compaction may have removed the first records of the other history.
             stop = min(shared.parted_at, (shared.last_anchor or 0) + 1)
         shared.unseen_keys = {
-            name: last for name, last in other_keys.items() if own_keys.get(name, -1) < last < stop
+            key: last for key, last in backup_keys.items() if own_keys.get(key, -1) < last < stop
         }
     return shared
 
@@ -364,18 +416,23 @@ def _note_keys(
         yield part
 
 
-def _has_endless_run(shared: SharedRecords) -> bool:
+def _has_overlong_run(shared: SharedRecords) -> bool:
     return any(len(run.changes) > _LONGEST_RUN and not run.anchors for run in shared.runs[-1:])
 
 
-def _have_same_bytes(ours: Side, one: SegmentScan, theirs: Side, two: SegmentScan) -> bool:
+def _have_same_bytes(
+    ours: Side, own_scan: SegmentScan, theirs: Side, backup_scan: SegmentScan
+) -> bool:
     """Are both segments undamaged, and equal as far as the records of the shorter one go?"""
-    if any(it.end in {"damaged", "unreadable"} or it.segment.estimated for it in (one, two)):
+    if any(
+        it.end in {"damaged", "unreadable"} or it.segment.estimated
+        for it in (own_scan, backup_scan)
+    ):
         return False
-    size = min(one.end_position, two.end_position)
+    size = min(own_scan.end_position, backup_scan.end_position)
     with (
-        ours.evidence.open(one.segment.path) as first,
-        theirs.evidence.open(two.segment.path) as second,
+        ours.evidence.open(own_scan.segment.path) as first,
+        theirs.evidence.open(backup_scan.segment.path) as second,
     ):
         for start in range(0, size, _PIECE_BYTES):
             length = min(_PIECE_BYTES, size - start)
@@ -403,65 +460,91 @@ def _pair_chunks(
     ours: Iterator[RecordChunk], theirs: Iterator[RecordChunk]
 ) -> Iterator[tuple[RecordChunk, RecordChunk]]:
     """The pairs of chunks whose ranges of offsets overlap."""
-    one, two = next(ours, None), next(theirs, None)
-    while one is not None and two is not None:
-        if one.offsets[0] <= two.offsets[-1] and two.offsets[0] <= one.offsets[-1]:
-            yield one, two
-        if one.offsets[-1] <= two.offsets[-1]:
-            one = next(ours, None)
+    own_chunk, backup_chunk = next(ours, None), next(theirs, None)
+    while own_chunk is not None and backup_chunk is not None:
+        if (
+            own_chunk.offsets[0] <= backup_chunk.offsets[-1]
+            and backup_chunk.offsets[0] <= own_chunk.offsets[-1]
+        ):
+            yield own_chunk, backup_chunk
+        if own_chunk.offsets[-1] <= backup_chunk.offsets[-1]:
+            own_chunk = next(ours, None)
         else:
-            two = next(theirs, None)
+            backup_chunk = next(theirs, None)
 
 
-def _compare_chunks(one: RecordChunk, two: RecordChunk, shared: SharedRecords) -> int:
+def _compare_chunks(
+    own_chunk: RecordChunk, backup_chunk: RecordChunk, shared: SharedRecords
+) -> int:
     """Add the shared records to ``shared``, and return the number of those that differ."""
-    # The shared offsets, and their indexes in each chunk.
-    offsets, ours, theirs = np.intersect1d(one.offsets, two.offsets, True, return_indices=True)
+    offsets, own_indexes, backup_indexes = np.intersect1d(
+        own_chunk.offsets, backup_chunk.offsets, assume_unique=True, return_indices=True
+    )
     if not len(offsets):
         return 0
-    shared.see_offset(int(offsets[0]))
-    first, second = one.list_bodies(ours), two.list_bodies(theirs)
-    differing = [] if first == second else [n for n, it in enumerate(first) if it != second[n]]
-    records = one.decode(ours[differing]), two.decode(theirs[differing])
-    is_data, done, count = ~one.markers[ours], 0, 0
+    shared.note_shared_offset(int(offsets[0]))
+    own_bodies = own_chunk.list_bodies(own_indexes)
+    backup_bodies = backup_chunk.list_bodies(backup_indexes)
+    differing = []
+    if own_bodies != backup_bodies:
+        differing = [index for index, body in enumerate(own_bodies) if body != backup_bodies[index]]
+    own_records = own_chunk.decode(own_indexes[differing])
+    backup_records = backup_chunk.decode(backup_indexes[differing])
+    is_data = ~own_chunk.markers[own_indexes]
+    next_index = change_count = 0
 
     def add_anchors(stop: int) -> None:
-        if len(rows := np.flatnonzero(is_data[done:stop])):
-            shared.add_anchors(len(rows), int(offsets[done + rows[-1]]))
+        if len(indexes := np.flatnonzero(is_data[next_index:stop])):
+            shared.add_anchors(len(indexes), int(offsets[next_index + indexes[-1]]))
 
-    for row, *pair in zip(differing, *records, strict=True):
-        if pair[0] == pair[1]:
+    for index, own_record, backup_record in zip(
+        differing, own_records, backup_records, strict=True
+    ):
+        if own_record == backup_record:
             continue  # the same record in two formats
-        add_anchors(row)
-        position = int(one.positions[ours[row]]) + _LENGTH_BYTES
-        places = one.path, position, two.path
-        shared.add_change(_describe_change(places, (first[row], second[row]), *pair))
-        shared.compared += bool(is_data[row])
-        done, count = row + 1, count + 1
+        add_anchors(index)
+        position = int(own_chunk.positions[own_indexes[index]]) + LENGTH_BYTES
+        change = _describe_change(
+            own_record,
+            backup_record,
+            bodies=(own_bodies[index], backup_bodies[index]),
+            path=own_chunk.path,
+            position=position,
+            their_path=backup_chunk.path,
+        )
+        shared.add_change(change)
+        shared.compared += bool(is_data[index])
+        next_index, change_count = index + 1, change_count + 1
     add_anchors(len(offsets))
-    return count
+    return change_count
 
 
 def _describe_change(
-    places: tuple[str, int, str], bodies: tuple[bytes, bytes], ours: Record, theirs: Record
+    ours: Record,
+    theirs: Record,
+    *,
+    bodies: tuple[bytes, bytes],
+    path: str,
+    position: int,
+    their_path: str,
 ) -> Change:
-    """``places`` has our file, the position of the record in it, and their file."""
+    """Describe how two records differ. Ours begins at ``position`` in the file ``path``."""
     size = min(map(len, bodies))
-    one, two = (np.frombuffer(body, np.uint8, size) for body in bodies)
-    differing = np.flatnonzero(one != two)
+    own_bytes, backup_bytes = (np.frombuffer(body, np.uint8, size) for body in bodies)
+    differing = np.flatnonzero(own_bytes != backup_bytes)
     resized = len(bodies[0]) != len(bodies[1])
     first, last = (int(differing[0]), int(differing[-1])) if len(differing) else (size, size)
-    has_zeros = not (one[first : last + 1].any() and two[first : last + 1].any())
-    senders = [(it.producer_id, it.epoch, it.sequence) for it in (ours, theirs)]
+    has_zeros = not (own_bytes[first : last + 1].any() and backup_bytes[first : last + 1].any())
+    own_sender, backup_sender = ((it.producer_id, it.epoch, it.sequence) for it in (ours, theirs))
     # Every restore has the same producer, and numbers the records by their offsets.
-    is_anonymous = senders[0] == senders[1] and ours.producer_id in {b"", _RESTORE}
+    is_anonymous = own_sender == backup_sender and ours.producer_id in {b"", _RESTORE}
     return Change(
         offset=ours.offset,
-        path=places[0],
-        position=places[1] + first,
-        their_path=places[2],
+        path=path,
+        position=position + first,
+        their_path=their_path,
         resized=resized,
         zeroed=not resized and len(differing) > 1 and has_zeros,
         one_byte=not resized and len(differing) == 1,
-        same_producer=None if is_anonymous else senders[0] == senders[1],
+        same_producer=None if is_anonymous else own_sender == backup_sender,
     )

@@ -19,8 +19,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
-from operator import itemgetter
-from typing import Final, Literal
+from operator import attrgetter
+from typing import Final, Literal, NamedTuple
 
 from msgspec import structs
 
@@ -40,8 +40,16 @@ from cursus.replay.interfaces import Evidence
 _TransactionKey = tuple[bytes, int]
 #: A record or marker of a transaction: its key, its offset, and the kind of a marker or ``b""``.
 Entry = tuple[_TransactionKey, int, bytes]
-COMMITS: Final = frozenset({"committing", "committed", "prepare_commit"})
+COMMIT_STATES: Final = frozenset({"committing", "committed", "prepare_commit"})
 _NOT_COMMITTED: Final = frozenset({"open", "prepare_abort"})
+
+
+class _UncommittedSpan(NamedTuple):
+    """Offsets of a transaction whose next marker is no commit, or ``None`` if none follows."""
+
+    start: int
+    stop: int
+    marker: bytes | None
 
 
 class Journal:
@@ -56,7 +64,7 @@ class Journal:
         self.staged: dict[PartitionKey, dict[_TransactionKey, list[Record]]] = {}
         self.events: dict[PartitionKey, dict[_TransactionKey, list[Record]]] = {}
         self.sequences: dict[str, dict[_TransactionKey, int]] = {}
-        self.is_later = replay.later_complete
+        self.is_later_release = replay.later_complete
         # The rules for reading the journal: "A" for this release's format, and "B" for later ones.
         profile: Profile = "B" if replay.later_versions else "A"
         self.latest = latest = replay.transactions | {
@@ -68,9 +76,9 @@ class Journal:
                 continue
             key = (name.encode("utf-8", "surrogateescape"), state.epoch)
             # In a damaged journal, a lost frame may have decided an open transaction.
-            if replay.complete or replay.later_complete or state.state in COMMITS:
+            if replay.complete or replay.later_complete or state.state in COMMIT_STATES:
                 self.states[key] = state.state
-            if state.state in COMMITS:
+            if state.state in COMMIT_STATES:
                 for partition, records in staged_records(state).items():
                     self.staged.setdefault(partition, {})[key] = records
             if state.state == "prepare_commit":
@@ -115,16 +123,18 @@ class Decisions:
     Nothing is kept of a transaction that a marker commits and the journal does not name. Its
     records are committed, unless their own state is ``aborted``. ``unsettled`` has all other keys.
 
-    Pass all their records to :meth:`outcome` before you ask what the log lacks. ``unresolved``
-    counts the records that neither a marker nor the journal decides.
+    Pass all their records to :meth:`classify_record` before you ask what the log lacks.
+    ``unresolved`` counts the records that neither a marker nor the journal decides.
     """
 
     def __init__(self, journal: Journal, partition: PartitionKey, entries: Iterable[Entry]) -> None:
         self.unresolved = 0
         self._states = journal.states
-        self._is_later = journal.is_later
-        self._events = {key: list(it) for key, it in journal.events.get(partition, {}).items()}
-        self._sequences = dict(journal.sequences.get("{}:{}".format(*partition), {}))
+        self._is_later_release = journal.is_later_release
+        self._unseen_events = {
+            key: list(it) for key, it in journal.events.get(partition, {}).items()
+        }
+        self._unseen_last_sequences = dict(journal.sequences.get("{}:{}".format(*partition), {}))
         #: The staged records that have not been seen in the log, by sequence number.
         self._staged_unseen: dict[_TransactionKey, dict[int, Record]] = {}
         #: The sequence number of the last staged record that has been seen in the log.
@@ -133,104 +143,115 @@ class Decisions:
             for record in records:
                 self._staged_unseen.setdefault(key, {}).setdefault(record.sequence, record)
         #: The unsettled keys that have a marker.
-        self._marked: set[_TransactionKey] = set()
-        #: The start and stop of the offsets whose next marker is no commit, with that marker.
-        self._uncommitted: dict[_TransactionKey, list[tuple[int, int, bytes | None]]] = {}
-        #: The offsets of the entries whose records need :meth:`outcome`.
+        self._keys_with_marker: set[_TransactionKey] = set()
+        self._uncommitted: dict[_TransactionKey, list[_UncommittedSpan]] = {}
+        #: The offsets of the entries whose records need :meth:`classify_record`.
         self._unsettled_offsets: list[int] = []
-        self.unsettled = {*self._states, *self._staged_unseen, *self._events, *self._sequences}
+        self.unsettled = {
+            *self._states,
+            *self._staged_unseen,
+            *self._unseen_events,
+            *self._unseen_last_sequences,
+        }
         self._follow_markers(entries)
         self.unsettled.update(self._uncommitted)
 
     def _follow_markers(self, entries: Iterable[Entry]) -> None:
         """Match each record with the next marker of its transaction."""
-        waiting: dict[_TransactionKey, list[int]] = {}
+        offsets_without_marker: dict[_TransactionKey, list[int]] = {}
         for key, offset, marker in entries:
             if not marker:
-                waiting.setdefault(key, []).append(offset)
+                offsets_without_marker.setdefault(key, []).append(offset)
             elif marker == b"commit" and key not in self.unsettled:
-                waiting.pop(key, None)
+                offsets_without_marker.pop(key, None)
             else:
-                self._marked.add(key)
-                self._keep_records(key, waiting.pop(key, []), offset, marker)
-        for key, offsets in waiting.items():
-            self._keep_records(key, offsets, layout.MAX_OFFSET + 1, None)
+                self._keys_with_marker.add(key)
+                self._mark_unsettled(key, offsets_without_marker.pop(key, []), offset, marker)
+        for key, offsets in offsets_without_marker.items():
+            self._mark_unsettled(key, offsets, layout.MAX_OFFSET + 1, marker=None)
         self._unsettled_offsets.sort()
 
-    def _keep_records(
+    def _mark_unsettled(
         self, key: _TransactionKey, offsets: list[int], stop: int, marker: bytes | None
     ) -> None:
-        """Note that the records at ``offsets`` need :meth:`outcome`.
+        """Note that the records at ``offsets`` need :meth:`classify_record`.
 
         ``marker`` is the kind of the marker that follows them at ``stop``, or ``None`` if none
         does.
         """
         self._unsettled_offsets += offsets
         if offsets and marker != b"commit":
-            self._uncommitted.setdefault(key, []).append((offsets[0], stop, marker))
+            self._uncommitted.setdefault(key, []).append(_UncommittedSpan(offsets[0], stop, marker))
 
     def is_settled(self, start: int, stop: int) -> bool:
-        """Is :meth:`outcome` unnecessary for the entries from ``start`` up to ``stop``?"""
-        return bisect_left(self._unsettled_offsets, start) == bisect_left(
-            self._unsettled_offsets, stop
-        )
+        """Is :meth:`classify_record` unnecessary for the entries from ``start`` up to ``stop``?"""
+        offsets = self._unsettled_offsets
+        return bisect_left(offsets, start) == bisect_left(offsets, stop)
 
-    def _next_marker(self, key: _TransactionKey, offset: int) -> bytes | None:
+    def _find_next_marker(self, key: _TransactionKey, offset: int) -> bytes | None:
         """Return the kind of the marker after this record, or ``None`` if there is none."""
         spans = self._uncommitted.get(key, [])
-        index = bisect_right(spans, offset, key=itemgetter(0)) - 1
-        return spans[index][2] if index >= 0 and offset < spans[index][1] else b"commit"
+        index = bisect_right(spans, offset, key=attrgetter("start")) - 1
+        return spans[index].marker if index >= 0 and offset < spans[index].stop else b"commit"
 
-    def outcome(self, record: Record) -> Literal["committed", "undecided", "doubtful"]:
+    def classify_record(self, record: Record) -> Literal["committed", "undecided", "doubtful"]:
         """Classify a record by its next marker, or else by the journal.
 
         If the two disagree, the record is doubtful.
         """
         key = (record.transactional_id, record.epoch)
         staged = self._staged_unseen.get(key, {}).get(record.sequence)
-        decided = staged is not None and (staged.key, staged.payload) == (
-            record.key,
-            record.payload,
+        is_committed_by_journal = (
+            staged is not None and staged.key == record.key and staged.payload == record.payload
         )
-        if decided:
+        # Tick the record off, so that only what the log lacks is left at the end.
+        if is_committed_by_journal:
             del self._staged_unseen[key][record.sequence]
             self._last_seen_sequence[key] = record.sequence
-        if record.sequence >= self._sequences.get(key, 0):
-            self._sequences.pop(key, None)
-        if events := self._events.get(key):
+        if record.sequence >= self._unseen_last_sequences.get(key, 0):
+            self._unseen_last_sequences.pop(key, None)
+        if events := self._unseen_events.get(key):
             events[:] = (it for it in events if it.payload != record.payload)
-        marker, state = self._next_marker(key, record.offset), self._states.get(key)
+        marker = self._find_next_marker(key, record.offset)
+        state = self._states.get(key)
         if marker == b"abort" or record.transaction_state == b"aborted":
-            return "doubtful" if decided else "undecided"
+            return "doubtful" if is_committed_by_journal else "undecided"
         if marker is None:
             # A later release writes the marker of a prepared transaction when it starts.
-            decided |= state == "prepare_commit" and staged is None
-            self.unresolved += not (decided or (self._is_later and state in _NOT_COMMITTED))
-            return "committed" if decided else "undecided"
-        agrees = (state is None or state in COMMITS) and (decided or staged is None)
-        return "committed" if marker == b"commit" and agrees else "doubtful"
+            is_committed_by_journal |= state == "prepare_commit" and staged is None
+            if is_committed_by_journal:
+                return "committed"
+            if not (self._is_later_release and state in _NOT_COMMITTED):
+                self.unresolved += 1
+            return "undecided"
+        contents_agree = is_committed_by_journal or staged is None
+        journal_agrees = contents_agree and (state is None or state in COMMIT_STATES)
+        return "committed" if marker == b"commit" and journal_agrees else "doubtful"
 
-    def take_overtaken(self) -> list[Record]:
+    def pop_skipped_records(self) -> list[Record]:
         """Remove the absent records of unfinished commits that have a later record in the log."""
-        return [
-            records.pop(sequence)
-            for key, records in self._staged_unseen.items()
-            if self._states[key] == "committing"
-            for sequence in [it for it in records if it < self._last_seen_sequence.get(key, 0)]
-        ]
+        skipped = []
+        for key, records in self._staged_unseen.items():
+            if self._states[key] == "committing":
+                last_seen = self._last_seen_sequence.get(key, 0)
+                skipped += [
+                    records.pop(sequence) for sequence in list(records) if sequence < last_seen
+                ]
+        return skipped
 
     def list_pending_appends(self, end: int) -> Iterator[Record]:
         """The records and markers that a broker would append at ``end`` to finish its commits."""
         for key, records in self._staged_unseen.items():
-            if self._states[key] == "committing" and (records or key not in self._marked):
+            if self._states[key] == "committing" and (records or key not in self._keys_with_marker):
+                transactional_id, epoch = key
                 producer = control_record.marker_producer_id(
-                    key[0].decode("utf-8", "surrogateescape")
+                    transactional_id.decode("utf-8", "surrogateescape")
                 )
                 # Unlike ``control_marker.commit``, this also works for an epoch above 32 bits.
                 marker = Record(
                     producer_id=producer.encode("utf-8", "surrogateescape"),
                     sequence=1,
-                    epoch=key[1],
+                    epoch=epoch,
                     transaction_marker=b"commit",
                 )
                 for record in (*records.values(), marker):
@@ -248,9 +269,9 @@ class Decisions:
         for key, records in self._staged_unseen.items():
             if self._states[key] == "prepare_commit":
                 yield from records.values()
-        for events in self._events.values():
+        for events in self._unseen_events.values():
             yield from events
 
     def lacks_records(self) -> bool:
         """Does a later release's unfinished commit have more records than the log?"""
-        return bool(self._sequences)
+        return bool(self._unseen_last_sequences)

@@ -63,7 +63,8 @@ def _save_in_workers(
 ) -> list[Salvaged]:
     """Give each idle worker the largest waiting partition, and collect the results."""
     waiting = sorted(sizes, key=sizes.__getitem__)  # the largest is taken first
-    idle, saved = list(workers), {}
+    idle = list(workers)
+    saved = {}
     busy: dict[Child, PartitionKey] = {}
     while waiting or busy:
         while idle and waiting:
@@ -89,12 +90,14 @@ def _run_worker(save: Save, parent: Channel) -> None:
 
     It replies with pairs of the bytes done since the last reply, and the result or ``None``.
     """
-    unsent, sent_at = 0, time.monotonic()
+    unsent = 0
+    sent_at = time.monotonic()
 
     def report(result: Salvaged | Exception | None) -> None:
         nonlocal unsent, sent_at
         parent.send((unsent, result))
-        unsent, sent_at = 0, time.monotonic()
+        unsent = 0
+        sent_at = time.monotonic()
 
     def advance(size: int) -> None:
         nonlocal unsent

@@ -56,12 +56,12 @@ def verdict(capsys):
 CLEAN, DOUBTFUL = (0, 0, "STARTS CLEAN"), (0, 4, "STARTS, BUT DATA MAY BE MISSING")
 
 
-def served(path):
+def read_served_rides(path):
     with BlockingRuntime.start(str(path)) as runtime:
         return [record.payload for record in runtime.storage.partition("rides", 0).records()]
 
 
-def offered(document):
+def list_offers(document):
     return [(item["kind"], item["topic"]) for item in document["offers"]]
 
 
@@ -114,7 +114,7 @@ def test_strict_fails_for_a_changed_backup_until_a_broker_has_run(directory, tmp
     assert verdict(saved)["answer"] == CLEAN
     (saved / FIRST).write_bytes((saved / FIRST).read_bytes().replace(b"ride-3", b"ride-X"))
     assert verdict(saved)["answer"] == DOUBTFUL
-    assert len(served(saved)) == 30
+    assert len(read_served_rides(saved)) == 30
     assert verdict(saved)["answer"] == CLEAN
 
 
@@ -122,11 +122,11 @@ def test_strict_fails_for_a_changed_backup_until_a_broker_has_run(directory, tmp
 def test_a_copy_that_begins_later_is_not_offered_in_place_of_the_directory(
     directory, backup, verdict
 ):
-    assert offered(verdict(backup, "--fill-from", directory)) == [("newer_copy", None)]
+    assert list_offers(verdict(backup, "--fill-from", directory)) == [("newer_copy", None)]
     expire(directory)
     found = verdict(backup, "--fill-from", directory)
     assert not any("cursus replace" in item["command"] for item in found["offers"])
-    assert ("rides" in dict(map(reversed, offered(found))), found["answer"]) == (True, DOUBTFUL)
+    assert ("rides" in dict(map(reversed, list_offers(found))), found["answer"]) == (True, DOUBTFUL)
 
 
 @pytest.mark.slow
@@ -142,7 +142,7 @@ def test_a_copy_that_was_compacted_since_is_not_offered_either(tmp_path, verdict
     with BlockingRuntime.start("newer") as runtime:
         runtime.storage.publish("prices", 0, records[:1])
         runtime.storage.compact("prices", 0)
-    assert offered(verdict("older", "--fill-from", "newer")) == [("more_records", "prices")]
+    assert list_offers(verdict("older", "--fill-from", "newer")) == [("more_records", "prices")]
 
 
 @pytest.fixture
@@ -161,7 +161,7 @@ def test_without_retention_a_removed_first_segment_is_filled(directory, backup, 
     (command,) = (it["command"] for it in found["way_out"] if " recover " in (it["command"] or ""))
     words = shlex.split(command)
     assert run(words[1:]) == 0
-    assert served(words[words.index("-o") + 1]) == RIDES
+    assert read_served_rides(words[words.index("-o") + 1]) == RIDES
 
 
 def test_a_copy_without_a_shared_record_still_shows_the_loss(directory, backup, verdict, for_ever):
@@ -169,7 +169,7 @@ def test_a_copy_without_a_shared_record_still_shows_the_loss(directory, backup, 
     found = verdict(directory, "--fill-from", backup, *for_ever)
     assert (found["answer"], kinds(found)) == (DOUBTFUL, ["missing"])
     assert figures(found)["rides", "destroyed"] == ("exact", 20)
-    assert offered(found) == [("other_history", "rides")]
+    assert list_offers(found) == [("other_history", "rides")]
 
 
 def test_a_removed_topic_is_only_offered_from_a_copy_that_went_on(directory, backup, verdict):
@@ -177,7 +177,7 @@ def test_a_removed_topic_is_only_offered_from_a_copy_that_went_on(directory, bac
     shutil.rmtree(backup / "carts")
     found = verdict(backup, "--fill-from", directory)
     assert ("carts", "recoverable") not in figures(found)
-    assert "carts" in {topic for _, topic in offered(found)}
+    assert "carts" in {topic for _, topic in list_offers(found)}
 
 
 def save_snapshots(path):
@@ -199,7 +199,7 @@ def test_zeros_are_damage_and_the_way_out_removes_them(directory, verdict, kept,
     found = verdict(directory)
     assert (found["answer"], kinds(found), found["impact"]) == (DOUBTFUL, ["damaged_bytes"], [])
     assert not salvage_with_report(str(directory), "saved").complete
-    assert served(copy(directory, directory.with_name("as it is"))) == RIDES
+    assert read_served_rides(copy(directory, directory.with_name("as it is"))) == RIDES
     (command,) = (it["command"] for it in found["way_out"] if "carts" in (it["command"] or ""))
     subprocess.run(["sh", "-c", command], check=True)
     assert verdict(directory)["answer"] == CLEAN

@@ -26,7 +26,7 @@ from inspect_db.salvage import Salvaged, salvage
 FIXTURES = Path(__file__).resolve().parents[3] / "fixtures"
 
 
-def accounted(item: Salvaged) -> int:
+def count_accounted_offsets(item: Salvaged) -> int:
     return (
         item.records
         + item.undecided
@@ -46,7 +46,10 @@ def test_records_of_older_builds_are_all_there(tmp_path: Path) -> None:
     } == truth["records_on_disk"]
     stock = next(item for item in found if item.topic == "stock")
     assert [gap.reason for gap in stock.gaps] == ["compacted"] * len(stock.gaps)
-    assert accounted(stock) - stock.records == truth["stock_compaction"]["records_removed"]
+    assert (
+        count_accounted_offsets(stock) - stock.records
+        == truth["stock_compaction"]["records_removed"]
+    )
     assert all(item.complete for item in found)
     for item in found:
         lines = (tmp_path / "saved" / item.file).read_bytes().splitlines()

@@ -26,11 +26,11 @@ main()
 """
 
 
-def files(folder):
+def read_files(folder):
     return {str(it.relative_to(folder)): it.read_bytes() for it in folder.rglob("*.json*")}
 
 
-def mixed(folder):
+def write_mixed_records(folder):
     """Text, bytes and events of several producers, in two segments."""
     rng, texts = random.Random(1), [b"", b"plain", 'é"\\\n\0'.encode(), b"\xff"]
     with BlockingRuntime.start(str(folder)) as runtime:
@@ -60,7 +60,11 @@ def test_columns_give_the_files_of_single_records(name, tmp_path, monkeypatch):
     if name in OLDER:
         log_dir = older_storage.unpack_log_dir(name, tmp_path)
     else:
-        log_dir = database_help.log_dir(name) if name in CAPTURES else mixed(tmp_path / "logs")
+        log_dir = (
+            database_help.log_dir(name)
+            if name in CAPTURES
+            else write_mixed_records(tmp_path / "logs")
+        )
     lines, used = blocks.encode_lines, []
     monkeypatch.setattr(blocks, "encode_lines", lambda *a, **k: used.append(1) or lines(*a, **k))
     for fewest in (2**31, 2):
@@ -68,10 +72,10 @@ def test_columns_give_the_files_of_single_records(name, tmp_path, monkeypatch):
         monkeypatch.setattr(blocks, "MIN_COLUMN_RECORDS", fewest)
         salvage_with_report(str(log_dir), str(tmp_path / str(fewest)))
     assert used
-    assert files(tmp_path / "2") == files(tmp_path / str(2**31))
+    assert read_files(tmp_path / "2") == read_files(tmp_path / str(2**31))
 
 
-def damaged(log_dir, form, damage):
+def write_damaged_log(log_dir, form, damage):
     data, number = damaged_log(form, damage, random.Random(f"{form} {damage}"), first=1)
     name = layout.segment_log(0, 0) if number is None else layout.numbered_log(0, number)
     (log_dir / "orders").mkdir(parents=True)
@@ -84,13 +88,13 @@ def damaged(log_dir, form, damage):
 @pytest.mark.parametrize("damage", DAMAGE)
 @pytest.mark.parametrize("form", FORMATS)
 def test_known_runs_give_the_files_of_a_new_search(form, damage, tmp_path, monkeypatch):
-    log_dir = damaged(tmp_path / "logs", form, damage)
+    log_dir = write_damaged_log(tmp_path / "logs", form, damage)
     monkeypatch.setattr(blocks, "MIN_COLUMN_RECORDS", 2)
     salvage_with_report(log_dir, str(tmp_path / "fast"))
     monkeypatch.setattr(blocks, "MIN_COLUMN_RECORDS", 2**31)
     monkeypatch.setattr(frames, "revisit", lambda *_: False)
     salvage_with_report(log_dir, str(tmp_path / "plain"))
-    assert files(tmp_path / "fast") == files(tmp_path / "plain")
+    assert read_files(tmp_path / "fast") == read_files(tmp_path / "plain")
 
 
 @pytest.mark.parametrize("command", ["verdict", "build", "salvage"])
@@ -102,7 +106,7 @@ def test_a_command_searches_a_damaged_segment_once(command, tmp_path, monkeypatc
     assert len(calls) == 1
 
 
-def in_workers(log_dir, output, change=""):
+def salvage_in_workers(log_dir, output, change=""):
     words = [sys.executable, "-c", IN_WORKERS.format(change), "salvage", log_dir, "-o", output]
     return subprocess.run(words, capture_output=True, text=True, check=False, timeout=120)
 
@@ -110,9 +114,9 @@ def in_workers(log_dir, output, change=""):
 @pytest.mark.slow
 def test_workers_give_the_files_of_one_process(tmp_path):
     log_dir = database_help.log_dir("shop-healthy")
-    assert in_workers(log_dir, tmp_path / "two").returncode == 0
+    assert salvage_in_workers(log_dir, tmp_path / "two").returncode == 0
     salvage_with_report(str(log_dir), str(tmp_path / "one"))
-    assert files(tmp_path / "two") == files(tmp_path / "one")
+    assert read_files(tmp_path / "two") == read_files(tmp_path / "one")
 
 
 @pytest.mark.slow
@@ -125,7 +129,7 @@ def test_workers_give_the_files_of_one_process(tmp_path):
 )
 def test_a_failed_worker_leaves_no_report(accident, said, tmp_path):
     change = f"directory.DirectorySalvage.save = lambda *_: {accident}"
-    done = in_workers(database_help.log_dir("small-healthy"), tmp_path / "saved", change)
+    done = salvage_in_workers(database_help.log_dir("small-healthy"), tmp_path / "saved", change)
     assert (done.returncode, done.stderr.count("\n")) == (1, 1)
     assert said in done.stderr
     assert not os.listdir(tmp_path / "saved")

@@ -38,7 +38,7 @@ class Ledger:
     read: dict = field(default_factory=lambda: dict.fromkeys(GROUPS, 0))
 
 
-def work(client, ledger, numbers):
+def run_billing(client, ledger, numbers):
     """Bill each ride exactly once. The last rides and positions stay unread."""
     for number in numbers:
         with sync.Producer(client) as producer:
@@ -75,7 +75,7 @@ def ledger(tmp_path_factory):
         with broker, sync.Client(f"127.0.0.1:{broker.port}") as client:
             for topic in ("rides", "payments", "gps", "carts"):
                 client.create_topic(topic, 1, event_sourcing=topic == "carts")
-            work(client, found, numbers)
+            run_billing(client, found, numbers)
         if not numbers.start:
             history.put(history.copy_of(found.root / "logs"), found.root / "backup")
     return found
@@ -94,7 +94,7 @@ def zero(path, start, size):
         file.write(bytes(size))
 
 
-def frames(path):
+def read_frames(path):
     data, at = path.read_bytes(), 0
     while at < len(data):
         end = at + 4 + struct.unpack_from(">I", data, at)[0]
@@ -104,20 +104,20 @@ def frames(path):
 
 def destroy(path, *offsets):
     """Zero the records with these offsets."""
-    for start, end, record in list(frames(path)):
+    for start, end, record in list(read_frames(path)):
         if record.offset in offsets:
             zero(path, start, end - start)
 
 
-def metadata(logs, key):
+def find_offsets_log(logs, key):
     return logs / layout.INTERNAL_TOPIC / layout.segment_log(partition_of(key, 4), 0)
 
 
-def commits(logs, group):
+def find_commits(logs, group):
     """The file with the commits of a group, and their offsets in it."""
     key = offset_key(group, GROUPS[group])
-    path = metadata(logs, key)
-    return path, [record.offset for _, _, record in frames(path) if record.key == key.encode()]
+    path = find_offsets_log(logs, key)
+    return path, [record.offset for _, _, record in read_frames(path) if record.key == key.encode()]
 
 
 def save(logs, *copies):
@@ -132,7 +132,7 @@ def save(logs, *copies):
     return report, values
 
 
-def positions(report):
+def get_positions(report):
     return {
         item.group: item.offsets.get(item.topic, {}).get(0, 0)
         for item in report.with_positions
@@ -140,7 +140,7 @@ def positions(report):
     }
 
 
-def of(report, topic):
+def get_partition(report, topic):
     return next(item for item in report.partitions if item.topic == topic)
 
 
@@ -159,7 +159,7 @@ def test_damage_that_the_backup_covers_loses_nothing(ledger, logs, seed):
         zero(logs / path.relative_to(ledger.root / "backup"), start, size)
     report, values = save(logs, ledger.root / "backup")
     assert values == ledger.values
-    assert positions(report) == ledger.read
+    assert get_positions(report) == ledger.read
     assert [item for item in report.partitions if not item.complete] == []
     assert report.has_all_positions
 
@@ -174,13 +174,13 @@ def test_each_range_names_its_origin_and_the_rest_stays_lost(ledger, logs, capsy
         )
     destroy(logs / RIDES, 5, 6, 7, *range(22, 27))
     report, values = save(logs, first, second)
-    assert [(it.first, it.last, it.origin) for it in of(report, "rides").filled] == [
+    assert [(it.first, it.last, it.origin) for it in get_partition(report, "rides").filled] == [
         (5, 5, str(first)),
         (6, 6, f"{second}/rides"),
         (7, 7, str(first)),
         (22, 23, str(first)),
     ]
-    assert [(gap.first, gap.last) for gap in of(report, "rides").lost] == [(24, 26)]
+    assert [(gap.first, gap.last) for gap in get_partition(report, "rides").lost] == [(24, 26)]
     assert values["rides"] == ledger.values["rides"][:24] + ledger.values["rides"][27:]
     assert run(["salvage", str(logs), "-o", f"{logs}-out", "--fill-from", str(first)]) == 3
     assert f"filled offsets 22 to 23 from {first}" in capsys.readouterr().err
@@ -189,7 +189,9 @@ def test_each_range_names_its_origin_and_the_rest_stays_lost(ledger, logs, capsy
 def test_markers_are_not_counted_as_filled_records(ledger, logs):
     destroy(logs / PAYMENTS, *range(3, 9))
     report, values = save(logs, ledger.root / "backup")
-    assert [(it.first, it.last, it.records) for it in of(report, "payments").filled] == [(3, 8, 3)]
+    assert [(it.first, it.last, it.records) for it in get_partition(report, "payments").filled] == [
+        (3, 8, 3)
+    ]
     assert (values, report.complete) == (ledger.values, True)
 
 
@@ -212,7 +214,7 @@ def test_a_copy_that_goes_further_adds_nothing_but_is_named(ledger, tmp_path):
     older = shutil.copytree(ledger.root / "backup", tmp_path / "logs")
     report, values = save(older, ledger.root / "logs")
     assert values["rides"] == ledger.values["rides"][:24]
-    assert f"{ledger.root / 'logs'} implies 33" in of(report, "rides").problems[0]
+    assert f"{ledger.root / 'logs'} implies 33" in get_partition(report, "rides").problems[0]
 
 
 @pytest.mark.slow
@@ -232,8 +234,8 @@ def test_an_earlier_life_of_the_topic_fills_nothing(ledger, logs, change, reason
                 producer.put("gps", value, key=f"k{number}")
     destroy(logs / "gps" / layout.segment_log(0, 0), 4, 5)
     report, values = save(logs, ledger.root / "backup")
-    assert (len(values["gps"]), of(report, "gps").filled) == (8, ())
-    assert reason in of(report, "gps").unfilled[0]
+    assert (len(values["gps"]), get_partition(report, "gps").filled) == (8, ())
+    assert reason in get_partition(report, "gps").unfilled[0]
 
 
 def test_without_a_neighbour_another_partition_or_the_definition_shows_the_same_log(tmp_path):
@@ -249,7 +251,7 @@ def test_without_a_neighbour_another_partition_or_the_definition_shows_the_same_
     assert (values, report.losses) == ({"one": ["v0"], "two": ["v0", "v1"]}, ())
 
 
-def last_prices(logs):
+def read_last_prices(logs):
     path = logs.parent / "saved" / "prices-0.jsonl"
     lines = map(json.loads, path.read_bytes().splitlines() if path.exists() else ())
     return {line.get("key"): line["value"] for line in lines}
@@ -265,7 +267,7 @@ def test_nothing_expired_or_compacted_comes_back(tmp_path, seed):
         history.put(files, path)
     history.put(lived.files, logs := tmp_path / "logs")
     _, wanted = save(logs)
-    prices = last_prices(logs)
+    prices = read_last_prices(logs)
     for topic in ("clicks", "prices", "orders", "carts"):
         paths = [it for it in sorted(logs.glob(f"{topic}/*.log")) if it.stat().st_size]
         if not paths:
@@ -274,17 +276,21 @@ def test_nothing_expired_or_compacted_comes_back(tmp_path, seed):
         if len(list(logs.glob(f"{topic}/{path.name[:12]}*.log"))) > 1 and rng.random() < 0.3:
             path.unlink()
         else:
-            start, end, _ = rng.choice(list(frames(path)))
+            start, end, _ = rng.choice(list(read_frames(path)))
             zero(path, start, end - start + 40)
     report, values = save(logs, *copies[1:])
     for topic in ("clicks", "orders", "carts"):
         # A copy fills nothing without a shared record, and then the salvage must say so.
-        assert values[topic] == wanted[topic] or not (values[topic] or of(report, topic).complete)
-    if values["prices"] or of(report, "prices").complete:
+        assert values[topic] == wanted[topic] or not (
+            values[topic] or get_partition(report, topic).complete
+        )
+    if values["prices"] or get_partition(report, "prices").complete:
         # An old value can come back if only a later copy has the value that replaced it.
         assert [it for it in values["prices"] if it in wanted["prices"]] == wanted["prices"]
-        assert last_prices(logs) == prices
-        assert values["prices"] == wanted["prices"] or len(of(report, "prices").filled) > 1
+        assert read_last_prices(logs) == prices
+        assert (
+            values["prices"] == wanted["prices"] or len(get_partition(report, "prices").filled) > 1
+        )
     assert {item.topic for item in report.losses if values[item.topic]} <= {"prices"}
 
 
@@ -314,25 +320,25 @@ def test_a_saved_position_is_the_true_one(ledger, logs, seed):
     else:
         path.write_bytes(path.read_bytes()[:start])
     report, _ = save(logs)
-    assert positions(report).items() <= ledger.read.items()
+    assert get_positions(report).items() <= ledger.read.items()
     assert all(bool(item.doubt) != (item in report.with_positions) for item in report.groups)
     assert not any(item.offsets for item in report.groups if item.doubt)
     for group, topic in GROUPS.items():
-        own = {metadata(logs, key) for key in (group_key(group), offset_key(group, topic))}
-        assert group in positions(report) or path in {*own, logs / layout.JOURNAL}
+        own = {find_offsets_log(logs, key) for key in (group_key(group), offset_key(group, topic))}
+        assert group in get_positions(report) or path in {*own, logs / layout.JOURNAL}
 
 
 def test_later_commits_prove_all_positions(ledger, logs, capsys):
-    path, offsets = commits(logs, "map")
+    path, offsets = find_commits(logs, "map")
     destroy(path, offsets[5], offsets[6])
     report, _ = save(logs)
-    assert (positions(report), report.offsets_replayed) == (ledger.read, False)
+    assert (get_positions(report), report.offsets_replayed) == (ledger.read, False)
     assert run(["salvage", str(logs), "-o", f"{logs}-out"]) == 0
     assert capsys.readouterr().err.splitlines()[-1].startswith("complete")
 
 
 def test_a_group_without_its_last_commit_is_named(ledger, logs, capsys):
-    path, offsets = commits(logs, "map")
+    path, offsets = find_commits(logs, "map")
     destroy(path, offsets[-1])
     assert run(["salvage", str(logs), "-o", f"{logs}-out"]) == 0
     *said, last = capsys.readouterr().err.splitlines()
@@ -340,31 +346,31 @@ def test_a_group_without_its_last_commit_is_named(ledger, logs, capsys):
     assert "not the consumer offsets of" in last
     assert any("no consumer offsets are saved" in line and "map" in line for line in said)
     report, _ = save(logs)
-    assert (positions(report).get("map"), positions(report)["billing"]) == (None, 31)
-    assert positions(save(logs, ledger.root / "logs")[0]) == ledger.read
+    assert (get_positions(report).get("map"), get_positions(report)["billing"]) == (None, 31)
+    assert get_positions(save(logs, ledger.root / "logs")[0]) == ledger.read
 
 
 def test_offsets_from_an_older_backup_are_never_exact(ledger, logs):
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
     shutil.copytree(ledger.root / "backup" / layout.INTERNAL_TOPIC, logs / layout.INTERNAL_TOPIC)
     report, _ = save(logs)
-    assert positions(report) == {}
+    assert get_positions(report) == {}
     assert {item.doubt for item in report.groups} == {
         "__consumer_offsets is older than the journal"
     }
 
 
 def test_the_unfinished_write_of_a_crash_changes_no_position(ledger, logs):
-    path, _ = commits(logs, "notify")
-    *_, (_, _, last) = frames(path)
+    path, _ = find_commits(logs, "notify")
+    *_, (_, _, last) = read_frames(path)
     path.write_bytes(path.read_bytes() + encode_frame(replace(last, offset=last.offset + 1))[:150])
     report, _ = save(logs)
-    assert (positions(report), report.has_all_positions) == (ledger.read, True)
+    assert (get_positions(report), report.has_all_positions) == (ledger.read, True)
 
 
 def test_damage_early_in_the_journal_changes_no_position(ledger, logs):
     zero(logs / layout.JOURNAL, 1000, 512)
-    assert positions(save(logs)[0]) == ledger.read
+    assert get_positions(save(logs)[0]) == ledger.read
 
 
 # -- renames -----------------------------------------------------------------------------

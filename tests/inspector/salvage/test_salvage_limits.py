@@ -33,7 +33,7 @@ main()
 """
 
 
-def files(folder):
+def read_files(folder):
     return {str(it.relative_to(folder)): it.read_bytes() for it in folder.rglob("*.json*")}
 
 
@@ -47,4 +47,4 @@ def test_a_salvage_uses_what_the_system_allows(forks, bare, tmp_path):
     done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
     salvage_with_report(str(log_dir), str(tmp_path / "usual"))
-    assert files(tmp_path / "limited") == files(tmp_path / "usual") != {}
+    assert read_files(tmp_path / "limited") == read_files(tmp_path / "usual") != {}

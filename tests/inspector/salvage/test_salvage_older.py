@@ -22,7 +22,7 @@ WITHOUT_KEYS = {"jan08-clean", "mar-clean", "mar-roll", "apr-clean"}
 FIRST = {("aug18-roll", "rolled"): 289, ("aug18-roll", "prices"): 361}
 
 
-def written(name):
+def list_written_records(name):
     """The records that the files have, by topic, in the order in which they were sent."""
     ledger = truth(name)
     found = {
@@ -49,7 +49,7 @@ def test_the_salvage_equals_the_ledger(name, tmp_path, capsys):
     assert ("never stored: the keys" in said) == (name in WITHOUT_KEYS | {"mar-up-to-aug18"})
     assert not report.losses
 
-    records = written(name)
+    records = list_written_records(name)
     assert {topic for topic, _ in saved} == set(records)
     for topic, items in records.items():
         logs = [lines for (other, _), lines in saved.items() if other == topic]
@@ -96,7 +96,7 @@ def test_the_salvage_equals_the_ledger(name, tmp_path, capsys):
     assert any(group.offsets for group in report.groups) == (name == "aug18-clean")
 
 
-def frames_of(data):
+def read_frames(data):
     """The start and the end of each frame of an intact file."""
     start = 0
     while start < len(data):
@@ -108,7 +108,7 @@ def frames_of(data):
 def damage(path, chance):
     """Damage a log. Returns false if what remains is a whole log with fewer records."""
     data = path.read_bytes()
-    borders = [0, *(end for _, end in frames_of(data))]
+    borders = [0, *(end for _, end in read_frames(data))]
     kind = chance.choice(["cut", "zeroed", "zeroed", "gone"])
     if kind == "gone":
         path.unlink()
@@ -147,7 +147,7 @@ def test_damage_is_reported_and_invents_nothing(name, tmp_path, size):
         path.chmod(0o600)  # expired segments are read-only
         visible = damage(path, chance)
         after = path.read_bytes() if path.exists() else b""
-        touched = sum(before[start:end] != after[start:end] for start, end in frames_of(before))
+        touched = sum(before[start:end] != after[start:end] for start, end in read_frames(before))
         report = salvage_with_report(str(logs), str(tmp_path / "saved"))
         saved = saved_lines(tmp_path / "saved")
         path.write_bytes(before)
@@ -212,7 +212,7 @@ def test_a_lost_manifest_is_a_loss(tmp_path):
     assert (report.unknown, report.offsets_replayed) == ((), False)
 
 
-def salvaged(tmp_path, *segments):
+def salvage_segments(tmp_path, *segments):
     """Save unversioned segments, each a base and its offsets. A value is its record's number."""
     (tmp_path / "logs/t").mkdir(parents=True)
     number = 0
@@ -242,7 +242,7 @@ def salvaged(tmp_path, *segments):
     ids=["late in the next segment", "killed", "far away", "twice", "twice in order"],
 )
 def test_late_records_are_told_from_wrong_offsets(tmp_path, segments, doubtful, lost):
-    found, saved = salvaged(tmp_path, *segments)
+    found, saved = salvage_segments(tmp_path, *segments)
     offsets = [offset for _, part in segments for offset in part]
     assert saved == {offset: at for at, offset in enumerate(offsets) if at not in doubtful}
     assert list(saved) == sorted(saved)
@@ -250,16 +250,16 @@ def test_late_records_are_told_from_wrong_offsets(tmp_path, segments, doubtful, 
     assert [at for gap in found.lost for at in range(gap.first, gap.last + 1)] == lost
 
 
-def test_stretches_describe_a_shuffled_log_in_few_rows():
+def test_extents_describe_a_shuffled_log_in_few_rows():
     chance = random.Random(5)
     offsets = [at for n in range(0, 60_000, 30) for at in chance.sample(range(n, n + 30), 30)]
     offsets.remove(31_000)
     rows = np.zeros(len(offsets), extents.EXTENT_DTYPE)
-    rows["offset"], rows["size"], rows["length"] = offsets, 1, 50
+    rows["offset"], rows["record_count"], rows["length"] = offsets, 1, 50
     rows["position"] = np.arange(len(rows)) * 50
-    found = extents.merge_adjacent(rows, older=True)
+    found = extents.merge_adjacent(rows, older_release=True)
     assert len(found) < 40
-    assert found["size"].sum() == len(offsets)
+    assert found["record_count"].sum() == len(offsets)
     for row in map(extents.Extent._make, found.tolist()):
         inside = offsets[row.position // 50 : (row.position + row.length) // 50]
-        assert sorted(inside) == list(range(row.offset, row.offset + row.size))
+        assert sorted(inside) == list(range(row.offset, row.offset + row.record_count))

@@ -16,11 +16,11 @@ from inspect_db.sources import open_source
 STATES = ["open", "committing", "committed", "committed", "aborted"]
 
 
-def files(folder):
+def read_files(folder):
     return {str(it.relative_to(folder)): it.read_bytes() for it in folder.rglob("*.json*")}
 
 
-def offsets(path):
+def read_offsets(path):
     return [json.loads(it)["offset"] for it in path.read_bytes().splitlines()]
 
 
@@ -53,8 +53,8 @@ def test_the_next_marker_decides_each_record(seed, fewest, tmp_path, monkeypatch
         committed = logs.markers_after(records, it)[:1] == [b"commit"]
         saved = not it.transactional_id or (committed and it.transaction_state != b"aborted")
         (good if saved else undecided).append(it.offset)
-    assert offsets(tmp_path / "saved/orders-0.jsonl") == good
-    assert offsets(tmp_path / "saved/undecided/orders-0.jsonl") == undecided
+    assert read_offsets(tmp_path / "saved/orders-0.jsonl") == good
+    assert read_offsets(tmp_path / "saved/undecided/orders-0.jsonl") == undecided
     assert report.partitions[0].markers == len(records) - len(good) - len(undecided)
 
 
@@ -71,7 +71,7 @@ def test_columns_give_the_files_of_single_records(size, tmp_path, monkeypatch):
             monkeypatch.setattr(blocks, "MIN_COLUMN_RECORDS", fewest)
             monkeypatch.setattr(extents, "_EXTENT_BYTES", most)
             salvage_with_report(str(place / "logs"), str(place / name), fill_from=copies)
-        assert files(place / "fast") == files(place / "plain"), seed
+        assert read_files(place / "fast") == read_files(place / "plain"), seed
 
 
 @pytest.mark.slow
@@ -86,24 +86,24 @@ def test_a_preview_counts_what_a_salvage_writes(seed, tmp_path, monkeypatch):
     seen = []
     with open_source(str(tmp_path / "logs")) as source, open_and_check(source.files()) as found:
         directory = DirectorySalvage(*found)
-        counted = directory.preview(directory.log(key), lambda *line: seen.append(line))
+        counted = directory.preview(directory.read_log(key), lambda *line: seen.append(line))
         saved = directory.save(tmp_path, key, lambda _: None)
     assert saved.lost
     assert counted == replace(saved, sha256=None)
     undecided = [offset for folder, _, offset in seen if folder == "undecided"]
-    assert undecided == offsets(tmp_path / "undecided/orders-0.jsonl")
+    assert undecided == read_offsets(tmp_path / "undecided/orders-0.jsonl")
 
 
 def test_nothing_is_kept_of_a_committed_transaction(tmp_path):
     records = logs.history(Random(1), 600, reuse=False)
     logs.write(tmp_path, records)
     with open_source(str(tmp_path)) as source, open_and_check(source.files()) as (evidence, plan):
-        log = DirectorySalvage(evidence, plan).log((logs.TOPIC, 0))
+        log = DirectorySalvage(evidence, plan).read_log((logs.TOPIC, 0))
         journal = Journal(evidence, plan.journal)
-        decisions = Decisions(journal, log.key, blocks.transaction_entries(log))
-        assert len(log.good) == 1
-        assert log.after_last_data() == max(it.offset for it in records if not it.is_control) + 1
-        markers = blocks.marker_offsets(log, log.good).tolist()
+        decisions = Decisions(journal, log.key, blocks.read_transaction_entries(log))
+        assert len(log.trusted_extents) == 1
+        assert log.find_data_end() == max(it.offset for it in records if not it.is_control) + 1
+        markers = blocks.read_marker_offsets(log, log.trusted_extents).tolist()
     assert markers == [it.offset for it in records if it.is_control]
     aborts = (it for it in records if it.transaction_marker == b"abort")
     assert decisions.unsettled == {(it.transactional_id, it.epoch) for it in aborts}

@@ -24,7 +24,7 @@ from inspect_db.check.assessment import Impact, Incident, Step
 #: Matches before the extension of a file name, or at the end of a name without one.
 _BEFORE_ENDING: Final = r"(?=\.[^.]*$|$)"
 #: Syncthing; ownCloud; Dropbox, Nextcloud and Seafile, in several languages; Resilio.
-_MARKED: Final = re.compile(
+_CONFLICT_TAG: Final = re.compile(
     r"\.sync-conflict-[0-9]{8}-[0-9]{6}(-[A-Z0-9]{7})?|_conflict-[0-9]{8}-[0-9]{6}"
     r"| ?\([^()]*(?i:[ck]onfli)[^()]*(\([0-9]+\))?\)|\.Conflict[0-9]*"
 )
@@ -32,7 +32,9 @@ _MARKED: Final = re.compile(
 _NUMBERED: Final = re.compile(rf"( \([0-9]+\)| [0-9]+|-[A-Z][\w'’ -]*){_BEFORE_ENDING}")
 #: The kinds of file whose names a broker does not use.
 _STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
-_GROWING: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.JOURNAL, FileKind.AGGREGATE_SNAPSHOTS})
+_APPEND_ONLY: Final = frozenset(
+    {FileKind.SEGMENT_LOG, FileKind.JOURNAL, FileKind.AGGREGATE_SNAPSHOTS}
+)
 _CHUNK: Final = 1 << 20
 
 
@@ -56,10 +58,12 @@ def find_conflict_copies(evidence: Evidence) -> dict[str, str]:
         if entry.type != "file" or entry.kind not in _STRAY:
             continue
         folder, name = os.path.split(entry.path)
-        marked = _MARKED.search(name)
-        original = os.path.join(folder, (_MARKED if marked else _NUMBERED).sub("", name))
+        conflict_tag = _CONFLICT_TAG.search(name)
+        original = os.path.join(
+            folder, (_CONFLICT_TAG if conflict_tag else _NUMBERED).sub("", name)
+        )
         # People also add numbers to names, so these count only beside their original.
-        if _classify(original).kind not in _STRAY and (marked or evidence.get(original)):
+        if _classify(original).kind not in _STRAY and (conflict_tag or evidence.get(original)):
             originals[entry.path] = original
     return originals
 
@@ -75,19 +79,20 @@ def compare_copies(evidence: Evidence, renamed: Collection[str]) -> list[Conflic
             copies[original].append(path)
     conflicts = []
     for original, paths in copies.items():
-        # ``best`` becomes the longest version that continues the original.
-        kind, best = _classify(original).kind, original
+        kind, longest = _classify(original).kind, original
         is_irreplaceable = layout.file_class(kind) in {
             FileClass.AUTHORITATIVE,
             FileClass.CLIENT_DATA,
         }
-        for path in paths if kind in _GROWING else ():
-            if _starts_with(evidence, path, best) and not _starts_with(evidence, best, path):
-                best = path
+        if kind in _APPEND_ONLY:
+            for path in paths:
+                contains_longest = _starts_with(evidence, path, longest)
+                if contains_longest and not _starts_with(evidence, longest, path):
+                    longest = path
         for path in paths:
-            if path == best:
+            if path == longest:
                 conflicts.append(Conflict(path, original, "longer"))
-            elif is_irreplaceable and not _starts_with(evidence, best, path):
+            elif is_irreplaceable and not _starts_with(evidence, longest, path):
                 conflicts.append(Conflict(path, original, "differs"))
             else:
                 conflicts.append(Conflict(path, original, "spare"))
@@ -101,7 +106,7 @@ def list_files_to_move(conflicts: Sequence[Conflict]) -> list[str]:
 
 def describe_conflicts(conflicts: Sequence[Conflict]) -> Incident:
     """Return the incident that reports the conflict copies."""
-    more = f" and {len(conflicts) - 1:,} more" * (len(conflicts) > 1)
+    more = f" and {len(conflicts) - 1:,} more" if len(conflicts) > 1 else ""
     text = f"A sync tool has left conflict copies: {conflicts[0].path}{more}."
     return Incident("conflict_copies", text)
 
@@ -121,26 +126,26 @@ def compute_impact(conflicts: Sequence[Conflict]) -> Iterator[Impact]:
             )
 
 
-def build_step(conflicts: Sequence[Conflict], log_dir: str, aside: str | None) -> Step:
-    """Return the step that moves the copies to the new directory ``aside``.
+def build_step(conflicts: Sequence[Conflict], log_dir: str, target_dir: str | None) -> Step:
+    """Return the step that moves the copies to the new directory ``target_dir``.
 
-    If ``aside`` is ``None``, the step has no command.
+    If ``target_dir`` is ``None``, the step has no command.
     """
     longer = [item for item in conflicts if item.relation == "longer"]
     text = "Exclude the directory from the sync tool, and move the conflict copies out of it."
     if longer:
         text += f" The longer copy replaces the original for {counted(len(longer), 'file')}."
     if differing := [item.path for item in conflicts if item.relation == "differs"]:
-        more = f" and {len(differing) - 1:,} more" * (len(differing) > 1)
+        more = f" and {len(differing) - 1:,} more" if len(differing) > 1 else ""
         text += (
             f" Keep the copies, because some contents of {differing[0]}{more} are missing from the "
             "directory. `inspect-db dump` shows the contents."
         )
-    if aside is None:
+    if target_dir is None:
         return Step(text)
     folders: dict[str, list[str]] = defaultdict(list)
     for path in list_files_to_move(conflicts):
-        folders[quote(os.path.join(aside, os.path.dirname(path)))].append(quote(path))
+        folders[quote(os.path.join(target_dir, os.path.dirname(path)))].append(quote(path))
     commands = [f"mkdir -p {' '.join(folders)}", f"cd {quote(log_dir)}"]
     commands += [f"mv -bt {folder} -- {' '.join(paths)}" for folder, paths in folders.items()]
     commands += [f"mv -T -- {quote(item.path)} {quote(item.original)}" for item in longer]
@@ -151,10 +156,10 @@ def _classify(path: str) -> layout.Name:
     return layout.classify(tuple(path.split("/")), directory=False)
 
 
-def _starts_with(evidence: Evidence, path: str, start: str) -> bool:
-    """Does the file ``path`` begin with the whole file ``start``? False if either is unreadable."""
+def _starts_with(evidence: Evidence, path: str, prefix_path: str) -> bool:
+    """Does one file begin with all bytes of the other? False if either is unreadable."""
     try:
-        with evidence.open(path) as whole, evidence.open(start) as part:
+        with evidence.open(path) as whole, evidence.open(prefix_path) as part:
             return all(
                 part.pread(_CHUNK, position)
                 == whole.pread(min(_CHUNK, part.size - position), position)

@@ -6,8 +6,8 @@ normal. So they are optional steps (``Offer``), which change no verdict and are 
 checks write nothing.
 
 ``evidence`` reads the directory's files, and ``plan`` is the result of the startup check on them.
-An ``Offer`` has a kind, a text, and a command or ``None``. ``WRITE`` is the access that is needed
-to change a file, and ``WRITE_IN`` that to create files in a directory.
+``WRITE`` is the access that is needed to change a file, and ``WRITE_IN`` that to create files in a
+directory.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from cursus import layout
 from cursus.console.name_lists import listed
@@ -58,21 +58,29 @@ _HEADLINES: Final = {
 }
 
 
+class _Shortage(NamedTuple):
+    """A lack of disk space or inodes, and the option with which ``df`` shows it."""
+
+    severity: str  # a key of ``_HEADLINES``
+    detail: str
+    df_option: str = "-h"
+
+
 def check_host(
     evidence: Evidence, plan: Plan, settings: Mapping[str, Any], config: str | None = None
 ) -> Iterator[Offer]:
     """Yield what to fix before a broker starts. ``settings`` are from its file ``config``."""
     try:
         root = os.path.realpath(evidence.log_dir)
-        disk, room = os.statvfs(root), DiskSpace.at(root)
+        disk, space = os.statvfs(root), DiskSpace.at(root)
     except OSError:
         return
     if disk.f_flag & os.ST_RDONLY:
         text = "The file system is read-only. If a broker is to run here, mount it for writing."
-        yield Offer("permissions", text, None)
+        yield Offer("permissions", text, command=None)
         return
-    if shortage := _describe_shortage(disk, room, room.reserve(settings)):
-        yield _offer_free_space(root, *shortage, room, evidence, plan, settings)
+    if shortage := _find_shortage(disk, space, space.reserve(settings)):
+        yield _offer_free_space(root, shortage, space, evidence, plan, settings)
     yield from _offer_permissions(root, access.broker_account(root), evidence, plan)
     yield from _offer_unfinished_replace(evidence, plan, config)
 
@@ -81,7 +89,8 @@ def announce_shortage(host_offers: Sequence[Offer]) -> Iterator[str]:
     """Yield the lines about a full disk. They precede the headline, which ignores the disk."""
     for item in host_offers:
         if item.kind == "space":
-            yield _HEADLINES[item.text.partition(":")[0]]
+            severity, _, _ = item.text.partition(":")
+            yield _HEADLINES[severity]
             yield (
                 "Free some space as shown below, but do not delete the broker's files. After that:"
             )
@@ -114,7 +123,7 @@ def explain_denial(
         f"The account {account.name} cannot read all of {top_level_names}. "
         "This can happen after root has copied the files."
     )
-    as_root = " as root" * repair.command.startswith("chown")
+    as_root = " as root" if repair.command.startswith("chown") else ""
     steps = (
         Step(
             f"Correct the permissions. If {account.name} is the broker's account, run{as_root}:",
@@ -158,38 +167,38 @@ def _offer_unfinished_replace(
             yield Offer("unfinished_replace", text, record.command(evidence.log_dir, config))
 
 
-def _describe_shortage(
-    disk: os.statvfs_result, room: DiskSpace, reserve: int
-) -> tuple[str, str] | None:
-    """Return a sentence about a full disk and the ``df`` option that shows it, or ``None``."""
-    if not room.holds(_LEAST_BYTES):
-        return f"{_FULL}: it has {counted(room.free, 'byte')} free.", "-h"
+def _find_shortage(disk: os.statvfs_result, space: DiskSpace, reserve: int) -> _Shortage | None:
+    if not space.holds(_LEAST_BYTES):
+        return _Shortage(_FULL, f"it has {counted(space.free, 'byte')} free")
     if disk.f_files and disk.f_favail < _LEAST_FILES:  # some file systems count no files
-        return f"{_FULL}: it has no inodes for new files.", "-i"
-    if not room.holds(reserve):
-        return f"{_NEARLY_FULL}: it has {room.free:,} bytes free, and needs {reserve:,}.", "-h"
+        return _Shortage(_FULL, "it has no inodes for new files", df_option="-i")
+    if not space.holds(reserve):
+        return _Shortage(_NEARLY_FULL, f"it has {space.free:,} bytes free, and needs {reserve:,}")
     return None
 
 
 def _offer_free_space(
     root: str,
-    fact: str,
-    option: str,
-    room: DiskSpace,
+    shortage: _Shortage,
+    space: DiskSpace,
     evidence: Evidence,
     plan: Plan,
     settings: Mapping[str, Any],
 ) -> Offer:
-    """Advise on a full disk. ``fact`` and ``option`` are from :func:`_describe_shortage`."""
+    """Advise on a full disk."""
     from inspect_db.incident import output_folder  # a healthy directory does not need it
 
-    size, df_command = output_folder.size_of(evidence), f"df {option} {quote(root)}"
+    fact = f"{shortage.severity}: {shortage.detail}."
+    df_command = f"df {shortage.df_option} {quote(root)}"
+    size = output_folder.sum_file_sizes(evidence)
     # The broker's data is less than half of the used space, so other files can make room.
-    if 2 * size < room.total - room.free:
+    if 2 * size < space.total - space.free:
         advice = "Free space first, or enlarge the disk. Do not delete any file of the broker."
         return Offer("space", f"{fact} {advice}", df_command)
-    text = f"{fact} The broker's own data takes {format_mib(size)} of {format_mib(room.total)}."
-    if fact.startswith(_NEARLY_FULL) and (topic := _find_largest_deleting(evidence, plan)):
+    text = f"{fact} The broker's own data takes {format_mib(size)} of {format_mib(space.total)}."
+    if shortage.severity == _NEARLY_FULL and (
+        topic := _find_largest_expiring_topic(evidence, plan)
+    ):
         text += (
             f" To delete the oldest records of {topic}, including unread ones, lower its "
             "--retention-bytes with `cursus topic alter` while the broker runs."
@@ -197,8 +206,10 @@ def _offer_free_space(
     text += " To lose nothing, enlarge the disk. Or stop the broker, copy its directory to a larger"
     text += " disk, and set log_dir to the copy"
     if not plan.in_use:
-        with suppress(output_folder.NoPlace):
-            folder = output_folder.choose(root, output_folder.Need(size, reserve=True), settings)
+        with suppress(output_folder.NoOutputDirectory):
+            folder = output_folder.choose_directory(
+                root, output_folder.SpaceNeeded(size, reserve=True), settings
+            )
             target = os.path.join(folder, f"{os.path.basename(root)}-moved")
             if not os.path.lexists(target):
                 command = f"cursus backup --log-dir {quote(root)} -o {quote(target)}"
@@ -206,14 +217,15 @@ def _offer_free_space(
     return Offer("space", f"{text}. Make the copy with `cursus backup`.", df_command)
 
 
-def _find_largest_deleting(evidence: Evidence, plan: Plan) -> str | None:
+def _find_largest_expiring_topic(evidence: Evidence, plan: Plan) -> str | None:
     """The largest topic from which retention may delete."""
     sizes: Counter[str] = Counter()
     for entry in evidence.entries:
         topic = plan.manifest.by_name.get(entry.topic or "")
         if topic and entry.kind is FileKind.SEGMENT_LOG and topic.name != layout.INTERNAL_TOPIC:
-            deletes = topic.policy.cleanup_policy == "delete" and not topic.event_sourcing
-            sizes[topic.name] += entry.size * deletes
+            can_expire = topic.policy.cleanup_policy == "delete" and not topic.event_sourcing
+            if can_expire:
+                sizes[topic.name] += entry.size
     return next((name for name, size in sizes.most_common(1) if size), None)
 
 
@@ -221,15 +233,15 @@ def _offer_permissions(
     root: str, account: Account, evidence: Evidence, plan: Plan
 ) -> Iterator[Offer]:
     """Yield the command that gives ``account`` the access that a broker needs, if it lacks any."""
-    # A running broker has opened its files. It needs the directory itself only later.
     unreadable = dict(_list_unreadable(root, plan))
-    needs = (
-        {".": WRITE_IN}
-        | unreadable
-        | dict(() if plan.in_use else _list_needed_access(evidence, plan))
-    )
-    paths = {name: os.path.normpath(os.path.join(root, name)) for name in needs}
-    denied = [name for name, needed in needs.items() if not account.may(paths[name], needed)]
+    access_by_name = {".": WRITE_IN} | unreadable
+    # A running broker has opened its files. It needs the directory itself only later.
+    if not plan.in_use:
+        access_by_name.update(_list_needed_access(evidence, plan))
+    paths = {name: os.path.normpath(os.path.join(root, name)) for name in access_by_name}
+    denied = [
+        name for name, needed in access_by_name.items() if not account.may(paths[name], needed)
+    ]
     if not denied:
         return
     if denied == ["."] and (warning := access.directory_warning(root, account)):
@@ -239,38 +251,43 @@ def _offer_permissions(
     from cursus.evidence.ownership import forbidden_place  # a healthy directory does not need it
 
     first = "the log directory" if denied[0] == "." else denied[0]
-    more = f" and {counted(len(denied) - 1, 'more file')}" * (len(denied) > 1)
+    more = f" and {counted(len(denied) - 1, 'more file')}" if len(denied) > 1 else ""
     text = (
         f"The account {account.name} cannot write {first}{more}, so a broker would fail under it."
     )
     # An unreadable file or directory hides what else is wrong.
     # A recursive command is never offered for a ``forbidden_place``, such as ``/``.
     if len(denied) <= _MAX_LISTED_FILES and unreadable.keys().isdisjoint(denied):
-        option, targets = "", " ".join(quote(paths[name]) for name in denied)
+        option = ""
+        targets = " ".join(quote(paths[name]) for name in denied)
     elif forbidden_place(root):
-        yield Offer("permissions", text, None)
+        yield Offer("permissions", text, command=None)
         return
     else:
-        option, targets = " -R", quote(root)
+        option = " -R"
+        targets = quote(root)
     command = f"chmod{option} u+rwX {targets}"
-    has_other_owner = any(_owner(paths[name]) not in {None, account.uid} for name in denied)
+    has_other_owner = any(_read_owner(paths[name]) not in {None, account.uid} for name in denied)
     if has_other_owner:
         command = f"chown{option} -h {quote(account.name)} {targets} && {command}"
-    advice = f"If that is the broker's account, run{' as root' * has_other_owner}:"
+    advice = f"If that is the broker's account, run{' as root' if has_other_owner else ''}:"
     yield Offer("permissions", f"{text} {advice}", command)
 
 
 def _list_needed_access(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, int]]:
     """Yield the files and directories of a broker, each with the access that it needs."""
     logs = (item.log for item in plan.partitions.values())
-    active = {(log.topic, log.partition, log.active.segment.base) for log in logs if log.active}
+    active_segments = {
+        (log.topic, log.partition, log.active.segment.base) for log in logs if log.active
+    }
     topics = {topic for topic, _ in plan.partitions}
     for entry in evidence.entries:
-        if entry.type == "directory" and entry.topic in topics and _is_known(entry):
+        if entry.type == "directory" and entry.topic in topics and _belongs_to_broker(entry):
             yield entry.path, WRITE_IN
-        elif entry.type == "file" and _is_known(entry):
+        elif entry.type == "file" and _belongs_to_broker(entry):
             is_active_segment = (
-                entry.kind in _SEGMENTS and (entry.topic, entry.partition, entry.base) in active
+                entry.kind in _SEGMENTS
+                and (entry.topic, entry.partition, entry.base) in active_segments
             )
             yield (
                 entry.path,
@@ -278,12 +295,12 @@ def _list_needed_access(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, i
             )
 
 
-def _is_known(entry: Entry) -> bool:
+def _belongs_to_broker(entry: Entry) -> bool:
     """Is this one of the broker's own lasting files or directories?"""
     return layout.file_class(entry.kind) not in {FileClass.FOREIGN, FileClass.TEMPORARY}
 
 
-def _owner(path: str) -> int | None:
+def _read_owner(path: str) -> int | None:
     with suppress(OSError):
         return os.lstat(path).st_uid
     return None

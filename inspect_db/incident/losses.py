@@ -1,17 +1,17 @@
 """Count what one partition has lost, by running a salvage that writes nothing.
 
-``assess`` calls :func:`loss_of` for each damaged partition. A "hole" is a range of offsets without
-readable records. Such an offset may have been a transaction marker, or may have been compacted
-before. So the number of offsets is only an upper bound of the lost records, unless the files
-exclude both.
+``damage`` calls :func:`count_loss` for each damaged partition. A "hole" is a range of offsets
+without readable records. Such an offset may have been a transaction marker, or may have been
+compacted before. So the number of offsets is only an upper bound of the lost records, unless the
+files exclude both.
 
-``log`` locates the partition's records, with gaps filled from backups. ``checked`` is the startup
-check's result for the partition, and ``salvaged`` the salvage's. ``log.reasons.bases`` are the base
-offsets of all segments of which any file is left.
+``log`` locates the partition's records, with gaps filled from backups. A ``Partition`` is the
+startup check's result for it, and ``Salvaged`` the salvage's.
 """
 
 from __future__ import annotations
 
+import math
 import os
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field
@@ -27,6 +27,7 @@ from cursus.replay.losses import keeps_head
 from cursus.replay.plan import Partition
 from inspect_db.incident.journal_commits import Commits
 from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.frames import LENGTH_BYTES
 from inspect_db.salvage.log import Log
 
 _MARKER_PRODUCERS: Final = control_record.PRODUCER_PREFIX.decode()
@@ -39,128 +40,165 @@ class Count:
     low: int = 0
     high: int | None = 0
 
+    @classmethod
+    def exactly(cls, number: int) -> Count:
+        """Return the count for a known number."""
+        return cls(number, number)
+
+    @classmethod
+    def at_least(cls, low: int) -> Count:
+        """Return a count without an upper bound."""
+        return cls(low, None)
+
+    @classmethod
+    def at_most(cls, high: int | None) -> Count:
+        """Return a count that may be 0."""
+        return cls(0, high)
+
     def __add__(self, other: Count) -> Count:
-        bounded = self.high is not None and other.high is not None
-        high = (self.high or 0) + (other.high or 0)
-        return Count(self.low + other.low, high if bounded else None)
+        if self.high is None or other.high is None:
+            return Count.at_least(self.low + other.low)
+        return Count(self.low + other.low, self.high + other.high)
 
     def __bool__(self) -> bool:
         return self.high != 0
 
 
-UNKNOWN: Final = Count(0, None)
+UNKNOWN: Final = Count(low=0, high=None)
 
 
 @dataclass(slots=True)
 class Loss:
-    """The lost records of one partition, whose known offsets end at ``end``.
-
-    Each of the ``holes`` has its first offset and the offset after it. ``markers`` counts the
-    offsets in them that had no application record. ``beyond`` counts the records that may have
-    followed ``end``. A restore does not send the records at the offsets in ``held_back``, which
-    follow a missing version, or in ``undecided``, which are possibly corrupt or uncommitted.
-    ``saved`` counts the salvaged records, and ``filled`` those that come from backups.
-    """
+    """The lost records of one partition, whose known offsets end at ``end``."""
 
     key: PartitionKey
     end: int = 0
+    #: The start and stop of each hole.
     holes: list[tuple[int, int]] = field(default_factory=list)
+    #: The offsets in the holes that had no application record.
     markers: Count = Count()
-    beyond: Count = Count()
-    held_back: list[int] = field(default_factory=list)
-    undecided: list[int] = field(default_factory=list)
-    saved: int = 0
-    filled: int = 0
-    #: Those of the ``filled`` records that a restore sends.
-    recovered: int = 0
+    #: The records that may have followed ``end``.
+    beyond_end: Count = Count()
+    #: The offsets of readable records that a restore does not send: events after a missing version
+    #: of their aggregate, and records that may be corrupt or uncommitted.
+    blocked_events: list[int] = field(default_factory=list)
+    untrusted_offsets: list[int] = field(default_factory=list)
+    salvaged_records: int = 0
+    backup_records: int = 0
+    restored_backup_records: int = 0
     #: Why a backup does not fill a hole.
-    unfilled: tuple[str, ...] = ()
+    fill_refusals: tuple[str, ...] = ()
     #: The number of saved versions of each aggregate, and the highest one.
     versions: dict[bytes, tuple[int, int]] = field(default_factory=dict)
 
-    def offsets(self, start: int = 0) -> int:
+    def count_hole_offsets(self, start: int = 0) -> int:
         """The number of offsets in the holes from ``start`` on."""
         return sum(max(0, stop - max(first, start)) for first, stop in self.holes)
 
-    def destroyed(self, start: int = 0) -> Count:
+    def count_destroyed(self, start: int = 0) -> Count:
         """The lost records from the offset ``start`` up to ``end``."""
-        size, part = self.offsets(), self.offsets(start)
-        most = size if self.markers.high is None else self.markers.high
-        return Count(max(0, part - most), min(part, size - self.markers.low))
+        all_offsets = self.count_hole_offsets()
+        offsets_from_start = self.count_hole_offsets(start)
+        most_markers = all_offsets if self.markers.high is None else self.markers.high
+        return Count(
+            max(0, offsets_from_start - most_markers),
+            min(offsets_from_start, all_offsets - self.markers.low),
+        )
 
-    def left_out(self, start: int = 0) -> Count:
+    def count_left_out(self, start: int = 0) -> Count:
         """The intact records from ``start`` on that a restore does not send."""
         sure, unsure = (
             len(offsets) - bisect_left(offsets, start)
-            for offsets in (self.held_back, self.undecided)
+            for offsets in (self.blocked_events, self.untrusted_offsets)
         )
         return Count(sure, sure + unsure)
 
 
-def loss_of(
+def count_loss(
     directory: DirectorySalvage, key: PartitionKey, commits: Commits, *, stale: bool
 ) -> Loss:
     """Count the loss of a partition. ``stale`` means that it may be older than the other files."""
-    log, loss = directory.log(key), Loss(key)
-    checked = directory.plan.partitions.get(key)
+    log = directory.read_log(key)
+    loss = Loss(key)
+    salvaged = _preview_salvage(directory, log, loss)
+
+    # Indexes and committed offsets can show that the log was longer. But an offset index is written
+    # before the sync. And a group's offset can be from before a truncation, so it proves no record.
+    implied_log_end = log.find_implied_end()
+    indexed_end = log.find_implied_end(groups=False).offset
+    offsets_only_in_commits = 0
+    if implied_log_end.offset > loss.end and not stale and implied_log_end.synced:
+        offsets_only_in_commits = implied_log_end.offset - max(loss.end, indexed_end)
+        loss.holes.append((loss.end, implied_log_end.offset))
+        loss.end = implied_log_end.offset
+
+    first_unexpired = _find_first_unexpired(directory, log)
+    loss.holes = [
+        (max(start, first_unexpired), stop) for start, stop in loss.holes if stop > first_unexpired
+    ]
+    # A doubtful record whose offset is in a hole is counted there.
+    loss.untrusted_offsets = sorted(
+        offset for offset in loss.untrusted_offsets if not _is_in_hole(loss, offset)
+    )
+    loss.markers = _count_markers(log, loss, salvaged, commits)
+    loss.beyond_end = _count_beyond_end(log, loss, stale=stale)
+
+    # A longer index or backup gives a lower bound for the records after the end.
+    offsets_in_journal = _count_offsets_in_journal(log, salvaged)
+    certain_end = max([indexed_end, *log.longer_backup_ends.values()])
+    was_longer = max(certain_end, implied_log_end.offset) > loss.end + offsets_in_journal
+    if was_longer and not loss.markers:
+        # In a log with transactions, any of the later offsets can be a marker.
+        has_markers = salvaged.markers or commits.get(key)
+        least = max(0, certain_end - max(loss.end, first_unexpired) - offsets_in_journal)
+        loss.beyond_end = UNKNOWN if has_markers else Count.at_least(least)
+    partition = directory.plan.partitions.get(key)
+    has_known_loss = loss.beyond_end.low or loss.holes or loss.backup_records
+    if stale and partition and not has_known_loss:
+        loss.beyond_end = Count.at_least(count_unwritten(partition, commits))
+    loss.markers += Count.at_most(offsets_only_in_commits)
+    return loss
+
+
+def _count_offsets_in_journal(log: Log, salvaged: Salvaged) -> int:
+    """Count the records and markers of unfinished commits, which the journal still has."""
+    transactions = log.plan.journal.transactions.values()
+    markers = sum(it.state == "committing" and log.key in it.partitions() for it in transactions)
+    return salvaged.from_journal + markers
+
+
+def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salvaged:
+    """Read the log, and note in ``loss`` its holes and what a restore would send."""
+    partition = directory.plan.partitions.get(log.key)
     # Without a definition, a recovery takes a topic with the files of aggregates for one of events.
-    topic_info = log.definition or (checked and checked.aggregates)
-    events = bool(topic_info and topic_info.event_sourcing) and not log.older
+    topic_info = log.definition or (partition and partition.aggregates)
+    is_event_sourced = bool(topic_info and topic_info.event_sourcing) and not log.is_older_release
     order = EventOrder()
 
-    def visit_record(folder: str, item: Record, offset: int | None) -> None:
+    def visit_record(subdirectory: str, item: Record, offset: int | None) -> None:
         # A salvage puts uncommitted and possibly corrupt records into a subdirectory.
-        if folder:
+        if subdirectory:
             if offset is not None:
-                loss.undecided.append(offset)
+                loss.untrusted_offsets.append(offset)
             return
-        if events and item.aggregate_version and offset is not None:
+        if is_event_sourced and item.aggregate_version and offset is not None:
             count, highest = loss.versions.get(item.key, (0, 0))
             if item.aggregate_version > highest:
                 loss.versions[item.key] = count + 1, item.aggregate_version
             if not order.admit(item.key, item.aggregate_version):
-                loss.held_back.append(offset)
+                loss.blocked_events.append(offset)
 
     salvaged = directory.preview(log, visit_record)
-    loss.saved = salvaged.records
-    loss.filled, loss.unfilled = sum(item.records for item in salvaged.filled), salvaged.unfilled
-    loss.recovered = loss.filled - sum(
-        bisect_right(loss.held_back, item.last) - bisect_left(loss.held_back, item.first)
+    loss.salvaged_records = salvaged.records
+    loss.backup_records = sum(item.records for item in salvaged.filled)
+    loss.fill_refusals = salvaged.unfilled
+    loss.restored_backup_records = loss.backup_records - sum(
+        bisect_right(loss.blocked_events, item.last) - bisect_left(loss.blocked_events, item.first)
         for item in salvaged.filled
     )
-    loss.end, loss.holes = log.end, [(gap.first, gap.last + 1) for gap in salvaged.lost]
-    # The log end that indexes and committed offsets imply, and the one from indexes alone.
-    implied, proven = log.implied_end(), log.implied_end(groups=False).offset
-    # An offset index is written before the sync. And the higher offset of a group can also be from
-    # an earlier epoch of the topic, so it never gives a lower bound.
-    unproven = 0
-    if implied.offset > loss.end and not stale and implied.synced:
-        unproven = implied.offset - max(loss.end, proven)
-        loss.holes.append((loss.end, implied.offset))
-        loss.end = implied.offset
-    first = _find_first_unexpired(directory, log)
-    loss.holes = [(max(start, first), stop) for start, stop in loss.holes if stop > first]
-    # A doubtful record whose offset is in a hole is counted there.
-    loss.undecided = sorted(offset for offset in loss.undecided if not _is_in_hole(loss, offset))
-    loss.markers = _count_markers(log, loss, salvaged, commits)
-    loss.beyond = _count_beyond_end(log, loss, stale=stale)
-    # The records and markers of unfinished commits are not lost, because the journal has them.
-    states = directory.plan.journal.transactions.values()
-    pending = salvaged.from_journal + sum(
-        it.state == "committing" and key in it.partitions() for it in states
-    )
-    # ``longer`` has the end of each backup that continues after this log.
-    certain_end = max([proven, *log.longer.values()])
-    if max(certain_end, implied.offset) > loss.end + pending and not loss.markers:
-        # In a log with transactions, any of the later offsets can be a marker.
-        has_markers = salvaged.markers or commits.get(key)
-        least = max(0, certain_end - max(loss.end, first) - pending)
-        loss.beyond = UNKNOWN if has_markers else Count(least, None)
-    if stale and checked and not (loss.beyond.low or loss.holes or loss.filled):
-        loss.beyond = Count(count_unwritten(checked, commits), None)
-    # Offsets that only a group mentions may never have had a record.
-    loss.markers += Count(0, unproven)
-    return loss
+    loss.end = log.end
+    loss.holes = [(gap.first, gap.last + 1) for gap in salvaged.lost]
+    return salvaged
 
 
 def _is_in_hole(loss: Loss, offset: int) -> bool:
@@ -180,40 +218,62 @@ def _find_first_unexpired(directory: DirectorySalvage, log: Log) -> int:
     """
     if not _can_expire(log):
         return 0
-    first = 0 if log.files.files.logs else min(log.reasons.bases, default=0)
-    ours = log.plan.partitions.get(log.key)
-    own_end = ours.log.log_end if ours and ours.log.record_count else 0
-    # Each item compares the directory (``ours``) with one backup (``theirs``).
-    for item in directory.named:
-        theirs = item.copy.plan.partitions.get(log.key)
+    first = 0 if log.files.files.logs else min(log.gap_classifier.segment_bases, default=0)
+    own_partition = log.plan.partitions.get(log.key)
+    own_end = own_partition.log.log_end if own_partition and own_partition.log.record_count else 0
+    for comparison in directory.named:
+        backup_partition = comparison.copy.plan.partitions.get(log.key)
         # A backup that begins within the log can be from after the accident, and proves nothing.
-        start = theirs.log.log_start if theirs else 0
-        if start > first and start >= own_end and item.relation(log.key[0]) == "same":
-            expired = (gap for gap in item.copy.log(log.key).gaps if gap.reason == "expired")
+        start = backup_partition.log.log_start if backup_partition else 0
+        if start > first and start >= own_end and comparison.relation(log.key[0]) == "same":
+            expired = (
+                gap for gap in comparison.copy.read_log(log.key).gaps if gap.reason == "expired"
+            )
             first = max([first, *(gap.last + 1 for gap in expired)])
     return first
 
 
 def _count_markers(log: Log, loss: Loss, salvaged: Salvaged, commits: Commits) -> Count:
     """Count the offsets in the holes that had no application record even before the incident."""
-    topic, checked = log.definition, log.plan.partitions.get(loss.key)
-    compacts = topic is None or "compact" in topic.policy.cleanup_policy or log.files.files.markers
-    headless = _can_expire(log) and not log.reasons.bases
-    if compacts or headless or checked is None or log.plan.release.age != "current":
+    topic = log.definition
+    partition = log.plan.partitions.get(loss.key)
+    may_be_compacted = (
+        topic is None or "compact" in topic.policy.cleanup_policy or log.files.files.markers
+    )
+    may_have_expired = _can_expire(log) and not log.gap_classifier.segment_bases
+    if (
+        may_be_compacted
+        or may_have_expired
+        or partition is None
+        or log.plan.release.age != "current"
+    ):
         return UNKNOWN
-    committed = commits.get(loss.key, {})
-    lost = len(committed) - salvaged.markers
-    accounted = sum(committed.values()) + len(committed) == loss.end
-    if committed and accounted and 0 <= lost <= loss.offsets() and salvaged.lost == salvaged.gaps:
-        return Count(lost, lost)  # the journal still has every transaction of this log
-    if committed or salvaged.markers or salvaged.undecided or checked.transactions.has_records:
+    records_by_transaction = commits.get(loss.key, {})
+    lost_markers = len(records_by_transaction) - salvaged.markers
+    journal_covers_log = (
+        sum(records_by_transaction.values()) + len(records_by_transaction) == loss.end
+    )
+    all_gaps_are_losses = salvaged.lost == salvaged.gaps
+    if (
+        records_by_transaction
+        and journal_covers_log
+        and all_gaps_are_losses
+        and 0 <= lost_markers <= loss.count_hole_offsets()
+    ):
+        return Count.exactly(lost_markers)  # each transaction has written one marker
+    if (
+        records_by_transaction
+        or salvaged.markers
+        or salvaged.undecided
+        or partition.transactions.has_records
+    ):
         return UNKNOWN
     # A broker remembers the producer of each marker in its checkpoint.
-    state = checked.producers
-    if state.checkpoint is None:
-        return UNKNOWN if state.present or not checked.hwm.present else Count()
-    marked = any(name.startswith(_MARKER_PRODUCERS) for name in state.checkpoint.producers)
-    return UNKNOWN if marked else Count()
+    producers = partition.producers
+    if producers.checkpoint is None:
+        return UNKNOWN if producers.present or not partition.hwm.present else Count()
+    had_markers = any(name.startswith(_MARKER_PRODUCERS) for name in producers.checkpoint.producers)
+    return UNKNOWN if had_markers else Count()
 
 
 def _count_beyond_end(log: Log, loss: Loss, *, stale: bool) -> Count:
@@ -221,42 +281,50 @@ def _count_beyond_end(log: Log, loss: Loss, *, stale: bool) -> Count:
 
     A checkpoint follows its log with a delay, so it does not prove where a lost end was.
     """
-    checked = log.plan.partitions.get(loss.key)
-    active = checked.log.active if checked else None
-    if stale or checked is None or active is None or active.end == "unreadable":
+    partition = log.plan.partitions.get(loss.key)
+    active_scan = partition.log.active if partition else None
+    if stale or partition is None or active_scan is None or active_scan.end == "unreadable":
         return UNKNOWN
-    if max(log.reasons.bases, default=0) > active.segment.base:
+    if max(log.gap_classifier.segment_bases, default=0) > active_scan.segment.base:
         return UNKNOWN  # only the index of a later segment is left
-    tail = log.tail()
-    if active.end == "damaged" and tail is not None:
-        if tail in log.repaired:
+    tail = log.find_damaged_tail()
+    if active_scan.end == "damaged" and tail is not None:
+        if tail in log.filled_holes:
             return Count()
         # Each record needs some of the unreadable bytes, unless the file has also become shorter.
-        smallest = 4 + record.encoded_size(Record(topic=os.fsencode(loss.key[0])))
-        # The most records that fit into the damaged tail (rounded up), minus those already in
-        # holes.
-        more = -(-tail.length // smallest) - max(0, loss.end - tail.start)
-        return Count(0, more) if more >= 0 else UNKNOWN
-    ahead = any(it.code == "producer_checkpoint_ahead_of_log" for it in checked.producers.findings)
-    last = log.good[log.good["segment"] < len(log.own)][-1:]  # a salvage may have repaired it
+        smallest_frame = LENGTH_BYTES + record.encoded_size(Record(topic=os.fsencode(loss.key[0])))
+        most_in_tail = math.ceil(tail.length / smallest_frame)
+        already_in_holes = max(0, loss.end - tail.start)
+        more = most_in_tail - already_in_holes
+        return Count.at_most(more) if more >= 0 else UNKNOWN
+    is_checkpoint_ahead = any(
+        it.code == "producer_checkpoint_ahead_of_log" for it in partition.producers.findings
+    )
+    own_extents = log.trusted_extents[log.trusted_extents["segment"] < len(log.own_segments)]
+    last_own_extent = own_extents[-1:]  # the salvage may have repaired it
     # ``unreachable`` has the runs of readable records after damage, which no broker reads.
-    ends = [run.last_offset + 1 for run in active.unreachable]
-    own_end = max(active.expected_next, *ends, *(last["offset"] + last["size"]).tolist(), 0)
+    ends = [run.last_offset + 1 for run in active_scan.unreachable]
+    own_end = max(
+        active_scan.expected_next,
+        *ends,
+        *(last_own_extent["offset"] + last_own_extent["record_count"]).tolist(),
+        0,
+    )
     # Damage before the last record does not explain why the log ends too early.
-    return UNKNOWN if ahead or loss.end > own_end else Count()
+    return UNKNOWN if is_checkpoint_ahead or loss.end > own_end else Count()
 
 
-def count_unwritten(checked: Partition, commits: Commits) -> int:
+def count_unwritten(partition: Partition, commits: Commits) -> int:
     """Count the records of commits that the journal has, but that are too new for this log.
 
     These are the commits that follow the log's last commit of the same transactional ID.
     """
-    if checked.log.damaged or not checked.log.is_whole:
+    if partition.log.damaged or not partition.log.is_whole:
         return 0
     last_epochs = {
-        os.fsdecode(name): it for name, it in checked.transactions.highest_epochs().items()
+        os.fsdecode(name): it for name, it in partition.transactions.highest_epochs().items()
     }
-    partition_commits = commits.get((checked.log.topic, checked.log.partition), {})
+    partition_commits = commits.get((partition.log.topic, partition.log.partition), {})
     return sum(
         count
         for (name, epoch), count in partition_commits.items()

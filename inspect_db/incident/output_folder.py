@@ -1,7 +1,7 @@
 """Choose the directory in which the recovery steps put new files.
 
 Only two candidates are tried: the working directory, and the parent of the log directory. Any other
-mount could be somebody else's. If neither will do, :class:`NoPlace` says what is needed.
+mount could be somebody else's. If neither will do, :class:`NoOutputDirectory` says what is needed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MIN_FREE_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Need:
+class SpaceNeeded:
     """The bytes that a step writes, and those that it moves out of the log directory.
 
     ``reserve`` means that a broker writes there, which also needs its minimum free space.
@@ -36,22 +36,24 @@ class Need:
     reserve: bool = False
 
 
-class NoPlace(Exception):
+class NoOutputDirectory(Exception):
     """No candidate is suitable. The message tells the user what kind of directory is needed."""
 
 
-def size_of(evidence: Evidence, topic: str | None = None) -> int:
+def sum_file_sizes(evidence: Evidence, topic: str | None = None) -> int:
     """Return the size of a directory or of one topic, without the sparse offset indexes."""
     files = (it for it in evidence.entries if it.type == "file" and topic in {None, it.topic})
     return sum(it.size for it in files if it.kind is not FileKind.SEGMENT_INDEX)
 
 
-def estimate_recovery(evidence: Evidence) -> Need:
+def estimate_recovery(evidence: Evidence) -> SpaceNeeded:
     """Estimate the space for a recovery, and for the copy that ``cursus replace`` then makes.
 
     That command copies the old files to the archive, or else the new ones to the log directory.
     """
-    return Need(cutover.recovery_size(evidence.entries) + size_of(evidence), reserve=True)
+    return SpaceNeeded(
+        cutover.recovery_size(evidence.entries) + sum_file_sizes(evidence), reserve=True
+    )
 
 
 def list_candidates(log_dir: str) -> Iterator[str]:
@@ -61,49 +63,58 @@ def list_candidates(log_dir: str) -> Iterator[str]:
     yield os.path.dirname(os.path.realpath(log_dir))
 
 
-def choose(
+def choose_directory(
     log_dir: str,
-    need: Need,
+    need: SpaceNeeded,
     settings: Mapping[str, Any],
-    copies: Sequence[str] = (),
+    backups: Sequence[str] = (),
     *,
-    above_first: bool = False,
+    prefer_parent: bool = False,
 ) -> str:
-    """Return the first suitable candidate. Raises :class:`NoPlace`.
+    """Return the first suitable candidate. Raises :class:`NoOutputDirectory`.
 
-    Nothing is written inside the backups in ``copies``. ``above_first`` prefers the parent of the
-    log directory.
+    Nothing is written inside the ``backups``.
     """
-    folders, reasons = list(dict.fromkeys(list_candidates(log_dir))), []
-    # ``wanted`` is only for the error message. Without a disk, its reserve is the fixed minimum.
-    wanted = need.written + need.moved + need.reserve * DiskSpace(0, 0).reserve(settings)
-    for folder in reversed(folders) if above_first else folders:
+    folders = list(dict.fromkeys(list_candidates(log_dir)))
+    if prefer_parent:
+        folders.reverse()
+    reasons = []
+    bytes_to_ask_for = need.written + need.moved
+    if need.reserve:
+        bytes_to_ask_for += DiskSpace(0, 0).reserve(settings)  # the minimum for any disk
+    for folder in folders:
         try:
-            if not (reason := why_unsuitable(folder, log_dir, copies)):
-                room, size = DiskSpace.at(folder), need.written
-                size += 0 if can_rename(log_dir, folder) else need.moved
-                size += need.reserve * room.reserve(settings)
+            if not (reason := why_unsuitable(folder, log_dir, backups)):
+                space = DiskSpace.at(folder)
+                size = need.written
+                if not can_rename(log_dir, folder):
+                    size += need.moved
+                if need.reserve:
+                    size += space.reserve(settings)
                 # A step that writes nothing needs no space, and any other at least the minimum.
-                if room.holds(size and max(size, MIN_FREE_BYTES)):
+                if space.holds(max(size, MIN_FREE_BYTES) if size else 0):
                     return folder
-                reason, wanted = "has too little free space", max(wanted, size)
+                reason = "has too little free space"
+                bytes_to_ask_for = max(bytes_to_ask_for, size)
         except OSError as error:
             reason = f"cannot be examined ({error.strerror})"
         reasons.append(f"{folder} {reason}")
-    reserve = ", including the minimum free space of the broker that a recovery runs" * need.reserve
-    raise NoPlace(
+    reserve = ""
+    if need.reserve:
+        reserve = ", including the minimum free space of the broker that a recovery runs"
+    raise NoOutputDirectory(
         "Change to a directory on persistent storage that this account can write and that has "
-        f"{format_mib(max(wanted, MIN_FREE_BYTES))} free{reserve}. "
+        f"{format_mib(max(bytes_to_ask_for, MIN_FREE_BYTES))} free{reserve}. "
         f"In a container, that is a second volume. "
         f"There is no place for new files now: {', and '.join(reasons)}."
     )
 
 
-def why_unsuitable(folder: str, log_dir: str, copies: Sequence[str] = ()) -> str | None:
+def why_unsuitable(folder: str, log_dir: str, backups: Sequence[str] = ()) -> str | None:
     """Say why ``folder`` cannot take files, whatever their size. The text follows its name."""
     if is_inside(folder, log_dir):
         return "is in the log directory"
-    if any(is_inside(folder, path) for path in copies):
+    if any(is_inside(folder, path) for path in backups):
         return "is in a backup"
     if not access.can_write_in(folder):
         return "is not writable"
@@ -115,16 +126,9 @@ def why_unsuitable(folder: str, log_dir: str, copies: Sequence[str] = ()) -> str
 def can_rename(log_dir: str, folder: str) -> bool:
     """Are both paths on one mount? A rename cannot leave it, even for the same device."""
 
-    def volume(path: str) -> tuple[Path, int]:
+    def identify_mount(path: str) -> tuple[Path, int]:
         real = Path(path).resolve()
-        top = next(
-            (
-                path_above
-                for path_above in (real, *real.parents)
-                if mounts.is_mount_point(str(path_above))
-            ),
-            real,
-        )
-        return top, real.stat().st_dev
+        mount_points = (it for it in (real, *real.parents) if mounts.is_mount_point(str(it)))
+        return next(mount_points, real), real.stat().st_dev
 
-    return volume(log_dir) == volume(folder)
+    return identify_mount(log_dir) == identify_mount(folder)

@@ -4,10 +4,8 @@ For an empty directory, which has nothing to lose, ``assess`` makes this the rec
 Otherwise ``offers`` makes it an optional step, because only the operator knows which of the two
 directories is the right one.
 
-In identifiers, a ``copy`` is a backup, an ``Offer`` an optional step, and a ``Leftover`` something
-that only a backup has. ``plan`` is the result of the startup check. A ``Comparison`` relates one
-backup to the directory: ``is_past`` means that the backup can be an earlier state of it, and
-``has_gone_on`` that one of its logs continues in the backup.
+An ``Offer`` is an optional step, and a ``Leftover`` something that only a backup has. ``plan`` is
+the result of the startup check. A ``Comparison`` relates one backup to the directory.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import Backup, DirectorySalvage
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.expiry import find_expiry
-from inspect_db.salvage.from_copies import newest_first
+from inspect_db.salvage.from_copies import sort_newest_first
 from inspect_db.salvage.leftovers import Leftover
 from inspect_db.sources.file_types import file_type
 
@@ -41,12 +39,17 @@ RERUN_FOR_COMMAND: Final = "Then run `inspect-db verdict` again to get the comma
 
 def can_replace(comparison: Comparison, context: CommandContext) -> bool:
     """Would ``cursus replace`` accept the backup, and would a broker still serve every record?"""
-    copy = comparison.copy
-    source, plan = copy.source, copy.plan
-    if source is None or source.kind != "directory" or context.archived or comparison.is_past:
+    backup = comparison.copy
+    source, plan = backup.source, backup.plan
+    if (
+        source is None
+        or source.kind != "directory"
+        or context.is_from_archive
+        or comparison.is_past
+    ):
         return False
     # The path of a backup in a nested archive leads through a file.
-    unpackable = source.location.path.endswith(_inside_archive(copy))
+    unpackable = source.location.path.endswith(_get_path_in_archive(backup))
     faulty = select_faults(plan.findings) or changed_backup(plan.findings) or is_incremental(plan)
     # A broker finishes an interrupted truncation, which deletes the records that the backup shows.
     serves_all_logs = all(
@@ -56,32 +59,34 @@ def can_replace(comparison: Comparison, context: CommandContext) -> bool:
     return usable and comparison.has_all_of_the_directory()
 
 
-def fill_empty(
+def assess_empty_directory(
     directory: DirectorySalvage, context: CommandContext
 ) -> tuple[Backup, Assessment] | None:
     """Return the newest backup and the assessment that installs it, if the directory is empty."""
     if not (directory.plan.holds_nothing and directory.named) or directory.plan.in_use:
         return None
-    comparison = newest_first(directory.named)[0]
-    copy = comparison.copy
-    leftovers = [item for item in directory.leftovers(filled=False) if item.copy is copy]
-    if not (leftovers and can_replace(comparison, context)) or _has_stale_checksums(copy):
+    comparison = sort_newest_first(directory.named)[0]
+    backup = comparison.copy
+    leftovers = [
+        item for item in directory.list_leftovers(after_filling=False) if item.backup is backup
+    ]
+    if not (leftovers and can_replace(comparison, context)) or _has_stale_checksums(backup):
         return None
     risk = _describe_risk(directory.plan, comparison, context)
     try:
-        unpack, replace = _build_commands(directory, copy, context, execute=True)
-    except output_folder.NoPlace:
+        unpack, replace_command = _build_commands(directory, backup, context, execute=True)
+    except output_folder.NoOutputDirectory:
         return None  # the offer says what is needed
     warning = f" Afterwards {risk}, unless you raise it first." if risk else ""
     steps = [
         cutover.STOP,
         *([Step("Unpack the backup.", unpack)] if unpack else []),
-        Step(f"Install the backup in the log directory.{warning}", replace),
+        Step(f"Install the backup in the log directory.{warning}", replace_command),
         cutover.START,
         cutover.START_APPLICATIONS,
     ]
     text = (
-        f"Data is missing. The directory is empty, but {copy.label} has "
+        f"Data is missing. The directory is empty, but {backup.label} has "
         f"{_describe_records(leftovers)}. "
         "Whatever was written after that backup is gone. "
         "If a volume is just not mounted, mount it instead of following the recovery steps."
@@ -89,12 +94,14 @@ def fill_empty(
     rows: list[Impact] = []
     for item in leftovers:
         count = item.records or 0
-        rows += impact.make_row("recoverable", Count(count, count), topic=item.topic)
+        rows += impact.make_row("recoverable", Count.exactly(count), topic=item.topic)
     # Nothing shows what was written or committed after the backup was made.
     rows += impact.make_row("possibly_missing", UNKNOWN)
-    rows += impact.make_row("read_again", Count(0, sum(item.records or 0 for item in leftovers)))
+    rows += impact.make_row(
+        "read_again", Count.at_most(sum(item.records or 0 for item in leftovers))
+    )
     rows += impact.make_row("never_read", UNKNOWN)
-    return copy, Assessment((Incident("missing", text),), tuple(rows), tuple(steps))
+    return backup, Assessment((Incident("missing", text),), tuple(rows), tuple(steps))
 
 
 def offer_replacement(
@@ -104,7 +111,8 @@ def offer_replacement(
     context: CommandContext,
 ) -> Offer:
     """Return the optional step that installs a backup. ``leftovers`` is what only it has."""
-    copy, command = comparison.copy, None
+    backup = comparison.copy
+    command = None
     advice = (
         "The drawback: you give up this directory's offsets and settings for those of the backup. "
         "Run this command before a broker starts here:"
@@ -116,29 +124,25 @@ def offer_replacement(
         )
     try:
         command = " && ".join(
-            filter(None, _build_commands(directory, copy, context, execute=not risk))
+            filter(None, _build_commands(directory, backup, context, execute=not risk))
         )
-    except output_folder.NoPlace as error:
+    except output_folder.NoOutputDirectory as error:
         advice = f"{error} {RERUN_FOR_COMMAND}"
-    if _has_stale_checksums(copy):
-        unpack = "unpack it, and " * bool(copy.source and copy.source.archive)
+    if _has_stale_checksums(backup):
+        unpack = "unpack it, and " if backup.source and backup.source.archive else ""
         stale = f"{unpack}delete {layout.CHECKSUM_LIST} there if a broker has run on it"
-        command, advice = (
-            None,
-            f"But it differs from its checksum list, so {stale}. {RERUN_FOR_COMMAND}",
-        )
+        command = None
+        advice = f"But it differs from its checksum list, so {stale}. {RERUN_FOR_COMMAND}"
     if directory.plan.in_use:
-        command, advice = (
-            None,
-            f"The broker can add records at any time, so stop it. {RERUN_FOR_COMMAND}",
-        )
+        command = None
+        advice = f"The broker can add records at any time, so stop it. {RERUN_FOR_COMMAND}"
     return Offer(
         "newer_copy",
         "Replace the directory with a newer backup. "
-        f"{copy.label} has all records of this directory, and more: "
+        f"{backup.label} has all records of this directory, and more: "
         f"{_describe_records(leftovers)}. {advice}",
         command,
-        copy=copy.name,
+        copy=backup.name,
         records=sum(item.records or 0 for item in leftovers),
     )
 
@@ -148,33 +152,37 @@ def _describe_records(leftovers: Sequence[Leftover]) -> str:
     return f"{records} of {listed(sorted({item.topic for item in leftovers}))}"
 
 
-def _has_stale_checksums(copy: Backup) -> bool:
-    return any(item.code == "backup_checksum_mismatch" for item in copy.plan.findings)
+def _has_stale_checksums(backup: Backup) -> bool:
+    return any(item.code == "backup_checksum_mismatch" for item in backup.plan.findings)
 
 
-def _inside_archive(copy: Backup) -> str:
+def _get_path_in_archive(backup: Backup) -> str:
     """Return the backup's path inside its archive, with the leading slash."""
-    archive = copy.source.archive if copy.source else None
-    return copy.name.removeprefix(archive) if archive else ""
+    archive = backup.source.archive if backup.source else None
+    return backup.name.removeprefix(archive) if archive else ""
 
 
 def _build_commands(
-    directory: DirectorySalvage, copy: Backup, context: CommandContext, *, execute: bool
+    directory: DirectorySalvage, backup: Backup, context: CommandContext, *, execute: bool
 ) -> tuple[str | None, str]:
     """Return the command that unpacks the backup (if needed), and the one that installs it.
 
-    Raises :class:`output_folder.NoPlace`.
+    Raises :class:`output_folder.NoOutputDirectory`.
     """
-    packed = copy.source.archive if copy.source else None
-    written = output_folder.size_of(copy.evidence) if packed else 0
-    need = output_folder.Need(written, output_folder.size_of(directory.evidence))
-    unpack, source = None, copy.name
-    if packed:
-        folder = context.new_path("unpacked", need)
-        tool, into = ("unzip -qo", "-d") if file_type(packed) == "zip" else ("tar -xf", "-C")
-        unpack = f"mkdir -p {quote(folder)} && {tool} {quote(packed)} {into} {quote(folder)}"
-        source = os.path.normpath(folder + _inside_archive(copy))
-    archive = context.new_path("archive", need)
+    backup_archive = backup.source.archive if backup.source else None
+    written = output_folder.sum_file_sizes(backup.evidence) if backup_archive else 0
+    need = output_folder.SpaceNeeded(written, output_folder.sum_file_sizes(directory.evidence))
+    unpack = None
+    source = backup.name
+    if backup_archive:
+        folder = context.choose_new_path("unpacked", need)
+        tool, target_option = (
+            ("unzip -qo", "-d") if file_type(backup_archive) == "zip" else ("tar -xf", "-C")
+        )
+        extract = f"{tool} {quote(backup_archive)} {target_option} {quote(folder)}"
+        unpack = f"mkdir -p {quote(folder)} && {extract}"
+        source = os.path.normpath(folder + _get_path_in_archive(backup))
+    archive = context.choose_new_path("archive", need)
     return unpack, cutover.replace_command(
         context.log_dir, source, archive, context.config, execute=execute
     )
@@ -182,23 +190,30 @@ def _build_commands(
 
 def _describe_risk(plan: Plan, comparison: Comparison, context: CommandContext) -> str | None:
     """Say why a broker on the backup may serve fewer records, deleted records, or more clients."""
-    copy = comparison.copy
-    ours, theirs = plan.manifest.by_name, copy.plan.manifest.by_name
+    backup = comparison.copy
+    own_topics, backup_topics = plan.manifest.by_name, backup.plan.manifest.by_name
     # A ``newer`` topic has a higher lifecycle epoch in the backup. Each truncation raises that
     # epoch.
-    newer = [topic for topic in ours if topic in theirs and comparison.relation(topic) == "newer"]
+    newer = [
+        topic
+        for topic in own_topics
+        if topic in backup_topics and comparison.relation(topic) == "newer"
+    ]
     if newer and not comparison.has_gone_on:
         return f"it is unknown whether somebody has since deleted and created {listed(newer)} again"
     if changed := [
-        topic for topic in ours if topic in theirs and ours[topic].policy != theirs[topic].policy
+        topic
+        for topic in own_topics
+        if topic in backup_topics and own_topics[topic].policy != backup_topics[topic].policy
     ]:
         return f"it has other settings for {listed(changed)}"
-    # Retention is certain to keep only the offsets from ``kept`` on.
-    expiring = {
-        key[0]
-        for key, item in copy.plan.partitions.items()
-        if item.log.record_count
-        and find_expiry(copy, key, theirs.get(key[0]), context.settings, start=None, size=0).kept
-        > item.log.log_start
-    }
+    expiring = set()
+    for key, partition in backup.plan.partitions.items():
+        topic, _ = key
+        if partition.log.record_count:
+            expiry = find_expiry(
+                backup, key, backup_topics.get(topic), context.settings, start=None, size=0
+            )
+            if expiry.unexpired_from > partition.log.log_start:
+                expiring.add(topic)
     return f"retention may delete records of {listed(sorted(expiring))}" if expiring else None

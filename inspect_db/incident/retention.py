@@ -47,7 +47,7 @@ def warn_of_overdue_segments(
     logs = _read_active_logs(evidence, plan, settings)
     revisions = (group.revisions for group in plan.after.groups.values())
     for topic, text in describe_overdue(logs, revisions, now_ns):
-        yield Offer(KIND, text, None, topic=topic)
+        yield Offer(KIND, text, command=None, topic=topic)
 
 
 def _read_active_logs(
@@ -55,7 +55,8 @@ def _read_active_logs(
 ) -> Iterator[ActiveLog]:
     defaults = LogSettings.from_settings({key: settings[key] for key in _KEYS if key in settings})
     for (topic, _), partition in plan.partitions.items():
-        active, definition = partition.log.active, plan.manifest.by_name.get(topic)
+        active = partition.log.active
+        definition = plan.manifest.by_name.get(topic)
         if not (partition.live and definition and active and active.record_count):
             continue
         if entry := evidence.get(active.segment.path):
@@ -70,16 +71,19 @@ def offer_backup(plan: Plan, *, has_config: bool, has_backups: bool) -> Iterator
     Retention leaves the same files as a person who deletes old segments, and only a backup tells
     them apart. So this is an offer, which changes no verdict and is never stored.
     """
-    # ``gone`` has, for each log, the most unread records that any group has lost.
-    groups, gone = set[str](), dict[str, int]()
-    for item in plan.findings if plan.after else ():
+    if not plan.after:
+        return
+    groups: set[str] = set()
+    most_missed_by_log: dict[str, int] = {}
+    for item in plan.findings:
         if item.code == "committed_offset_out_of_range":
             count = int(str(item.detail["log_start"])) - int(str(item.detail["offset"]))
             if count > 0:
                 groups.add(str(item.detail["group"]))
                 log = f"{item.detail['topic']}/{item.detail['partition']}"
-                gone[log] = max(count, gone.get(log, 0))
+                most_missed_by_log[log] = max(count, most_missed_by_log.get(log, 0))
     if groups:
+        records = counted(sum(most_missed_by_log.values()), "unread record")
         config = "" if has_config else "--config, and with "
         backup = "another backup" if has_backups else "a backup"
         compared = " The backups that you passed do not bring them back." if has_backups else ""
@@ -87,8 +91,8 @@ def offer_backup(plan: Plan, *, has_config: bool, has_backups: bool) -> Iterator
             "overtaken_groups",
             "Check whether somebody has deleted segments. "
             f"{'Groups' if len(groups) > 1 else 'Group'} {listed(sorted(groups))} will miss up to "
-            f"{counted(sum(gone.values()), 'unread record')} of {listed(sorted(gone))}. Retention "
+            f"{records} of {listed(sorted(most_missed_by_log))}. Retention "
             f"may have removed them.{compared} If segments were deleted, rerun this command before "
             f"consumers start, with {config}--fill-from for {backup} that contains them.",
-            None,
+            command=None,
         )

@@ -95,6 +95,7 @@ def is_redundant(item: Impact, rows: Sequence[Impact]) -> bool:
 def format_totals(rows: Sequence[Impact]) -> str:
     """Return a sentence that sums the figures of all partitions, or ``""`` if there are none."""
     parts: list[str] = []
+    is_destroyed_unknown = False
     for measure, words in _TOTALS.items():
         if not (figures := [item for item in rows if item.measure == measure]):
             continue
@@ -104,24 +105,31 @@ def format_totals(rows: Sequence[Impact]) -> str:
         low = sum(item.records or 0 for item in figures if item.precision in {"exact", "at_least"})
         if measure == "destroyed" and not low:
             words = "lost"
+            is_destroyed_unknown = not bounded
         elif measure == "possibly_missing" and low and not bounded:
             words = _PER_OTHER_FILES
         elif measure == "possibly_missing":
-            low, words = 0, "may also be lost" if parts and bounded else words
-        if not bounded:
-            number = f"at least {counted(low, 'record')}" if low else "an unknown number of records"
-        elif low == high:
-            number = counted(high, "record")
-        else:
-            number = f"{f'{low:,} to' if low else 'at most'} {counted(high, 'record')}"
+            low = 0
+            if parts and bounded:
+                words = "may also be lost"
+        number = _format_record_range(low, high, bounded=bounded)
         if measure == "possibly_missing" and not bounded and parts:
-            if not low and parts[0] == f"{number} lost":
+            if not low and is_destroyed_unknown:
                 continue  # a second unknown number adds nothing
-            # After an upper bound, readers would take that for the whole loss.
+            # The open-ended figure comes first, or readers would take the other for the whole loss.
             parts = [f"{number} {words}", f"in addition, {parts[0]}", *parts[1:]]
         else:
             parts.append(f"{number} {words}")
     return f"In total: {'; '.join(parts)}." if parts else ""
+
+
+def _format_record_range(low: int, high: int, *, bounded: bool) -> str:
+    if not bounded:
+        return f"at least {counted(low, 'record')}" if low else "an unknown number of records"
+    records = counted(high, "record")
+    if low == high:
+        return records
+    return f"{low:,} to {records}" if low else f"at most {records}"
 
 
 def is_harmless(assessment: Assessment) -> bool:
@@ -153,13 +161,31 @@ def format_assessment(
     ``before_steps`` are further lines that the reader must see before a step starts a broker.
     ``damaged`` means that the headline reports missing data.
     """
+    yield from _format_incidents(assessment, everything=everything)
+    yield from _format_impact(assessment, everything=everything, damaged=damaged)
+    if host_fixes:
+        yield from ("", "Before you start a broker here", *_format_each_offer(host_fixes))
+    yield from before_steps
+    if assessment.way_out:
+        yield from ("", "Recovery steps")
+    for number, step in enumerate(assessment.way_out, 1):
+        # ``without`` says what happens if the step is skipped.
+        text = f"{step.text} {step.without}" if step.without else step.text
+        yield from _format_step(f"{number}.", text, step.command)
+
+
+def _format_incidents(assessment: Assessment, *, everything: bool) -> Iterator[str]:
     # The notice about another release is the first line of the verdict.
     if incidents := [item for item in assessment.incidents if item.kind != "other_release"]:
         yield from ("", "What happened")
         for item in incidents:
             # Beside a worse incident, the signs of a crash only distract.
             brief = item.kind == "crash" and len(incidents) > 1 and not everything
-            yield f"  {safe_text(item.text.partition('. ')[0] + '.' if brief else item.text)}"
+            first_sentence, _, _ = item.text.partition(". ")
+            yield "  " + safe_text(f"{first_sentence}." if brief else item.text)
+
+
+def _format_impact(assessment: Assessment, *, everything: bool, damaged: bool) -> Iterator[str]:
     result_heading = (
         "Expected result of the steps below" if assessment.way_out else "Expected result"
     )
@@ -181,15 +207,6 @@ def format_assessment(
     )
     if recovers and (assessment.impact or is_harmless(assessment)):
         yield f"  {_RENUMBERED}"
-    if host_fixes:
-        yield from ("", "Before you start a broker here", *_format_each_offer(host_fixes))
-    yield from before_steps
-    if assessment.way_out:
-        yield from ("", "Recovery steps")
-    for number, step in enumerate(assessment.way_out, 1):
-        # ``without`` says what happens if the step is skipped.
-        text = f"{step.text} {step.without}" if step.without else step.text
-        yield from _format_step(f"{number}.", text, step.command)
 
 
 def _format_step(label: str, text: str, command: str | None) -> Iterator[str]:
@@ -232,7 +249,7 @@ def format_reminder(offers: Sequence[Offer]) -> str:
     """Return one line that points to the optional steps, for the end of a long report."""
     kinds = {item.kind for item in offers}
     fixes = [words for kind, words in _HOST_FIXES.items() if kind in kinds]
-    sentences = [f"Before you start a broker here, {' and '.join(fixes)}."] * bool(fixes)
+    sentences = [f"Before you start a broker here, {' and '.join(fixes)}."] if fixes else []
     if "overdue_segment" in kinds:
         sentences.append(f'A broker will delete old records: see "{_OVERDUE}".')
     if "unproven_positions" in kinds:
@@ -247,18 +264,20 @@ def format_reminder(offers: Sequence[Offer]) -> str:
 
 def summarize_impact(assessment: Assessment) -> str:
     """Return the impact in one line, for the end of a long report."""
-    number = _find_offsets_step(assessment)
-    if is_harmless(assessment) and not number:
+    offsets_step = _find_offsets_step(assessment)
+    if is_harmless(assessment) and not offsets_step:
         return NO_IMPACT
     sentences = [format_totals(assessment.impact)]
     if is_harmless(assessment):
         sentences = ["No lost records detected."]
     has_redeliveries = any(item.measure == "read_again" for item in assessment.impact)
     if has_redeliveries:
-        more = f", more if you do not restore offsets (step {number})" if number else ""
+        more = f", more if you do not restore offsets (step {offsets_step})" if offsets_step else ""
         sentences.append(f"Consumers may reprocess records{more}.")
-    elif number:
-        sentences.append(f"Restore offsets (step {number}), or consumers will reprocess records.")
+    elif offsets_step:
+        sentences.append(
+            f"Restore offsets (step {offsets_step}), or consumers will reprocess records."
+        )
     return " ".join(filter(None, sentences))
 
 
@@ -271,13 +290,14 @@ def _find_offsets_step(assessment: Assessment) -> int | None:
 def pick_largest_impacts(rows: Sequence[Impact], count: int) -> list[Impact]:
     """Pick ``count`` rows, taking the largest of each measure in turn so that none is hidden."""
     # A row's rank is its place within its measure: 1 for the largest figure.
-    ranks, count_by_measure = {}, dict.fromkeys(MEASURES, 0)
+    ranks = {}
+    count_by_measure = dict.fromkeys(MEASURES, 0)
     for index in sorted(range(len(rows)), key=lambda index: -(rows[index].records or 0)):
-        ranks[index] = count_by_measure[rows[index].measure] = (
-            count_by_measure[rows[index].measure] + 1
-        )
-    # Take the best ranks, and keep the original order of the rows.
-    return [rows[index] for index in sorted(sorted(ranks, key=ranks.__getitem__)[:count])]
+        measure = rows[index].measure
+        count_by_measure[measure] += 1
+        ranks[index] = count_by_measure[measure]
+    best_ranked = sorted(ranks, key=lambda index: ranks[index])[:count]
+    return [rows[index] for index in sorted(best_ranked)]
 
 
 def _format_table(rows: Sequence[Impact]) -> Iterator[str]:
@@ -289,7 +309,9 @@ def _format_table(rows: Sequence[Impact]) -> Iterator[str]:
         )
         for item in rows
     ]
-    # The widths of the three columns.
-    left, middle, right = (max(display_width(row[column]) for row in cells) for column in range(3))
+    name_width, measure_width, number_width = (
+        max(display_width(row[column]) for row in cells) for column in range(3)
+    )
+    name_width = min(name_width, _NAME_WIDTH)
     for name, measure, number in cells:
-        yield f"  {padded(name, min(left, _NAME_WIDTH))}  {measure:<{middle}}  {number:>{right}}"
+        yield f"  {padded(name, name_width)}  {measure:<{measure_width}}  {number:>{number_width}}"

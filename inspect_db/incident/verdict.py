@@ -121,21 +121,24 @@ def check_and_assess(
         if not evidence.location.is_copy:
             host_offers = list(host_checks.check_host(evidence, plan, settings or {}, config_file))
             if denial := host_checks.explain_denial(plan, result, host_offers):
-                result, offers, behind_backup = denial, (), False
+                result = denial
+                offers = ()
+                behind_backup = False
             offers = (
                 *host_offers,
                 *offers,
                 *retention.warn_of_overdue_segments(evidence, plan, settings or {}),
             )
-        judged = Judgement.of(plan)
+        judgement = Judgement.of(plan)
         return replace(
-            judged, assessment=result, offers=offers, behind_copy=behind_backup, scrub=scrub
+            judgement, assessment=result, offers=offers, behind_copy=behind_backup, scrub=scrub
         )
 
 
 def assessment(evidence: LogDirectory, plan: Plan, config: StartupConfig | None) -> Assessment:
     """Return the incidents, impact and recovery steps. If nothing has happened, no log is read."""
-    return _assess_safely(evidence, plan, config, {}, (), None)[0]
+    result, *_ = _assess_safely(evidence, plan, config, settings={}, fill_from=(), config_file=None)
+    return result
 
 
 def _assess_safely(
@@ -146,21 +149,30 @@ def _assess_safely(
     fill_from: Sequence[str],
     config_file: str | None,
 ) -> tuple[Assessment, tuple[Offer, ...], bool, Scrub]:
-    """Return the fields of :func:`assess.assess`. A bug there becomes an incident, not an error."""
+    """Return the assessment, the optional steps, whether a backup has more data, and the scrub.
+
+    A bug in the assessment becomes an incident, not an error.
+    """
     try:
         if not (
-            fill_from or causes.incidents_of(plan, ()) or conflicts.find_conflict_copies(evidence)
+            fill_from
+            or causes.incidents_of(plan, renames=())
+            or conflicts.find_conflict_copies(evidence)
         ):
             return Assessment(), (), False, Scrub()
         from inspect_db.incident.assess import assess
         from inspect_db.incident.way_out import CommandContext
 
         context = CommandContext(
-            plan.log_dir, settings, fill_from, evidence.location.is_copy, config_file
+            plan.log_dir,
+            settings,
+            fill_from,
+            is_from_archive=evidence.location.is_copy,
+            config=config_file,
         )
         with stage("computing the impact"):
             result = assess(evidence, plan, config, context)
-        return result.assessment, result.offers, result.behind_copy, result.scrub or Scrub()
+        return result.assessment, result.offers, result.is_behind_backup, result.scrub or Scrub()
     except Failure:
         raise
     except Exception as error:  # a bug in the explanation must not cost the verdict
@@ -243,15 +255,15 @@ def outcome_json(outcome: FileOutcome) -> dict[str, Any]:
     }
 
 
-def verdict_json(judged: Judgement | Plan) -> dict[str, Any]:
+def verdict_json(judgement: Judgement | Plan) -> dict[str, Any]:
     """The whole verdict as a JSON object."""
-    judged = Judgement.of(judged) if isinstance(judged, Plan) else judged
+    judgement = Judgement.of(judgement) if isinstance(judgement, Plan) else judgement
     return {
-        "log_dir": judged.log_dir,
-        "as_of": timestamps.canonical(judged.as_of),
-        "verdict": judged.verdict,
-        "in_use": judged.in_use,
-        "release": Release.of(judged.findings).age,
+        "log_dir": judgement.log_dir,
+        "as_of": timestamps.canonical(judgement.as_of),
+        "verdict": judgement.verdict,
+        "in_use": judgement.in_use,
+        "release": Release.of(judgement.findings).age,
         "steps": [
             {
                 "step": step.step,
@@ -259,103 +271,113 @@ def verdict_json(judged: Judgement | Plan) -> dict[str, Any]:
                 "outcome": step.outcome,
                 "findings": [finding_json(item) for item in step.findings],
             }
-            for step in judged.steps
+            for step in judgement.steps
         ],
-        "actions": [action_json(action) for action in judged.actions],
-        "findings": [finding_json(item) for item in judged.findings],
+        "actions": [action_json(action) for action in judgement.actions],
+        "findings": [finding_json(item) for item in judgement.findings],
         **{
-            name: list(map(msgspec.structs.asdict, getattr(judged.scrub, name)))
+            name: list(map(msgspec.structs.asdict, getattr(judgement.scrub, name)))
             for name in ("comparisons", "differences", "lost_keys")
         },
-        **assessment_json(judged.assessment),
-        "data_may_be_missing": judged.data_may_be_missing,
-        "offers": list(map(msgspec.structs.asdict, judged.offers)),
+        **assessment_json(judgement.assessment),
+        "data_may_be_missing": judgement.data_may_be_missing,
+        "offers": list(map(msgspec.structs.asdict, judgement.offers)),
     }
 
 
 def assessment_json(assessment: Assessment | None) -> dict[str, Any]:
     """The fields ``incidents``, ``impact`` and ``way_out``. They are null if they are unknown."""
-    return {
-        name: None
-        if assessment is None
-        else list(map(msgspec.structs.asdict, getattr(assessment, name)))
-        for name in Assessment.__struct_fields__
-    }
+    names = Assessment.__struct_fields__
+    if assessment is None:
+        return dict.fromkeys(names)
+    return {name: list(map(msgspec.structs.asdict, getattr(assessment, name))) for name in names}
 
 
 # -- the page --------------------------------------------------------------------------
 
 
-def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
+def page(judgement: Judgement, *, everything: bool = False) -> Iterator[str]:
     """Yield the verdict as lines of text. A long report ends with a one-line summary.
 
     If the verdict comes from a database, the first line says when the database was built.
     """
-    lines, result = list(_format_report(judged, everything=everything)), judged.assessment
+    lines = list(_format_report(judgement, everything=everything))
+    result = judgement.assessment
     yield from lines
     if not fits_one_screen(lines):
         yield ""
-        headline = verdict_text.format_headline(judged, may_lack=judged.data_may_be_missing)
+        headline = verdict_text.format_headline(judgement, may_lack=judgement.data_may_be_missing)
         impact = text.summarize_impact(result) if result else ""
         yield f"{headline.partition(':')[0]}. {impact}" if impact else headline
-        if reminder := text.format_reminder(judged.offers):
+        if reminder := text.format_reminder(judgement.offers):
             yield reminder
 
 
-def _format_report(judged: Judgement, *, everything: bool) -> Iterator[str]:
-    if judged.built_at is not None:
-        log_dir = safe_text(judged.log_dir)
-        yield f"From a database that was built at {judged.built_at} from {log_dir}."
+def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
+    if judgement.built_at is not None:
+        log_dir = safe_text(judgement.log_dir)
+        yield f"From a database that was built at {judgement.built_at} from {log_dir}."
         yield "The directory may be different now."
         yield ""
-    result = judged.assessment
-    yield from host_checks.announce_shortage(judged.offers)
-    yield from verdict_text.format_opening(judged, may_lack=judged.data_may_be_missing)
+    result = judgement.assessment
+    yield from host_checks.announce_shortage(judgement.offers)
+    yield from verdict_text.format_opening(judgement, may_lack=judgement.data_may_be_missing)
     if result is None:
-        yield from verdict_text.format_details(judged, everything=everything)
-        if judged.built_at is not None and judged.verdict != "starts_clean":
+        yield from verdict_text.format_details(judgement, everything=everything)
+        if judgement.built_at is not None and judgement.verdict != "starts_clean":
             yield from ("", text.NOT_STORED)
         return
     step_commands = {step.command for step in result.way_out if step.command}
     host_fixes = [
         item
-        for item in judged.offers
+        for item in judgement.offers
         if item.kind in host_checks.KINDS and item.command not in step_commands
     ]
-    overdue = [item for item in judged.offers if item.kind == retention.KIND]
+    overdue = [item for item in judgement.offers if item.kind == retention.KIND]
     before_steps = text.format_overdue(overdue, retention.ADVICE, everything=everything)
-    comparison_lines = list(_describe_scrub(judged.scrub, judged.log_dir, everything=everything))
+    comparison_lines = list(
+        _describe_scrub(judgement.scrub, judgement.log_dir, everything=everything)
+    )
     # The differences must be read before the steps that decide them.
-    if judged.scrub.has_findings:
+    if judgement.scrub.has_findings:
         before_steps = chain(comparison_lines, before_steps)
     yield from text.format_assessment(
         result,
         everything=everything,
         host_fixes=host_fixes,
         before_steps=before_steps,
-        damaged=judged.verdict == "starts_with_damage",
+        damaged=judgement.verdict == "starts_with_damage",
     )
-    if not judged.scrub.has_findings and (everything or not result.incidents):
+    if not judgement.scrub.has_findings and (everything or not result.incidents):
         yield from comparison_lines
     optional_steps = [
-        item for item in judged.offers if item.kind not in {*host_checks.KINDS, retention.KIND}
+        item for item in judgement.offers if item.kind not in {*host_checks.KINDS, retention.KIND}
     ]
     yield from text.format_offers(optional_steps, everything=everything)
+    yield from _format_findings(judgement, result, everything=everything)
+
+
+def _format_findings(
+    judgement: Judgement, result: Assessment, *, everything: bool
+) -> Iterator[str]:
+    """Yield the findings: in full if the incidents do not explain them, or else as a summary."""
     if everything or any(item.kind == "unknown" for item in result.incidents):
-        for line in verdict_text.format_details(judged, everything=everything):
+        for line in verdict_text.format_details(judgement, everything=everything):
             yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.way_out else line
     else:
         incident_texts = " ".join(item.text for item in result.incidents)
-        for line in verdict_text.summarize_findings(judged):
+        for line in verdict_text.summarize_findings(judgement):
             # A line reads "CODE in PATH". Omit the path if an incident above has already named it.
             code, _, where = line.partition(" in ")
-            yield code if where and ", " not in code and f" {where}:" in incident_texts else line
+            is_single_code = where and ", " not in code
+            yield code if is_single_code and f" {where}:" in incident_texts else line
 
 
 def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator[str]:
     """Yield the section about the comparison with the backups, after an empty line."""
     if scrub.comparisons:
-        yield from ("", f"Comparison with the backup{'s' * (len(scrub.comparisons) > 1)}")
+        noun = "backups" if len(scrub.comparisons) > 1 else "backup"
+        yield from ("", f"Comparison with the {noun}")
     differences = [
         f"{item.topic}/{item.partition}: {describe_difference(item)}. "
         + (
@@ -385,7 +407,7 @@ def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator
         yield Command(f"      inspect-db salvage {quote(log_dir)} -o saved{backups}")
         yield from (f"  {line}" for line in _AFTER_SAVING_BOTH)
     for item in scrub.comparisons:
-        equal = ", and none differs" * bool(item.compared and not scrub.differences)
+        equal = ", and none differs" if item.compared and not scrub.differences else ""
         yield (
             f"  Compared {counted(item.compared, 'application record')} with "
             f"{safe_text(item.copy)}{equal}."

@@ -1,14 +1,11 @@
 """Write the recovery steps: the text and the shell command of each one.
 
-``assess`` decides which procedure a directory needs, and calls these functions for its steps. There
-are two main procedures: keep the directory (perhaps after small repairs), or recover its records
-into a new directory and install that. Commands are for a POSIX shell with GNU tools.
+``planner`` decides which procedure a directory needs, and calls these functions for its steps.
+There are two main procedures: keep the directory (perhaps after small repairs), or recover its
+records into a new directory and install that. Commands are for a POSIX shell with GNU tools.
 
 In a ``Step``, ``owner`` marks the one that restores the consumer offsets, and ``without`` says what
-happens if it is skipped. An *orphan* is a topic directory that the manifest does not declare. Only
-a recovery ends with the step ``cutover.NEW_BACKUP``, so that step identifies one.
-``addresses(settings)[0]`` is the option with the broker's address. Exit code 3 of ``inspect-db
-salvage`` means that it has saved what it could, so the commands accept it.
+happens if it is skipped. An *orphan* is a topic directory that the manifest does not declare.
 """
 
 from __future__ import annotations
@@ -19,7 +16,7 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from msgspec import structs
 
@@ -41,7 +38,7 @@ from inspect_db.bootstrap.steps import addresses, new_paths, quote
 from inspect_db.check.assessment import Step
 from inspect_db.check.renames import UNPACK, Rename
 from inspect_db.incident import output_folder
-from inspect_db.incident.output_folder import Need
+from inspect_db.incident.output_folder import SpaceNeeded
 from inspect_db.salvage.orphans import Orphan
 from inspect_db.salvage.passed_records import warn_from_report
 
@@ -57,27 +54,33 @@ class CommandContext:
     settings: Mapping[str, Any] = field(default_factory=dict)
     fill_from: Sequence[str] = ()
     #: The directory was unpacked from an archive, so no command can change it.
-    archived: bool = False
+    is_from_archive: bool = False
     config: str | None = None
 
-    def path(self, relative: str) -> str:
+    @property
+    def broker_option(self) -> str:
+        """The option with the broker's address and a leading space, or ``""`` if it is unknown."""
+        option, _ = addresses(self.settings)
+        return option
+
+    def quote_path(self, relative: str) -> str:
         """Return a path in the log directory, quoted for the shell."""
         return quote(os.path.join(self.log_dir, relative))
 
-    def choose_directory(self, need: Need, *, above_first: bool = False) -> str:
-        """Choose the directory for new files. Raises :class:`output_folder.NoPlace`."""
-        return output_folder.choose(
-            self.log_dir, need, self.settings, self.fill_from, above_first=above_first
+    def choose_directory(self, need: SpaceNeeded, *, prefer_parent: bool = False) -> str:
+        """Choose the directory for new files. Raises :class:`output_folder.NoOutputDirectory`."""
+        return output_folder.choose_directory(
+            self.log_dir, need, self.settings, self.fill_from, prefer_parent=prefer_parent
         )
 
-    def new_path(self, ending: str, need: Need) -> str:
+    def choose_new_path(self, ending: str, need: SpaceNeeded) -> str:
         """Return an unused path that ends with ``ending``, in the directory for new files."""
         return new_paths(os.path.realpath(self.log_dir), self.choose_directory(need), [ending])[0]
 
     def choose_recovery_paths(self, evidence: Evidence) -> cutover.RecoveryPaths:
-        """Choose unused paths for a recovery. Raises :class:`output_folder.NoPlace`."""
+        """Choose unused paths for a recovery. Raises :class:`output_folder.NoOutputDirectory`."""
         return cutover.RecoveryPaths.unused(
-            self.new_path("recovered", output_folder.estimate_recovery(evidence))
+            self.choose_new_path("recovered", output_folder.estimate_recovery(evidence))
         )
 
 
@@ -92,14 +95,23 @@ _RESTORE_OFFSETS_IF_RECOVERED: Final = Step(
     owner=True,
     without=_FROM_START,
 )
+SUGGEST_BACKUP: Final = Step(
+    "Look for a backup, which may contain the missing data. If you have one, run "
+    "`inspect-db verdict` again with `--fill-from BACKUP` before you continue."
+)
+#: Exit code 3 of ``inspect-db salvage`` means that it has saved what it could.
+_ACCEPT_INCOMPLETE: Final = "|| [ $? -eq 3 ]"
 
 
-def suggest_backup(context: CommandContext) -> Step:
-    """Return the hint for a user who may have lost records and has passed no backup."""
-    return Step(
-        "Look for a backup, which may contain the missing data. If you have one, run "
-        "`inspect-db verdict` again with `--fill-from BACKUP` before you continue."
-    )
+def _is_recovery(steps: Sequence[Step]) -> bool:
+    """Do the steps build a new directory? Only those end with taking a new backup."""
+    return cutover.NEW_BACKUP in steps
+
+
+def add_to_offsets_step(steps: Iterable[Step], warning: str) -> Iterator[Step]:
+    """Append a warning to the step that restores the consumer offsets."""
+    for step in steps:
+        yield structs.replace(step, text=step.text + warning) if step.owner else step
 
 
 def add_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]:
@@ -108,11 +120,12 @@ def add_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]:
     In a recovery, the hints are added to the text of the first step instead, so that the steps have
     the same numbers as those that ``recover`` prints.
     """
-    if cutover.NEW_BACKUP not in steps:
+    if not _is_recovery(steps):
         return (*hints, *steps)
     if not hints:
         return tuple(steps)
-    first, notes = steps[0], " ".join(hint.text for hint in hints)
+    first = steps[0]
+    notes = " ".join(hint.text for hint in hints)
     text = f"{first.text} {notes}"
     if first == STOP:
         text = f"Stop the applications and the broker. {notes} To stop the broker, for example:"
@@ -128,16 +141,16 @@ def add_after_stop(step: Step, steps: Sequence[Step]) -> list[Step]:
     """
     stop = next((item for item in steps if item.command == STOP.command), STOP)
     rest = [item for item in steps if item != stop]
-    if cutover.NEW_BACKUP not in rest:
+    if not _is_recovery(rest):
         return add_start_steps([stop, step, *rest])
     stop_text = stop.text.removesuffix(":")
     text = f"{stop_text} with `{stop.command}`. {step.text}"
     return [structs.replace(step, text=text), *rest]
 
 
-def step_for_archive(*, restored: bool) -> Step:
+def build_step_for_archive(*, rebuilds: bool) -> Step:
     """Return the only step for an archive, which lacks the paths that commands would need."""
-    if restored:
+    if rebuilds:
         return Step(
             "Build a recovered directory from this archive with "
             "`inspect-db recover ARCHIVE -o NEW_DIR`. That command prints the steps that install "
@@ -150,7 +163,7 @@ def step_for_archive(*, restored: bool) -> Step:
     )
 
 
-def step_for_finding(item: Finding) -> Step:
+def build_manual_fix_step(item: Finding) -> Step:
     """Return the step for a finding that needs a manual fix."""
     where = item.path or "the log directory"
     if "not_regular" in item.code or item.code.endswith("not_directory"):
@@ -161,50 +174,61 @@ def step_for_finding(item: Finding) -> Step:
     return Step(f"Solve the problem with {where}. {item.action}")
 
 
-def remove_empty(context: CommandContext, paths: Sequence[str]) -> Step:
+def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> Step:
     """Return the step that removes the empty logs of partitions that were never declared."""
     return Step(
         "Remove the empty logs of the partitions that the broker had not finished adding.",
-        f"find {' '.join(map(context.path, paths))} -maxdepth 0 -type f -empty -delete",
+        f"find {' '.join(map(context.quote_path, paths))} -maxdepth 0 -type f -empty -delete",
     )
 
 
-def revert_renames(context: CommandContext, renames: Sequence[Rename]) -> Step:
+def build_snapshot_repair_step(context: CommandContext, item: Finding) -> Step:
+    """Return the step that removes zeros from a snapshot file. A broker never does."""
+    if not item.detail["only_zeros_follow"]:
+        return build_manual_fix_step(item)  # a person must decide about the later snapshots
+    return Step(
+        "Remove the damaged snapshots. Applications then read the events instead.",
+        f"truncate -c -s '<{item.position}' {context.quote_path(item.path)}",
+    )
+
+
+def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> Step:
     """Return the step that reverts renames. Files with swapped names are moved aside first."""
-    # ``found`` is a file's present path, and ``original`` the one that it gets back.
-    temp_suffix = ".renaming" * bool(
-        {item.found for item in renames} & {item.original for item in renames}
-    )
+    swapped_names = {item.found for item in renames} & {item.original for item in renames}
+    temp_suffix = ".renaming" if swapped_names else ""
     preparations, moves = [], []
     for item in renames:
         path = item.found
         if item.packed:
-            preparations.append(f"{UNPACK[item.packed]} {context.path(path)}")
+            preparations.append(f"{UNPACK[item.packed]} {context.quote_path(path)}")
             path = os.path.splitext(path)[0]
+        staged_path = context.quote_path(path + temp_suffix)
         if temp_suffix:
-            preparations.append(f"mv -T {context.path(path)} {context.path(path + temp_suffix)}")
+            preparations.append(f"mv -T {context.quote_path(path)} {staged_path}")
         if path + temp_suffix != item.original:
-            moves.append(f"mv -T {context.path(path + temp_suffix)} {context.path(item.original)}")
+            moves.append(f"mv -T {staged_path} {context.quote_path(item.original)}")
     return Step(
         "Undo the rename. The startup check then passes.", " && ".join(preparations + moves)
     )
 
 
-def archive_orphan(context: CommandContext, topic: str, records: int, size: int) -> Iterator[Step]:
+def build_orphan_steps(
+    context: CommandContext, topic: str, records: int, size: int
+) -> Iterator[Step]:
     """Yield the steps that save the records of an orphan and move its ``size`` bytes away."""
-    saved, _, move = _plan_archiving(context, topic, records, size)
+    output, _, move_command = _plan_archiving(context, topic, records, size)
     if records:
         yield Step(
             f'Save the {counted(records, "record")} of "{topic}". If nobody has deleted this '
             "topic, run `cursus restore` on the saved directory after you start the broker. "
             "That brings the topic back.",
-            f"inspect-db salvage {quote(context.log_dir)} --topic {quote(topic)} -o {saved} "
-            "|| [ $? -eq 3 ]",
+            f"inspect-db salvage {quote(context.log_dir)} --topic {quote(topic)} -o {output} "
+            + _ACCEPT_INCOMPLETE,
         )
-    yield Step(f'Move "{topic}" out of the log directory.', move)
+    yield Step(f'Move "{topic}" out of the log directory.', move_command)
 
 
-def delete_groups(
+def build_delete_groups_steps(
     context: CommandContext, topic: str, groups: Iterable[GroupState]
 ) -> Iterator[Step]:
     """Yield the step that deletes the groups of an archived orphan, so that its name can be reused.
@@ -212,11 +236,10 @@ def delete_groups(
     The command has no ``--yes``, so it deletes nothing if it reaches a broker that has the topic.
     """
     readers = [group for group in groups if topic_matches(group.topic, topic)]
-    if not (
-        names := sorted(group.name for group in readers if topic in {group.topic, *group.offsets})
-    ):
+    names = sorted(group.name for group in readers if topic in {group.topic, *group.offsets})
+    if not names:
         return
-    command = f"cursus topic delete{addresses(context.settings)[0]} -- {quote(topic)}"
+    command = f"cursus topic delete{context.broker_option} -- {quote(topic)}"
     reason = (
         f"The broker cannot create or restore the topic while it has the groups {listed(names)}."
     )
@@ -236,25 +259,24 @@ def delete_groups(
         )
 
 
-def archive_copy(context: CommandContext, folder: Orphan, size: int) -> Iterator[Step]:
+def build_topic_copy_steps(context: CommandContext, orphan: Orphan, size: int) -> Iterator[Step]:
     """Yield the steps that move a stray copy of a topic away, and then save its records.
 
-    The order is the reverse of :func:`archive_orphan`, because ``salvage`` trusts the topic name in
-    the records only outside a log directory.
+    The order is the reverse of :func:`build_orphan_steps`, because ``salvage`` trusts the topic
+    name in the records only outside a log directory.
     """
-    # ``only_here`` counts the records that the live log lacks.
-    saved, moved, move = _plan_archiving(context, folder.folder, folder.only_here, size)
+    output, moved, move_command = _plan_archiving(context, orphan.folder, orphan.only_here, size)
     advice = "It is only a copy, so you may then delete it."
-    if folder.answer != "only a copy":
+    if orphan.answer != "only a copy":
         advice = "Do not delete it."
-    yield Step(f'Move "{folder.folder}" out of the log directory. {advice}', move)
-    if folder.only_here:
+    yield Step(f'Move "{orphan.folder}" out of the log directory. {advice}', move_command)
+    if orphan.only_here:
         yield Step(
-            f'Save its records. The topic "{folder.topic}" is missing '
-            f"{folder.only_here:,} of them, "
+            f'Save its records. The topic "{orphan.topic}" is missing '
+            f"{orphan.only_here:,} of them, "
             "but they may have been removed on purpose. After you start the broker, send only "
             "those that you need, with `cursus produce --jsonl -f FILE`.",
-            f"inspect-db salvage {moved} -o {saved} || [ $? -eq 3 ]",
+            f"inspect-db salvage {moved} -o {output} {_ACCEPT_INCOMPLETE}",
         )
 
 
@@ -262,22 +284,22 @@ def _plan_archiving(
     context: CommandContext, topic: str, records: int, size: int
 ) -> tuple[str, str, str]:
     """Return the quoted paths of the saved records and the moved topic, and the move command."""
-    real = os.path.realpath(context.log_dir)
-    need = Need(cutover.saved_size(size) if records else 0, size)
+    real_log_dir = os.path.realpath(context.log_dir)
+    need = SpaceNeeded(cutover.saved_size(size) if records else 0, size)
     folder = context.choose_directory(
-        need, above_first=output_folder.can_rename(real, os.path.dirname(real))
+        need, prefer_parent=output_folder.can_rename(real_log_dir, os.path.dirname(real_log_dir))
     )
-    copied = not output_folder.can_rename(context.log_dir, folder)
-    saved, target = new_paths(real, folder, (f"{topic[:100]}-saved", "orphans"))
+    copy_option = "" if output_folder.can_rename(context.log_dir, folder) else " --copy"
+    output, target = new_paths(real_log_dir, folder, (f"{topic[:100]}-saved", "orphans"))
     # Outside a terminal, its JSON has a problem for each record. Errors go to stderr.
-    move = (
+    move_command = (
         f"cursus-storage orphan archive --log-dir {quote(context.log_dir)} "
-        f"--archive-dir {quote(target)} --topic={quote(topic)}{' --copy' * copied} >/dev/null"
+        f"--archive-dir {quote(target)} --topic={quote(topic)}{copy_option} >/dev/null"
     )
-    return quote(saved), quote(os.path.join(target, topic)), move
+    return quote(output), quote(os.path.join(target, topic)), move_command
 
 
-def step_for_groups_ahead(groups: Sequence[str]) -> Step:
+def build_new_group_step(groups: Sequence[str]) -> Step:
     """Return the step for groups whose offset is beyond the log end. No command can lower it."""
     return Step(
         f"Give the consumers of {listed(groups)} a new group. Otherwise they skip new records, "
@@ -287,7 +309,7 @@ def step_for_groups_ahead(groups: Sequence[str]) -> Step:
     )
 
 
-def move_groups(
+def build_offset_reset_step(
     context: CommandContext,
     moves: Mapping[str, Mapping[PartitionKey, int]],
     unregistered: Sequence[str],
@@ -300,13 +322,14 @@ def move_groups(
     before the verified offset of a group. ``spared_records`` is the most records that groups would
     reprocess without this step.
     """
-    client, commands = addresses(context.settings)[0], []
+    broker = context.broker_option
+    commands = []
     for group, offsets in moves.items():
         if group in unregistered:
-            topic = quote(next(iter(offsets))[0])
-            commands.append(f"cursus group register{client} -- {quote(group)} {topic}")
+            topic, _ = next(iter(offsets))
+            commands.append(f"cursus group register{broker} -- {quote(group)} {quote(topic)}")
         commands += [
-            f"cursus offset reset{client} --topic={quote(topic)} --partition {partition} "
+            f"cursus offset reset{broker} --topic={quote(topic)} --partition {partition} "
             f"--to {offset} --execute -- {quote(group)}"
             for (topic, partition), offset in sorted(offsets.items())
         ]
@@ -336,51 +359,53 @@ def add_start_steps(initial_steps: Iterable[Step]) -> list[Step]:
         )
         steps.insert(next(after_start, len(steps)), START)
     applications_wait = STOP in steps or any(step.owner for step in steps)
-    return steps + [START_APPLICATIONS] * (applications_wait and START_APPLICATIONS not in steps)
+    if applications_wait and START_APPLICATIONS not in steps:
+        steps.append(START_APPLICATIONS)
+    return steps
 
 
-def steps_for_obstacle(danger: str) -> Iterator[Step]:
+def build_obstacle_steps(danger: str) -> Iterator[Step]:
     """Yield the steps for a directory that ``cursus replace`` would reject."""
     yield Step(f"Make the directory safe to replace. It cannot be replaced yet: {danger}.")
     yield RERUN_VERDICT
 
 
-def steps_without_space(error: output_folder.NoPlace) -> tuple[Step, ...]:
+def build_no_space_steps(error: output_folder.NoOutputDirectory) -> tuple[Step, ...]:
     """Return the steps for the case that no directory can take the new files."""
     return Step(str(error)), RERUN_VERDICT
 
 
-def recover(
+def build_recovery_steps(
     context: CommandContext,
     paths: cutover.RecoveryPaths,
-    unknown_topics: Sequence[str],
+    topics_without_settings: Sequence[str],
     backup_warnings: Iterable[str],
-    uncompacted: Sequence[access_risks.Risk],
+    lost_compaction: Sequence[access_risks.Risk],
     offsets: cutover.Offsets,
     *,
     older_release: bool,
 ) -> Iterator[Step]:
     """Yield the steps that build a recovered directory and install it.
 
-    ``unknown_topics`` have lost their settings. ``backup_warnings`` are about settings that come
-    from backups, and ``uncompacted`` lists the topics that lose their ``compact`` policy.
+    ``backup_warnings`` are about settings that come from backups.
     """
     text = "Build a recovered directory."
-    text += "".join(f" {warning}." for warning in access_risks.risk_warnings(uncompacted))
-    if unknown_topics:
+    text += "".join(f" {warning}." for warning in access_risks.risk_warnings(lost_compaction))
+    if topics_without_settings:
         text += (
-            f" The settings of {listed(unknown_topics)} are unknown. The default settings give "
-            "everyone access, and let retention delete old records, even if a topic was compacted."
+            f" The settings of {listed(topics_without_settings)} are unknown. "
+            "The default settings give everyone access, and let retention delete old records, "
+            "even if a topic was compacted."
         )
-    if unknown_topics or uncompacted:
+    if topics_without_settings or lost_compaction:
         text += (
             f" To protect a topic, correct {paths.expected} after this step, run the command that "
             "`recover` prints, and continue with its steps."
         )
     text += "".join(f" Check the result: {warning}." for warning in backup_warnings)
-    copies = [os.path.abspath(path) for path in context.fill_from]
+    backups = [os.path.abspath(path) for path in context.fill_from]
     command = cutover.recover_command(
-        context.log_dir, paths.new_dir, fill_from=copies, config=context.config
+        context.log_dir, paths.new_dir, fill_from=backups, config=context.config
     )
     yield from cutover.list_steps(
         context.log_dir,
@@ -393,9 +418,9 @@ def recover(
     )
 
 
-def start_empty(context: CommandContext, size: int) -> Iterator[Step]:
+def build_start_empty_steps(context: CommandContext, size: int) -> Iterator[Step]:
     """Yield the steps that empty a directory of ``size`` bytes that has no topic to save."""
-    target = quote(context.new_path("archive", Need(moved=size)))
+    target = quote(context.choose_new_path("archive", SpaceNeeded(moved=size)))
     yield STOP
     yield Step(
         "Archive the directory, and empty it. It contains no application topics.",
@@ -404,15 +429,16 @@ def start_empty(context: CommandContext, size: int) -> Iterator[Step]:
     yield from (START, START_APPLICATIONS)
 
 
-def finish_replace(context: CommandContext, guard: Finding) -> Iterator[Step]:
+def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Iterator[Step]:
     """Yield the steps that finish an interrupted ``cursus replace``, and those that follow it.
 
     ``guard`` is the finding about the in-progress marker that the command has left.
     """
-    command, source = guard.detail.get("command"), guard.detail.get("source")
-    if context.archived or command is None:
+    command = guard.detail.get("command")
+    source = guard.detail.get("source")
+    if context.is_from_archive or command is None:
         yield Step("Rerun the interrupted `cursus replace` with the same arguments.")
-        if not context.archived and guard.detail.get("role") == "log_dir":
+        if not context.is_from_archive and guard.detail.get("role") == "log_dir":
             yield from (START, _RESTORE_OFFSETS_IF_RECOVERED, START_APPLICATIONS)
         return
     archive = str(guard.detail["archive"])
@@ -421,7 +447,7 @@ def finish_replace(context: CommandContext, guard: Finding) -> Iterator[Step]:
     )
     finish = Step("Finish the replacement.", record.command(context.log_dir, context.config))
     paths = cutover.RecoveryPaths(str(source))
-    if source is None or _is_file(paths.report) is False:
+    if source is None or _probe_file(paths.report) == "absent":
         yield from (STOP, finish, START, START_APPLICATIONS)
     else:
         yield from (
@@ -441,24 +467,25 @@ def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) ->
         data = read_limited(os.path.join(paths.salvage, salvage_report.FILE_NAME))
         report = salvage_report.decode(data)
         # In ``outrun_topics``, a committed offset is beyond the end of a log.
-        short_topics, warning = report.outrun_topics, warn_from_report(report)
+        short_topics = report.outrun_topics
+        warning = warn_from_report(report)
     with suppress(OSError):
         names = filter(_DATED_POSITIONS_FILE.fullmatch, names_in(paths.salvage))
         dated_files = [os.path.join(paths.salvage, name) for name in names]
     combined_file = os.path.join(paths.salvage, positions.ALL_NAME)
-    for file in [combined_file] if _is_file(combined_file) else [paths.positions, *dated_files]:
-        if (exists := _is_file(file)) is False or (
-            file == paths.positions and _has_only_zero_offsets(file)
-        ):
+    has_combined_file = _probe_file(combined_file) == "present"
+    files = [combined_file] if has_combined_file else [paths.positions, *dated_files]
+    for file in files:
+        state = _probe_file(file)
+        has_exact_offsets = file == paths.positions
+        if state == "absent" or (has_exact_offsets and _has_only_zero_offsets(file)):
             continue
-        origin = "Some offsets come from earlier commits." * (file != paths.positions)
-        step, notes = (
-            cutover.build_offsets_step(file, context.settings, _FROM_START, origin, short_topics),
-            "",
-        )
-        if not (exists and os.access(file, os.R_OK)):
+        origin = "" if has_exact_offsets else "Some offsets come from earlier commits."
+        step = cutover.build_offsets_step(file, context.settings, _FROM_START, origin, short_topics)
+        notes = ""
+        if state == "inaccessible" or not os.access(file, os.R_OK):
             notes = " This account cannot read the file, so use the one that ran the recovery."
-        if exists is None:
+        if state == "inaccessible":
             notes += (
                 f" If the file does not exist, or {paths.screen} lists another file, "
                 "follow that report."
@@ -473,11 +500,11 @@ def _has_only_zero_offsets(file: str) -> bool:
         return False
 
 
-def _is_file(path: str) -> bool | None:
-    """Check whether ``path`` is a regular file. ``None`` means that this account cannot tell."""
+def _probe_file(path: str) -> Literal["present", "absent", "inaccessible"]:
+    """Check whether a regular file is at ``path``."""
     try:
-        return stat.S_ISREG(os.stat(path).st_mode)
+        return "present" if stat.S_ISREG(os.stat(path).st_mode) else "absent"
     except (FileNotFoundError, NotADirectoryError, ValueError):
-        return False
+        return "absent"
     except OSError:
-        return None
+        return "inaccessible"

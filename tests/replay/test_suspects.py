@@ -32,6 +32,7 @@ from inspect_db.check.judgement import open_and_check
 OFFSETS = layout.INTERNAL_TOPIC
 CONVERTED = (
     *("incident/causes.py", "incident/assess.py", "check/renames.py"),
+    *("incident/damage.py", "incident/group_offsets.py", "incident/planner.py"),
     *("salvage/problems.py", "salvage/comparison.py", "salvage/definitions.py"),
 )
 

@@ -14,7 +14,7 @@ TORN = finding("torn_record_body", f"u/{layout.segment_log(0, 0)}")
 PENDING = finding("txn_recovery_pending", layout.JOURNAL)
 
 
-def after(step, *plan, **found):
+def apply_pass(step, *plan, **found):
     signs = {kind: list(found.get(kind, ())) for kind in KINDS}
     step(signs, *plan)
     return {kind: items for kind, items in signs.items() if items}
@@ -34,8 +34,8 @@ def test_an_older_manifest_explains_missing_and_undeclared_topics():
     orphan = finding("undeclared_persisted_topic", "b")
     older = finding("lifecycle_marker_ahead", "c")
     found = {"missing": [gone, AHEAD], "orphan": [orphan]}
-    assert after(causes.blame_older_manifest, **found) == found
-    assert after(causes.blame_older_manifest, **found, different_times=[older]) == {
+    assert apply_pass(causes.blame_older_manifest, **found) == found
+    assert apply_pass(causes.blame_older_manifest, **found, different_times=[older]) == {
         "missing": [AHEAD],
         "different_times": [older, gone, orphan],
     }
@@ -43,11 +43,11 @@ def test_an_older_manifest_explains_missing_and_undeclared_topics():
 
 def test_a_running_broker_explains_a_checkpoint_ahead_of_an_intact_log():
     step, raced = causes.blame_running_broker, {"different_times": [AHEAD]}
-    assert after(step, plan(), missing=[AHEAD]) == {"missing": [AHEAD]}
-    assert after(step, plan(finding("archived_while_written", "")), missing=[AHEAD]) == raced
-    assert after(step, plan(), missing=[AHEAD], crash=[TORN]) == raced | {"crash": [TORN]}
+    assert apply_pass(step, plan(), missing=[AHEAD]) == {"missing": [AHEAD]}
+    assert apply_pass(step, plan(finding("archived_while_written", "")), missing=[AHEAD]) == raced
+    assert apply_pass(step, plan(), missing=[AHEAD], crash=[TORN]) == raced | {"crash": [TORN]}
     hurt = {"missing": [AHEAD], "crash": [TORN], "damaged_bytes": [DAMAGE]}
-    assert after(step, plan(), **hurt) == hurt
+    assert apply_pass(step, plan(), **hurt) == hurt
 
 
 def test_damage_explains_a_difference_only_in_its_own_partition():
@@ -56,22 +56,24 @@ def test_damage_explains_a_difference_only_in_its_own_partition():
         for at in (0, 1)
     )
     found = {"damaged_bytes": [DAMAGE], "different_times": [here, there]}
-    assert after(causes.drop_explained_differences, plan(), **found)["different_times"] == [there]
+    assert apply_pass(causes.drop_explained_differences, plan(), **found)["different_times"] == [
+        there
+    ]
 
 
 def test_an_older_journal_explains_an_unfinished_commit_but_not_a_torn_record():
     older = [finding("transactional_id_epoch_behind_log", layout.JOURNAL)]
     marks = [TORN, PENDING, finding("hwm_checkpoint_behind_log", HWM)]
-    assert after(causes.drop_old_crash_marks, plan(), crash=marks)["crash"] == marks
-    found = after(causes.drop_old_crash_marks, plan(), crash=marks, different_times=older)
+    assert apply_pass(causes.drop_old_crash_marks, plan(), crash=marks)["crash"] == marks
+    found = apply_pass(causes.drop_old_crash_marks, plan(), crash=marks, different_times=older)
     assert found["crash"] == [TORN]
 
 
 def test_after_a_named_incident_only_the_first_cause_stays_unknown():
     first, other = (finding("lifecycle_conflict", name) for name in "ab")
     found, step = {"unknown": [first, other]}, causes.drop_consequences
-    assert after(step, plan(first_cause=first), **found) == found
-    assert after(step, plan(first_cause=first), **found, missing=[AHEAD])["unknown"] == [first]
+    assert apply_pass(step, plan(first_cause=first), **found) == found
+    assert apply_pass(step, plan(first_cause=first), **found, missing=[AHEAD])["unknown"] == [first]
 
 
 def test_findings_in_another_log_do_not_count_as_more_damage_in_the_named_one():

@@ -32,16 +32,16 @@ def follow_without_broker(document):
     follow({"way_out": [step for step in document["way_out"] if not step["owner"]]})
 
 
-def topics(logs):
+def list_topics(logs):
     return {it["name"] for it in json.loads((logs / layout.MANIFEST).read_text())["topics"]}
 
 
-def saved(folder):
+def read_saved(folder):
     lines = [line for it in folder.rglob("*.jsonl") for line in it.read_text().splitlines()]
     return [json.loads(line)["value"] for line in lines]
 
 
-def texts(document):
+def get_texts(document):
     return " ".join(item["text"] for item in (*document["incidents"], *document["way_out"]))
 
 
@@ -52,7 +52,7 @@ def test_a_copy_is_one_left_over_folder(logs, history, topic, age):
     copy(history / age / topic, logs / "spare.bak")
     document = verdict_document(logs)
     assert (kinds(document), document["impact"]) == (["orphan"], [])
-    assert f'spare.bak is only a copy of "{topic}"' in texts(document)
+    assert f'spare.bak is only a copy of "{topic}"' in get_texts(document)
     assert (document["verdict"], document["data_may_be_missing"]) == ("refuses", False)
     assert "record_identity_mismatch" in {item["code"] for item in document["findings"]}
     if (topic, age) == ("rides", "old"):
@@ -66,9 +66,9 @@ def test_a_copy_hides_no_damage_of_another_topic(logs):
     document = verdict_document(logs)
     assert kinds(document) == ["damaged_bytes", "orphan"]
     assert FIRST in document["incidents"][0]["text"]
-    assert "more finding" not in texts(document)
+    assert "more finding" not in get_texts(document)
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
-    assert "unknown" not in texts(document)
+    assert "unknown" not in get_texts(document)
 
 
 @pytest.mark.slow
@@ -78,12 +78,12 @@ def test_the_way_out_takes_lost_records_from_the_copy_and_opens_no_topic(logs, h
     (logs / SECOND).unlink()
     document = verdict_document(logs)
     assert figures(document) == {("rides", "recoverable"): ("exact", 12)}
-    assert "12 of its 20 records exist only here" in texts(document)
+    assert "12 of its 20 records exist only here" in get_texts(document)
     follow_without_broker(document)
     assert verdict_document(logs)["verdict"] == "starts_clean"
-    assert topics(logs) == topics(history / "new")
+    assert list_topics(logs) == list_topics(history / "new")
     salvage_with_report(str(logs), "served", "rides")
-    assert saved(logs.parent / "served") == RIDES
+    assert read_saved(logs.parent / "served") == RIDES
 
 
 def test_a_copy_of_the_consumer_metadata_restores_lost_offsets(logs):
@@ -93,8 +93,8 @@ def test_a_copy_of_the_consumer_metadata_restores_lost_offsets(logs):
             zero(log, 1, 1)
     document = verdict_document(logs)
     assert document["impact"] == []
-    assert "Build a recovered directory" in texts(document)
-    assert "settings of" not in texts(document)
+    assert "Build a recovered directory" in get_texts(document)
+    assert "settings of" not in get_texts(document)
     groups = salvage_with_report(str(logs), "saved").groups
     assert {it.group: it.offsets for it in groups if it.offsets} == {
         "billing": {"rides": {0: 15}},
@@ -109,7 +109,7 @@ def test_a_diverged_copy_fills_nothing_after_the_parting(logs, tmp_path):
     document = verdict_document(logs)
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
     assert figures(document)["rides.bak", "possibly_missing"] == ("at_most", 10)
-    assert "only a copy" not in texts(document)
+    assert "only a copy" not in get_texts(document)
     report = salvage_with_report(str(logs), "saved")
     assert not report.complete
     assert not any(item.filled for item in report.partitions)
@@ -134,10 +134,10 @@ def test_records_that_were_removed_on_purpose_are_saved_and_stay_out(logs, tmp_p
     document = verdict_document(logs)
     assert kinds(document) == ["orphan"]
     assert figures(document) == {("rides.bak", "possibly_missing"): ("at_most", 30)}
-    assert "Do not delete it" in texts(document)
+    assert "Do not delete it" in get_texts(document)
     follow_without_broker(document)
     assert files(logs) == before
-    assert saved(next(tmp_path.glob("*-saved"))) == RIDES
+    assert read_saved(next(tmp_path.glob("*-saved"))) == RIDES
 
 
 def test_damage_in_the_copy_is_no_damage_of_the_broker_and_no_proof(logs):
@@ -146,8 +146,8 @@ def test_damage_in_the_copy_is_no_damage_of_the_broker_and_no_proof(logs):
     document = verdict_document(logs)
     assert kinds(document) == ["orphan"]
     assert figures(document) == {("rides.bak", "possibly_missing"): ("unknown", None)}
-    assert "cannot be read" in texts(document)
-    assert "only a copy" not in texts(document)
+    assert "cannot be read" in get_texts(document)
+    assert "only a copy" not in get_texts(document)
 
 
 def test_an_orphan_with_one_damaged_name_is_no_copy(logs):
@@ -158,7 +158,7 @@ def test_an_orphan_with_one_damaged_name_is_no_copy(logs):
         runtime.storage.delete_topic("ridez")
     log = aside.rename(logs / "ridez") / layout.segment_log(0, 0)
     log.write_bytes(log.read_bytes().replace(b"ridez", b"rides", 1))
-    assert 'of "rides"' not in texts(verdict_document(logs))
+    assert 'of "rides"' not in get_texts(verdict_document(logs))
 
 
 def test_without_a_manifest_a_copy_does_not_become_a_topic(logs):

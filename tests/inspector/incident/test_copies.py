@@ -47,19 +47,19 @@ def save(logs, *copies, settings=None):
     shutil.rmtree(folder, ignore_errors=True)
     names = list(map(str, copies))
     report = salvage_with_report(str(logs), str(folder), fill_from=names, settings=settings)
-    return report, values(folder)
+    return report, read_values(folder)
 
 
-def values(folder):
+def read_values(folder):
     lines = (line for path in folder.glob("rides-0.jsonl") for line in path.open("rb"))
     return [json.loads(line)["value"] for line in lines]
 
 
-def offered(document):
+def list_offers(document):
     return [(it["kind"], it["topic"] or it["group"], it["records"]) for it in document["offers"]]
 
 
-def age(folder, days):
+def make_older(folder, days):
     for path in folder.rglob("*"):
         os.utime(path, (time.time() - days * 86_400,) * 2)
 
@@ -81,14 +81,14 @@ def test_a_good_backup_of_a_healthy_directory_has_nothing_to_offer(logs, backup)
 )
 def test_a_removed_topic_comes_back_unless_it_may_have_expired(logs, backup, days, settings, back):
     shutil.rmtree(logs / "rides")
-    age(backup, days)
+    make_older(backup, days)
     report, saved = save(logs, backup, settings=settings)
     assert (saved, report.complete) == (RIDES[:back], False)
     with sources.open_source(str(logs)) as source:
         judged = verdict.check_and_assess(source, settings=settings, fill_from=[str(backup)])
     document = verdict.verdict_json(judged)
     assert figures(document).get(("rides", "recoverable")) == (("exact", 20) if back else None)
-    assert offered(document) == ([] if back else [("more_records", "rides", 20)])
+    assert list_offers(document) == ([] if back else [("more_records", "rides", 20)])
 
 
 @pytest.mark.slow
@@ -104,7 +104,7 @@ def test_a_removed_topic_comes_back_unless_it_may_have_expired(logs, backup, day
 )
 def test_retention_decides_about_a_first_segment(logs, backup, days, settings, first, offers):
     remove(logs, FIRST)
-    age(backup, days)
+    make_older(backup, days)
     report, saved = save(logs, backup, settings=settings)
     assert (saved, report.complete) == (RIDES[first:], True)
     with sources.open_source(str(logs)) as source:
@@ -119,7 +119,7 @@ def test_a_removed_topic_that_was_created_again_does_not_get_its_old_records(log
         runtime.storage.register_group("notify", "rides", 1)
     shutil.rmtree(logs / "rides")
     assert save(logs, backup)[1] == []
-    assert ("other_history", "rides", 20) in offered(verdict_document(logs, backup))
+    assert ("other_history", "rides", 20) in list_offers(verdict_document(logs, backup))
 
 
 def test_a_removed_topic_comes_back_although_it_was_once_truncated(logs, tmp_path):
@@ -143,7 +143,7 @@ def protect(logs):
         runtime.storage.create_topic("rides", policy)
 
 
-def access(report):
+def get_access(report):
     (found,) = (item.definition for item in report.topics if item.topic == "rides")
     return found and found.policy.read_acl
 
@@ -154,7 +154,7 @@ def test_a_manifest_in_another_encoding_keeps_its_settings(logs, encoding):
     path = logs / layout.MANIFEST
     path.write_text(path.read_text(), encoding)
     report, _ = save(logs)
-    assert (access(report), report.complete) == (("hr",), True)
+    assert (get_access(report), report.complete) == (("hr",), True)
 
 
 def test_lost_settings_come_from_the_newest_copy_with_its_date(logs, backup, tmp_path):
@@ -162,10 +162,10 @@ def test_lost_settings_come_from_the_newest_copy_with_its_date(logs, backup, tmp
     newer = copy(logs, tmp_path / "newer")
     for path in newer.rglob("*"):
         os.utime(path, (1_797_000_000,) * 2)
-    age(backup, 400)
+    make_older(backup, 400)
     (logs / layout.MANIFEST).unlink()
     report, _ = save(logs, backup, newer)
-    assert access(report) == ("hr",)
+    assert get_access(report) == ("hr",)
     assert any(f"{newer} (2026-12-11), so they may be outdated" in it for it in report.notes)
     said = " ".join(step["text"] for step in verdict_document(logs, backup, newer)["way_out"])
     assert "may be outdated" in said
@@ -196,8 +196,8 @@ def test_lost_groups_come_back_and_a_step_restores_their_old_offsets(logs, backu
 @pytest.mark.parametrize("reverse", [False, True])
 def test_the_newest_copy_is_not_the_one_that_was_copied_last(logs, backup, tmp_path, reverse):
     newer = copy(logs, tmp_path / "newer")
-    age(newer, 3)
-    age(backup, 1)
+    make_older(newer, 3)
+    make_older(backup, 1)
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
     document = verdict_document(logs, *sorted([backup, newer], reverse=reverse))
     assert figures(document)["notify", "read_again"] == ("at_most", 30 - 13)
@@ -235,7 +235,7 @@ def test_an_empty_directory_gets_the_backup_in_numbered_steps(logs, form):
 def test_the_verdict_gets_the_first_segment_if_a_recovery_would(logs, backup, times):
     week = {"log_retention_hours": 168}
     if times == "reset":
-        age(backup, 1)
+        make_older(backup, 1)
     remove(logs, FIRST)
     with sources.open_source(str(logs)) as source:
         judged = verdict.check_and_assess(source, settings=week, fill_from=[str(backup)])
@@ -265,7 +265,7 @@ def test_unread_records_that_no_named_copy_has_are_counted(logs, capsys):
     for copies in ([], [copy(logs, logs.parent / "too late")]):
         document = verdict_document(logs, *copies)
         assert (document["verdict"], document["way_out"]) == ("starts_clean", [])
-        assert offered(document) == [("overtaken_groups", None, None)]
+        assert list_offers(document) == [("overtaken_groups", None, None)]
     assert run(["verdict", str(logs), "--strict"]) == 0
     said = " ".join(capsys.readouterr().out.split())
     assert 'Groups "billing", "notify" will miss up to 7 unread records of "rides/0".' in said
@@ -277,7 +277,7 @@ def test_a_pattern_after_fill_from_gets_the_right_form(logs, backup, command, ca
     assert "--fill-from FIRST --fill-from SECOND" in " ".join(capsys.readouterr().err.split())
 
 
-def backed_up(logs):
+def make_newer_and_empty(logs):
     words = ["backup", "--log-dir", str(logs), "-o", str(newer := logs.parent / "newer")]
     assert CliRunner().invoke(cursus, words, catch_exceptions=False).exit_code == 0
     (empty := logs.parent / "new disk").mkdir()
@@ -285,10 +285,10 @@ def backed_up(logs):
 
 
 def test_a_changed_backup_is_not_offered_whole(logs):
-    newer, empty = backed_up(logs)
+    newer, empty = make_newer_and_empty(logs)
     (newer / FIRST).write_bytes((newer / FIRST).read_bytes().replace(b"ride-3", b"ride-x"))
     document = verdict_document(empty, newer)
-    found = offered(document)
+    found = list_offers(document)
     doubted = [it for it in document["offers"] if "differs from its checksum list" in it["text"]]
     assert [item["topic"] for item in doubted] == ["rides"]
     words = ["--log-dir", empty, "--with", newer, "--archive", logs.parent / "archive"]
@@ -300,7 +300,7 @@ def test_a_changed_backup_is_not_offered_whole(logs):
 
 @pytest.mark.slow
 def test_a_backup_on_which_a_broker_has_run_must_first_lose_its_checksum_list(logs):
-    newer, empty = backed_up(logs)
+    newer, empty = make_newer_and_empty(logs)
     with BlockingRuntime.start(str(newer)) as runtime:
         runtime.storage.publish("rides", 0, [Record(payload=b"other")])
     (offer,) = verdict_document(empty, newer)["offers"]
@@ -317,9 +317,9 @@ def test_histories_that_have_diverged_are_never_merged(logs, backup, tmp_path):
     report, saved = save(backup, logs)
     assert (saved, report.complete) == ([*RIDES[:20], "other"], False)
     document = verdict_document(backup, logs)
-    assert ("other_history", "rides", 30) in offered(document)
+    assert ("other_history", "rides", 30) in list_offers(document)
     follow({"way_out": document["offers"]})
-    assert values(next(tmp_path.glob("*-rides-from-copy-1"))) == RIDES
+    assert read_values(next(tmp_path.glob("*-rides-from-copy-1"))) == RIDES
 
 
 def test_the_lost_end_of_a_log_is_not_filled_from_a_history_that_has_diverged(logs, backup):
@@ -331,7 +331,7 @@ def test_the_lost_end_of_a_log_is_not_filled_from_a_history_that_has_diverged(lo
     (backup / SECOND).write_bytes(before)
     report, saved = save(backup, logs)
     assert (saved, report.complete) == (RIDES[:20], False)
-    assert ("more_records", "rides", 10) in offered(verdict_document(backup, logs))
+    assert ("more_records", "rides", 10) in list_offers(verdict_document(backup, logs))
 
 
 @pytest.mark.slow
@@ -349,7 +349,7 @@ def test_a_deliberate_removal_is_offered_and_leaves_the_salvage_complete(logs, b
     report, saved = save(logs, backup)
     assert (set(saved) & set(RIDES), report.complete) == (set(), True)
     document = verdict_document(logs, backup)
-    assert (document["way_out"], offered(document)) == ([], [(kind, "rides", 20)])
+    assert (document["way_out"], list_offers(document)) == ([], [(kind, "rides", 20)])
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from cursus.formats.record import Record
 pytestmark = pytest.mark.slow
 
 
-def names(prefix, stop, start=0):
+def make_names(prefix, stop, start=0):
     return [f"{prefix}{number}" for number in range(start, stop)]
 
 
@@ -99,7 +99,7 @@ def make_orphan(site):
     """Put back the manifest from before the topic "refunds" at the end of the block."""
     manifest = (site.logs / layout.MANIFEST).read_bytes()
     site.create("refunds")
-    site.send("refunds", names("r", 20))
+    site.send("refunds", make_names("r", 20))
     yield
     (site.logs / layout.MANIFEST).write_bytes(manifest)
 
@@ -111,15 +111,15 @@ def test_an_orphan_comes_back_with_the_offsets_of_its_group(site):
     site.take(verdict)
     said = site.run("cursus restore logs-refunds-saved --execute 2>&1", (0, 3))
     site.run(re.search("cursus offset reset .*", said)[0] + " --execute")
-    assert site.read("refunds", "refunder") == names("r", 20, 15)
+    assert site.read("refunds", "refunder") == make_names("r", 20, 15)
     (delete,) = (it["command"] for it in verdict["way_out"] if "delete" in (it["command"] or ""))
     site.run(delete, (2,))  # pasted again, it must not delete the restored topic
-    assert site.read("refunds") == names("r", 20)
+    assert site.read("refunds") == make_names("r", 20)
 
 
 def test_no_step_deletes_the_offsets_of_a_pattern_in_other_topics(site):
     site.create("returns")
-    site.send("returns", names("t", 5))
+    site.send("returns", make_names("t", 5))
     with make_orphan(site):
         site.commit("audit", "returns", 3, pattern="re*")
         site.commit("audit", "refunds", 15, pattern="re*")
@@ -127,10 +127,10 @@ def test_no_step_deletes_the_offsets_of_a_pattern_in_other_topics(site):
     assert 'also delete the offsets of "audit" in other topics' in text_of(verdict["way_out"])
     site.take(verdict)
     site.run("cursus topic delete refunds", (2,))
-    assert site.read("returns", "audit") == names("t", 5, 3)
+    assert site.read("returns", "audit") == make_names("t", 5, 3)
     site.run("cursus topic delete refunds --yes")
     site.run("cursus restore logs-refunds-saved --execute", (0, 3))
-    assert site.read("refunds") == names("r", 20)
+    assert site.read("refunds") == make_names("r", 20)
 
 
 def test_the_verdict_warns_before_a_recovery_ends_a_compaction(site):
@@ -159,12 +159,12 @@ def test_the_verdict_warns_before_a_recovery_ends_a_compaction(site):
 def test_an_empty_directory_gets_no_offer_for_what_the_newer_backup_has(site):
     site.create("orders")
     site.create("trial")
-    site.send("orders", names("a", 10))
-    site.send("trial", names("t", 3))
+    site.send("orders", make_names("a", 10))
+    site.send("trial", make_names("t", 3))
     site.back_up("monday")
     with site.storage() as storage:
         storage.delete_topic("trial")
-    site.send("orders", names("b", 10))
+    site.send("orders", make_names("b", 10))
     site.commit("billing", "orders", 20)
     site.back_up("tuesday")
     shutil.rmtree(site.logs)
@@ -172,15 +172,15 @@ def test_an_empty_directory_gets_no_offer_for_what_the_newer_backup_has(site):
     verdict = site.ask()
     assert [(it["kind"], it["topic"]) for it in verdict["offers"]] == [("absent", "trial")]
     site.take(verdict)
-    assert site.read("orders") == names("a", 10) + names("b", 10)
+    assert site.read("orders") == make_names("a", 10) + make_names("b", 10)
 
 
 def test_nobody_is_sent_to_look_for_records_that_may_have_expired(site):
     site.create("orders", retention_bytes=1 << 20)
-    site.send("orders", names("a", 10), roll=True)
-    site.send("orders", names("b", 10), roll=True)
-    site.send("orders", names("c", 10), roll=True)
-    site.send("orders", names("d", 10))
+    site.send("orders", make_names("a", 10), roll=True)
+    site.send("orders", make_names("b", 10), roll=True)
+    site.send("orders", make_names("c", 10), roll=True)
+    site.send("orders", make_names("d", 10))
     site.back_up("monday")
     for base in (0, 20):  # retention may have removed the first, but not the other one
         for path in site.logs.glob(f"orders/*_{base:020}.*"):
@@ -188,7 +188,7 @@ def test_nobody_is_sent_to_look_for_records_that_may_have_expired(site):
     verdict = site.ask()
     assert "Look for another backup" not in text_of(verdict["way_out"])
     site.take(verdict)
-    assert site.read("orders") == names("b", 10) + names("c", 10) + names("d", 10)
+    assert site.read("orders") == make_names("b", 10) + make_names("c", 10) + make_names("d", 10)
 
 
 def test_old_offsets_and_an_old_journal_get_the_offsets_of_a_later_backup(site, history):
@@ -200,47 +200,47 @@ def test_old_offsets_and_an_old_journal_get_the_offsets_of_a_later_backup(site, 
     verdict = site.ask()
     assert "inspect-db recover" not in json.dumps(verdict["way_out"])
     site.take(verdict)
-    assert site.read("rides", "billing") == names("ride-", 30, 15)
-    assert site.read("rides", "notify") == names("ride-", 30, 13)
+    assert site.read("rides", "billing") == make_names("ride-", 30, 15)
+    assert site.read("rides", "notify") == make_names("ride-", 30, 13)
 
 
 def test_offsets_from_before_a_truncation_do_not_stay_in_use(site):
     site.create("carts")
-    site.send("carts", names("old", 20))
+    site.send("carts", make_names("old", 20))
     site.commit("mailer", "carts", 20)
     site.back_up("monday")
     site.truncate("carts")
-    site.send("carts", names("new", 30))
+    site.send("carts", make_names("new", 30))
     site.commit("mailer", "carts", 5)
     site.back_up("tuesday")
     site.put_back("monday", layout.INTERNAL_TOPIC)
     site.take(site.ask())
-    assert site.read("carts", "mailer") == names("new", 30, 5)
+    assert site.read("carts", "mailer") == make_names("new", 30, 5)
 
 
 def test_no_offer_repeats_the_records_that_a_newer_backup_brings_back(site):
     site.create("orders")
-    site.send("orders", names("a", 10))
+    site.send("orders", make_names("a", 10))
     site.back_up("monday")
-    site.send("orders", names("b", 10), roll=True)
-    site.send("orders", names("c", 10))
+    site.send("orders", make_names("b", 10), roll=True)
+    site.send("orders", make_names("c", 10))
     site.back_up("tuesday")
     for path in site.logs.glob(f"orders/*_{0:020}.*"):
         path.unlink()
     verdict = site.ask()
     assert verdict["offers"] == []
     site.take(verdict)
-    assert site.read("orders") == names("a", 10) + names("b", 10) + names("c", 10)
+    assert site.read("orders") == make_names("a", 10) + make_names("b", 10) + make_names("c", 10)
 
 
 def truncate_carts(site):
     """The group had read 10 of the old records, and then 30 of the new ones."""
     site.create("carts")
-    site.send("carts", names("old", 50))
+    site.send("carts", make_names("old", 50))
     site.commit("mailer", "carts", 10)
     site.back_up("monday")
     site.truncate("carts")
-    site.send("carts", names("new", 40))
+    site.send("carts", make_names("new", 40))
     site.commit("mailer", "carts", 30)
     site.back_up("tuesday")
 
@@ -255,7 +255,7 @@ def test_a_directory_from_before_a_truncation_does_not_get_the_later_offsets(sit
     # Monday's backup proves that the offsets are wrong.
     assert ("unproven_positions" in [it["kind"] for it in verdict["offers"]]) == (not named)
     site.take(verdict)
-    assert site.read("carts", "mailer") == names("old", 50)
+    assert site.read("carts", "mailer") == make_names("old", 50)
 
 
 @pytest.mark.parametrize("named", [False, True])
@@ -267,19 +267,19 @@ def test_a_lost_marker_costs_no_offsets_with_a_backup_or_the_offer(site, named):
     offers = [it for it in verdict["offers"] if it["kind"] == "unproven_positions"]
     assert len(offers) == ("earlier epoch" in text_of(verdict["incidents"])) == (not named)
     site.take({"way_out": [*verdict["way_out"], *offers]})
-    assert site.read("carts", "mailer") == names("new", 40, 30)
+    assert site.read("carts", "mailer") == make_names("new", 40, 30)
 
 
 def lose_tuesday(site, *parts):
     """Partition 1 got its records after Tuesday's backup, so that does not show their loss."""
     site.create("orders", partitions=2)
-    site.send("orders", names("a", 10))
+    site.send("orders", make_names("a", 10))
     site.commit("billing", "orders", 10, 0)
     site.back_up("monday")
-    site.send("orders", names("b", 30))
+    site.send("orders", make_names("b", 30))
     site.commit("billing", "orders", 40, 0)
     site.back_up("tuesday")
-    site.send("orders", names("c", 3), partition=1)
+    site.send("orders", make_names("c", 3), partition=1)
     site.commit("billing", "orders", 40, 3)
     for part in parts:
         site.put_back("monday", part)
@@ -288,23 +288,25 @@ def lose_tuesday(site, *parts):
 @pytest.mark.parametrize("count", [8, 40])
 def test_no_offset_passes_the_first_record_that_differs_from_a_backup(site, count):
     lose_tuesday(site, "orders")
-    site.send("orders", names("new", count))
-    site.send("orders", names("late", 5), partition=1)
+    site.send("orders", make_names("new", count))
+    site.send("orders", make_names("late", 5), partition=1)
     verdict = site.ask()
     assert "from offset 10 on" in text_of(verdict["incidents"])
     assert "Look for another backup" not in text_of(verdict["way_out"])
     site.take(verdict)
-    assert sorted(site.read("orders", "billing")) == sorted(names("new", count) + names("late", 5))
+    assert sorted(site.read("orders", "billing")) == sorted(
+        make_names("new", count) + make_names("late", 5)
+    )
 
 
 def test_a_backup_of_an_abandoned_history_lowers_no_offset(site):
     lose_tuesday(site, "orders", layout.INTERNAL_TOPIC)
-    site.send("orders", names("new", 40))
+    site.send("orders", make_names("new", 40))
     site.commit("billing", "orders", 45, 0)
     assert site.ask()["incidents"] == []
     command = f"inspect-db recover {site.evidence} -o new --allow-missing --json"
     site.take({"way_out": json.loads(site.run(command))["steps"]})
-    assert site.read("orders", "billing") == names("new", 40, 35)
+    assert site.read("orders", "billing") == make_names("new", 40, 35)
 
 
 def damage_after_a_backup(site, value):
@@ -322,7 +324,7 @@ def test_a_group_that_has_passed_restored_records_is_named_and_can_reread_them(s
         site.create(topic, cleanup_policy="compact")
         site.send(topic, ["o0"] * 20)  # compaction removes these, and then permits gaps
     for start, stop in ((0, 4), (4, 6), (6, 10)):
-        site.send(topic, names("o", stop, start), roll=damage != "changed record")
+        site.send(topic, make_names("o", stop, start), roll=damage != "changed record")
     if damage == "lost keys":
         with site.storage() as storage:
             assert storage.compact(topic, 0).records_removed == 20
@@ -343,12 +345,12 @@ def test_a_group_that_has_passed_restored_records_is_named_and_can_reread_them(s
     file = site.work / "logs-recovered-salvage/positions.json"
     file.write_text(file.read_text().replace('"offset": 5,', '"offset": 0,'))
     site.run(reset["command"])
-    assert site.read(topic, "early") == names("o", 10, 4)
-    assert site.read(topic, "late") == names("o", 10)
+    assert site.read(topic, "early") == make_names("o", 10, 4)
+    assert site.read(topic, "late") == make_names("o", 10)
 
 
 def test_the_backups_version_of_the_last_shared_record_can_be_restored(site):
-    site.send("first", names("o", 10))
+    site.send("first", make_names("o", 10))
     site.commit("billing", "first", 8)
     damage_after_a_backup(site, "o9")
     site.send("first", ["o10"])
@@ -364,25 +366,25 @@ def test_the_backups_version_of_the_last_shared_record_can_be_restored(site):
     restore = re.search(r"`(cursus restore .*?)`", " ".join(text.split()))[1]
     printed = site.run(f"{restore} 2>&1", (0, 3))
     site.run(re.search(r"cursus offset reset --from .*", printed)[0] + " --execute")
-    assert site.read("first") == names("o", 11)
-    assert site.read("first", "billing") == names("o", 11, 8)
+    assert site.read("first") == make_names("o", 11)
+    assert site.read("first", "billing") == make_names("o", 11, 8)
 
 
 def test_lost_offsets_do_not_come_from_a_disk_that_has_continued_differently(site):
     site.create("orders")
-    site.send("orders", names("a", 10))
-    site.send("first", names("f", 5))
+    site.send("orders", make_names("a", 10))
+    site.send("first", make_names("f", 5))
     site.commit("billing", "orders", 4)
     site.back_up("monday")
-    site.send("first", names("old", 5))
+    site.send("first", make_names("old", 5))
     site.commit("billing", "orders", 9)
     site.back_up("old disk")
     shutil.rmtree(site.logs)
     copy(site.work / "monday", site.logs)
-    site.send("first", names("newer", 5))
+    site.send("first", make_names("newer", 5))
     shutil.rmtree(site.logs / layout.INTERNAL_TOPIC)
     site.take(site.ask())
-    assert site.read("orders", "billing") == names("a", 10, 4)
+    assert site.read("orders", "billing") == make_names("a", 10, 4)
 
 
 @pytest.mark.parametrize(
@@ -398,7 +400,7 @@ def test_a_backups_differing_last_record_rewinds_groups_unless_it_is_proven_dama
 ):
     site.create("orders")
     for day, start in (("monday", 0), ("tuesday", 10)):
-        site.send("orders", names("order", start + 10, start))
+        site.send("orders", make_names("order", start + 10, start))
         site.commit("billing", "orders", start + 8)
         back_up(str(site.logs), str(site.work / day), lambda *_: None)
     site.backups = [site.work / day for day in named]
@@ -406,14 +408,14 @@ def test_a_backups_differing_last_record_rewinds_groups_unless_it_is_proven_dama
     log.write_bytes(b"nrder9".join(log.read_bytes().rsplit(b"order9", 1)))  # the key
     report = site.run(f"inspect-db recover {site.evidence} -o new --allow-missing --json")
     site.take({"way_out": json.loads(report)["steps"]})
-    assert site.read("orders", "billing") == names("order", 20, first_unread)
+    assert site.read("orders", "billing") == make_names("order", 20, first_unread)
 
 
 def test_a_lost_log_gets_no_offer_for_records_that_had_expired_in_the_newer_backup(site):
     site.create("clicks", retention_bytes=1500)
-    site.send("clicks", names("a", 10), roll=True)
+    site.send("clicks", make_names("a", 10), roll=True)
     site.back_up("monday")
-    site.send("clicks", names("b", 12))
+    site.send("clicks", make_names("b", 12))
     for path in site.logs.glob(f"clicks/*_{0:020}.*"):  # as retention does
         path.unlink()
     site.back_up("tuesday")

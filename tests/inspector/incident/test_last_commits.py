@@ -15,13 +15,13 @@ from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report
 
 
-def places(group):
+def list_partitions(group):
     keys = consumer_keys.group_key(group), consumer_keys.offset_key(group, "t")
     return tuple(consumer_keys.partition_of(key, 4) for key in keys)
 
 
 #: Groups by the partitions of their registration and of their commits.
-GROUPS = {places(name): name for name in map("g{}".format, range(200))}
+GROUPS = {list_partitions(name): name for name in map("g{}".format, range(200))}
 TOGETHER, APART, WITNESS = GROUPS[0, 0], GROUPS[1, 0], GROUPS[2, 2]
 COMMITS = f"{layout.INTERNAL_TOPIC}/{layout.segment_log(0, 0)}"
 
@@ -66,7 +66,7 @@ def after(tmp_path, monkeypatch):
     return directory
 
 
-def positions(logs, *copies):
+def find_fallback_offsets(logs, *copies):
     """The offsets for the owner's step, and those that are only offered."""
     report = salvage_with_report(str(logs), "saved", fill_from=copies)
     assert not any(item.offsets for item in report.with_positions)
@@ -85,7 +85,7 @@ PROOFS = {
 @pytest.mark.parametrize("proof", PROOFS)
 def test_each_proof_puts_the_last_readable_commit_into_the_step(after, proof):
     group, options, copies = PROOFS[proof]
-    assert positions(after(group, **options), *copies) == ([12], [])
+    assert find_fallback_offsets(after(group, **options), *copies) == ([12], [])
 
 
 @pytest.mark.slow
@@ -96,14 +96,14 @@ def test_no_proof_holds_for_a_commit_of_an_earlier_life(after, proof, then):
     offered = [12] * (group == TOGETHER)  # the deletion of the other group is readable
     if copies and then == "created again":
         offered = []  # the backup has other records, which proves that this offset would skip some
-    assert positions(after(group, then, **options), *copies) == ([], offered)
+    assert find_fallback_offsets(after(group, then, **options), *copies) == ([], offered)
 
 
 def test_times_that_were_set_by_hand_prove_nothing(after):
     logs = after(TOGETHER, "truncated")
     for path in logs.rglob("*"):
         os.utime(path, (1_000_000_000.5,) * 2)
-    assert positions(logs) == ([], [12])
+    assert find_fallback_offsets(logs) == ([], [12])
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from inspect_db.bootstrap.steps import Target, list_manual_steps
 from inspect_db.cli.program import run
 
 
-def owners(steps):
+def find_offsets_step(steps):
     (step,) = (step for step in steps if step["owner"])
     return step
 
@@ -32,10 +32,10 @@ def test_verdict_and_recover_count_only_records_that_the_new_directory_has(logs,
     audit, view, notify, billing = 8 - 4, 10 - 1 - 2, 13 - 10 - 1, 15 - 10 - 1
     total = audit + view + notify + billing
     said = f"If you skip this step, consumers reprocess up to {total} more records."
-    assert owners(verdict_document(logs)["way_out"])["without"] == said
+    assert find_offsets_step(verdict_document(logs)["way_out"])["without"] == said
     assert run(["recover", str(logs), "-o", str(tmp_path / "new"), "--allow-missing"]) == 0
     steps = json.loads((tmp_path / "new-report.json").read_text())["steps"]
-    assert owners(steps)["without"] == said
+    assert find_offsets_step(steps)["without"] == said
 
 
 def test_the_verdict_says_once_what_depends_on_the_step_for_the_offsets(logs, capsys):

@@ -13,7 +13,7 @@ from inspect_db.cli.program import run
 from inspect_db.incident import verdict
 
 
-def served(logs):
+def read_after_retention(logs):
     """What a broker has after a pass of retention."""
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.retain("rides", 0)
@@ -43,7 +43,7 @@ def test_no_offer_takes_a_record_out_of_service(logs, history, tmp_path, change)
     offers = verdict_document(directory, logs)["offers"]
     assert offers
     follow({"way_out": offers})
-    assert served(directory) >= {b"ride-%d" % number for number in range(20)}
+    assert read_after_retention(directory) >= {b"ride-%d" % number for number in range(20)}
 
 
 def test_an_old_copy_is_put_into_service_if_the_configuration_keeps_it(logs, history, tmp_path):

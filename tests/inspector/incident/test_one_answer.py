@@ -151,7 +151,7 @@ def test_a_log_that_is_shorter_than_its_checkpoint_is_not_ready(logs):
 
 
 def test_a_bug_in_the_explanation_leaves_the_verdict_and_the_database(logs, monkeypatch, capsys):
-    monkeypatch.setattr("inspect_db.incident.assess.loss_of", lambda *_, **__: 1 // 0)
+    monkeypatch.setattr("inspect_db.incident.damage.count_loss", lambda *_, **__: 1 // 0)
     zero(logs / SECOND, 2, 6)
     with pytest.raises(RuntimeWarning):  # as in every other test
         verdict_document(logs)

@@ -25,23 +25,23 @@ SETTINGS = {
 }
 
 
-def built(log_dir, **options):
+def build_database(log_dir, **options):
     path = log_dir.parent / "case.db"
     inspect_db.build(log_dir, path, **options)
     return path
 
 
-def asked(path, query="orphan_contents"):
+def run_query(path, query="orphan_contents"):
     with inspect_db.open(path) as database:
         found = database.query(query)
     return [dict(zip(found.columns, row, strict=True)) for row in found.rows]
 
 
-def answers(log_dir, **options):
-    return {row["topic"]: row for row in asked(built(log_dir, **options))}
+def query_orphans(log_dir, **options):
+    return {row["topic"]: row for row in run_query(build_database(log_dir, **options))}
 
 
-def counts(row):
+def get_counts(row):
     return row["answer"], row["named_topic"], row["records"], row["in_live_log"], row["only_here"]
 
 
@@ -51,7 +51,7 @@ def numbers_in(folder, pattern):
     return {it for file in files for it in re.findall(rb"#(\d{5})#", file.read_bytes())}
 
 
-def live_through(root, rng):
+def run_random_history(root, rng):
     """Run a broker, and copy topic folders on the way. Returns the topic of each copy."""
     log_dir, origins, written = root / "logs", {}, 0
     with BlockingRuntime.start(str(log_dir)) as runtime:
@@ -111,10 +111,10 @@ def spoil(folder, rng):
 @pytest.mark.parametrize("seed", range(40))
 def test_no_answer_contradicts_the_ledger(tmp_path, seed):
     rng, log_dir = random.Random(seed), tmp_path / "logs"
-    origins, declared = live_through(tmp_path, rng)
+    origins, declared = run_random_history(tmp_path, rng)
     hurt = {it for it in [*origins, *sorted(declared & set(SETTINGS))] if rng.random() < 0.2}
     zeroed = {name for name in sorted(hurt) if spoil(log_dir / name, rng)}
-    found = answers(log_dir, records=rng.choice(["all", "none"]))
+    found = query_orphans(log_dir, records=rng.choice(["all", "none"]))
     assert found.keys() == {name for name in origins if any((log_dir / name).glob("*.log*"))}
     for name, row in found.items():
         topic = origins[name]
@@ -129,7 +129,7 @@ def test_no_answer_contradicts_the_ledger(tmp_path, seed):
             assert row["in_live_log"] <= len(here & live)
             assert (row["only_here"] is None) == (row["answer"] == "unknown")
             continue
-        assert counts(row)[1:] == expected, name
+        assert get_counts(row)[1:] == expected, name
         if here - live:
             assert row["answer"] == "keep", name
         elif topic not in hurt:
@@ -142,17 +142,17 @@ def test_one_changed_byte_is_no_copy_even_without_payloads(logs):
     log = copy(logs / "rides", logs / "spare") / FIRST.partition("/")[2]
     log.write_bytes(log.read_bytes().replace(b"ride-3", b"ride-x"))
     copy(logs / "payments", logs / "with-markers")
-    found = answers(logs, records="none")
-    assert counts(found["spare"]) == ("keep", "rides", 30, 29, 1)
-    assert counts(found["with-markers"]) == ("only a copy", "payments", 15, 15, 0)
+    found = query_orphans(logs, records="none")
+    assert get_counts(found["spare"]) == ("keep", "rides", 30, 29, 1)
+    assert get_counts(found["with-markers"]) == ("only a copy", "payments", 15, 15, 0)
 
 
 def test_other_files_and_a_renamed_folder_must_be_kept(logs):
     (copy(logs / "carts", logs / "spare") / "notes.txt").write_text("the only note")
     (logs / "rides").rename(logs / "moved")
-    found = answers(logs)
-    assert counts(found["spare"]) == ("keep", "carts", 10, 10, 0)
-    assert counts(found["moved"]) == ("keep", "rides", 30, 0, 30)
+    found = query_orphans(logs)
+    assert get_counts(found["spare"]) == ("keep", "carts", 10, 10, 0)
+    assert get_counts(found["moved"]) == ("keep", "rides", 30, 0, 30)
     assert "probably renamed" in found["moved"]["reason"]
 
 
@@ -161,7 +161,7 @@ def test_snapshots_that_only_the_copy_has_must_be_kept(logs, history):
         runtime.storage.aggregates("carts", 0).save_snapshot(b"a", 2, b"state")
     (logs / "carts").rename(logs / "spare")
     copy(history / "new" / "carts", logs / "carts")
-    assert counts(answers(logs)["spare"]) == ("keep", "carts", 10, 10, 0)
+    assert get_counts(query_orphans(logs)["spare"]) == ("keep", "carts", 10, 10, 0)
 
 
 @pytest.mark.slow
@@ -172,11 +172,11 @@ def test_the_space_is_what_deleting_frees(logs):
 
     copy(logs / "rides", logs / "sparse")
     subprocess.run(["cp", "-al", logs / "rides", logs / "linked"], check=True)
-    path = built(logs)
-    found = {row["topic"]: row["disk_bytes"] for row in asked(path)}
+    path = build_database(logs)
+    found = {row["topic"]: row["disk_bytes"] for row in run_query(path)}
     with tarfile.open(logs.parent / "case.tar", "w") as archive:
         archive.add(logs, "logs", filter=lambda it: None if it.name.endswith(".index") else it)
-    packed = answers(logs.parent / "case.tar", force=True)
+    packed = query_orphans(logs.parent / "case.tar", force=True)
     assert [it["disk_bytes"] for it in packed.values()] == [None, None]
     for name, freed in found.items():
         before = used()
@@ -189,17 +189,23 @@ def test_the_space_is_what_deleting_frees(logs):
 def test_an_update_withdraws_the_proof_when_the_live_log_loses_records(logs):
     copy(logs / "rides", logs / "spare")
     for _ in range(2):
-        assert counts(answers(logs, update=True)["spare"]) == ("only a copy", "rides", 30, 30, 0)
+        assert get_counts(query_orphans(logs, update=True)["spare"]) == (
+            "only a copy",
+            "rides",
+            30,
+            30,
+            0,
+        )
     zero(logs / FIRST, 2, 3)
-    assert counts(answers(logs, update=True)["spare"]) == ("keep", "rides", 30, 28, 2)
+    assert get_counts(query_orphans(logs, update=True)["spare"]) == ("keep", "rides", 30, 28, 2)
     shutil.rmtree(logs / "spare")
-    assert answers(logs, update=True) == {}
+    assert query_orphans(logs, update=True) == {}
 
 
 @pytest.mark.slow
 def test_a_database_of_an_earlier_release_says_unknown_and_why(logs):
     copy(logs / "rides", logs / "spare")
-    path = built(logs)
+    path = build_database(logs)
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(
             "drop table orphan_contents; pragma user_version = 7; "
@@ -208,11 +214,11 @@ def test_a_database_of_an_earlier_release_says_unknown_and_why(logs):
             "update findings set file_id = (select max(file_id) from segments "
             "where topic = 'spare') where code = 'record_identity_mismatch'"
         )
-    (row,) = asked(path)
-    assert counts(row) == ("unknown", "rides", 30, None, None)
+    (row,) = run_query(path)
+    assert get_counts(row) == ("unknown", "rides", 30, None, None)
     assert "earlier release" in row["reason"]
     assert "unknown whether" in Site({"old": path}).page("/-/cursus/old/directory/spare")
-    assert answers(logs, update=True)["spare"]["answer"] == "only a copy"
+    assert query_orphans(logs, update=True)["spare"]["answer"] == "only a copy"
 
 
 @pytest.mark.slow
@@ -221,7 +227,7 @@ def test_copies_never_calls_the_live_file_the_copy(logs, name):
     copy(logs / "rides", logs / name)
     misnamed = f"payments/{layout.segment_log(0, 5)}"
     shutil.copy(logs / "payments" / layout.segment_log(0, 0), logs / misnamed)
-    found = asked(built(logs), "copies")
+    found = run_query(build_database(logs), "copies")
     assert {row["path"].partition("/")[0] for row in found} == {"rides", "payments"}
     assert sorted(row["copy"] for row in found) == sorted(
         [misnamed, *(f"{name}/{layout.segment_log(0, base)}" for base in (0, 10, 20))]
@@ -231,7 +237,7 @@ def test_copies_never_calls_the_live_file_the_copy(logs, name):
 def test_the_pages_give_the_answer_and_call_only_real_damage_damaged(logs):
     copy(logs / "carts", logs / "carts.bak")
     zero(logs / FIRST, 2, 3)
-    site = Site({"case": built(logs)})
+    site = Site({"case": build_database(logs)})
     for page in ("", "/inventory", "/directory/carts~2Ebak"):
         assert "It is only a copy." in site.page(f"/-/cursus/case{page}")
     assert "May I delete it?" not in site.page("/-/cursus/case/directory/carts")
@@ -243,7 +249,7 @@ def test_the_pages_give_the_answer_and_call_only_real_damage_damaged(logs):
 def test_the_pages_do_not_read_the_inventory_of_a_large_copy(logs, monkeypatch):
     """It has a problem for each record of the copy, and pages may not read values of any size."""
     copy(logs / "rides", logs / "spare")
-    path = built(logs)
+    path = build_database(logs)
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute("update build set inventory = zeroblob(200000)")
     monkeypatch.setattr(databases, "MAX_VALUE_BYTES", 100_000)
@@ -258,7 +264,7 @@ def test_the_overview_lists_first_what_must_be_kept(logs):
         copy(logs / "rides", logs / f"rides.{number}")
     (copy(logs / "carts", logs / "noted") / "notes.txt").write_text("the only note")
     (logs / "payments").rename(logs / "unique")
-    site = Site({"case": built(logs)})
+    site = Site({"case": build_database(logs)})
     listed = [item["topic"] for item in site.json("/-/cursus/case/overview.json")["strays"]]
     assert listed == ["payments", "unique", "noted", "rides.0", "rides.1"]
     # The renamed folder is an incident of its own.
@@ -269,15 +275,15 @@ def test_the_overview_lists_first_what_must_be_kept(logs):
 
 def test_the_page_of_a_damaged_copy_does_not_deny_the_damage(logs):
     zero(copy(logs / "rides", logs / "spare") / FIRST.partition("/")[2], 2, 3)
-    page = Site({"case": built(logs)}).page("/-/cursus/case/directory/spare")
+    page = Site({"case": build_database(logs)}).page("/-/cursus/case/directory/spare")
     assert "cannot be read or compared." in page
     assert "no damage" not in page
 
 
 def test_the_answer_says_why_the_inventory_counts_fewer_records(logs):
     zero(copy(logs / "rides", logs / "spare") / FIRST.partition("/")[2], 2, 3)
-    path = built(logs)
-    (row,), (listed,) = asked(path), asked(path, "orphan_directories")
+    path = build_database(logs)
+    (row,), (listed,) = run_query(path), run_query(path, "orphan_directories")
     assert (row["records"], listed["records"]) == (28, 22)
     assert "orphan_directories miss 6 of its records" in row["reason"]
 
@@ -286,7 +292,7 @@ def test_the_page_of_the_topic_says_which_offsets_exist_only_here(logs):
     log = copy(logs / "rides", logs / "spare") / FIRST.partition("/")[2]
     log.write_bytes(log.read_bytes().replace(b"ride-7", b"ride-x"))
     zero(logs / FIRST, 2, 3)
-    page = Site({"case": built(logs)}).page("/-/cursus/case/topic/spare")
+    page = Site({"case": build_database(logs)}).page("/-/cursus/case/topic/spare")
     assert "Do not delete it." in page
     assert "Offsets only here: 2 to 3 of partition 0, 7 of partition 0." in page
     assert page.count("/finding/") == 2, "one for the orphan, and one for all its records"

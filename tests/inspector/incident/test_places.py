@@ -21,11 +21,11 @@ from inspect_db.cli.program import run
 UNPRIVILEGED = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] * (os.geteuid() == 0)
 
 
-def commands(document):
+def get_commands(document):
     return [step["command"] for step in document["way_out"] if step["command"]]
 
 
-def unprivileged(logs, *words, cwd=None):
+def run_unprivileged(logs, *words, cwd=None):
     verdict = [sys.executable, "-m", "inspect_db", "verdict", logs, "--json", *words]
     done = subprocess.run([*UNPRIVILEGED, *verdict], capture_output=True, check=False, cwd=cwd)
     return json.loads(done.stdout)
@@ -39,7 +39,7 @@ def test_a_container_that_cannot_see_locks_gets_the_same_route(logs, monkeypatch
     inside = verdict_document(logs)
     assert inside["in_use"] is None
     assert inside["way_out"] == outside["way_out"]
-    assert [it.split()[1] for it in commands(inside)[:3]] == ["stop", "recover", "replace"]
+    assert [it.split()[1] for it in get_commands(inside)[:3]] == ["stop", "recover", "replace"]
 
 
 @pytest.mark.slow
@@ -55,7 +55,7 @@ def test_the_folder_above_serves_if_the_working_directory_does_not(
     folders = {"memory": "/dev/shm", "log directory": logs, "copy": backup, "deleted": gone}
     monkeypatch.chdir(folders[where])
     os.rmdir(gone)
-    assert f" -o {tmp_path}/it_s_here-recovered " in commands(verdict_document(logs, backup))[1]
+    assert f" -o {tmp_path}/it_s_here-recovered " in get_commands(verdict_document(logs, backup))[1]
 
 
 def test_a_disk_without_room_for_the_recovery_is_not_named(logs, tmp_path, capsys):
@@ -92,11 +92,11 @@ def test_no_route_names_a_folder_that_cannot_be_written(accident, logs, tmp_path
     accident(logs)
     tmp_path.chmod(0o500)
     try:
-        document = unprivileged(logs)
+        document = run_unprivileged(logs)
     finally:
         tmp_path.chmod(0o700)
     *_, needed, again = (step["text"] for step in document["way_out"])
-    assert commands(document) == []
+    assert get_commands(document) == []
     assert f"There is no place for new files now: {tmp_path} is not writable." in needed
     assert again == "Run `inspect-db verdict` again."
 
@@ -118,7 +118,7 @@ def test_the_owners_step_stays_if_this_account_cannot_read_its_file(closed, logs
     path.chmod(0)
     try:
         *_, start, owners = (
-            it for it in unprivileged(logs)["way_out"] if it["command"] or it["owner"]
+            it for it in run_unprivileged(logs)["way_out"] if it["command"] or it["owner"]
         )
     finally:
         path.chmod(0o700)

@@ -8,7 +8,7 @@ from inspect_db.cli.program import run
 from inspect_db.incident import text
 
 
-def row(measure, precision, records, partition=0):
+def make_row(measure, precision, records, partition=0):
     return Impact(
         topic="t", partition=partition, measure=measure, records=records, precision=precision
     )
@@ -25,12 +25,12 @@ def row(measure, precision, records, partition=0):
     ],
 )
 def test_a_total_is_as_precise_as_its_figures(figures, total):
-    rows = [row("destroyed", *figure) for figure in figures]
+    rows = [make_row("destroyed", *figure) for figure in figures]
     assert text.format_totals(rows) == f"In total: {total}."
 
 
 def test_a_shortened_table_hides_no_destroyed_record():
-    rows = tuple(row("destroyed", "exact", 3, partition) for partition in range(20))
+    rows = tuple(make_row("destroyed", "exact", 3, partition) for partition in range(20))
     lines = list(
         text.format_assessment(Assessment((Incident("missing", "Gone."),), rows), everything=False)
     )
@@ -61,7 +61,7 @@ def test_a_total_without_a_bound_does_not_begin_with_one():
 
 
 def test_an_unknown_loss_is_stated_once():
-    rows = (row("destroyed", "unknown", None), row("possibly_missing", "unknown", None))
+    rows = (make_row("destroyed", "unknown", None), make_row("possibly_missing", "unknown", None))
     assessment = Assessment((Incident("missing", "Gone."),), rows)
     assert text.summarize_impact(assessment) == "In total: an unknown number of records lost."
     lines = text.format_assessment(assessment, everything=False)
@@ -69,7 +69,7 @@ def test_an_unknown_loss_is_stated_once():
 
 
 def test_the_total_agrees_with_a_lower_bound_from_other_files():
-    figure = row("possibly_missing", "at_least", 88)
+    figure = make_row("possibly_missing", "at_least", 88)
     assert text.format_measure(figure) == "records missing according to other files"
     assert (
         text.format_totals([figure])

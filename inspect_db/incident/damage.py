@@ -1,0 +1,187 @@
+"""Find the partitions that an incident may have affected, and count what each has lost.
+
+``assess`` creates a :class:`Damage`, from which ``planner`` chooses the recovery steps. Besides
+damaged logs, it looks for *stale* ones: intact, but older than the other files, as after a restore
+of single topics or a copy of a running broker.
+
+``plan`` is the result of the startup check, and ``salvage`` reads what is still readable, without
+writing it. The *suspects* of a finding are the topics, partitions or files that may have caused it.
+An *orphan* is a topic directory that the manifest does not declare.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import cached_property
+from typing import Final
+
+from cursus import layout
+from cursus.catalogue import Trait, codes_with
+from cursus.findings import Finding
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.suspects import (
+    OLDER_PART,
+    StoragePart,
+    collect_suspects,
+    find_involved_parts,
+    names,
+    overlap,
+)
+from inspect_db.incident import (
+    causes,
+    journal_commits,
+)
+from inspect_db.incident.losses import Loss, count_loss
+from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.orphans import Orphan
+
+OFFSET_OUT_OF_RANGE: Final = "committed_offset_out_of_range"
+#: A log that is torn below its checkpoint can also be from a copy of a running broker. Without its
+#: journal, a commit that a crash interrupted reaches only some of its logs.
+_SIGNS_OF_A_LIVE_COPY: Final = frozenset(
+    {*causes.AHEAD_OF_LOG_CODES, "journal_missing_with_markers"}
+)
+
+
+class Damage:
+    """The faults and losses of one directory.
+
+    ``has_mixed_ages`` means that its files come from different points in time. ``short_logs`` are
+    intact, but end too early. ``topic_copies`` are the orphans that are copies of another topic.
+    """
+
+    def __init__(
+        self,
+        salvage: DirectorySalvage,
+        *,
+        has_mixed_ages: bool,
+        short_logs: Collection[PartitionKey],
+        topic_copies: Sequence[Orphan],
+    ) -> None:
+        self.salvage = salvage
+        self._short_logs = short_logs
+        self.topic_copies = {item.folder: item for item in topic_copies}
+        self.plan = plan = causes.drop_findings_about(salvage.plan, self.topic_copies)
+        self.orphan_topics = [
+            name for name in plan.topics.undeclared if name not in self.topic_copies
+        ]
+        self.findings_by_kind = causes.classify_findings(plan)
+        self.faults = causes.select_data_faults(plan)
+        self.is_offsets_topic_suspect = layout.INTERNAL_TOPIC in self.name_suspects(self.faults)
+        self._codes = {item.code for item in plan.findings}
+        may_be_live_copy = bool(self._codes & _SIGNS_OF_A_LIVE_COPY) and causes.was_running(plan)
+        self.has_mixed_ages = has_mixed_ages or may_be_live_copy
+        #: The empty logs of partitions that a crashed broker had created, but not yet declared.
+        self.undeclared_logs = [
+            item.path
+            for item in self.findings_by_kind.get("crash", ())
+            if item.code == "declared_topic_partition_out_of_range"
+        ]
+
+    def name_suspects(self, findings: Iterable[Finding]) -> set[str]:
+        """Return the names of the topics and metadata files that may have caused the findings."""
+        return names(collect_suspects(findings, self.plan))
+
+    def is_orphan(self, topic: str | None) -> bool:
+        """Is this the name of an undeclared directory of either kind?"""
+        return topic in self.orphan_topics or topic in self.topic_copies
+
+    def list_blocking_faults(self) -> list[Finding]:
+        """Return the faults that a person must resolve before any loss can be counted."""
+        faults = [
+            item
+            for item in self.faults
+            if item.effect == "unknown" or item.code in codes_with(Trait.FIX_BY_HAND)
+        ]
+        cause = self.plan.first_cause
+        if cause and cause.code == "topic_storage_without_definition":
+            faults.append(cause)  # after another cause, it only follows from a lost manifest
+        return faults
+
+    @cached_property
+    def may_any_log_be_stale(self) -> bool:
+        """Can even a log without a finding be stale? Then no loss has an upper bound."""
+        if not (self.has_mixed_ages or self._short_logs):
+            return False
+        # An old journal would not mention the records that a log has lost.
+        is_journal_stale = "transactional_id_epoch_behind_log" in self._codes
+        if is_journal_stale or causes.was_running(self.plan):
+            return True
+        stale_topics = set(self._stale_topics)
+        # Older offsets alone make a topic look short that has been truncated since.
+        declared = self.plan.manifest.by_name
+        truncated = {name for name, topic in declared.items() if topic.lifecycle_epoch > 1}
+        suspects = self.name_suspects(self.findings_by_kind.get("different_times", ()))
+        if stale_topics - truncated and layout.INTERNAL_TOPIC in suspects:
+            stale_topics.add(layout.INTERNAL_TOPIC)
+        # If several topics are stale, the cause was not the restore of a single one.
+        return len(stale_topics) > 1
+
+    @cached_property
+    def losses(self) -> dict[PartitionKey, Loss]:
+        """The loss of each partition that a fault may affect."""
+        stale_topics = {
+            *self._stale_topics,
+            *self._find_topics_without_last_partitions(),
+            *self._find_topics_without_epoch_marker(),
+        }
+        scrub = self.salvage.scrub  # compares each record with the backups
+        affected = find_involved_parts(self.faults, self.plan) | set(map(StoragePart, stale_topics))
+        affected.update(StoragePart(*key) for key in self.salvage.logs_with_lost_start)
+        affected.update(StoragePart(*key) for key in scrub.repaired)
+        # A recovery leaves out a differing record if it also contradicts the journal.
+        affected.update(StoragePart(item.topic, item.partition) for item in scrub.differences)
+        affected.update(self._find_unchecked_partitions())
+        losses = {}
+        for key in self.salvage.partitions_to_save:
+            topic, _ = key
+            if overlap([StoragePart(*key)], affected) and not self.is_orphan(topic):
+                losses[key] = count_loss(
+                    self.salvage, key, self._journal_commits, stale=topic in stale_topics
+                )
+        return losses
+
+    @cached_property
+    def _journal_commits(self) -> journal_commits.Commits:
+        return journal_commits.read_commits(self.salvage.evidence, self.plan)
+
+    @cached_property
+    def _stale_topics(self) -> set[str]:
+        """The topics that are older than other files. People restore a topic as a whole."""
+        # The codes in ``OLDER_PART`` blame the manifest, the journal or the consumer offsets.
+        findings = [
+            item
+            for item in self.findings_by_kind.get("different_times", ())
+            if item.code not in OLDER_PART and item.code != "undeclared_persisted_topic"
+        ]
+        return self.name_suspects(findings) | {topic for topic, _ in self._short_logs}
+
+    def _find_topics_without_last_partitions(self) -> Iterator[str]:
+        """Such a topic may be stale: from before these partitions were added."""
+        declared = self.plan.manifest.by_name
+        findings = (it for it in self.faults if it.code == "declared_topic_partition_missing")
+        for topic in self.name_suspects(findings) & declared.keys():
+            present = {it.partition for it in self.salvage.evidence.children(topic)} - {None}
+            count = len(present)
+            if 0 < count < declared[topic].partitions and present == set(range(count)):
+                yield topic
+
+    def _find_topics_without_epoch_marker(self) -> Iterator[str]:
+        """Such a topic may be stale: from before the truncation that wrote the marker file."""
+        topics = self.plan.topics.topics.values()
+        return (it.name for it in topics if it.directory and it.state == "reset_pending")
+
+    def _find_unchecked_partitions(self) -> Iterator[StoragePart]:
+        """Yield the logs that are absent or begin late, if only the salvage has their settings.
+
+        Without a readable manifest, the startup check could not tell whether that is a loss.
+        """
+        if self.plan.manifest.definitions or self.plan.release.age != "current":
+            return
+        without_settings = set(self.salvage.topics_without_settings)
+        for topic, number in self.salvage.partitions_to_save:
+            if topic in without_settings:
+                continue
+            partition = self.plan.partitions.get((topic, number))
+            if partition is None or partition.log.log_start or not partition.log.segments:
+                yield StoragePart(topic, number)

@@ -1,0 +1,396 @@
+"""Choose the recovery steps that lose least, and compute their impact. ``assess`` calls this.
+
+The central choice is between keeping the damaged directory and *rebuilding* it: salvaging its
+readable records, and restoring them into a new directory. Keeping it preserves offsets, producers
+and transactional IDs, so it wins if a broker starts and a rebuild would bring back nothing more.
+
+``evidence`` reads the directory's files, and ``plan`` is the result of the startup check on them.
+``way_out`` writes the text and command of each step. An *orphan* is a topic directory that the
+manifest does not declare. A group's ``doubt`` says why its offsets are not provably exact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from cursus import layout
+from cursus.catalogue import Trait, codes_with
+from cursus.findings import Finding
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.formats.metadata import access_risks
+from cursus.formats.recovery.salvage_report import SavedGroup
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.interfaces import Evidence
+from cursus.replay.plan import Plan
+from cursus.replay.suspects import (
+    find_involved_parts,
+    names,
+)
+from inspect_db import bootstrap
+from inspect_db.bootstrap.cutover import START, STOP, Offsets
+from inspect_db.check import aggregate_gaps
+from inspect_db.check.assessment import Impact, Step
+from inspect_db.check.renames import Rename
+from inspect_db.incident import (
+    causes,
+    impact,
+    offset_mapping,
+    output_folder,
+    way_out,
+)
+from inspect_db.incident.damage import OFFSET_OUT_OF_RANGE, Damage
+from inspect_db.incident.group_offsets import GroupOffsets
+from inspect_db.incident.impact import GroupPosition
+from inspect_db.incident.losses import UNKNOWN, Count, Loss
+from inspect_db.incident.way_out import CommandContext
+from inspect_db.salvage import definitions, policies
+from inspect_db.salvage.backfill import is_about_expiry
+from inspect_db.salvage.passed_records import warn_of_passed_records
+from inspect_db.salvage.problems import predates_manifests
+
+
+class RecoveryPlan(NamedTuple):
+    """The recovery steps, and the losses that remain after them."""
+
+    impact: tuple[Impact, ...]
+    steps: tuple[Step, ...]
+    rebuilds: bool
+
+
+class RecoveryPlanner:
+    """Plans the recovery of one directory.
+
+    ``damage`` describes it with the ``renames`` of its files reverted, and ``evidence_on_disk`` and
+    ``plan_on_disk`` as it is. ``groups_skip_records`` means that a backup proves that a group is
+    past records that it has not read.
+    """
+
+    def __init__(
+        self,
+        damage: Damage,
+        context: CommandContext,
+        *,
+        evidence_on_disk: Evidence,
+        plan_on_disk: Plan,
+        renames: Sequence[Rename],
+        groups_skip_records: bool,
+    ) -> None:
+        self._damage = damage
+        self._context = context
+        self._evidence_on_disk = evidence_on_disk
+        self._plan_on_disk = plan_on_disk
+        self._renames = renames
+        self._groups_skip_records = groups_skip_records
+        self._plan = damage.plan
+        self._salvage = damage.salvage
+        self._evidence = damage.salvage.evidence
+        self._partitions = damage.salvage.partitions_to_save
+        has_backups = bool(context.fill_from or damage.topic_copies)
+        self._offsets = GroupOffsets(damage, has_backups=has_backups)
+
+    def make_plan(self) -> RecoveryPlan:
+        """Decide whether to rebuild, and return the steps with their impact."""
+        if faults := self._damage.list_blocking_faults():
+            return _plan_manual_fix(faults)
+        rebuilds = self._needs_rebuild()
+        rows = tuple(self._compute_impact(rebuilds=rebuilds))
+        if self._damage.may_any_log_be_stale:
+            rows = tuple(impact.drop_upper_bounds(rows))
+        try:
+            steps = way_out.add_start_steps(self._list_steps(rebuilds=rebuilds))
+        except output_folder.NoOutputDirectory as error:
+            steps = list(way_out.build_no_space_steps(error))
+        hints = [*self._suggest_first_backup(rows), *self._suggest_another_backup()]
+        return RecoveryPlan(rows, way_out.add_hints(hints, steps), rebuilds)
+
+    def _needs_rebuild(self) -> bool:
+        damage = self._damage
+        if self._plan.release.age == "older":
+            return True
+        if any(loss.backup_records for loss in damage.losses.values()):
+            return True
+        if self._salvage.scrub.repaired:
+            return True  # backups replace corrupt records, perhaps those of consumer offsets
+        if self._groups_skip_records:
+            return True  # only a rebuild lowers an offset
+        if damage.is_offsets_topic_suspect and self._salvage.borrowed_groups:
+            return True
+        if self._offsets.are_corrected_by_backups():
+            return True
+        if damage.orphan_topics and causes.is_manifest_outdated(damage.findings_by_kind):
+            return True  # they are newer than the manifest, so a restore must bring them back
+        faults = [item for item in damage.faults if not self._is_repaired_in_place(item)]
+        breaks_consumers = codes_with(Trait.BREAKS_CONSUMERS)
+        if any(item.effect == "refuses" or item.code in breaks_consumers for item in faults):
+            return True
+        if all(item.code != OFFSET_OUT_OF_RANGE for item in faults):
+            return False
+        # A group that is ahead of its log skips new records. A rebuild corrects that, but it would
+        # cost more if groups had to begin again. So each group in doubt must have its last commit.
+        positions = self._salvage.positions
+        groups_in_doubt = [group for group in positions.groups if group.doubt]
+        return len(groups_in_doubt) == len(positions.rejected_commits)
+
+    def _is_repaired_in_place(self, fault: Finding) -> bool:
+        """Does the fault disappear when orphans and undeclared empty logs are removed?"""
+        topics = names(find_involved_parts([fault], self._plan))
+        is_about_orphan = not topics.isdisjoint(self._damage.orphan_topics)
+        return is_about_orphan or fault.path in self._damage.undeclared_logs
+
+    # -- the impact ------------------------------------------------------------------------
+
+    def _compute_impact(self, *, rebuilds: bool) -> Iterator[Impact]:
+        """Yield the figures of all partitions, groups and aggregates after the recovery steps."""
+        positions = (
+            self._offsets.predict_if_recovered() if rebuilds else self._offsets.predict_if_kept()
+        )
+        losses = self._find_remaining_losses(rebuilds=rebuilds)
+        yield from self._count_renamed_records()
+        # The salvage compares each copy with the log that a rebuild would produce.
+        topic_copies = (
+            self._salvage.topic_copies if rebuilds else self._damage.topic_copies.values()
+        )
+        for topic_copy in topic_copies:
+            yield from impact.make_topic_copy_rows(topic_copy)
+        for loss in losses.values():
+            yield from impact.make_partition_rows(loss, rebuilds=rebuilds)
+        yield from self._compute_group_impact(positions, losses, rebuilds=rebuilds)
+        yield from self._count_missing_versions(losses)
+        yield from self._list_uncountable_losses()
+
+    def _find_remaining_losses(self, *, rebuilds: bool) -> dict[PartitionKey, Loss]:
+        losses = dict(self._damage.losses)
+        if not rebuilds:  # the steps move the orphans away
+            for topic in self._damage.orphan_topics:
+                for key, count in self._count_records_by_partition(topic).items():
+                    losses[key] = Loss(key, beyond_end=Count.at_most(count))
+        if (
+            causes.find_live_archive(self._plan)
+            and "damaged_bytes" not in self._damage.findings_by_kind
+        ):
+            # The archive was made of a running broker, which may still have these records.
+            for key, loss in self._damage.losses.items():
+                possibly_lost = Count.at_least(loss.count_destroyed().low) + loss.beyond_end
+                losses[key] = replace(loss, holes=[], markers=Count(), beyond_end=possibly_lost)
+        return losses
+
+    def _count_records_by_partition(self, topic: str) -> dict[PartitionKey, int]:
+        keys = (key for key in self._partitions if key[0] == topic)
+        return {key: impact.count_unread(self._plan, key, start=0, loss=None) for key in keys}
+
+    def _count_renamed_records(self) -> Iterator[Impact]:
+        """Yield the number of records that reverting the renames brings back."""
+        if not self._renames:
+            return
+        prefixes = tuple(f"{item.original}/" for item in self._renames)
+        for topic, number in self._partitions:
+            partition = self._plan.partitions.get((topic, number))
+            if partition is None:
+                continue
+            scans = [
+                scan
+                for scan in partition.log.segments
+                if f"{scan.segment.path}/".startswith(prefixes)
+            ]
+            markers = sum(partition.markers.get(scan.segment.path, 0) for scan in scans)
+            records = sum(scan.record_count for scan in scans) - markers
+            is_damaged = any(scan.end == "damaged" for scan in scans)
+            count = Count.at_least(records) if is_damaged else Count.exactly(records)
+            yield from impact.make_row("recoverable", count, topic=topic, partition=number)
+
+    def _compute_group_impact(
+        self,
+        positions: Sequence[GroupPosition],
+        losses: dict[PartitionKey, Loss],
+        *,
+        rebuilds: bool,
+    ) -> Iterator[Impact]:
+        plan, keys = self._plan, self._partitions
+        for position in positions:
+            # The broker creates the default group itself, so it counts only if it was used.
+            if position.name != DEFAULT_GROUP or self._has_committed(position.name):
+                yield from impact.make_group_rows(position, plan, keys, losses, rebuilds=rebuilds)
+        may_lack_groups = (
+            self._salvage.positions.missing if rebuilds else self._offsets.is_replay_behind()
+        )
+        if may_lack_groups:
+            total = sum(
+                impact.count_unread(plan, key, start=0, loss=losses.get(key)) for key in keys
+            )
+            yield from impact.make_row("read_again", Count.at_most(total))
+
+    def _has_committed(self, group: str) -> bool:
+        return any(commit.group == group for commit in definitions.list_last_commits(self._plan))
+
+    def _count_missing_versions(self, losses: dict[PartitionKey, Loss]) -> Iterator[Impact]:
+        """Yield the lost versions of each aggregate in the event-sourced topics."""
+        if not self._damage.losses:
+            return
+        for result in aggregate_gaps.find_gaps(self._evidence, self._plan):
+            if (key := (result.topic, result.partition)) in self._damage.losses:
+                gaps = sorted(result.gaps, key=lambda gap: gap.last)
+                highest_versions = {gap.key: gap.last for gap in gaps}
+                yield from impact.make_aggregate_rows(losses[key], highest_versions)
+
+    def _list_uncountable_losses(self) -> Iterator[Impact]:
+        plan = self._plan
+        may_lack_partitions = False
+        declared_topics = definitions.read_declared_topics(self._evidence, plan)
+        if declared_topics is None and not predates_manifests(plan):
+            # Only the manifest shows which topics and partitions existed.
+            backup_plans = [comparison.copy.plan for comparison in self._salvage.named]
+            absent_topics = list(
+                impact.make_lost_manifest_rows(plan, self._partitions, backup_plans)
+            )
+            yield from absent_topics
+            may_lack_partitions = bool(absent_topics or self._salvage.topics_without_settings)
+        if self._damage.may_any_log_be_stale or may_lack_partitions:
+            yield from impact.make_row("possibly_missing", UNKNOWN)
+            yield from impact.make_row("never_read", UNKNOWN)
+            if any(topic.event_sourcing for topic in plan.manifest.by_name.values()):
+                yield from impact.make_row("missing_versions", UNKNOWN)
+
+    # -- the steps -------------------------------------------------------------------------
+
+    def _suggest_first_backup(self, rows: Sequence[Impact]) -> Iterator[Step]:
+        """Ask for a backup if the user has passed none, and it could reduce the impact."""
+        damage = self._damage
+        if live_archive := causes.find_live_archive(self._plan):
+            yield Step(live_archive.action)
+        elif rows and not self._context.fill_from:
+            by_kind = damage.findings_by_kind
+            findings = (*by_kind.get("missing", ()), *by_kind.get("damaged_bytes", ()))
+            has_lost_commits = layout.INTERNAL_TOPIC in damage.name_suspects(findings)
+            loss_rows = (row for row in rows if row.measure in {"destroyed", "possibly_missing"})
+            if has_lost_commits or any(not damage.is_orphan(row.topic) for row in loss_rows):
+                yield way_out.SUGGEST_BACKUP
+
+    def _suggest_another_backup(self) -> Iterator[Step]:
+        """Ask for another backup of the first log whose gaps the backups could not fill."""
+        # No backup can fill offsets that have expired, or that the broker has given to new records.
+        with_reused_offsets = {
+            key for key, limit in self._salvage.positions.limits.items() if limit.proven
+        }
+        refusals = {
+            key: [text for text in loss.fill_refusals if not is_about_expiry(text)]
+            for key, loss in self._damage.losses.items()
+            if (loss.count_destroyed() or loss.beyond_end) and key not in with_reused_offsets
+        }
+        refusals |= {log.key: log.fill_refusals for log in self._offsets.backfilled_logs}
+        for (topic, partition), reasons in refusals.items():
+            if reasons:
+                yield Step(
+                    f"Look for another backup of {topic}/{partition}. The reason: {reasons[0]}."
+                )
+                return
+
+    def _list_steps(self, *, rebuilds: bool) -> Iterable[Step]:
+        if self._context.is_from_archive:
+            return [way_out.build_step_for_archive(rebuilds=rebuilds)]
+        if not rebuilds:
+            return self._list_steps_to_keep()
+        if self._plan.in_use:
+            return [STOP, way_out.RERUN_VERDICT]
+        return self._list_steps_to_rebuild()
+
+    def _list_steps_to_keep(self) -> Iterator[Step]:
+        repairs = list(self._list_repairs())
+        if repairs:
+            yield from (STOP, *repairs)
+        out_of_range = (item for item in self._damage.faults if item.code == OFFSET_OUT_OF_RANGE)
+        if groups_ahead := sorted({str(item.detail["group"]) for item in out_of_range}):
+            yield way_out.build_new_group_step(groups_ahead)
+        if repairs or not self._plan.in_use:
+            yield START
+        for topic in self._damage.orphan_topics:
+            yield from way_out.build_delete_groups_steps(
+                self._context, topic, self._plan.consumers.groups.values()
+            )
+        offsets = self._offsets
+        if resets := offsets.offset_resets:
+            yield way_out.build_offset_reset_step(
+                self._context,
+                resets,
+                unregistered=[name for name in resets if name not in offsets.replayed_positions],
+                short_topics=offsets.find_short_topics(),
+                spared_records=offsets.count_spared_records(),
+            )
+
+    def _list_repairs(self) -> Iterator[Step]:
+        """Yield the changes to files that are needed while the broker is stopped."""
+        context = self._context
+        if self._renames:
+            yield way_out.build_rename_step(context, self._renames)
+        if self._damage.undeclared_logs:
+            yield way_out.build_remove_logs_step(context, self._damage.undeclared_logs)
+        for finding in causes.find_zeroed_snapshots(self._plan):
+            yield way_out.build_snapshot_repair_step(context, finding)
+        for topic in self._plan.topics.undeclared:
+            size = output_folder.sum_file_sizes(self._evidence, topic)
+            if topic_copy := self._damage.topic_copies.get(topic):
+                yield from way_out.build_topic_copy_steps(context, topic_copy, size)
+            else:
+                records = sum(self._count_records_by_partition(topic).values())
+                yield from way_out.build_orphan_steps(context, topic, records, size)
+
+    def _list_steps_to_rebuild(self) -> Iterator[Step]:
+        context, salvage = self._context, self._salvage
+        obstacles = bootstrap.obstacles(
+            self._evidence_on_disk, self._plan_on_disk, salvage, context.settings
+        )
+        if obstacle := next(obstacles, None):
+            return way_out.build_obstacle_steps(obstacle)
+        if not self._partitions:
+            return way_out.build_start_empty_steps(
+                context, output_folder.sum_file_sizes(self._evidence_on_disk)
+            )
+        fallback = salvage.fallback_offsets.safe
+        fallback_groups = fallback.groups if fallback else ()
+        spared_by_exact = self._sum_new_offsets(salvage.positions.groups)
+        spared_by_fallback = self._sum_new_offsets(fallback_groups)
+        # ``get_filled_ranges`` knows only the logs that were read. The losses and the new offsets
+        # have read each one that a backup can add to.
+        warning = warn_of_passed_records(
+            (*salvage.positions.groups, *fallback_groups), salvage.get_filled_ranges
+        )
+        steps = way_out.build_recovery_steps(
+            context,
+            context.choose_recovery_paths(self._evidence),
+            topics_without_settings=salvage.topics_without_settings,
+            backup_warnings=salvage.about_borrowed(),
+            lost_compaction=self._find_lost_compaction(),
+            offsets=Offsets(spared_by_exact, spared_by_fallback, fallback, salvage.outrun_topics),
+            older_release=self._plan.release.age == "older",
+        )
+        return way_out.add_to_offsets_step(steps, warning)
+
+    def _sum_new_offsets(self, groups: Iterable[SavedGroup]) -> int:
+        """Sum the groups' offsets in the new directory: the records that they need not reread."""
+        positions = [GroupPosition.from_saved(group, exact=False) for group in groups]
+        return sum(
+            offset_mapping.predict_new_offsets(self._salvage, positions, self._damage.losses)
+        )
+
+    def _find_lost_compaction(self) -> list[access_risks.Risk]:
+        """Return the compacted topics whose live keys retention would delete after a rebuild."""
+        salvage = self._salvage
+        manifest_entries, _ = policies.written_topics(self._evidence)
+        new_policies = {}
+        for topic in {topic for topic, _ in self._partitions}:
+            if topic in salvage.settings_of_topics:
+                new_policies[topic] = salvage.settings_of_topics[topic].policy
+            else:
+                new_policies[topic] = policies.remaining_policy(manifest_entries.get(topic, {}))
+        old_policies = policies.by_source(self._evidence, salvage.plan, salvage.named)
+        risks = access_risks.find_risks(new_policies, old_policies)
+        return [risk for risk in risks if risk.kind == "lost_compaction"]
+
+
+def _plan_manual_fix(faults: Sequence[Finding]) -> RecoveryPlan:
+    """Ask the operator to resolve the first fault, and to run the verdict again."""
+    hides_nothing = all(item.code in codes_with(Trait.HIDES_NO_RECORDS) for item in faults)
+    rows = () if hides_nothing else tuple(impact.make_row("possibly_missing", UNKNOWN))
+    steps = (way_out.build_manual_fix_step(faults[0]), way_out.RERUN_VERDICT)
+    return RecoveryPlan(rows, steps, rebuilds=False)

@@ -163,7 +163,8 @@ async def _check_groups(
     from cursus.client import PermissionDenied
     from cursus.formats.topic_pattern import topic_matches
 
-    problems, unreadable_topics = [], {}
+    problems = []
+    unreadable_topics = {}
     existing = await client.groups()
     for group in expected.groups:
         name = group.group

@@ -4,13 +4,14 @@
 against the restore plan, and give the directory to the broker's account.
 
 The *private broker* is the temporary one that has received the salvaged records. ``evidence`` is a
-read-only view of the directory. The *restore plan* says what was sent to the broker (``wanted`` is
+read-only view of the directory. The *restore plan* says what was sent to the broker (``planned`` is
 a topic's definition), and the *startup plan* what a broker finds in the files.
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 from collections.abc import Iterator
 from contextlib import closing
@@ -52,30 +53,33 @@ def seal(log_dir: str) -> None:
         elif entry.type == "file":
             with open(path, "r+b") as file:
                 if entry.kind is FileKind.SEGMENT_INDEX:
-                    file.truncate(_used_by_index(file))
+                    file.truncate(_measure_used_index_bytes(file))
                 sync_to_disk(file.fileno())
 
     for_each_file(sync_entry, entries)
     for entry in entries:
         if entry.type == "directory":
             sync_folder(os.path.join(log_dir, entry.path))
-    write_durably(os.path.join(log_dir, layout.CHECKSUM_LIST), b"".join(_checksum_lines(log_dir)))
+    write_durably(
+        os.path.join(log_dir, layout.CHECKSUM_LIST), b"".join(_compute_checksum_lines(log_dir))
+    )
 
 
-def _used_by_index(file: BinaryIO) -> int:
+def _measure_used_index_bytes(file: BinaryIO) -> int:
     """The size of an index without the space for later entries, which a broker adds again.
 
     That space is 10 MiB of zeros for each segment, and every check of the list would hash it.
     """
     used = 0
+    piece_start = 0
     while size := len(file.read(_INDEX_PIECE).rstrip(b"\0")):
-        # ``size`` is the part of this piece before its trailing zeros. Add where the piece starts.
-        used = (file.tell() - 1) // _INDEX_PIECE * _INDEX_PIECE + size
+        used = piece_start + size
+        piece_start += _INDEX_PIECE
     # Round up to whole entries, because the last one can end with zero bytes.
-    return -(-used // ENTRY_BYTES) * ENTRY_BYTES
+    return math.ceil(used / ENTRY_BYTES) * ENTRY_BYTES
 
 
-def _checksum_lines(log_dir: str) -> Iterator[bytes]:
+def _compute_checksum_lines(log_dir: str) -> Iterator[bytes]:
     with LogDirectory.at(log_dir, held=True) as evidence:
         files = [entry.path for entry in evidence.entries if entry.type == "file"]
         with closing(digests(evidence, files)) as file_digests:
@@ -105,8 +109,10 @@ def _validate(evidence: LogDirectory, plan: Plan | None = None) -> str | None:
         problem = validate_backup(evidence, plan).problem
     except InventoryError as error:
         return str(error)
-    # The second item of a problem is its message.
-    return problem[1] if problem else None
+    if not problem:
+        return None
+    _, message = problem
+    return message
 
 
 def verify_and_count(
@@ -160,12 +166,9 @@ def _list_differences(startup_plan: Plan, restore_plan: restore.Plan) -> Iterato
             yield f"the group {name} has offsets"
 
 
-def give_to_broker(log_dir: str, source: str | None, name: str) -> Iterator[str]:
-    """Let root give the directory to the broker of ``source``, and return the warnings about it.
-
-    ``name`` is the name that the directory will have.
-    """
+def give_to_broker(log_dir: str, source: str | None, final_path: str) -> Iterator[str]:
+    """If running as root, give the directory to the owner of ``source``, and return warnings."""
     attributes: Attributes[str] = Attributes(DirectChanges(), owner_of(source) if source else None)
     attributes.set_mode(log_dir, 0o700)  # this only finds out whether a share has kept the mode
     attributes.give_tree(log_dir)
-    return attributes.warnings(name)
+    return attributes.warnings(final_path)

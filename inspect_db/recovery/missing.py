@@ -32,26 +32,27 @@ def list_missing(
     report: Report,
     restore_plan: restore.Plan,
     topics: Sequence[RecoveredTopic],
-    unknown: Sequence[str],
+    topics_without_settings: Sequence[str],
 ) -> Iterator[Missing]:
     """Yield one entry for each kind of loss.
 
-    ``topics`` were counted in the new directory. The settings of the topics ``unknown`` were not
-    saved.
+    ``topics`` were counted in the new directory.
     """
     yield from _list_missing_records(report)
+    yield from _list_differing_records(report)
     if restore_plan.left_out:
         yield _describe_left_out(report, restore_plan, topics)
-    if unknown:
-        text = f"The settings of {counted(len(unknown), 'topic')} could not be recovered"
-        yield Missing("settings", len(unknown), text, tuple(unknown))
+    if topics_without_settings:
+        count = len(topics_without_settings)
+        text = f"The settings of {counted(count, 'topic')} could not be recovered"
+        yield Missing("settings", count, text, tuple(topics_without_settings))
     yield from _list_missing_groups(report, restore_plan)
     if report.later_release:
         text = "Keep the old directory: it has data that only a later upstream release can store"
-        yield Missing("later_release", None, text, report.later_release)
+        yield Missing("later_release", count=None, text=text, details=report.later_release)
     if report.unknown:
         text = "Check that the new directory has all topics and records that you expect"
-        yield Missing("unknowable", None, text, report.unknown)
+        yield Missing("unknowable", count=None, text=text, details=report.unknown)
 
 
 def _list_missing_records(report: Report) -> Iterator[Missing]:
@@ -68,13 +69,12 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
             "have lower offsets"
         )
         yield Missing("lost", count, text, tuple(ranges))
-    if signs := tuple(
-        dict.fromkeys(text for it in partitions for text in _list_loss_signs(it, report))
-    ):
+    all_signs = (text for item in partitions for text in _list_loss_signs(item, report))
+    if signs := tuple(dict.fromkeys(all_signs)):
         text = f"{'More records' if gaps else 'Records'} may be missing"
         if count := sum(item.unresolved for item in partitions):
             text += f", such as {count:,} whose transaction is undecided (saved in undecided/)"
-        yield Missing("possibly_lost", None, text, signs)
+        yield Missing("possibly_lost", count=None, text=text, details=signs)
     # Doubtful records may be corrupt, and conflicting ones share an offset with another record.
     if count := sum(item.doubtful + item.conflicting for item in partitions):
         files = (
@@ -82,16 +82,19 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
         )
         text = f"Left out {counted(count, 'possibly corrupt record')}, which the salvage keeps"
         yield Missing("doubtful", count, text, tuple(files))
-    differing_files = {(it.topic, it.partition): it.differing_file for it in partitions}
-    # The records that differ from a backup, and were not replaced with its version.
-    if kept := [
-        f"{_name_partition(it)}, old "
-        f"{describe_choice(it, differing_files.get((it.topic, it.partition)))}"
-        for it in report.differences
-        if not it.replaced
-    ]:
-        text = f"{counted(len(kept), 'record')} may be wrong, because a backup has another version"
-        yield Missing("differing", len(kept), text, tuple(kept))
+
+
+def _list_differing_records(report: Report) -> Iterator[Missing]:
+    """The records that differ from a backup, and were not replaced with its version."""
+    differing_files = {(it.topic, it.partition): it.differing_file for it in report.partitions}
+    details = []
+    for item in report.differences:
+        if not item.replaced:
+            file = differing_files.get((item.topic, item.partition))
+            details.append(f"{_name_partition(item)}, old {describe_choice(item, file)}")
+    if count := len(details):
+        text = f"{counted(count, 'record')} may be wrong, because a backup has another version"
+        yield Missing("differing", count, text, tuple(details))
 
 
 def _describe_left_out(
@@ -116,31 +119,36 @@ def _list_missing_groups(report: Report, restore_plan: restore.Plan) -> Iterator
     exact = {item.group for item in report.with_positions}
     inexact = [item for item in report.groups if item.group not in exact]
     if inexact:
-        earlier = {item.group for item in restore_plan.dated}
-        text = _describe_offsets([item.group for item in inexact], earlier)
+        with_earlier_commit = {item.group for item in restore_plan.dated}
+        text = _describe_offsets([item.group for item in inexact], with_earlier_commit)
         if restore_plan.unproven:
             text += f". With {UNPROVEN_NAME}, groups reprocess less, but it {UNPROVEN_RISK}"
         yield Missing("positions", len(inexact), text, tuple(_list_reasons(inexact)))
     if report.groups_missing or not (inexact or report.has_all_positions):
-        why = {report.groups_missing} - {item.doubt for item in inexact}
-        yield Missing("groups", None, _UNVERIFIED_GROUPS, tuple(filter(None, why)))
+        reason = report.groups_missing
+        is_already_listed = any(item.doubt == reason for item in inexact)
+        details = (reason,) if reason and not is_already_listed else ()
+        yield Missing("groups", count=None, text=_UNVERIFIED_GROUPS, details=details)
 
 
-def _describe_offsets(inexact: Sequence[str], earlier: Collection[str]) -> str:
-    """Say where the ``inexact`` groups start. Those in ``earlier`` have an earlier commit."""
-    unknown = [name for name in inexact if name not in earlier]
+def _describe_offsets(inexact: Sequence[str], with_earlier_commit: Collection[str]) -> str:
+    """Say where the ``inexact`` groups start."""
+    without_offsets = [name for name in inexact if name not in with_earlier_commit]
     groups_by_consequence = {
-        "may reprocess records": [name for name in inexact if name in earlier],
-        "will read from the beginning": [name for name in unknown if name != DEFAULT_GROUP],
+        "may reprocess records": [name for name in inexact if name in with_earlier_commit],
+        "will read from the beginning": [name for name in without_offsets if name != DEFAULT_GROUP],
     }
-    named = ", and ".join(
+    consequences = ", and ".join(
         f"{counted(len(names), 'group')} {consequence} ({listed(names)})"
         for consequence, names in groups_by_consequence.items()
         if names
     )
     # The broker creates this group itself, so most applications have never heard of it.
     built_in = f'If a consumer uses the built-in "{DEFAULT_GROUP}", it will read from the beginning'
-    return ". ".join(filter(None, (named, built_in * (DEFAULT_GROUP in unknown))))
+    sentences = [consequences] if consequences else []
+    if DEFAULT_GROUP in without_offsets:
+        sentences.append(built_in)
+    return ". ".join(sentences)
 
 
 def _list_reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
@@ -148,7 +156,7 @@ def _list_reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
     for group in groups:
         names.setdefault(group.doubt, []).append(group.group)
     for why, group_names in names.items():
-        yield listed(group_names) + f", because {why}" * bool(why)
+        yield f"{listed(group_names)}, because {why}" if why else listed(group_names)
 
 
 def _name_partition(item: Salvaged | Difference) -> str:
@@ -157,8 +165,8 @@ def _name_partition(item: Salvaged | Difference) -> str:
 
 def _list_loss_signs(item: Salvaged, report: Report) -> Iterator[str]:
     """The signs of a loss whose size is unknown."""
-    no_sign = {*report.unknown, *report.about_manifest}
-    yield from (text for text in item.problems if text not in no_sign)
+    harmless = {*report.unknown, *report.about_manifest}
+    yield from (text for text in item.problems if text not in harmless)
     yield from (f"{path} is not a regular file" for path in item.skipped)
     if item.unread_bytes and not item.lost:
         yield f"{_name_partition(item)} has {counted(item.unread_bytes, 'unreadable byte')}"

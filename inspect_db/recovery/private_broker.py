@@ -92,7 +92,7 @@ class PrivateBroker:
         self._ports: list[int] | None = None
         self._problem: str | None = None
         #: The task that reads the broker's output.
-        self._listening: asyncio.Task[None] | None = None
+        self._watch_task: asyncio.Task[None] | None = None
         self.failed = False
 
     def _spawn(self) -> PrivateChild:
@@ -112,7 +112,8 @@ class PrivateBroker:
             yield
         finally:
             if self._next_child is not None:
-                child, self._next_child = self._next_child, None
+                child = self._next_child
+                self._next_child = None
                 child.close()
 
     async def start(self) -> None:
@@ -121,7 +122,7 @@ class PrivateBroker:
             child = self._child = self._next_child or self._spawn()
         except OSError as error:
             self._problem = describe_start_error(error)
-            raise self.failure("did not start") from None
+            raise self.make_failure("did not start") from None
         self._next_child = None
         child.control_socket.setblocking(False)
         start_request = encode_start_request(
@@ -132,9 +133,9 @@ class PrivateBroker:
         while child.ports is None and await self._read_output():
             pass
         if child.ports is None or self._problem is not None:
-            raise self.failure("did not start")
+            raise self.make_failure("did not start")
         self._ports = child.ports
-        self._listening = asyncio.create_task(self._listen())
+        self._watch_task = asyncio.create_task(self._watch_output())
 
     async def _read_output(self) -> bool:
         """Read the broker's next output. Return False if it has ended or has a problem."""
@@ -146,10 +147,8 @@ class PrivateBroker:
         self._problem = self._problem or self._child.problem
         return is_running and self._problem is None
 
-    async def _listen(self) -> None:
-        """Read the broker's output until it ends or has a problem. Set ``failed`` if it should
-        serve.
-        """
+    async def _watch_output(self) -> None:
+        """Watch the broker's output, and set ``failed`` if it stops serving unexpectedly."""
         while await self._read_output():
             pass
         self.failed = self.failed or self._ports is not None
@@ -159,12 +158,12 @@ class PrivateBroker:
     async def stop(self) -> None:
         """Shut the broker down in order. Raises :class:`Failure`."""
         assert self._child is not None
-        assert self._listening is not None
+        assert self._watch_task is not None
         self._ports = None
         self._child.process.terminate()
-        await self._listening
+        await self._watch_task
         if self._problem is not None or await call_in_thread(self._child.process.wait) != 0:
-            raise self.failure("did not shut down in order")
+            raise self.make_failure("did not shut down in order")
         await self.close()
 
     def kill(self) -> None:
@@ -176,13 +175,13 @@ class PrivateBroker:
     async def close(self) -> None:
         """Kill the broker, and close the socket to it."""
         self.kill()
-        if self._listening is not None:
-            self._listening.cancel()
-            await asyncio.wait([self._listening])
+        if self._watch_task is not None:
+            self._watch_task.cancel()
+            await asyncio.wait([self._watch_task])
         if self._child is not None:
             self._child.close()
 
-    def failure(self, what: str | None = None) -> Failure:
+    def make_failure(self, what: str | None = None) -> Failure:
         """An error with the broker's problem, or else with the last line that it has printed."""
         what = what or ("cannot continue" if self._problem else "has ended")
         last_line = self._child.last_stderr_line if self._child else ""
@@ -196,20 +195,21 @@ class PrivateBroker:
             "rerun it"
         )
 
-    def client(self) -> Client:
+    def create_client(self) -> Client:
         """A client that follows the broker to its new port after a restart."""
         failures = 0
 
         async def dial_current_port(
-            address: Address, link: Callable[[], BrokerConnection], seconds: float
+            address: Address, make_connection: Callable[[], BrokerConnection], seconds: float
         ) -> None:
             nonlocal failures
             if self._ports is None:
                 raise ConnectionRefusedError
-            local = structs.replace(address, host="127.0.0.1", port=self._ports[0])
+            client_port, *_ = self._ports
+            local = structs.replace(address, host="127.0.0.1", port=client_port)
             try:
                 async with asyncio.timeout(_DIAL_SECONDS):
-                    await dial(local, link, seconds)
+                    await dial(local, make_connection, seconds)
             except OSError as error:
                 failures += 1
                 if failures >= _MAX_DIALS:
@@ -230,14 +230,14 @@ class PrivateBroker:
             dial=dial_current_port,
         )
 
-    def status_urls(self) -> tuple[str, str]:
+    def get_status_urls(self) -> tuple[str, str]:
         """The addresses of ``/ready`` and ``/metrics``. They contain the token."""
         if self._ports is None:
-            raise self.failure()
+            raise self.make_failure()
         # The ports are those of the clients, the health check and the metrics.
         _, health, metrics = (f"http://127.0.0.1:{port}/{self._token}" for port in self._ports)
         return f"{health}/ready", f"{metrics}/metrics"
 
-    def without_token(self, text: str) -> str:
+    def redact_token(self, text: str) -> str:
         """Remove the secret token from a message, so that it may be shown."""
         return text.replace(f"/{self._token}", "")

@@ -34,12 +34,12 @@ from inspect_db.recovery.private_broker import INHERITED_SETTINGS
 class RecoveryRequest:
     """The arguments, with absolute paths.
 
-    ``beside`` has the new directory and the output paths next to it. ``settings`` are from the
+    ``paths`` has the new directory and the output paths next to it. ``settings`` are from the
     file ``config``, and ``expected`` is from the file ``expect``.
     """
 
     source: str
-    beside: RecoveryPaths
+    paths: RecoveryPaths
     fill_from: Sequence[str] = ()
     config: str | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)
@@ -47,7 +47,7 @@ class RecoveryRequest:
     expected: Expectations | None = None
 
     @property
-    def limits(self) -> dict[str, Any]:
+    def broker_settings(self) -> dict[str, Any]:
         """The settings of the private broker."""
         return {key: self.settings.get(key, getattr(DEFAULTS, key)) for key in INHERITED_SETTINGS}
 
@@ -55,18 +55,17 @@ class RecoveryRequest:
         """Raise :class:`Failure` if an output path overlaps the source or a backup."""
         for input_path in (self.source, *self.fill_from):
             input_root = Path(sources.find_enclosing_archive(input_path) or input_path).resolve()
-            # ``made`` are the final outputs, and ``unfinished`` is their staging directory.
-            for path in (*self.beside.made, self.beside.unfinished):
+            for path in (*self.paths.made, self.paths.unfinished):
                 require_outside(path, str(input_root))
                 if is_inside(input_root, path):
                     raise Failure(f"{input_path} is inside {path}; choose another name with -o")
 
-    def digest(self) -> str:
+    def compute_digest(self) -> str:
         """Hash everything that the result depends on, so a rerun can recognise its own result.
 
         Only the names, sizes and times of files are used.
         """
-        hasher = hashlib.sha256(ascii((self.limits, self.expected)).encode())
+        hasher = hashlib.sha256(ascii((self.broker_settings, self.expected)).encode())
         for input_path in (self.source, *self.fill_from):
             hasher.update(ascii(os.path.realpath(input_path)).encode())
             for facts in _list_file_states(input_path):
@@ -75,7 +74,8 @@ class RecoveryRequest:
 
     def require_free_space(self, size: int) -> None:
         """Raise :class:`Failure` unless ``size`` bytes fit besides the minimum free space."""
-        parent, limits = os.path.dirname(self.beside.new_dir), self.limits
+        parent = os.path.dirname(self.paths.new_dir)
+        limits = self.broker_settings
         disk = DiskSpace.at(parent)
         if not disk.holds(size + (reserve := disk.reserve(limits))):
             raise Failure(
@@ -87,10 +87,10 @@ class RecoveryRequest:
             )
 
 
-def require_outside(path: str, evidence: str) -> None:
-    """Raise :class:`Failure` if ``path`` is in the directory ``evidence``."""
-    if is_inside(path, evidence):
-        raise Failure(f"nothing may be written in {evidence}; choose a path outside it with -o")
+def require_outside(path: str, input_dir: str) -> None:
+    """Raise :class:`Failure` if ``path`` is in the directory ``input_dir``."""
+    if is_inside(path, input_dir):
+        raise Failure(f"nothing may be written in {input_dir}; choose a path outside it with -o")
 
 
 def estimate_size(source: sources.Source) -> int:

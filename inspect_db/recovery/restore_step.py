@@ -4,7 +4,7 @@
 log directory. Its login gets access to protected topics only while records are sent.
 
 A *salvage* is the directory of records that were saved from the damaged storage. In the restore
-plan, ``wanted`` is the definition that a topic should get.
+plan, ``planned`` is the definition that a topic should get.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ async def restore_salvage(
 
     Raises :class:`Failure`, at once if the broker dies.
     """
-    client = broker.client()
+    client = broker.create_client()
     work = asyncio.ensure_future(_restore_and_check(broker, client, salvage, expected))
     try:
         while not (work.done() or broker.failed):
             await asyncio.wait([work], timeout=_POLL_SECONDS)
             tick()
         if broker.failed:
-            raise broker.failure()
+            raise broker.make_failure()
         return work.result()
     except restore.RestoreError as error:
         raise Failure("; ".join(error.args)) from error
@@ -74,41 +74,44 @@ async def _restore_and_check(
     salvage: restore.Salvage,
     expected: Expectations | None,
 ) -> restore.Plan:
-    with _show_progress("checking the salvage", salvage, 1) as advance:
+    with _show_progress("checking the salvage", salvage, passes=1) as advance:
         await broker.start()
         plan = await restore.plan(client, salvage, expected=expected, progress=advance)
     # Access for this login, which nobody else has, is not worth a note.
     plan.notes = [text for text in plan.notes if broker.principal not in text]
     # Remember the real definitions, and restore with ones that also admit the private login.
-    final = [topic.wanted for topic in plan.topics]
+    final_definitions = [topic.wanted for topic in plan.topics]
     for topic in plan.topics:
         topic.wanted = with_access_for(topic.wanted, broker.principal)
     # Two passes: each record is sent, and then read back.
-    with _show_progress("restoring", salvage, 2) as advance:
+    with _show_progress("restoring", salvage, passes=2) as advance:
         await restore.execute(client, plan, advance)
     with stage("checking the new broker"), broker.prespawn():
-        await _check(broker, client, plan, final)
+        await _check(broker, client, plan, final_definitions)
         await client.close()
         await broker.stop()
     return plan
 
 
 async def _check(
-    broker: PrivateBroker, client: Client, plan: restore.Plan, final: list[TopicDefinition]
+    broker: PrivateBroker,
+    client: Client,
+    plan: restore.Plan,
+    final_definitions: list[TopicDefinition],
 ) -> None:
-    """Check while the client has access, and give the topics their ``final`` definitions."""
+    """Check while the client has access, and give the topics their final definitions."""
     results = checks.Checks()
     groups = tuple(ExpectedGroup(item.group, item.topic) for item in plan.groups)
-    interim = Expectations(expected_topics(topic.wanted for topic in plan.topics), groups)
+    interim = Expectations(to_expected_topics(topic.wanted for topic in plan.topics), groups)
     await checks.check_definitions(results, client, interim)
-    for topic, definition in zip(plan.topics, final, strict=True):
+    for topic, definition in zip(plan.topics, final_definitions, strict=True):
         if topic.wanted != definition:
             # The end of this block gives the topic on the broker its final definition.
             async with temporary_access(client, definition):
                 topic.wanted = definition
 
     async def check_pages() -> None:
-        ready, metrics = broker.status_urls()
+        ready, metrics = broker.get_status_urls()
         await call_in_thread(checks.check_ready, results, ready, client.timeout)
         await call_in_thread(checks.check_recovery, results, metrics, client.timeout)
 
@@ -117,14 +120,16 @@ async def _check(
         await broker.start()
 
     await check_pages()
-    await checks.commit_and_restart(results, client, restart, [item.name for item in final])
+    await checks.commit_and_restart(
+        results, client, restart, [item.name for item in final_definitions]
+    )
     await check_pages()
     for name, result, detail in results.found:
         if result != "ok":
-            raise Failure(broker.without_token(f'the check "{name}" did not pass: {detail}'))
+            raise Failure(broker.redact_token(f'the check "{name}" did not pass: {detail}'))
 
 
-def expected_topics(definitions: Iterable[TopicDefinition]) -> tuple[ExpectedTopic, ...]:
+def to_expected_topics(definitions: Iterable[TopicDefinition]) -> tuple[ExpectedTopic, ...]:
     """Convert topic definitions to entries of ``expected.json``."""
     known = ExpectedTopic.__struct_fields__
     all_settings = ({"topic": item.name, **settings_of(item)} for item in definitions)

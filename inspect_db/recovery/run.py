@@ -6,8 +6,7 @@ temporary private broker, and renamed at the end. ``paths`` has the final names 
 The *salvage* is the directory of saved records, and ``report`` describes it. *Positions* are
 consumer offsets, translated to the new logs. The restore plan has three kinds: ``positions`` are
 exact, ``dated`` ones are from earlier commits and only redeliver records, and ``unproven`` ones may
-skip records. Its ``unknown`` says why a group has no exact ones, and ``wanted`` is the definition
-that a topic gets. ``borrowed`` are warnings about settings that come from backups.
+skip records. ``borrowed`` are warnings about settings that come from backups.
 """
 
 from __future__ import annotations
@@ -42,9 +41,9 @@ from inspect_db.recovery import finalise, result
 from inspect_db.recovery.missing import list_missing
 from inspect_db.recovery.private_broker import PrivateBroker
 from inspect_db.recovery.request import RecoveryRequest, estimate_size, require_outside
-from inspect_db.recovery.restore_step import expected_topics, restore_salvage
+from inspect_db.recovery.restore_step import restore_salvage, to_expected_topics
 from inspect_db.recovery.result import RecoveryReport
-from inspect_db.recovery.summary import EXAMPLE, format_screen
+from inspect_db.recovery.summary import EXAMPLE_LABEL, format_screen
 from inspect_db.recovery.work_dir import (
     StagingDirectory,
     name_taken_error,
@@ -52,7 +51,7 @@ from inspect_db.recovery.work_dir import (
     write_durably,
 )
 from inspect_db.salvage import salvage_with_report
-from inspect_db.salvage.backfill import MAY_HAVE_EXPIRED
+from inspect_db.salvage.backfill import is_about_expiry
 from inspect_db.salvage.passed_records import warn_from_report
 
 
@@ -62,7 +61,8 @@ def recover(request: RecoveryRequest) -> RecoveryReport:
     If the same request has already built it, the earlier report is returned.
     """
     request.require_separate_paths()
-    digest, paths = request.digest(), request.beside
+    digest = request.compute_digest()
+    paths = request.paths
     if os.path.lexists(paths.new_dir):
         with stage("validating the new directory"):
             recovery = _load_earlier_report(paths, digest)
@@ -76,13 +76,14 @@ def recover(request: RecoveryRequest) -> RecoveryReport:
         with open_staging(paths) as staging:
             staging.require_free_names()
             request.require_free_space(size)
-            broker = PrivateBroker(staging, request.limits)
+            broker = PrivateBroker(staging, request.broker_settings)
             with broker.prespawn():
                 recovery = _build(request, source, staging, broker, digest)
             write_durably(
-                staging.screen, "".join(f"{line}\n" for line in format_screen(recovery)).encode()
+                staging.text_report,
+                "".join(f"{line}\n" for line in format_screen(recovery)).encode(),
             )
-            write_durably(staging.report, result.encode(recovery))
+            write_durably(staging.json_report, result.encode(recovery))
             staging.publish_outputs()
     return recovery
 
@@ -105,7 +106,8 @@ def _load_earlier_report(paths: cutover.RecoveryPaths, digest: str) -> RecoveryR
         if finalise.hash_checksum_list(new_dir) == recovery.checksum_list:
             problem = finalise.find_problem(new_dir)
     for path in filter(None, (recovery.salvage, recovery.positions, recovery.expected)):
-        problem = problem or (None if os.path.exists(path) else f"{path} is missing")
+        if not problem and not os.path.exists(path):
+            problem = f"{path} is missing"
     if problem:
         raise name_taken_error(new_dir, f", but has changed since its recovery: {problem}")
     return recovery
@@ -119,7 +121,8 @@ def _build(
     digest: str,
 ) -> RecoveryReport:
     """Salvage, restore and validate in the staging directory, and return the report."""
-    paths, in_use = request.beside, _is_in_use(source)
+    paths = request.paths
+    in_use = _is_in_use(source)
     source_state = _read_source_state(source)
     report = salvage_with_report(
         source, staging.salvage, fill_from=request.fill_from, settings=request.settings
@@ -129,81 +132,43 @@ def _build(
     size = sum(map(os.path.getsize, files))
     request.require_free_space(size)
     # A topic's definition comes from the salvage or from ``--expect``, or else it is inferred.
-    from_file = request.expected or expectations.Expectations()
-    defined_topics = {it.topic for it in report.topics if it.definition} | {
-        it.topic for it in from_file.topics
-    }
+    user_expectations = request.expected or expectations.Expectations()
+    defined_topics = {item.topic for item in report.topics if item.definition}
+    defined_topics.update(item.topic for item in user_expectations.topics)
     inferred = infer_topics(source, report, {item.topic for item in report.topics} - defined_topics)
-    wanted = expectations.Expectations((*from_file.topics, *inferred), from_file.groups)
+    all_expectations = expectations.Expectations(
+        (*user_expectations.topics, *inferred), user_expectations.groups
+    )
     os.mkdir(staging.log_dir, 0o700)
     try:
         salvage = restore.Salvage(staging.salvage)
     except restore.RestoreError as error:
         raise Failure("; ".join(error.args)) from error
-    restore_plan = asyncio.run(restore_salvage(broker, salvage, wanted))
+    restore_plan = asyncio.run(restore_salvage(broker, salvage, all_expectations))
 
     with stage("validating the new directory"):
         finalise.seal(staging.log_dir)
         topics, groups = finalise.verify_and_count(staging.log_dir, restore_plan)
-    on_disk = source.name if source.archive is None else None
-    warnings = list(finalise.give_to_broker(staging.log_dir, on_disk, paths.new_dir))
-    if on_disk and (where := mounts.ends_before(paths.new_dir, on_disk)):
-        warnings.append(
-            f"{paths.new_dir} is {where}, so it will be lost, together with the salvage and the "
-            "archive of the steps below. Recover to persistent storage instead"
-        )
+    warnings = _hand_over_directory(staging, source, paths.new_dir)
+    _write_offset_files(staging, paths, report, restore_plan)
 
-    def staged_path(path: str) -> str:
-        return os.path.join(staging.salvage, os.path.basename(path))
+    # If settings are guessed or may admit more clients than before, draft an ``expected.json`` that
+    # the operator can correct for another run.
+    definitions = [item.wanted for item in restore_plan.topics]
+    guessed_topics = to_expected_topics(
+        item for item in definitions if item.name not in defined_topics
+    )
+    unknown_topics = sorted(item.topic for item in guessed_topics)
+    policies = access_risks.policies_by_topic(definitions)
+    risks = report.risks(policies, {access_risks.EXPECTATIONS: user_expectations.policies})
+    if risks:
+        names_to_draft = {risk.topic for risk in risks}.difference(user_expectations.policies)
+        drafted = to_expected_topics(item for item in definitions if item.name in names_to_draft)
+        draft = expectations.Expectations(
+            (*drafted, *user_expectations.topics), user_expectations.groups
+        )
+        _write_to_salvage(staging, paths.expected, expectations.encode(draft))
 
-    # Write one file for each kind of consumer offsets.
-    if restore_plan.positions is not None:
-        content = positions.encode(
-            restore_plan.positions, restore_plan.last_records, restore_plan.unknown
-        )
-        write_durably(staged_path(paths.positions), content)
-    if restore_plan.dated:
-        write_durably(
-            staged_path(restore_plan.dated_name),
-            positions.encode(restore_plan.dated, restore_plan.last_records),
-        )
-    # The steps may use a combined file, with the exact and the dated offsets.
-    if _sum_offsets(report, restore_plan).file_name == positions.ALL_NAME:
-        combined_offsets = [*(restore_plan.positions or ()), *restore_plan.dated]
-        names = {item.group for item in combined_offsets}
-        groups_without_offsets = {
-            name: why for name, why in restore_plan.unknown.items() if name not in names
-        }
-        write_durably(
-            staged_path(positions.ALL_NAME),
-            positions.encode(combined_offsets, restore_plan.last_records, groups_without_offsets),
-        )
-    if restore_plan.unproven:
-        write_durably(
-            staged_path(positions.UNPROVEN_NAME),
-            positions.encode(restore_plan.unproven, restore_plan.last_records),
-        )
-    # Find the topics whose settings are guessed or may admit more clients than before. For these,
-    # draft an ``expected.json`` that the operator can correct for another run.
-    guessed = expected_topics(
-        it.wanted for it in restore_plan.topics if it.wanted.name not in defined_topics
-    )
-    unknown_topics, expected_path, rerun_command = (
-        sorted(item.topic for item in guessed),
-        None,
-        None,
-    )
-    policies = access_risks.policies_by_topic(item.wanted for item in restore_plan.topics)
-    risks = report.risks(policies, {access_risks.EXPECTATIONS: from_file.policies})
-    if risky_topics := {item.topic for item in risks}:
-        expected_path = paths.expected
-        added = risky_topics.difference(from_file.policies)
-        drafted = expected_topics(
-            it.wanted for it in restore_plan.topics if it.wanted.name in added
-        )
-        draft = expectations.Expectations((*drafted, *from_file.topics), from_file.groups)
-        write_durably(staged_path(expected_path), expectations.encode(draft))
-        rerun_command = _format_rerun_command(request, expected_path)
     logins = _list_logins(restore_plan, policies)
     losses = tuple(list_missing(report, restore_plan, topics, unknown_topics))
     notes = [
@@ -218,9 +183,11 @@ def _build(
         records=sum(item.records for item in topics),
         topics=topics,
         groups=groups,
-        open_topics=tuple(sorted(item.topic for item in guessed if item.auth_policy == "open")),
-        expected=expected_path,
-        repeat=rerun_command,
+        open_topics=tuple(
+            sorted(item.topic for item in guessed_topics if item.auth_policy == "open")
+        ),
+        expected=paths.expected if risks else None,
+        repeat=_format_rerun_command(request, paths.expected) if risks else None,
         missing=losses,
         notes=tuple(dict.fromkeys(notes)),
         steps=tuple(
@@ -236,6 +203,53 @@ def _build(
         differences=report.differences,
         lost_keys=tuple(item for part in report.partitions for item in part.lost_keys),
     )
+
+
+def _hand_over_directory(
+    staging: StagingDirectory, source: sources.Source, new_dir: str
+) -> list[str]:
+    """Give the new directory to the broker's account, and return warnings about its file system."""
+    source_dir = source.name if source.archive is None else None
+    warnings = list(finalise.give_to_broker(staging.log_dir, source_dir, new_dir))
+    if source_dir and (on_volatile_storage := mounts.ends_before(new_dir, source_dir)):
+        warnings.append(
+            f"{new_dir} is {on_volatile_storage}, so it will be lost, together with the salvage "
+            "and the archive of the steps below. Recover to persistent storage instead"
+        )
+    return warnings
+
+
+def _write_to_salvage(staging: StagingDirectory, final_path: str, content: bytes) -> None:
+    write_durably(os.path.join(staging.salvage, os.path.basename(final_path)), content)
+
+
+def _write_offset_files(
+    staging: StagingDirectory,
+    paths: cutover.RecoveryPaths,
+    report: Report,
+    restore_plan: restore.Plan,
+) -> None:
+    """Write one file for each kind of consumer offsets."""
+    exact, earlier = restore_plan.positions, restore_plan.dated
+    last_records = restore_plan.last_records
+    if exact is not None:
+        content = positions.encode(exact, last_records, restore_plan.unknown)
+        _write_to_salvage(staging, paths.positions, content)
+    if earlier:
+        content = positions.encode(earlier, last_records)
+        _write_to_salvage(staging, restore_plan.dated_name, content)
+    steps_use_combined_file = _sum_offsets(report, restore_plan).file_name == positions.ALL_NAME
+    if steps_use_combined_file:
+        combined = [*(exact or ()), *earlier]
+        names = {item.group for item in combined}
+        groups_without_offsets = {
+            name: why for name, why in restore_plan.unknown.items() if name not in names
+        }
+        content = positions.encode(combined, last_records, groups_without_offsets)
+        _write_to_salvage(staging, positions.ALL_NAME, content)
+    if restore_plan.unproven:
+        content = positions.encode(restore_plan.unproven, last_records)
+        _write_to_salvage(staging, positions.UNPROVEN_NAME, content)
 
 
 def _list_logins(
@@ -264,7 +278,7 @@ def _is_in_use(source: sources.Source) -> bool:
 
 def _format_rerun_command(request: RecoveryRequest, expect: str | None) -> str:
     """The command for another recovery, which needs another name."""
-    new_dir = cutover.RecoveryPaths.unused(f"{request.beside.new_dir}-again").new_dir
+    new_dir = cutover.RecoveryPaths.unused(f"{request.paths.new_dir}-again").new_dir
     return cutover.recover_command(
         request.source, new_dir, fill_from=request.fill_from, config=request.config, expect=expect
     )
@@ -284,7 +298,7 @@ def _list_notes(report: Report, restore_plan: restore.Plan) -> Iterator[str]:
         name = f"{item.topic} partition {item.partition}"
         # Expired records are no loss, so an unused backup of them is worth no note.
         # ``unfilled`` has the reasons why a backup did not fill a gap.
-        unfilled = (it for it in item.unfilled if item.lost or not it.endswith(MAY_HAVE_EXPIRED))
+        unfilled = (it for it in item.unfilled if item.lost or not is_about_expiry(it))
         yield from (f"{name}: {text}" for text in unfilled)
         yield from (f"{name}: {text}" for text in describe_repairs(item))
         for part in item.filled:
@@ -292,6 +306,7 @@ def _list_notes(report: Report, restore_plan: restore.Plan) -> Iterator[str]:
     if count := sum(item.from_journal for item in report.partitions):
         yield f"{counted(count, 'committed record')} came from the transaction journal"
     reported.update(report.unknown)
+    # A note that ends with the directory of possibly corrupt records repeats a listed loss.
     files = (item.doubtful_file for item in report.partitions if item.doubtful_file)
     doubtful_suffixes = tuple(f"/{os.path.dirname(file)}" for file in files)
     yield from (
@@ -321,24 +336,22 @@ def _list_steps(
         return
     steps = cutover.list_steps(
         "BROKERS_LOG_DIR" if source.archive else source.name,
-        request.beside,
+        request.paths,
         request.settings,
         _sum_offsets(report, restore_plan),
         config=request.config,
         older_release=bool(report.older_release),
     )
-    # Only a finished recovery knows the logins.
-    login_warning = (
-        f" These topics need a login: {safe_text(access_risks.describe_logins(logins))}."
-        * bool(logins)
-    )
-    offset_warnings = warn_from_report(report) + login_warning
+    offset_warnings = warn_from_report(report)
+    if logins:  # only a finished recovery knows them
+        described_logins = safe_text(access_risks.describe_logins(logins))
+        offset_warnings += f" These topics need a login: {described_logins}."
     for step in steps:
         # ``owner`` is true only for the step that restores the consumer offsets.
-        text = step.text + offset_warnings * step.owner
+        text = step.text + offset_warnings if step.owner else step.text
         # Without the replacement, a script would apply the new positions to the old log.
         if source.archive and step.command:
-            text = text.replace(", for example:", ".") + EXAMPLE + step.command
+            text = text.replace(", for example:", ".") + EXAMPLE_LABEL + step.command
             yield structs.replace(step, text=text, command=None)
         else:
             yield structs.replace(step, text=text)
@@ -346,10 +359,8 @@ def _list_steps(
 
 def _sum_offsets(report: Report, restore_plan: restore.Plan) -> cutover.Offsets:
     """Count the records that restoring the consumer offsets saves the groups from reprocessing."""
-    exact, earlier = (
-        sum(it.offset for it in group_offsets)
-        for group_offsets in (restore_plan.positions or (), restore_plan.dated)
-    )
+    exact = sum(item.offset for item in restore_plan.positions or ())
+    earlier = sum(item.offset for item in restore_plan.dated)
     return cutover.Offsets(exact, earlier, report.dated_positions, report.outrun_topics)
 
 

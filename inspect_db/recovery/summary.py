@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from cursus.console.display import safe_text
 from cursus.console.terminal import Command, counted, fits_one_screen
@@ -30,20 +30,29 @@ _RECORD_KINDS: Final = frozenset({"lost", "possibly_lost", "doubtful", "left_out
 _OFFSET_KINDS: Final = frozenset({"positions", "groups"})
 _METADATA_KINDS: Final = _OFFSET_KINDS | {"settings"}
 #: In the text of a step, this precedes a command that a person must adapt.
-EXAMPLE: Final = " For example: "
+EXAMPLE_LABEL: Final = " For example: "
+
+
+class _Layout(NamedTuple):
+    """How much is shown. Only the first ``detailed_kinds`` kinds of loss get details."""
+
+    detailed_kinds: int
+    max_details: int = 1
+    max_notes: int = 0
 
 
 def format_screen(result: RecoveryReport) -> list[str]:
     """Return the lines to print. If they exceed one screen, the last ones repeat the result."""
     # Try ever shorter layouts: first with fewer notes, then with details for fewer kinds of loss.
-    # A layout is ``(max_details, detailed_kinds, max_notes)``.
     kind_count = len(result.missing)
-    layouts = [(_MOST_DETAILS, kind_count, max_notes) for max_notes in range(_MOST_DETAILS, -1, -1)]
-    layouts += [(1, detailed_kinds, 0) for detailed_kinds in range(kind_count, 0, -1)]
+    layouts = [
+        _Layout(kind_count, _MOST_DETAILS, max_notes) for max_notes in range(_MOST_DETAILS, -1, -1)
+    ]
+    layouts += [_Layout(detailed_kinds) for detailed_kinds in range(kind_count, 0, -1)]
     for layout in layouts:
-        if fits_one_screen(lines := list(_format_lines(result, *layout))):
+        if fits_one_screen(lines := list(_format_lines(result, layout))):
             return lines
-    return [*_format_lines(result, 1, kind_count, 0), *_repeat_result(result)]
+    return [*_format_lines(result, _Layout(kind_count)), *_repeat_result(result)]
 
 
 def _repeat_result(result: RecoveryReport) -> Iterator[str]:
@@ -51,7 +60,7 @@ def _repeat_result(result: RecoveryReport) -> Iterator[str]:
     yield from _list_access_warnings(result)
     totals = (f" {item.text}." for item in result.missing if item.kind in _RECORD_KINDS)
     more_above = result.expected or result.warnings or result.borrowed
-    warning = " Read the warnings at the top." * bool(more_above)
+    warning = " Read the warnings at the top." if more_above else ""
     yield f"{_choose_headline(result)}.{''.join(totals)}{warning}"
 
 
@@ -59,9 +68,8 @@ def _list_access_warnings(result: RecoveryReport) -> Iterator[str]:
     """Yield a warning for each risk that comes from lost or changed topic settings."""
     # Reports of earlier releases have no field ``access``.
     unknown_topics = (name for it in result.missing if it.kind == "settings" for name in it.details)
-    # The last argument of ``Risk`` says whether the topic is now open to every client.
     risks = result.access or [
-        access_risks.Risk(name, "unknown_settings", name in result.open_topics)
+        access_risks.Risk(name, "unknown_settings", open=name in result.open_topics)
         for name in unknown_topics
     ]
     return (f"{safe_text(text)}." for text in access_risks.risk_warnings(risks))
@@ -81,20 +89,16 @@ def _choose_headline(result: RecoveryReport) -> str:
     return "RECOVERED, BUT SOMETHING MAY BE MISSING"
 
 
-def _format_lines(
-    result: RecoveryReport, max_details: int, detailed_kinds: int, max_notes: int
-) -> Iterator[str]:
-    """Yield the text with at most ``max_notes`` notes.
+def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
+    """Yield the warnings, the result, the losses, the notes and the steps."""
+    detailed_kinds, max_details, max_notes = layout
 
-    The first ``detailed_kinds`` kinds of loss show up to ``max_details`` details each.
-    """
-
-    def relative(path: str) -> str:
+    def shorten_path(path: str) -> str:
         return safe_text(os.path.relpath(path, os.path.dirname(result.new_dir)))
 
     yield from _list_access_warnings(result)
     if result.expected:
-        yield f"To change these settings, correct {relative(result.expected)} and run:"
+        yield f"To change these settings, correct {shorten_path(result.expected)} and run:"
         yield Command(f"  {result.repeat}")
     yield from (f"CHECK WHO HAS ACCESS: {safe_text(text)}." for text in result.borrowed)
     yield from (f"WARNING: {safe_text(text)}." for text in result.warnings)
@@ -109,10 +113,11 @@ def _format_lines(
         yield "Consumer groups start at the first record."
     yield "Producer sequence numbers and transaction epochs restart, as on a new broker."
     yield from (f"Note: {safe_text(text)}." for text in result.notes[:max_notes])
-    rest = len(result.notes[max_notes:])
-    more = f" with {counted(rest, 'more note' if max_notes else 'note')}" if rest else ""
-    report = relative(RecoveryPaths(result.new_dir).report)
-    yield f"Report{more}: {report}. Salvaged records: {relative(result.salvage)}."
+    hidden_count = len(result.notes[max_notes:])
+    noun = "more note" if max_notes else "note"
+    more = f" with {counted(hidden_count, noun)}" if hidden_count else ""
+    report = shorten_path(RecoveryPaths(result.new_dir).report)
+    yield f"Report{more}: {report}. Salvaged records: {shorten_path(result.salvage)}."
     yield from _format_steps(result.steps)
 
 
@@ -136,9 +141,10 @@ def _list_details(item: Missing, limit: int) -> Iterator[str]:
     """Yield an indented line for each of the first ``limit`` details."""
     if item.kind in _METADATA_KINDS:
         return  # other lines list these topics and groups, and the reasons change no step
-    shown, rest = item.details[:limit], len(item.details[limit:])
+    shown = item.details[:limit]
+    hidden_count = len(item.details[limit:])
     for number, text in enumerate(shown, 1):
-        more = f" (and {rest:,} more)" if rest and number == len(shown) else ""
+        more = f" (and {hidden_count:,} more)" if hidden_count and number == len(shown) else ""
         yield f"  {safe_text(text)}{more}"
 
 
@@ -150,7 +156,7 @@ def _format_steps(steps: Sequence[Step]) -> Iterator[str]:
     if steps_done:
         yield "Make sure that the broker and applications are stopped. Continue with step 3."
     for number, step in enumerate(steps[steps_done:], steps_done + 1):
-        text, example_label, example = step.text.partition(EXAMPLE)
+        text, example_label, example = step.text.partition(EXAMPLE_LABEL)
         action, *warnings = split_sentences(text)
         yield f"{number}. {action}"
         # ``without`` says what happens if the step is skipped.

@@ -35,8 +35,10 @@ from cursus.user_files import sync_folder
 from inspect_db.bootstrap.cutover import RecoveryPaths
 from inspect_db.failure import Failure
 
-_LOCK, _NAMING, _BROKER_LOG = "recover.lock", "naming", "broker.log"
-#: In the order of ``RecoveryPaths.made``, which has their final paths.
+_LOCK = "recover.lock"
+_NAMING = "naming"
+_BROKER_LOG = "broker.log"
+#: In the order of ``RecoveryPaths.outputs``, which has their final paths.
 _OUTPUTS: Final = ("salvage", "report.txt", "report.json", "log")
 #: The children of a killed command need a moment to end.
 _LOCK_SECONDS: Final = 5.0
@@ -45,15 +47,14 @@ _LOCK_SECONDS: Final = 5.0
 class StagingDirectory:
     """The locked staging directory. ``lock`` is the descriptor that holds the lock.
 
-    ``salvage`` (the saved records), ``screen`` (the report as text), ``report`` (the same as JSON)
-    and ``log_dir`` are the paths of the outputs in it.
+    Its other public attributes are paths in it. ``salvage`` is for the saved records.
     """
 
     def __init__(self, paths: RecoveryPaths, lock: int) -> None:
         self._paths, self.lock = paths, lock
         self._folder = paths.unfinished
         self._outputs = [os.path.join(self._folder, name) for name in _OUTPUTS]
-        self.salvage, self.screen, self.report, self.log_dir = self._outputs
+        self.salvage, self.text_report, self.json_report, self.log_dir = self._outputs
         self.broker_log = os.path.join(self._folder, _BROKER_LOG)
         self._renaming_marker = os.path.join(self._folder, _NAMING)
 
@@ -81,8 +82,8 @@ class StagingDirectory:
             DirectChanges(), Account.of(os.lstat(self.log_dir))
         )
         attributes.give_tree(self.salvage)
-        attributes.give(self.screen)
-        attributes.give(self.report)
+        attributes.give(self.text_report)
+        attributes.give(self.json_report)
 
     def empty(self) -> None:
         """Undo unfinished renames, and remove everything but the lock."""
@@ -96,7 +97,10 @@ class StagingDirectory:
             sync_folder(self._folder)
         for path in (*self._outputs, self.broker_log):
             with suppress(FileNotFoundError):
-                (shutil.rmtree if os.path.isdir(path) else os.unlink)(path)
+                if os.path.isdir(path):
+                    shutil.rmtree(path)
+                else:
+                    os.unlink(path)
 
 
 def name_taken_error(path: str, why: str = "") -> Failure:
@@ -150,12 +154,13 @@ def _is_ignorable(name: str) -> bool:
 
 def _acquire_lock(folder: str) -> int:
     """Create and lock the staging directory, and return the lock's descriptor."""
-    path, deadline = os.path.join(folder, _LOCK), time.monotonic() + _LOCK_SECONDS
+    path = os.path.join(folder, _LOCK)
+    deadline = time.monotonic() + _LOCK_SECONDS
     while True:
         try:
             os.mkdir(folder, 0o700)
         except FileExistsError:
-            _require_ours(folder)
+            _require_own_staging(folder)
         except OSError as error:
             raise Failure(f"cannot write in {os.path.dirname(folder)}: {error.strerror}") from None
         lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
@@ -171,7 +176,7 @@ def _acquire_lock(folder: str) -> int:
         time.sleep(0.05)
 
 
-def _require_ours(folder: str) -> None:
+def _require_own_staging(folder: str) -> None:
     """Raise :class:`Failure` unless an earlier recovery of this account left the directory."""
     status = os.lstat(folder)
     if not stat.S_ISDIR(status.st_mode):

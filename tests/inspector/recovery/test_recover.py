@@ -495,14 +495,19 @@ class Killed(BaseException):
 
 
 def build(beside, mark):
-    with work_dir.open_staging(beside) as shop:
+    with work_dir.open_staging(beside) as staging:
         if not os.path.exists(beside.new_dir):
-            shop.require_free_names()
-            for part in (shop.salvage, shop.log_dir):
+            staging.require_free_names()
+            for part in (staging.salvage, staging.log_dir):
                 os.mkdir(part)
-            for path in (shop.screen, shop.report, f"{shop.salvage}/a", f"{shop.log_dir}/a"):
+            for path in (
+                staging.text_report,
+                staging.json_report,
+                f"{staging.salvage}/a",
+                f"{staging.log_dir}/a",
+            ):
                 work_dir.write_durably(path, mark)
-            shop.publish_outputs()
+            staging.publish_outputs()
 
 
 def killed_at(step, monkeypatch, *arguments):

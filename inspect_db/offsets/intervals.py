@@ -33,14 +33,16 @@ class Intervals:
         first, last = first[order], np.maximum.accumulate(last[order])
         # Subtracting 1 from 0 wraps around. This has no effect, because 0 is not greater than any
         # ``last``.
-        begins = np.append(True, (first[1:] > last[:-1]) & (first[1:] - _ONE != last[:-1]))
-        heads = np.flatnonzero(begins)
-        return cls(first[heads], last[np.append(heads[1:], len(first)) - 1])
+        follows_gap = (first[1:] > last[:-1]) & (first[1:] - _ONE != last[:-1])
+        start_indexes = np.flatnonzero(np.append(True, follows_gap))
+        end_indexes = np.append(start_indexes[1:], len(first)) - 1
+        return cls(first[start_indexes], last[end_indexes])
 
     @classmethod
     def from_pairs(cls, pairs: Iterable[tuple[int, int]]) -> Intervals:
         """The union of the intervals in ``pairs``. Each pair is (first, last)."""
-        first, last = zip(*pairs, strict=True) if (pairs := list(pairs)) else ((), ())
+        pairs = list(pairs)
+        first, last = zip(*pairs, strict=True) if pairs else ((), ())
         return cls.of(np.array(first, np.uint64), np.array(last, np.uint64))
 
     @classmethod

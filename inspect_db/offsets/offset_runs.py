@@ -22,7 +22,7 @@ _ONE: Final = np.uint64(1)
 #: Index of the kind for records that are not in a transaction and are not control records.
 ORDINARY: Final = 0
 #: The columns of :class:`OffsetRuns`.
-_Piece = tuple[NDArray[Any], ...]
+_RunColumns = tuple[NDArray[Any], ...]
 
 
 class RecordKind(msgspec.Struct, frozen=True, array_like=True):
@@ -65,86 +65,102 @@ class RunCollector:
         """Create a collector. If an earlier scan is continued, ``previous`` is its result."""
         self._kinds = {kind: index for index, kind in enumerate(previous.kinds)} if previous else {}
         self._kinds.setdefault(RecordKind(), ORDINARY)
-        self._pieces: list[_Piece] = []
+        self._pieces: list[_RunColumns] = []
         if previous is not None and len(previous):
             # All fields except ``kinds`` and ``end`` are columns.
             self._pieces.append(msgspec.structs.astuple(previous)[1:-1])
         self._end = previous.end if previous is not None else 0
-        self._reachable = True
+        self._last_batch_reachable = True
 
     def add_batch(self, columns: RecordColumns, *, reachable: bool) -> None:
         """Add the records of a batch."""
         offset, position = columns.offset, columns.position
-        kinds = self._kinds_of(columns)
-        begins = np.ones(len(offset), np.bool_)
+        kinds_and_epochs = self._classify_records(columns)
+        is_run_start = np.ones(len(offset), np.bool_)
         # An offset that wraps to 0 does not continue a run.
-        begins[1:] = (offset[1:] != offset[:-1] + _ONE) | (offset[1:] == 0)
-        for column in kinds or ():
-            begins[1:] |= column[1:] != column[:-1]
+        is_run_start[1:] = (offset[1:] != offset[:-1] + _ONE) | (offset[1:] == 0)
+        for column in kinds_and_epochs or ():
+            is_run_start[1:] |= column[1:] != column[:-1]
         # A batch is not ``reachable`` if it follows damage. Then a record that does not begin where
         # the previous one ends follows damaged bytes, as does the first unreachable record.
-        damaged = None
+        after_damage = None
         if not reachable:
-            ends = np.append(self._end, position[:-1] + columns.length[:-1])
-            damaged = position != ends
-            damaged[0] |= self._reachable
-            begins |= damaged
-        self._reachable = reachable
-        last = int(position.argmax())  # older records are sorted by offset
-        self._end = int(position[last]) + int(columns.length[last])
-        # The first and the last record of each run.
-        heads = np.flatnonzero(begins)
-        tails = np.append(heads[1:], len(offset)) - 1
-        zeros = np.zeros(len(heads), np.int64)
-        kind, epoch = (column[heads] for column in kinds) if kinds else (zeros, zeros)
+            previous_ends = np.append(self._end, position[:-1] + columns.length[:-1])
+            after_damage = position != previous_ends
+            if self._last_batch_reachable:
+                after_damage[0] = True
+            is_run_start |= after_damage
+        self._last_batch_reachable = reachable
+        last_in_file = int(position.argmax())  # older records are sorted by offset
+        self._end = int(position[last_in_file]) + int(columns.length[last_in_file])
+        first_rows = np.flatnonzero(is_run_start)
+        last_rows = np.append(first_rows[1:], len(offset)) - 1
+        zeros = np.zeros(len(first_rows), np.int64)
+        kind, epoch = (
+            (column[first_rows] for column in kinds_and_epochs)
+            if kinds_and_epochs
+            else (zeros, zeros)
+        )
         self._pieces.append(
             (
-                offset[heads],
-                offset[tails],
-                position[heads],
+                offset[first_rows],
+                offset[last_rows],
+                position[first_rows],
                 kind.astype(np.int32),
                 epoch,
-                zeros.astype(np.bool_) if damaged is None else damaged[heads],
+                zeros.astype(np.bool_) if after_damage is None else after_damage[first_rows],
             )
         )
 
-    def _kinds_of(self, columns: RecordColumns) -> tuple[Int64s, Int64s] | None:
+    def _classify_records(self, columns: RecordColumns) -> tuple[Int64s, Int64s] | None:
         """The index of the kind and the epoch of each record, or ``None`` if all are ordinary."""
-        control, ids = columns.control_type.present, columns.transactional_id
+        control = columns.control_type.present
+        ids = columns.transactional_id
         special = control | ids.present
         special_rows = np.flatnonzero(special)
         if not len(special_rows):
             return None
-        names, codes = ids.rows(special_rows).distinct()
-        markers, marks = columns.transaction_marker.rows(special_rows).distinct()
+        distinct_ids, id_codes = ids.rows(special_rows).distinct()
+        markers, marker_codes = columns.transaction_marker.rows(special_rows).distinct()
         # One number for each combination of transactional ID, marker and control flag.
-        combined = (codes * len(markers) + marks) * 2 + control[special_rows]
-        _, rows, numbers = np.unique(combined, return_index=True, return_inverse=True)
-        examples = (
-            control[special_rows[rows]].tolist(),
-            codes[rows].tolist(),
-            marks[rows].tolist(),
+        combined = (id_codes * len(markers) + marker_codes) * 2 + control[special_rows]
+        _, example_rows, combination_of_row = np.unique(
+            combined, return_index=True, return_inverse=True
         )
-        kind_indexes = [
-            self._kinds.setdefault(RecordKind(flag, names[name], markers[mark]), len(self._kinds))
-            for flag, name, mark in zip(*examples, strict=True)
-        ]
+        examples = zip(
+            control[special_rows[example_rows]].tolist(),
+            id_codes[example_rows].tolist(),
+            marker_codes[example_rows].tolist(),
+            strict=True,
+        )
+        kind_indexes = []
+        for is_control, id_code, marker_code in examples:
+            kind = RecordKind(is_control, distinct_ids[id_code], markers[marker_code])
+            kind_indexes.append(self._kinds.setdefault(kind, len(self._kinds)))
         kinds = np.zeros(len(columns), np.int64)
-        kinds[special_rows] = np.array(kind_indexes, np.int64)[numbers]
+        kinds[special_rows] = np.array(kind_indexes, np.int64)[combination_of_row]
         return kinds, np.where(special, columns.epoch, 0)
 
     def runs(self) -> OffsetRuns:
         """The runs of all records added so far."""
         types = (np.uint64, np.uint64, np.int64, np.int32, np.int64, np.bool_)
         pieces = self._pieces or [tuple(np.empty(0, kind) for kind in types)]
-        first, last, position, kind, epoch, damaged = (
+        first, last, position, kind, epoch, after_damage = (
             pieces[0] if len(pieces) == 1 else tuple(map(np.concatenate, zip(*pieces, strict=True)))
         )
         if len(pieces) > 1:
             # A batch can end in the middle of a run, which then continues in the next batch.
-            begins = np.ones(len(first), np.bool_)
-            begins[1:] = (first[1:] != last[:-1] + _ONE) | (first[1:] == 0)
-            begins[1:] |= (kind[1:] != kind[:-1]) | (epoch[1:] != epoch[:-1]) | damaged[1:]
-            first, position, kind = first[begins], position[begins], kind[begins]
-            last, epoch, damaged = last[np.roll(begins, -1)], epoch[begins], damaged[begins]
-        return OffsetRuns(list(self._kinds), first, last, position, kind, epoch, damaged, self._end)
+            is_run_start = np.ones(len(first), np.bool_)
+            is_run_start[1:] = (first[1:] != last[:-1] + _ONE) | (first[1:] == 0)
+            is_run_start[1:] |= (
+                (kind[1:] != kind[:-1]) | (epoch[1:] != epoch[:-1]) | after_damage[1:]
+            )
+            first, position, kind = first[is_run_start], position[is_run_start], kind[is_run_start]
+            last, epoch, after_damage = (
+                last[np.roll(is_run_start, -1)],
+                epoch[is_run_start],
+                after_damage[is_run_start],
+            )
+        return OffsetRuns(
+            list(self._kinds), first, last, position, kind, epoch, after_damage, self._end
+        )

@@ -35,30 +35,27 @@ Kind = Literal["missing", "unreachable", "damaged"]
 
 @dataclass(frozen=True, slots=True)
 class ReadablePrefix:
-    """The part of a segment that a broker can read. It ends before the first error.
-
-    ``run`` is the index of the first run after this part.
-    """
+    """The part of a segment that a broker can read. It ends before the first error."""
 
     bytes: int
     records: int
-    run: int
+    run_count: int
 
 
 def find_readable_prefix(scan: SegmentScan, runs: OffsetRuns) -> ReadablePrefix:
     """Find the part of a segment before the first error."""
-    index = _first_error(scan, runs)
-    # Each run has ``last - first + 1`` records, so add 1 for each of the ``index`` runs.
-    records = int((runs.last[:index] - runs.first[:index]).sum()) + index
-    if index == len(runs):
-        return ReadablePrefix(runs.end, records, index)
+    run_count = _count_readable_runs(scan, runs)
+    # Each run has ``last - first + 1`` records, so add 1 for each of the ``run_count`` runs.
+    records = int((runs.last[:run_count] - runs.first[:run_count]).sum()) + run_count
+    if run_count == len(runs):
+        return ReadablePrefix(runs.end, records, run_count)
     # If damaged bytes come before the run, the readable part ends before them.
-    end = scan.end_position if runs.after_damage[index] else int(runs.position[index])
-    return ReadablePrefix(end, records, index)
+    end = scan.end_position if runs.after_damage[run_count] else int(runs.position[run_count])
+    return ReadablePrefix(end, records, run_count)
 
 
-def _first_error(scan: SegmentScan, runs: OffsetRuns) -> int:
-    """The index of the first run that a broker cannot read."""
+def _count_readable_runs(scan: SegmentScan, runs: OffsetRuns) -> int:
+    """Count the runs before the first one that a broker cannot read."""
     gaps_allowed = scan.segment.gaps_allowed
     if not len(runs):
         return 0
@@ -68,11 +65,11 @@ def _first_error(scan: SegmentScan, runs: OffsetRuns) -> int:
         return 0
     if len(runs) == 1:
         return 1
-    before, first = runs.last[:-1], runs.first[1:]
-    wrong = runs.after_damage[1:] | (first <= before)
+    previous_last, first = runs.last[:-1], runs.first[1:]
+    is_unreadable = runs.after_damage[1:] | (first <= previous_last)
     if not gaps_allowed:
-        wrong |= first != before + np.uint64(1)
-    errors = np.flatnonzero(wrong)
+        is_unreadable |= first != previous_last + np.uint64(1)
+    errors = np.flatnonzero(is_unreadable)
     return int(errors[0]) + 1 if len(errors) else len(runs)
 
 
@@ -82,7 +79,7 @@ class LiveSegment:
 
     scan: SegmentScan
     runs: OffsetRuns
-    reached: ReadablePrefix
+    readable: ReadablePrefix
 
     @classmethod
     def of(cls, scan: SegmentScan, runs: OffsetRuns) -> LiveSegment:
@@ -112,7 +109,7 @@ class PartitionOffsets:
             last - first + 1 for range_kind, first, last in self.damage if range_kind == kind
         )
 
-    def place(self, committed: int) -> str:
+    def locate_offset(self, committed: int) -> str:
         """Compare a committed offset with the log.
 
         The result is ``no_log``, ``below_start``, ``beyond_end`` or ``in_log``.
@@ -123,39 +120,46 @@ class PartitionOffsets:
             return "below_start"
         return "beyond_end" if committed > self.log_end else "in_log"
 
-    def unread(self, committed: int) -> int:
+    def count_unread(self, committed: int) -> int:
         """Count the reachable records from offset ``committed`` onwards.
 
         Control records are not counted.
         """
         return self._reachable_records.count(committed)
 
-    def unreachable(self, committed: int) -> int:
+    def count_unreachable(self, committed: int) -> int:
         """Count the offsets from ``committed`` onwards that have only unreachable records."""
         return self._unreachable_records.count(committed)
 
 
 #: The offsets of a partition that has no live segment.
-NO_LOG: Final = PartitionOffsets(None, 0, (), *[SuffixCounter(Intervals.from_pairs(()))] * 2)
+NO_LOG: Final = PartitionOffsets(
+    base=None,
+    log_end=0,
+    damage=(),
+    _reachable_records=SuffixCounter(Intervals.from_pairs(())),
+    _unreachable_records=SuffixCounter(Intervals.from_pairs(())),
+)
 
 
-def partition_offsets(
+def analyse_offsets(
     segments: Sequence[LiveSegment],
     *,
-    keeps_head: bool,
+    starts_at_zero: bool,
     hwm: int | None,
 ) -> PartitionOffsets:
     """Find the missing, unreachable and damaged offsets of a partition.
 
-    ``segments`` are its live segments in the order of their base offsets. ``keeps_head`` means that
-    retention never removes the start of the log, so the log must begin at offset 0. ``hwm`` is the
-    high watermark in the checkpoint.
+    ``segments`` are its live segments in the order of their base offsets. ``starts_at_zero`` means
+    that retention never removes the start of the log, so the log must begin at offset 0. ``hwm`` is
+    the high watermark in the checkpoint.
     """
     if not segments:
         return NO_LOG
-    before_error = [(item.runs, slice(0, item.reached.run)) for item in segments]
-    after_error = [(item.runs, slice(item.reached.run, None)) for item in segments]
-    reachable, offsets_after_error = _collect_offsets(before_error), _collect_offsets(after_error)
+    before_error = [(item.runs, slice(0, item.readable.run_count)) for item in segments]
+    after_error = [(item.runs, slice(item.readable.run_count, None)) for item in segments]
+    reachable = _collect_offsets(before_error)
+    offsets_after_error = _collect_offsets(after_error)
     unreachable = offsets_after_error.without(reachable)
     damaged_ranges = Intervals.from_pairs(_damaged_ranges(segments))
     damaged = damaged_ranges.without(Intervals.union(reachable, offsets_after_error))
@@ -171,7 +175,9 @@ def partition_offsets(
     ]
     if not segments[-1].scan.segment.size:
         ends.append(last_base)
-    start, stop = 0 if keeps_head else base, max(ends)
+    # Every offset in this range is missing, unless a record, damage or compaction explains it.
+    start = 0 if starts_at_zero else base
+    stop = max(ends)
     explained = Intervals.union(
         reachable, offsets_after_error, damaged, Intervals.from_pairs(_compacted_ranges(segments))
     )

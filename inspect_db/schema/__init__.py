@@ -36,7 +36,12 @@ class Rows(Protocol):
         """Run one statement. The result has ``fetchone`` and ``fetchall``."""
 
 
-def _minus(a: str, b: str) -> str:
+def _expand_minus(a: str, b: str) -> str:
+    """Return SQL for ``a - b``. SQLite's own result is used unless it overflows to a real.
+
+    Read the fallback from the innermost select outwards: order the operands, subtract their
+    halves, join the halves to 20 digits, and cast these to an integer if they fit.
+    """
     # Numbers that do not fit in 64 signed bits are subtracted in two halves of ten digits.
     half = 10**10
     # Such a number is stored as a text of 20 digits. N stands for x or y, the larger and the
@@ -55,40 +60,40 @@ def _minus(a: str, b: str) -> str:
     )
 
 
-def _short_time(time: str) -> str:
+def _expand_short_time(time: str) -> str:
     return f"rtrim(rtrim({time}, '0Z'), '.') || 'Z'"
 
 
-def _json_number(document: str, key: str) -> str:
+def _expand_json_number(document: str, key: str) -> str:
     # json_extract rounds a large number. Given two paths, it returns the digits as "[N,null]".
     value = f"json_extract({document}, '$.{key}')"
     digits = f"trim(json_extract({document}, '$.{key}', '$[0]'), '[,nul]')"
     return f"iif(typeof({value}) = 'real', substr('0' || {digits}, -20), {value})"
 
 
-def _is_start(registered: str, committed: str) -> str:
+def _expand_is_start(registered: str, committed: str) -> str:
     return f"((julianday({committed}) - julianday({registered})) * 86400 between 0 and 5)"
 
 
-_CALL: Final = re.compile(r"@(minus|short_time|json_number|is_start)\(([^()]+)\)")
+_MACRO_CALL: Final = re.compile(r"@(minus|short_time|json_number|is_start)\(([^()]+)\)")
 
 
 def _expand(call: re.Match[str]) -> str:
     arguments = call[2].split(", ")
     match call[1]:
         case "minus":
-            return _minus(*arguments)
+            return _expand_minus(*arguments)
         case "short_time":
-            return _short_time(*arguments)
+            return _expand_short_time(*arguments)
         case "is_start":
-            return _is_start(*arguments)
+            return _expand_is_start(*arguments)
         case _:
-            return _json_number(*arguments)
+            return _expand_json_number(*arguments)
 
 
 def expand(sql: str) -> str:
     """Replace the macros in ``sql``."""
-    return _CALL.sub(_expand, sql)
+    return _MACRO_CALL.sub(_expand, sql)
 
 
 def script(folder: str, name: str) -> str:
@@ -176,8 +181,13 @@ def parse_description(statement: str) -> SchemaObject:
         if line.startswith(")"):
             break
         if match := _COLUMN.fullmatch(line):
-            (deprecated if match[2].startswith("Deprecated") else columns)[match[1]] = match[2]
-    return SchemaObject(head_match[1].lower(), head_match[2], head_match[3], columns, deprecated)
+            column, description = match.groups()
+            if description.startswith("Deprecated"):
+                deprecated[column] = description
+            else:
+                columns[column] = description
+    object_type, name, comment = head_match.groups()
+    return SchemaObject(object_type.lower(), name, comment, columns, deprecated)
 
 
 def _schema_text() -> str:

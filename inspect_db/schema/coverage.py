@@ -11,8 +11,7 @@ not have are null. :mod:`inspect_db.schema.partial` makes both changes.
 Tables and named queries are listed if they *are* known. So a new one is refused until somebody has
 checked it. The first finding of the database records what the evidence was.
 
-*JSON reports* are the saved output of the ``inspect`` commands of ``cursus-storage``. ``rows`` is a
-database connection.
+*JSON reports* are the saved output of the ``inspect`` commands of ``cursus-storage``.
 """
 
 from __future__ import annotations
@@ -32,13 +31,13 @@ from inspect_db.schema import Rows
 
 _BUILT_FROM: Final = "This database was built from"
 _REBUILD_ADVICE: Final = "Build one from the whole log directory."
-_BEFORE_7: Final = (
+_OLDER_SCHEMA_MESSAGE: Final = (
     "An earlier inspect-db release built this database, so it does not include the records of the "
     "transaction journal. Build it again from the log directory."
 )
 #: SQLite quotes the message of a view in an error of its own, which depends on the version.
 _VIEW_MESSAGE: Final = re.compile(
-    rf"({_BUILT_FROM} .+ {re.escape(_REBUILD_ADVICE)}|{re.escape(_BEFORE_7)})"
+    rf"({_BUILT_FROM} .+ {re.escape(_REBUILD_ADVICE)}|{re.escape(_OLDER_SCHEMA_MESSAGE)})"
 )
 
 
@@ -92,7 +91,7 @@ _WITHOUT_LOGS: Final = _Provided(
     )
 )
 #: What no report has.
-_REPORTED: Final = _Provided(
+_ANY_REPORT: Final = _Provided(
     unknown=(
         ("build", "in_use"),
         ("files", "changed_at ctime_ns mode device inode content sha256"),
@@ -156,17 +155,7 @@ class Coverage:
             if INTERNAL_TOPIC not in detail["within"]:
                 parts += [_GROUPS, _GROUP_FILES, _WITHOUT_LOGS]
         else:
-            # Flags say what the reports have: a list of ``topics``, consumer ``records``, the whole
-            # ``inventory``, and the names that the manifest has ``declared``. A list times a flag
-            # is empty if the flag is false.
-            evidence, parts = "JSON reports", [_REPORTED]
-            parts += [_REPORTED_LOGS] * detail["topics"] + [_GROUPS] * detail["records"]
-            if not detail["inventory"]:
-                parts += [_WITHOUT_LOGS] + [_WITHOUT_SIZES] * detail["records"]
-            if detail["declared"] or (detail["topics"] and not detail["inventory"]):
-                parts.append(_Provided(queries="orphan_directories"))
-            if detail["declared"] and detail["records"]:
-                parts.append(_Provided(queries="groups_of_missing_topics"))
+            evidence, parts = "JSON reports", _list_provided_by_reports(detail)
         unknown: dict[str, frozenset[str]] = {}
         for table, columns in (item for part in parts for item in part.unknown):
             unknown[table] = unknown.get(table, frozenset()).union(columns.split())
@@ -185,33 +174,56 @@ class Coverage:
             "and an empty value can mean unknown."
         )
 
-    def lacks(self, what: str = "this data") -> str:
+    def explain_missing(self, what: str = "this data") -> str:
         """The message for something that needs more evidence. It contains no quotes."""
         return f"{_BUILT_FROM} {self.evidence}, so it does not include {what}. {_REBUILD_ADVICE}"
 
     def refusal(self, query: str) -> str | None:
         """Why a named query cannot run, or ``None`` if it can."""
-        return None if query in self.queries else self.lacks(f"data for the query {query}")
+        return (
+            None if query in self.queries else self.explain_missing(f"data for the query {query}")
+        )
 
 
-def coverage_of(rows: Rows, schema: str = "main") -> Coverage | None:
+def _list_provided_by_reports(detail: Mapping[str, Any]) -> list[_Provided]:
+    has_topic_list = detail["topics"]
+    has_consumer_records = detail["records"]
+    has_inventory = detail["inventory"]
+    has_declared_topics = detail["declared"]
+    parts = [_ANY_REPORT]
+    if has_topic_list:
+        parts.append(_REPORTED_LOGS)
+    if has_consumer_records:
+        parts.append(_GROUPS)
+    if not has_inventory:
+        parts.append(_WITHOUT_LOGS)
+        if has_consumer_records:
+            parts.append(_WITHOUT_SIZES)
+    if has_declared_topics or (has_topic_list and not has_inventory):
+        parts.append(_Provided(queries="orphan_directories"))
+    if has_declared_topics and has_consumer_records:
+        parts.append(_Provided(queries="groups_of_missing_topics"))
+    return parts
+
+
+def coverage_of(connection: Rows, schema: str = "main") -> Coverage | None:
     """The coverage of a database, or ``None`` if it was built from a whole log directory."""
-    row = rows.execute(
+    row = connection.execute(
         f'select code, detail from "{schema}".findings where finding_id = 1 and code in (?, ?, ?)',
         (ONE_TOPIC, REPORTS, INCREMENTAL),
     ).fetchone()
     return None if row is None else Coverage.of(row[0], json.loads(row[1]))
 
 
-def why_no_staged_records(rows: Rows, schema: str = "main") -> str | None:
+def why_no_staged_records(connection: Rows, schema: str = "main") -> str | None:
     """Why the table ``staged_records`` cannot be read, or ``None`` if it can."""
-    if coverage := coverage_of(rows, schema):
-        return coverage.lacks("the records of the transaction journal")
-    older = rows.execute(
+    if coverage := coverage_of(connection, schema):
+        return coverage.explain_missing("the records of the transaction journal")
+    older = connection.execute(
         f'select 1 from "{schema}".build, "{schema}".journal_frames '
         "where schema_version < 7 and kind <> 'watermark' limit 1"
     )
-    return _BEFORE_7 if older.fetchall() else None
+    return _OLDER_SCHEMA_MESSAGE if older.fetchall() else None
 
 
 def statement_refusal(connection: apsw.Connection, sql: str) -> str | None:
@@ -220,8 +232,10 @@ def statement_refusal(connection: apsw.Connection, sql: str) -> str | None:
     A comparison with such a column would silently match nothing. ``select *`` shows null instead.
     """
     schemas = (name for name in connection.db_names() if name != "temp")
-    partial = {name: coverage for name in schemas if (coverage := coverage_of(connection, name))}
-    if not partial:
+    coverage_by_schema = {
+        name: coverage for name in schemas if (coverage := coverage_of(connection, name))
+    }
+    if not coverage_by_schema:
         return None
     words = set(re.findall(r"\w+", sql.lower()))
     refusals = []
@@ -229,9 +243,9 @@ def statement_refusal(connection: apsw.Connection, sql: str) -> str | None:
 
     def authorize(operation: int, *arguments: str | None) -> int:
         table, column, schema, _ = map(str, arguments)
-        coverage = partial.get(schema) if operation == apsw.SQLITE_READ else None
+        coverage = coverage_by_schema.get(schema) if operation == apsw.SQLITE_READ else None
         if coverage and column in words and column in coverage.unknown.get(table, ()):
-            refusals.append(coverage.lacks(f"values for the column {column}"))
+            refusals.append(coverage.explain_missing(f"values for the column {column}"))
         return previous_authorizer(operation, *arguments) if previous_authorizer else apsw.SQLITE_OK
 
     cursor = connection.cursor()

@@ -19,16 +19,16 @@ def restrict(connection: apsw.Connection, coverage: Coverage) -> None:
     """Replace unknown tables by views that fail, and set unknown columns to null."""
     our_names = {*schema_objects(), *hidden_tables()}  # a user may have added others
     listed = connection.execute("select type, name, sql from sqlite_schema")
-    objects = [row for row in listed if row[1] in our_names]
+    objects = [(str(kind), str(name), str(sql)) for kind, name, sql in listed if name in our_names]
     connection.execute("begin")
-    for kind, name, sql in ((str(kind), str(name), str(sql)) for kind, name, sql in objects):
-        unknown = coverage.unknown.get(name, ())
+    for kind, name, sql in objects:
+        unknown_columns = coverage.unknown.get(name, ())
         if kind == "table" and name not in coverage.tables:
-            replace_with_failing_view(connection, name, coverage.lacks())
-        elif unknown and kind == "table":
-            _clear_table(connection, name, sql, unknown)
-        elif unknown:
-            _clear_view(connection, name, sql, unknown)
+            replace_with_failing_view(connection, name, coverage.explain_missing())
+        elif unknown_columns and kind == "table":
+            _clear_table(connection, name, sql, unknown_columns)
+        elif unknown_columns:
+            _clear_view(connection, name, sql, unknown_columns)
     connection.execute("commit")
 
 
@@ -48,34 +48,38 @@ def replace_with_failing_view(connection: apsw.Connection, table: str, message: 
 
 
 def _clear_table(
-    connection: apsw.Connection, table: str, sql: str, unknown: Collection[str]
+    connection: apsw.Connection, table: str, sql: str, unknown_columns: Collection[str]
 ) -> None:
-    """Set the ``unknown`` columns to null. Recreate the table if they are ``not null``."""
-    nullable = re.sub(rf"(?m)^(    (?:{'|'.join(unknown)}) \w+) not null", r"\1", sql)
-    if nullable == sql:
-        connection.execute(f"update {table} set {', '.join(f'{name} = null' for name in unknown)}")
+    """Set the ``unknown_columns`` columns to null. Recreate the table if they are ``not null``."""
+    nullable_sql = re.sub(rf"(?m)^(    (?:{'|'.join(unknown_columns)}) \w+) not null", r"\1", sql)
+    if nullable_sql == sql:
+        connection.execute(
+            f"update {table} set {', '.join(f'{name} = null' for name in unknown_columns)}"
+        )
         return
     indexes = connection.execute(
         "select sql from sqlite_schema where type = 'index' and tbl_name = ? and sql is not null",
         (table,),
     ).fetchall()
     stored = _column_names(connection, table, generated=False)
-    kept = ", ".join(name for name in stored if name not in unknown)
+    kept_columns = ", ".join(name for name in stored if name not in unknown_columns)
     # The unary plus keeps a copy from converting text that looks like a number.
-    copied = ", ".join(f"+{name}" for name in stored if name not in unknown)
+    select_list = ", ".join(f"+{name}" for name in stored if name not in unknown_columns)
     connection.execute(
-        f"create temp table held as select {copied} from {table}; drop table {table}; {nullable}; "
-        f"insert into {table} ({kept}) select * from held; drop table held"
+        f"create temp table held as select {select_list} from {table}; drop table {table}; "
+        f"{nullable_sql}; insert into {table} ({kept_columns}) select * from held; drop table held"
     )
     for (index,) in indexes:
         connection.execute(str(index))
 
 
-def _clear_view(connection: apsw.Connection, view: str, sql: str, unknown: Collection[str]) -> None:
-    """Recreate a view with null in its ``unknown`` columns."""
+def _clear_view(
+    connection: apsw.Connection, view: str, sql: str, unknown_columns: Collection[str]
+) -> None:
+    """Recreate a view with null in its ``unknown_columns`` columns."""
     head, _, body = sql.partition("\n) as\n")
     names = _column_names(connection, view)
-    shown = ", ".join("null" if name in unknown else name for name in names)
+    shown = ", ".join("null" if name in unknown_columns else name for name in names)
     connection.execute(
         f"drop view {view}; {head}\n) as\n"
         f"with whole ({', '.join(names)}) as ({body}) select {shown} from whole"

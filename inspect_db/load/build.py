@@ -31,7 +31,7 @@ from inspect_db.db.database import NO_TEMPORARY_SPACE, is_database_file, read_so
 from inspect_db.failure import Failure
 from inspect_db.load.from_reports import fill_from_reports
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress
-from inspect_db.load.pipeline import fill
+from inspect_db.load.pipeline import fill_database
 from inspect_db.load.writer import open_for_writing
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.schema.partial import restrict
@@ -73,23 +73,24 @@ def _build(
 ) -> BuildResult:
     """Fill a temporary file and rename it. A running broker can make several attempts necessary."""
     directory, base = os.path.split(target)
-    unfinished = os.path.join(directory, f".{base}.building-{os.getpid()}-{secrets.token_hex(4)}")
+    temp_path = os.path.join(directory, f".{base}.building-{os.getpid()}-{secrets.token_hex(4)}")
     try:
         _remove_abandoned(target)
 
-        # ``looks`` counts the attempts to confirm findings while a broker may be writing.
-        def attempt(looks: CheckAttempts) -> BuildResult:
-            _remove_unfinished(unfinished)
+        def attempt(check_attempts: CheckAttempts) -> BuildResult:
+            _remove_unfinished(temp_path)
             # The source is JSON output of ``cursus-storage``, and not the files of a broker.
             if source.reports is not None:
-                return fill_from_reports(source.reports, source.name, target, unfinished, options)
-            return fill(source.location, target, unfinished, options, progress, looks)
+                return fill_from_reports(source.reports, source.name, target, temp_path, options)
+            return fill_database(
+                source.location, target, temp_path, options, progress, check_attempts
+            )
 
         result = retry_until_confirmed(attempt)
         if source.kind != "directory":
-            _restrict_to_coverage(unfinished)
-            result = replace(result, bytes=os.path.getsize(unfinished))
-        _publish(unfinished, target)
+            _restrict_to_coverage(temp_path)
+            result = replace(result, bytes=os.path.getsize(temp_path))
+        _publish(temp_path, target)
     except apsw.Error as error:
         _raise_write_error(target, error)
     except LogDirectoryError as error:
@@ -97,17 +98,17 @@ def _build(
     except OSError as error:
         raise BuildError(f"{target}: {error.strerror or error}") from None
     finally:
-        _remove_unfinished(unfinished)
+        _remove_unfinished(temp_path)
     return result
 
 
-def _restrict_to_coverage(unfinished: str) -> None:
+def _restrict_to_coverage(temp_path: str) -> None:
     """Remove the tables and values that partial evidence cannot provide.
 
     Partial evidence is one topic directory or a set of reports. Its *coverage* lists the tables
     that it can fill.
     """
-    with closing(open_for_writing(unfinished)) as connection:
+    with closing(open_for_writing(temp_path)) as connection:
         coverage = coverage_of(connection)
         assert coverage is not None
         restrict(connection, coverage)
@@ -205,12 +206,12 @@ def _remove_abandoned(target: str) -> None:
             continue
 
 
-def _publish(unfinished: str, target: str) -> None:
+def _publish(temp_path: str, target: str) -> None:
     """Sync the finished database, and replace ``target`` with it atomically."""
-    with open(unfinished, "rb") as file:
+    with open(temp_path, "rb") as file:
         sync_to_disk(file.fileno())
     for suffix in ("-journal", "-wal", "-shm"):
         with suppress(FileNotFoundError):
             os.unlink(target + suffix)
-    os.rename(unfinished, target)
+    os.rename(temp_path, target)
     sync_folder(os.path.dirname(target))

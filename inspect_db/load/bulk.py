@@ -4,13 +4,13 @@ this.
 One SQL statement inserts 100 rows. If all of these rows have the same value in a column, the
 statement binds this value only once. This is faster than a statement for each row.
 
-The *stored form* of a name or a number is the value that SQLite holds for it. ``name`` and
-``number`` of :mod:`inspect_db.values` convert to this form, which can represent any bytes and
-unsigned 64-bit numbers.
+The *stored form* of a name or a number is the value that SQLite holds for it. It can represent any
+bytes and unsigned 64-bit numbers.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, Final
@@ -44,18 +44,18 @@ def insert_arrays(
         for column, values in columns.items():
             if isinstance(values, np.ndarray):
                 part = values[start : start + _CHUNK_ROWS]
-                chunk[column] = store_unsigned(part) if part.dtype == np.uint64 else part.tolist()
+                chunk[column] = to_sql_unsigned(part) if part.dtype == np.uint64 else part.tolist()
             else:
                 chunk[column] = values
         insert_lists(connection, table, min(_CHUNK_ROWS, count - start), chunk)
 
 
-def store_names(names: Iterable[bytes], codes: Int64s) -> NDArray[np.object_]:
+def to_sql_names(names: Iterable[bytes], codes: Int64s) -> NDArray[np.object_]:
     """The stored form of the name that each code stands for."""
     return np.array([name(item) for item in names], np.object_)[codes]
 
 
-def store_unsigned(values: UInt64s) -> list[Any]:
+def to_sql_unsigned(values: UInt64s) -> list[Any]:
     """Convert one or more unsigned numbers to their stored form."""
     numbers: list[Any] = values.tolist()
     return numbers if int(values.max()) <= SIGNED_MAX else [number(value) for value in numbers]
@@ -74,11 +74,7 @@ def insert_lists(
         column for column in all_columns if column is not None and not isinstance(column, list)
     ]
     per_row = [column for column in all_columns if isinstance(column, list)]
-    # The kind of each column: "e" has a value for each row, "n" is null, "c" has a common value.
-    shape = tuple(
-        (name, "e" if isinstance(column, list) else "n" if column is None else "c")
-        for name, column in columns.items()
-    )
+    shape = tuple((name, _classify_column(column)) for name, column in columns.items())
     width = len(per_row)
     # Interleave the columns, so that the values of each row are adjacent.
     values: list[Any] = [None] * (width * count)
@@ -102,24 +98,24 @@ def insert_lists(
         )
 
 
+def _classify_column(column: Column) -> str:
+    if column is None:
+        return "null"
+    return "per_row" if isinstance(column, list) else "common"
+
+
 @lru_cache(maxsize=1024)
 def _insert_statement(verb: str, table: str, shape: tuple[tuple[str, str], ...], rows: int) -> str:
     """The statement that inserts ``rows`` rows.
 
-    ``shape`` has the name and the kind of each column. The kind is ``c`` for a value that all rows
-    have in common, ``n`` for null, and ``e`` for a separate value in each row.
+    ``shape`` has the name and the kind of each column.
     """
     names, kinds = zip(*shape, strict=True)
-    common, per_row = kinds.count("c"), kinds.count("e")
     # The common values have the first parameter numbers. The values of each row follow.
+    per_row_numbers = itertools.count(kinds.count("common") + 1)
     lines = []
-    for row in range(rows):
-        shared, own = iter(range(1, common + 1)), iter(range(1, per_row + 1))
-        placeholders = [
-            "null"
-            if kind == "n"
-            else f"?{next(shared) if kind == 'c' else common + row * per_row + next(own)}"
-            for kind in kinds
-        ]
+    for _ in range(rows):
+        numbers = {"common": itertools.count(1), "per_row": per_row_numbers}
+        placeholders = ["null" if kind == "null" else f"?{next(numbers[kind])}" for kind in kinds]
         lines.append(f"({', '.join(placeholders)})")
     return f"{verb} into {table} ({', '.join(names)}) values {', '.join(lines)}"

@@ -46,15 +46,15 @@ _SEGMENT_PLACEHOLDERS: Final = {"ends": "", "seam": ""} | dict.fromkeys(
 
 
 def fill_from_reports(
-    reports: Reports, name: str, target: str, unfinished: str, options: BuildOptions
+    reports: Reports, name: str, target: str, temp_path: str, options: BuildOptions
 ) -> BuildResult:
-    """Build a database in the new file ``unfinished``. ``name`` is the path of the reports."""
+    """Build a database in the new file ``temp_path``. ``name`` is the path of the reports."""
     replayed = replay(reports)
     judgement = Judgement.of_reports(name, replayed.findings, options.as_of)
     segments = {item.path: item for _, part in reports.partitions() for item in part.all_segments}
     paths = sorted({*segments, *(batch.segment.path for batch in replayed.batches)})
-    os.close(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-    with closing(open_for_writing(unfinished)) as connection:
+    os.close(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+    with closing(open_for_writing(temp_path)) as connection:
         create_schema(connection)
         connection.execute("begin")
         writer = Writer(connection, {path: number for number, path in enumerate(paths, 1)})
@@ -66,11 +66,15 @@ def fill_from_reports(
         load_findings(writer, judgement)
         inventory_error = None if reports.inventory else "it was not among the reports"
         stored_options = replace(options, records="none", payload_bytes=0, hashes=False)
-        load_build(writer, stored_options, judgement, reports.inventory, inventory_error, 0)
+        load_build(
+            writer, stored_options, judgement, reports.inventory, inventory_error, changed_count=0
+        )
         connection.execute(script("compat", "columns.sql"))
         connection.execute(script("load", "totals.sql"))
         connection.execute("commit")
-    return BuildResult(target, judgement.verdict, sum(map(len, replayed.batches)), 0, ())
+    return BuildResult(
+        target, judgement.verdict, records=sum(map(len, replayed.batches)), bytes=0, changed=()
+    )
 
 
 def _file_row(path: str, segment: Segment | None) -> Row:
@@ -149,10 +153,13 @@ def _load_consumers(writer: Writer, reports: Reports, replayed: Replayed) -> Non
     logs = LogOffsets()
     for batch in replayed.batches:
         # Reported records have negative positions, so an empty readable prefix includes them.
-        logs.reached[batch.segment.path] = ReadablePrefix(0, 0, 0)
+        logs.readable_prefixes[batch.segment.path] = ReadablePrefix(bytes=0, records=0, run_count=0)
         if batch.consumers is not None:
             snapshots.insert(
-                writer.ids[batch.segment.path], batch.segment, batch.consumers.runs(), 0
+                writer.ids[batch.segment.path],
+                batch.segment,
+                batch.consumers.runs(),
+                readable_end=0,
             )
     for topic, item in reports.partitions():
         if item.segments:

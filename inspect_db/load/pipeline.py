@@ -1,7 +1,7 @@
 """Fill a database: scan the segments, check whether a broker would start, and write the results.
 
-:mod:`inspect_db.load.build` calls :func:`fill`. The *plan* is the result of the startup check: its
-findings, and the state that a broker would have after startup.
+:mod:`inspect_db.load.build` calls :func:`fill_database`. The *plan* is the result of the startup
+check: its findings, and the state that a broker would have after startup.
 
 A full build begins with an empty database. An update begins with a copy of the old database, and
 removes outdated rows. The next steps are the same for both. All segments without a stored scan are
@@ -48,7 +48,7 @@ from inspect_db.load.scan.cache import (
 from inspect_db.load.scan.digests import DigestingDirectory
 from inspect_db.load.scan.pool import count_scan_processes, scan_in_parallel, scan_in_process
 from inspect_db.load.scan.segment_loader import ScanResult, ScanTask
-from inspect_db.load.tables.assessment import assess
+from inspect_db.load.tables.assessment import update_assessment
 from inspect_db.load.tables.checkpoints import load_aggregates, load_checkpoints
 from inspect_db.load.tables.consumers import load_consumers, replay_all
 from inspect_db.load.tables.deprecated import load_runs
@@ -74,7 +74,7 @@ from inspect_db.load.update import (
     plan_full_build,
     plan_update,
 )
-from inspect_db.load.writer import Writer, open_for_writing, prepare
+from inspect_db.load.writer import Writer, open_for_writing, set_bulk_load_pragmas
 from inspect_db.offsets.partition_offsets import find_readable_prefix
 from inspect_db.schema import schema_scripts, script
 
@@ -100,22 +100,22 @@ _UPDATE_FAILED_NOTE: Final = (
 TICK_NS: Final = 20_000_000
 
 
-def fill(
+def fill_database(
     log_dir: str | Location,
     target: str,
-    unfinished: str,
+    temp_path: str,
     options: BuildOptions,
     progress: Progress | None,
-    looks: CheckAttempts,
+    check_attempts: CheckAttempts,
 ) -> BuildResult:
-    """Build a database of ``log_dir`` in the file ``unfinished``.
+    """Build a database of ``log_dir`` in the file ``temp_path``.
 
-    ``looks`` counts the attempts to confirm findings while a broker may be writing.
+    ``check_attempts`` counts the attempts to confirm findings while a broker may be writing.
 
     An update uses the content of the older database at ``target``.
     """
     # Only the owner can read the file, because the database contains broker data.
-    os.close(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+    os.close(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
     with stage("building"), DigestingDirectory.at(log_dir) as evidence:
         evidence.hashes = options.hashes
         _wait_for_clock_tick(evidence.entries)
@@ -123,7 +123,7 @@ def fill(
         if options.update:
             try:
                 return _BuildAttempt(
-                    evidence, target, unfinished, options, progress, looks
+                    evidence, target, temp_path, options, progress, check_attempts
                 ).update()
             except NotUpdatable as reason:
                 full_build_reason = str(reason)
@@ -133,8 +133,10 @@ def fill(
                     logging.getLogger("inspect_db.load.fill").warning(
                         _UPDATE_FAILED_NOTE, exc_info=True
                     )
-            os.truncate(unfinished, 0)
-        result = _BuildAttempt(evidence, target, unfinished, options, progress, looks).build_all()
+            os.truncate(temp_path, 0)
+        result = _BuildAttempt(
+            evidence, target, temp_path, options, progress, check_attempts
+        ).build_all()
         return replace(result, full=full_build_reason)
 
 
@@ -142,22 +144,22 @@ def fill(
 class _BuildAttempt:
     """One attempt to fill the database.
 
-    The public fields are the arguments of :func:`fill`, with the log directory opened as
+    The public fields are the arguments of :func:`fill_database`, with the log directory opened as
     ``evidence``.
     """
 
     evidence: DigestingDirectory
     target: str
-    unfinished: str
+    temp_path: str
     options: BuildOptions
     progress: Progress | None
-    looks: CheckAttempts
+    check_attempts: CheckAttempts
     _bytes_scanned: int = 0
     _bytes_to_scan: int = 0
 
     def build_all(self) -> BuildResult:
         """Run a full build."""
-        with closing(open_for_writing(self.unfinished)) as connection:
+        with closing(open_for_writing(self.temp_path)) as connection:
             create_schema(connection)
             file_survey = survey(self.evidence)
             return self._run(connection, file_survey, plan_full_build(self.evidence, file_survey))
@@ -166,64 +168,42 @@ class _BuildAttempt:
         """Update a copy of the old database. Raises :class:`NotUpdatable`."""
         check_updatable(self.target, self.evidence.log_dir, self.options)
         with (
-            copy_database(self.target, self.unfinished),
-            closing(open_for_writing(self.unfinished)) as connection,
+            copy_database(self.target, self.temp_path),
+            closing(open_for_writing(self.temp_path)) as connection,
         ):
             file_survey = survey(self.evidence)
             return self._run(
                 connection, file_survey, plan_update(connection, self.evidence, file_survey)
             )
 
-    def _run(self, connection: apsw.Connection, file_survey: Survey, work: ScanPlan) -> BuildResult:
-        """Scan the segments of ``work``, run the startup check, and write all tables."""
+    def _run(
+        self, connection: apsw.Connection, file_survey: Survey, scan_plan: ScanPlan
+    ) -> BuildResult:
+        """Scan the segments of ``scan_plan``, run the startup check, and write all tables."""
         evidence, options = self.evidence, self.options
-        writer = Writer(connection, work.ids)
+        writer = Writer(connection, scan_plan.ids)
         segment_results = ScanResults(connection)
-        self._bytes_to_scan = sum(item.bytes for item in work.items)
-        for file_id, files, cached in work.cached:
-            segment_results.add(file_id, files, cached.report, cached.summary)
-        read_twice: set[str] = set()
-        snapshots = SnapshotLoader(connection)
-        # Close the scan after any error, so that no worker continues after the build.
-        with (
-            stage("reading", self._bytes_to_scan, lambda: self._bytes_scanned),
-            closing(self._scan(connection, work)) as scans,
-        ):
-            for scanned in scans:
-                item = scanned.item
-                _store_scan(writer, scanned)
-                if not was_read_once(scanned.report.scan):
-                    read_twice.add(item.entry.path)
-                segment_results.add(item.file_id, item.files, scanned.report, scanned.summary)
-                # An update must write the transactions and producers of these records again.
-                if work.outdated is not None:
-                    old_runs = len(item.resume.summary.runs) if item.resume else 0
-                    work.outdated.add(
-                        scanned.summary.runs, _new_batches(segment_results, item), old_runs
-                    )
-                # A segment of ``__consumer_offsets`` has the offset snapshots of groups.
-                if item.files.ref.internal:
-                    _store_snapshots(snapshots, segment_results, scanned)
-                blocks = scanned.blocks
-                if blocks is not None:
-                    work.contents[item.entry.path] = FileDigests(blocks.content, blocks.whole)
+        self._bytes_to_scan = sum(task.bytes for task in scan_plan.tasks)
+        read_twice = self._scan_and_store(writer, scan_plan, segment_results)
+
         connection.execute("begin")
         scan_results = segment_results.scans(file_survey.segments)
         plan = judge(evidence, file_survey, scan_results, options.config, options.as_of)
-        plan = confirmed_plan(plan, evidence, self.looks)
-        load_files(writer, evidence, work.contents, hashes=options.hashes)
+        plan = confirmed_plan(plan, evidence, self.check_attempts)
+        load_files(writer, evidence, scan_plan.known_digests, hashes=options.hashes)
         consumers = replay_all(file_survey, segment_results, plan.consumers)
-        load_plan(writer, evidence, plan, consumers, segment_results, options, work.outdated)
+        load_plan(writer, evidence, plan, consumers, segment_results, options, scan_plan.outdated)
         # Only a whole log directory is assessed, not the directory of a single topic.
         if evidence.location.topic is None:
-            assess(writer, evidence, plan, options.config)
+            update_assessment(writer, evidence, plan, options.config)
         inventory, inventory_error = inventory_to_store(evidence, segment_results)
         changed, appeared = _find_changed_files(evidence.location, evidence.entries)
         _invalidate_scans(writer, read_twice.intersection(changed))
         if evidence.in_use is not False:
             # The build has completely read every file that it kept open. Later changes to these
             # files do not matter.
-            changed, appeared = tuple(path for path in changed if not evidence.is_held(path)), ()
+            changed = tuple(path for path in changed if not evidence.is_held(path))
+            appeared = ()
         load_changes(writer, changed, appeared, plan)
         load_build(writer, options, plan, inventory, inventory_error, len(changed) + len(appeared))
         # Fill the deprecated columns, and then the totals.
@@ -235,29 +215,67 @@ class _BuildAttempt:
             path=self.target,
             verdict=plan.verdict,
             records=sum(summary.records for summary in segment_results.summaries.values()),
-            bytes=os.path.getsize(self.unfinished),
+            bytes=os.path.getsize(self.temp_path),
             changed=(*changed, *appeared),
             scanned=self._bytes_to_scan,
         )
 
+    def _scan_and_store(
+        self, writer: Writer, scan_plan: ScanPlan, segment_results: ScanResults
+    ) -> set[str]:
+        """Add the cached scans and the new ones to ``segment_results``, and store the new ones.
+
+        Return the paths of the segments whose records and digests came from separate reads.
+        """
+        for file_id, files, cached in scan_plan.reused_scans:
+            segment_results.add(file_id, files, cached.report, cached.summary)
+        read_twice: set[str] = set()
+        snapshots = SnapshotLoader(writer.connection)
+        # Close the scan after any error, so that no worker continues after the build.
+        with (
+            stage("reading", self._bytes_to_scan, lambda: self._bytes_scanned),
+            closing(self._scan(writer.connection, scan_plan)) as scans,
+        ):
+            for scanned in scans:
+                task = scanned.task
+                _store_scan(writer, scanned)
+                if not was_read_once(scanned.report.scan):
+                    read_twice.add(task.entry.path)
+                segment_results.add(task.file_id, task.files, scanned.report, scanned.summary)
+                # An update must write the transactions and producers of these records again.
+                if scan_plan.outdated is not None:
+                    old_runs = len(task.resume.summary.runs) if task.resume else 0
+                    scan_plan.outdated.add(
+                        scanned.summary.runs, _new_batches(segment_results, task), old_runs
+                    )
+                # A segment of ``__consumer_offsets`` has the offset snapshots of groups.
+                if task.files.ref.internal:
+                    _store_snapshots(snapshots, segment_results, scanned)
+                blocks = scanned.blocks
+                if blocks is not None:
+                    scan_plan.known_digests[task.entry.path] = FileDigests(
+                        blocks.content, blocks.whole
+                    )
+        return read_twice
+
     def _scan(
-        self, connection: apsw.Connection, work: ScanPlan
+        self, connection: apsw.Connection, scan_plan: ScanPlan
     ) -> Generator[ScanResult, None, None]:
-        jobs = count_scan_processes(self.options, work.items)
+        jobs = count_scan_processes(self.options, scan_plan.tasks)
         if jobs > 1:
             yield from scan_in_parallel(
                 connection,
                 self.evidence,
-                f"{self.unfinished}.shard",
+                f"{self.temp_path}.shard",
                 self.options,
-                work.items,
+                scan_plan.tasks,
                 jobs,
                 self._report_progress,
             )
             return
         connection.execute("begin")
         yield from scan_in_process(
-            connection, self.evidence, self.options, work.items, self._report_progress
+            connection, self.evidence, self.options, scan_plan.tasks, self._report_progress
         )
         connection.execute("commit")
 
@@ -272,10 +290,14 @@ def _store_scan(writer: Writer, scanned: ScanResult) -> None:
     """Write the result of a scan, but not the rows for its records."""
     if scanned.blocks is None:
         return
-    files = scanned.item.files
+    files = scanned.task.files
     writer.insert("_file_blocks", scanned.blocks.rows(files.ref.path))
     cached = CachedScan(
-        files.ref, scanned.report, files.index is not None, files.aggregates, scanned.summary
+        files.ref,
+        scanned.report,
+        indexed=files.index is not None,
+        aggregates=files.aggregates,
+        summary=scanned.summary,
     )
     _insert_scan(writer, cached)
 
@@ -286,20 +308,24 @@ def _insert_scan(writer: Writer, cached: CachedScan) -> None:
         writer.insert("_scans", [{"file_id": cached.files.path, "scan": data}])
 
 
-def _new_batches(known: ScanResults, item: ScanTask) -> Iterator[RowBatch]:
-    """The batches that the scan of ``item`` has stored."""
-    return known.rows(item.file_id, item.files.ref, item.resume.batches if item.resume else 0)
+def _new_batches(segment_results: ScanResults, task: ScanTask) -> Iterator[RowBatch]:
+    """The batches that the scan of ``task`` has stored."""
+    return segment_results.read_batches(
+        task.file_id, task.files.ref, task.resume.batches if task.resume else 0
+    )
 
 
-def _store_snapshots(loader: SnapshotLoader, known: ScanResults, scanned: ScanResult) -> None:
+def _store_snapshots(
+    loader: SnapshotLoader, segment_results: ScanResults, scanned: ScanResult
+) -> None:
     """Write the offset snapshots that a scan has found."""
-    item, ref = scanned.item, scanned.item.files.ref
+    task, ref = scanned.task, scanned.task.files.ref
     end = find_readable_prefix(scanned.report.scan, scanned.summary.runs).bytes
     # Unlike "begin", this works whether or not the scan has opened a transaction.
     loader.connection.execute("savepoint snapshots")
-    for batch in _new_batches(known, item):
+    for batch in _new_batches(segment_results, task):
         if batch.consumers is not None:
-            loader.insert(item.file_id, ref, batch.consumers.runs(), end)
+            loader.insert(task.file_id, ref, batch.consumers.runs(), end)
     loader.connection.execute("release snapshots")
 
 
@@ -317,7 +343,7 @@ def _invalidate_scans(writer: Writer, paths: Iterable[str]) -> None:
 
 def create_schema(connection: apsw.Connection) -> None:
     """Create an empty database. It needs no journal, because it is deleted after an error."""
-    prepare(connection)
+    set_bulk_load_pragmas(connection)
     connection.execute(f"pragma application_id = {APPLICATION_ID}")
     connection.execute(f"pragma user_version = {SCHEMA_VERSION}")
     for _, text in schema_scripts():
@@ -338,16 +364,16 @@ def load_plan(
     evidence: Evidence,
     plan: Plan,
     consumers: ConsumerResult,
-    known: ScanResults,
+    segment_results: ScanResults,
     options: BuildOptions,
     outdated: OutdatedRows | None,
 ) -> None:
     """Write the tables that depend on the plan.
 
-    ``consumers`` is the replay of all consumer records, and ``known`` has the scan of each segment.
+    ``consumers`` is the replay of all consumer records.
     ``outdated`` has the rows that an update must replace, or is ``None`` to write all rows.
     """
-    summaries = known.summaries
+    summaries = segment_results.summaries
     load_topics(writer, plan)
     logs = compute_log_offsets(evidence, plan, summaries)
     load_partitions(writer, plan, logs, summaries)
@@ -358,11 +384,11 @@ def load_plan(
     load_consumers(writer, groups, logs, unverified_reasons)
     plan = replace(plan, consumers=consumers)
     load_transactions(writer, evidence, plan, summaries, options, outdated)
-    load_producers(writer, evidence, plan, known)
+    load_producers(writer, evidence, plan, segment_results)
     load_checkpoints(writer, plan)
     load_aggregates(writer, evidence, plan)
     load_findings(writer, plan)
-    load_runs(writer, plan, known, outdated)
+    load_runs(writer, plan, segment_results, outdated)
 
 
 def _find_changed_files(

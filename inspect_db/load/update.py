@@ -65,9 +65,9 @@ SCAN_TABLES: Final = (
     *("_batches", "_scans", "_file_blocks"),
 )
 #: If a segment has grown, its rows in these tables are replaced.
-_REPLACED: Final = ("_scans", "_file_blocks")
+_TABLES_REPLACED_ON_GROWTH: Final = ("_scans", "_file_blocks")
 #: Tables with a row for each transaction. An update replaces only their outdated rows.
-_PER_TRANSACTION: Final = ("transaction_partitions", "producer_runs")
+_PER_TRANSACTION_TABLES: Final = ("transaction_partitions", "producer_runs")
 #: Tables that an update does not empty at its start.
 _KEPT_TABLES: Final = {*SCAN_TABLES, "files", "_record_headers", "_histories", *ASSESSED}
 #: If more than this share of a database would be replaced, a new build is faster.
@@ -87,30 +87,30 @@ class ScanPlan:
 
     ``outdated`` is ``None`` if the database has no rows of transactions and producers to keep.
 
-    ``contents`` has the digests of the files that need not be read again. ``cached`` has the file
-    ID, files and stored scan of each unchanged segment. ``items`` are the segments to scan.
+    ``known_digests`` has the digests of the files that need not be read again. ``reused_scans`` has
+    the file ID, files and stored scan of each unchanged segment.
     """
 
     ids: dict[str, int]
-    contents: dict[str, FileDigests] = field(default_factory=dict)
-    cached: list[tuple[int, SegmentFiles, CachedScan]] = field(default_factory=list)
-    items: list[ScanTask] = field(default_factory=list)
+    known_digests: dict[str, FileDigests] = field(default_factory=dict)
+    reused_scans: list[tuple[int, SegmentFiles, CachedScan]] = field(default_factory=list)
+    tasks: list[ScanTask] = field(default_factory=list)
     outdated: OutdatedRows | None = None
 
     def kept_ids(self) -> set[int]:
         """The IDs of the segments whose old rows are still valid."""
-        grown = {item.file_id for item in self.items if item.resume is not None}
-        return grown | {file_id for file_id, _, _ in self.cached}
+        grown = {task.file_id for task in self.tasks if task.resume is not None}
+        return grown | {file_id for file_id, _, _ in self.reused_scans}
 
 
 def plan_full_build(evidence: LogDirectory, survey: Survey) -> ScanPlan:
     """Prepare a full build, which scans every segment."""
     ids = {entry.path: number for number, entry in enumerate(evidence.entries, 1)}
-    work = ScanPlan(ids)
+    scan_plan = ScanPlan(ids)
     for files in survey.segments:
-        work.items.append(_scan_task(evidence, ids, files))
-    work.items.sort(key=lambda item: item.file_id)
-    return work
+        scan_plan.tasks.append(_scan_task(evidence, ids, files))
+    scan_plan.tasks.sort(key=lambda task: task.file_id)
+    return scan_plan
 
 
 def _scan_task(evidence: LogDirectory, ids: dict[str, int], files: SegmentFiles) -> ScanTask:
@@ -120,13 +120,13 @@ def _scan_task(evidence: LogDirectory, ids: dict[str, int], files: SegmentFiles)
 
 
 @contextmanager
-def copy_database(target: str, unfinished: str) -> Iterator[None]:
+def copy_database(target: str, temp_path: str) -> Iterator[None]:
     """Copy the old database, so that the block can change the copy.
 
     If the file system supports it, the copy shares disk blocks with the old database. Most of the
     copy will not change, so a thread writes it to disk while the block runs.
     """
-    with open(target, "rb") as source, open(unfinished, "r+b") as copy:
+    with open(target, "rb") as source, open(temp_path, "r+b") as copy:
         remaining = os.fstat(source.fileno()).st_size
         try:
             while remaining:
@@ -140,7 +140,7 @@ def copy_database(target: str, unfinished: str) -> Iterator[None]:
             copy.truncate()
             shutil.copyfileobj(source, copy, 1 << 20)
     with FileThreads(1) as threads:
-        sync = threads.submit(_sync_file, unfinished)
+        sync = threads.submit(_sync_file, temp_path)
         yield
     sync.result()  # Linux reports a failed write only once, so a later fsync would succeed
 
@@ -214,15 +214,17 @@ def plan_update(connection: apsw.Connection, evidence: LogDirectory, survey: Sur
     Raises :class:`NotUpdatable` if more than half of the logs must be scanned again.
     """
     old = _OldDatabase(connection, evidence)
-    work = old.plan_scans(survey)
-    total_bytes = sum(entry.size for entry in evidence.entries if entry.path in old.logs)
-    if sum(item.bytes for item in work.items) > _MAX_CHANGED_SHARE * total_bytes:
+    scan_plan = old.plan_scans(survey)
+    total_bytes = sum(entry.size for entry in evidence.entries if entry.path in old.segment_paths)
+    if sum(task.bytes for task in scan_plan.tasks) > _MAX_CHANGED_SHARE * total_bytes:
         raise NotUpdatable("more than half of it has changed")
-    work.outdated = old.find_outdated(work)
-    kept_tables = _KEPT_TABLES if work.outdated is None else {*_KEPT_TABLES, *_PER_TRANSACTION}
+    scan_plan.outdated = old.find_outdated(scan_plan)
+    kept_tables = (
+        _KEPT_TABLES if scan_plan.outdated is None else {*_KEPT_TABLES, *_PER_TRANSACTION_TABLES}
+    )
     connection.execute("begin")
-    old.delete_outdated_scans(work.items, work.ids.values())
-    _drop_unused_headers(connection, work)
+    old.delete_outdated_scans(scan_plan.tasks, scan_plan.ids.values())
+    _drop_unused_headers(connection, scan_plan)
     for (table,) in connection.execute(
         "select name from sqlite_schema where type = 'table' and name not like 'sqlite_%'"
     ).fetchall():
@@ -230,18 +232,20 @@ def plan_update(connection: apsw.Connection, evidence: LogDirectory, survey: Sur
             connection.execute(f"delete from {table}")
     connection.execute("delete from files")
     connection.execute("commit")
-    return work
+    return scan_plan
 
 
-def _drop_unused_headers(connection: apsw.Connection, work: ScanPlan) -> None:
+def _drop_unused_headers(connection: apsw.Connection, scan_plan: ScanPlan) -> None:
     """Delete the record headers that no record uses, if there may be many.
 
     Each transaction has headers of its own, which would otherwise stay after retention.
     """
-    kept, discarded, records = work.kept_ids(), 0, 0
+    kept_ids = scan_plan.kept_ids()
+    discarded = records = 0
     rows = connection.execute("select file_id, transactional_records, records from segments")
     for file_id, transactional, count in cast(Iterable[tuple[int, int, int]], rows):
-        discarded += 0 if file_id in kept else transactional
+        if file_id not in kept_ids:
+            discarded += transactional
         records += count
     if discarded > _HEADER_CLEANUP_SHARE * records:
         connection.execute(
@@ -254,16 +258,15 @@ def _drop_unused_headers(connection: apsw.Connection, work: ScanPlan) -> None:
 class _OldFile:
     """A file in the old database.
 
-    ``stamp`` is its type, device, inode, size, modification time and change time. ``changed`` is
-    true if it changed during the old build. ``content.content`` is the digest of its blocks.
+    ``stamp`` is its type, device, inode, size, modification time and change time.
     """
 
     file_id: int
     stamp: tuple[object, ...]
     type: str
     size: int
-    changed: bool
-    content: FileDigests
+    changed_during_build: bool
+    digests: FileDigests
 
 
 class _OldDatabase:
@@ -277,8 +280,8 @@ class _OldDatabase:
             int(str(file_id)): scan
             for file_id, scan in connection.execute("select file_id, scan from _scans")
         }
-        # The paths of all segments. ``plan_scans`` fills it.
-        self.logs: set[str] = set()
+        # Filled by ``plan_scans``.
+        self.segment_paths: set[str] = set()
         self._unchanged_by_path: dict[str, bool] = {}
         self._open_lock = threading.Lock()  # the evidence caches its open directories
 
@@ -300,47 +303,51 @@ class _OldDatabase:
         ids: dict[str, int] = {}
         for entry in self.evidence.entries:
             old_file = self.files.get(entry.path)
-            ids[entry.path] = old_file.file_id if old_file else next_id
-            next_id += 0 if old_file else 1
-        work = ScanPlan(ids)
+            if old_file:
+                ids[entry.path] = old_file.file_id
+            else:
+                ids[entry.path] = next_id
+                next_id += 1
+        scan_plan = ScanPlan(ids)
         grown: list[tuple[CachedScan, ScanTask]] = []
         for files in survey.segments:
-            self.logs.add(files.ref.path)
-            item = _scan_task(self.evidence, ids, files)
+            self.segment_paths.add(files.ref.path)
+            task = _scan_task(self.evidence, ids, files)
             old = self.files.get(files.ref.path)
             cached = self._load_scan(old.file_id) if old else None
             if cached is None or cached.doubtful:
-                work.items.append(item)
-            elif self._is_scan_valid(cached, item):
-                work.cached.append((item.file_id, files, cached))
-            elif self._may_resume(cached, item):
-                grown.append((cached, item))
+                scan_plan.tasks.append(task)
+            elif self._is_scan_valid(cached, task):
+                scan_plan.reused_scans.append((task.file_id, files, cached))
+            elif self._may_resume(cached, task):
+                grown.append((cached, task))
             else:
-                work.items.append(item)
-        work.items += self._add_resume_points(grown)
-        work.items.sort(key=lambda item: item.file_id)
-        scanned = {item.entry.path for item in work.items}
+                scan_plan.tasks.append(task)
+        scan_plan.tasks += self._add_resume_points(grown)
+        scan_plan.tasks.sort(key=lambda task: task.file_id)
+        scanned = {task.entry.path for task in scan_plan.tasks}
         for entry in self.evidence.entries:
             if entry.path not in scanned and entry.type == "file" and self._is_unchanged(entry):
-                content = self.files[entry.path].content
+                content = self.files[entry.path].digests
                 if content != FileDigests():  # the digests are empty if the file was unreadable
-                    work.contents[entry.path] = content
-        return work
+                    scan_plan.known_digests[entry.path] = content
+        return scan_plan
 
-    def find_outdated(self, work: ScanPlan) -> OutdatedRows | None:
+    def find_outdated(self, scan_plan: ScanPlan) -> OutdatedRows | None:
         """What the old journal and the discarded scans mention, or ``None`` if that is unknown."""
         rows = self.connection.execute("select file_id, records from segments").fetchall()
         record_counts = dict(cast(list[tuple[int, int]], rows))
-        kept = work.kept_ids()
-        if not kept <= record_counts.keys():
+        kept_ids = scan_plan.kept_ids()
+        if not kept_ids <= record_counts.keys():
             return None
-        outdated, segments = OutdatedRows(), ScanResults(self.connection)
+        outdated = OutdatedRows()
+        segments = ScanResults(self.connection)
         for file_id, records in record_counts.items():
-            if records and file_id not in kept:
+            if records and file_id not in kept_ids:
                 cached = self._load_scan(file_id)
                 if cached is None:
                     return None
-                outdated.add(cached.summary.runs, segments.rows(file_id, cached.files))
+                outdated.add(cached.summary.runs, segments.read_batches(file_id, cached.files))
         for transactional_id, epoch in self.connection.execute(
             "select transactional_id, producer_epoch from transactions"
         ):
@@ -356,18 +363,18 @@ class _OldDatabase:
         except CacheError:
             return None
 
-    def _is_scan_valid(self, cached: CachedScan, item: ScanTask) -> bool:
+    def _is_scan_valid(self, cached: CachedScan, task: ScanTask) -> bool:
         """Would a scan of the segment have the same result?"""
         return (
-            is_scan_reusable(cached, item.files)
-            and self._is_unchanged(item.entry)
-            and (item.files.index is None or self._is_unchanged(item.files.index))
+            is_scan_reusable(cached, task.files)
+            and self._is_unchanged(task.entry)
+            and (task.files.index is None or self._is_unchanged(task.files.index))
         )
 
-    def _may_resume(self, cached: CachedScan, item: ScanTask) -> bool:
+    def _may_resume(self, cached: CachedScan, task: ScanTask) -> bool:
         """Can the scan of a segment continue, provided that its old bytes are unchanged?"""
-        files, entry = item.files, item.entry
-        # If the file changed during the last build, ``fill`` has marked its scan as doubtful.
+        files, entry = task.files, task.entry
+        # If the file changed during the last build, that build has marked its scan as doubtful.
         if entry.size <= self.files[entry.path].size or not can_resume(cached, files):
             return False
         return files.index is None or self._index_only_grew(cached, files.index)
@@ -380,40 +387,44 @@ class _OldDatabase:
         threads = FileThreads(_DIGEST_THREADS)
         try:
             digests = [
-                threads.submit(self._verify_prefix, item.entry, cached.report.scan.end_position)
-                for cached, item in grown
+                threads.submit(self._verify_prefix, task.entry, cached.report.scan.end_position)
+                for cached, task in grown
             ]
-            for (cached, item), result in zip(grown, digests, strict=True):
+            for (cached, task), result in zip(grown, digests, strict=True):
                 prefix_digests = result.result()
                 if prefix_digests is None:
-                    yield item
+                    yield task
                     continue
                 ((batches,),) = self.connection.execute(
                     "select coalesce(max(batch), -1) + 1 from _batches where file_id = ?",
-                    (item.file_id,),
+                    (task.file_id,),
                 ).fetchall()
                 point = ResumePoint(
                     cached.report.scan, prefix_digests, cached.summary, int(str(batches))
                 )
-                yield replace(item, resume=point)
+                yield replace(task, resume=point)
         finally:
             threads.shutdown(cancel_futures=True)
 
     def _index_only_grew(self, cached: CachedScan, index: Entry) -> bool:
         """Are the index entries before the end of the last scan unchanged?"""
-        # ``compared`` has the number and digest of the index entries that matched the log.
-        compared, end = cached.report.compared, cached.report.scan.end_position
+        verified_index = cached.report.compared  # the index entries that matched the log
+        end = cached.report.scan.end_position
         prefix = index_prefix(self.evidence, index)
-        if compared is None or prefix is None or len(prefix.positions) < compared.entries:
+        if (
+            verified_index is None
+            or prefix is None
+            or len(prefix.positions) < verified_index.entries
+        ):
             return False
-        if bisect_left(prefix.positions, end) != compared.entries:
+        if bisect_left(prefix.positions, end) != verified_index.entries:
             return False
-        return digest_of_entries(prefix, compared.entries) == compared.digest
+        return digest_of_entries(prefix, verified_index.entries) == verified_index.digest
 
     def _verify_prefix(self, entry: Entry, end: int) -> tuple[bytes, ...] | None:
         """The digests of all bytes before ``end``, or ``None`` if the old bytes have changed."""
         old = self.files[entry.path]
-        if old.content.content is None:
+        if old.digests.content is None:
             return None
         digester = BlockDigester(whole=False)
         try:
@@ -422,12 +433,12 @@ class _OldDatabase:
             with source:
                 if not digest_up_to(source, end, digester):
                     return None
-                prefix_digests = digester.so_far()
+                prefix_digests = digester.prefix_digests()
                 if not digest_up_to(source, old.size, digester):
                     return None
         except OSError:
             return None
-        return prefix_digests if digester.close().content == old.content.content else None
+        return prefix_digests if digester.close().content == old.digests.content else None
 
     def _is_unchanged(self, entry: Entry) -> bool:
         unchanged = self._unchanged_by_path.get(entry.path)
@@ -438,23 +449,23 @@ class _OldDatabase:
     def _compare_file(self, entry: Entry) -> bool:
         """Return whether a file is unchanged, by its metadata or else by its digests."""
         old = self.files.get(entry.path)
-        if old is None or (old.changed and entry.path not in self.logs):
+        if old is None or (old.changed_during_build and entry.path not in self.segment_paths):
             return False  # the digest of the file may not match its rows
         times = (number(entry.mtime_ns), number(entry.ctime_ns))
         stamp = (entry.type, entry.dev, entry.ino, entry.size, *times)
-        if stamp == old.stamp and not old.changed:
+        if stamp == old.stamp and not old.changed_during_build:
             return True
         if entry.type != "file" or old.type != "file" or entry.size != old.size:
             return False
-        if old.content.content is None:
+        if old.digests.content is None:
             return False
         blocks = read_blocks(self.evidence, entry, whole=False)
-        return blocks is not None and blocks.content == old.content.content
+        return blocks is not None and blocks.content == old.digests.content
 
-    def delete_outdated_scans(self, items: Iterable[ScanTask], ids: Iterable[int]) -> None:
+    def delete_outdated_scans(self, tasks: Iterable[ScanTask], ids: Iterable[int]) -> None:
         """Delete outdated scan results. ``ids`` are the IDs of all files that still exist."""
-        grown = {item.file_id for item in items if item.resume is not None}
-        not_rescanned = {*ids} - {item.file_id for item in items}
+        grown = {task.file_id for task in tasks if task.resume is not None}
+        not_rescanned = {*ids} - {task.file_id for task in tasks}
         unchanged = {
             self.files[path].file_id
             for path, same in self._unchanged_by_path.items()
@@ -464,7 +475,7 @@ class _OldDatabase:
             if file.file_id in not_rescanned and file.file_id in unchanged:
                 continue
             # If a segment has grown, the rows of its old records are still valid.
-            for table in SCAN_TABLES if file.file_id not in grown else _REPLACED:
+            for table in SCAN_TABLES if file.file_id not in grown else _TABLES_REPLACED_ON_GROWTH:
                 self.connection.execute(f"delete from {table} where file_id = ?", (file.file_id,))
 
 
@@ -474,21 +485,21 @@ def can_resume(cached: CachedScan, files: SegmentFiles) -> bool:
     Only the active segment grows. Problems at its end are checked again. If there are problems
     before its end, the whole segment must be scanned again, so that these problems are reported.
     """
-    scan, before = cached.report.scan, cached.files
-    tail_only = all(item.position == scan.end_position for item in scan.findings)
-    identity = (before.topic, before.partition, before.base, before.internal, before.deleted)
+    scan, old_ref = cached.report.scan, cached.files
+    findings_only_at_end = all(finding.position == scan.end_position for finding in scan.findings)
+    identity = (old_ref.topic, old_ref.partition, old_ref.base, old_ref.internal, old_ref.deleted)
     ref = files.ref
     return (
-        before.active
-        and not before.deleted
+        old_ref.active
+        and not old_ref.deleted
         and scan.end in {"clean", "torn", "in_progress"}
-        and tail_only
+        and findings_only_at_end
         and not scan.unreachable  # records after damage
         and not scan.layouts  # record formats of older releases
         and not cached.report.index  # findings about the offset index
         and cached.indexed == (files.index is not None)
         and (cached.aggregates or not files.aggregates)
-        and not before.gaps_allowed  # compacted
+        and not old_ref.gaps_allowed  # compacted
         and identity == (ref.topic, ref.partition, ref.base, ref.internal, ref.deleted)
     )
 
@@ -500,13 +511,13 @@ def is_scan_reusable(cached: CachedScan, files: SegmentFiles) -> bool:
     marker, and whether a broker is writing. This matters only if the segment had findings. A clean
     segment remains clean when a newer segment follows it.
     """
-    ref, before = files.ref, cached.files
+    ref, old_ref = files.ref, cached.files
     if cached.indexed != (files.index is not None) or (files.aggregates and not cached.aggregates):
         return False
-    if ref == before:
+    if ref == old_ref:
         return True
     scan = cached.report.scan
     is_clean = scan.end == "clean" and not scan.findings and not cached.report.index
     context = ("active", "in_use", "gaps_allowed", "following")
-    in_new_context = replace(before, **{name: getattr(ref, name) for name in context})
-    return is_clean and ref == in_new_context and (ref.gaps_allowed or not before.gaps_allowed)
+    in_new_context = replace(old_ref, **{name: getattr(ref, name) for name in context})
+    return is_clean and ref == in_new_context and (ref.gaps_allowed or not old_ref.gaps_allowed)

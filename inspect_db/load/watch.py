@@ -73,7 +73,7 @@ def _describe_finding(code: str, path: str, position: int | None) -> str:
     return f"{code} at {shown}" + ("" if position is None else f":{position}")
 
 
-def differences(before: State, after: State) -> Iterator[str]:
+def describe_changes(before: State, after: State) -> Iterator[str]:
     """Describe the differences between two states, line by line."""
     if before.verdict != after.verdict:
         yield f"verdict: {before.verdict} → {after.verdict}"
@@ -124,8 +124,9 @@ def watch(
                 if state is None:
                     count = sum(after.records.values())
                     print_line(f"verdict: {after.verdict}; {count:,} records")
-                for line in differences(state, after) if state is not None else ():
-                    print_line(line)
+                else:
+                    for line in describe_changes(state, after):
+                        print_line(line)
                 state = after
                 # If files changed during the build, build again even if nothing has changed since.
                 last_stamps = None if result.changed else stamps

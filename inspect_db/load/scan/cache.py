@@ -162,10 +162,10 @@ def encode_scan(cached: CachedScan) -> bytes | None:
     """Encode a scan. Return ``None`` if decoding the result would not restore the same report."""
     try:
         data = _ENCODER.encode(cached)
-        same = _SCAN_DECODER.decode(data).report == cached.report
+        round_trips = _SCAN_DECODER.decode(data).report == cached.report
     except (TypeError, ValueError, OverflowError):
         return None
-    return _pack(data) if same else None
+    return _pack(data) if round_trips else None
 
 
 def decode_scan(data: object) -> CachedScan:
@@ -256,7 +256,7 @@ class ScanResults:
         """The size of all segments of ``__consumer_offsets``."""
         return sum(files.ref.size for _, files, _ in self._by_path.values() if files.ref.internal)
 
-    def report(self, files: SegmentFiles) -> SegmentReport:
+    def get_report(self, files: SegmentFiles) -> SegmentReport:
         """The report of one segment."""
         _, _, report = self._by_path[files.ref.path]
         return report
@@ -265,9 +265,9 @@ class ScanResults:
         """The scan results of ``segments``. Reading their rows can raise :class:`CacheError`."""
         for files in segments:
             file_id, _, report = self._by_path[files.ref.path]
-            yield Scanned(report, self.rows(file_id, files.ref))
+            yield Scanned(report, self.read_batches(file_id, files.ref))
 
-    def rows(self, file_id: int, ref: SegmentRef, first: int = 0) -> Iterator[RowBatch]:
+    def read_batches(self, file_id: int, ref: SegmentRef, first: int = 0) -> Iterator[RowBatch]:
         """The batches of a segment from number ``first`` onwards. Raises :class:`CacheError`."""
         rows = self.connection.execute(
             "select data from _batches where file_id = ? and batch >= ? order by batch",
@@ -279,7 +279,7 @@ class ScanResults:
     def producer_runs(self, ref: SegmentRef) -> Iterator[ProducerRuns]:
         """The runs of producer sequences that a broker reads in a segment, batch by batch."""
         file_id, _, _ = self._by_path[ref.path]
-        return (batch.producers for batch in self.rows(file_id, ref))
+        return (batch.producers for batch in self.read_batches(file_id, ref))
 
     def scan_for_inventory(
         self, evidence: Evidence
@@ -302,7 +302,7 @@ class ScanResults:
             if not (same_file and (clean or _has_same_damage(report.scan, ref))):
                 return evidence.scan(ref, visit)
             if visit is not None:
-                for batch in self.rows(file_id, ref):
+                for batch in self.read_batches(file_id, ref):
                     visit(batch)
             return replace(report.scan, segment=ref)
 

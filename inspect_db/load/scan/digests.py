@@ -57,18 +57,18 @@ class Blocks:
 class BlockDigester:
     """Computes the digest of each block while a file is read."""
 
-    def __init__(self, *, whole: bool, known: Sequence[bytes] = ()) -> None:
-        """``known`` contains the digests of the first blocks, which need not be read again.
+    def __init__(self, *, whole: bool, known_digests: Sequence[bytes] = ()) -> None:
+        """``known_digests`` contains the digests of the first blocks, which need not be read again.
 
-        If ``whole`` is set, ``known`` is ignored, because all bytes must be read.
+        If ``whole`` is set, ``known_digests`` is ignored, because all bytes must be read.
         """
         self._block = hashlib.sha256()
         self._whole = hashlib.sha256() if whole else None
-        self._digests: list[bytes] = [] if whole else list(known)
+        self._digests: list[bytes] = [] if whole else list(known_digests)
         self.position = BLOCK_BYTES * len(self._digests)
 
     @property
-    def is_checksum(self) -> bool:
+    def hashes_whole_file(self) -> bool:
         """Is the SHA-256 of the whole file computed? Then reading a hole costs little more."""
         return self._whole is not None
 
@@ -102,7 +102,7 @@ class BlockDigester:
             self.update(_ZEROS[:part])
             length -= part
 
-    def so_far(self) -> tuple[bytes, ...]:
+    def prefix_digests(self) -> tuple[bytes, ...]:
         """The digests of all bytes up to ``position``. A later scan compares them with the file."""
         return (*self._digests, self._block.digest())
 
@@ -120,7 +120,7 @@ class DigestingDirectory(LogDirectory):
     # Whether to compute the SHA-256 of each whole file too.
     hashes: bool = False
     #: Digests of the bytes that the next scan skips, if it continues an earlier scan.
-    known: Sequence[bytes] = ()
+    known_digests: Sequence[bytes] = ()
     blocks: Blocks | None = None
 
     def scan(
@@ -138,11 +138,11 @@ class DigestingDirectory(LogDirectory):
         ``blocks`` is ``None`` if the segment could not be read completely.
         """
         self.blocks = None
-        known = self.known if resume_from is not None else ()
+        known_digests = self.known_digests if resume_from is not None else ()
         # The last known digest is that of an incomplete block, which is read again.
-        digester = BlockDigester(whole=self.hashes, known=known[:-1])
+        digester = BlockDigester(whole=self.hashes, known_digests=known_digests[:-1])
         prefix_matches = resume_from is None or self._hash_prefix(
-            segment.path, resume_from.end_position, digester, known
+            segment.path, resume_from.end_position, digester, known_digests
         )
 
         def hash_bytes(position: int, part: memoryview) -> None:
@@ -156,9 +156,8 @@ class DigestingDirectory(LogDirectory):
                 on_hole(position, length)
 
         # Without a hole callback, the scan delivers holes as ordinary bytes.
-        hole_callback = (
-            hash_hole if (on_bytes is None or on_hole is not None) and not self.hashes else None
-        )
+        caller_accepts_holes = on_bytes is None or on_hole is not None
+        hole_callback = hash_hole if caller_accepts_holes and not self.hashes else None
         scan = super().scan(
             segment,
             visit,
@@ -172,15 +171,16 @@ class DigestingDirectory(LogDirectory):
         return scan
 
     def _hash_prefix(
-        self, path: str, end: int, digester: BlockDigester, known: Sequence[bytes]
+        self, path: str, end: int, digester: BlockDigester, known_digests: Sequence[bytes]
     ) -> bool:
         """Compute the digests of the bytes before the start of a scan.
 
-        Return whether the digests match ``known``.
+        Return whether the digests match ``known_digests``.
         """
         try:
             with self.open(path) as source:
-                return digest_up_to(source, end, digester) and digester.so_far() == tuple(known)
+                was_read = digest_up_to(source, end, digester)
+                return was_read and digester.prefix_digests() == tuple(known_digests)
         except OSError:
             return False
 
@@ -190,11 +190,11 @@ def digest_up_to(source: EvidenceFile, end: int, digester: BlockDigester) -> boo
 
     Raises ``OSError``.
     """
-    # Both methods find the end of a hole. ``copied_from`` skips holes only in the kinds of file
+    # Both methods find the end of a hole. The first skips holes only in the kinds of file
     # that may have them.
-    data_from = source.copied_from if digester.is_checksum else source.data_from
+    skip_hole = source.copied_from if digester.hashes_whole_file else source.data_from
     while digester.position < end:
-        hole = min(data_from(digester.position), end) - digester.position
+        hole = min(skip_hole(digester.position), end) - digester.position
         if hole:
             digester.zeros(hole)
             continue

@@ -5,7 +5,7 @@ processes scan from the last to the first, and write to separate files (*shards*
 are scanned, the main process copies the shards to the database, in the order of the segments. So
 new rows are always at the end of ``_record_rows``.
 
-An *item* is the task of scanning one segment. ``RecordHeaders`` assigns IDs to the field values
+``RecordHeaders`` assigns IDs to the field values
 that many records share; each process uses other IDs.
 """
 
@@ -42,53 +42,57 @@ MIN_PARALLEL_BYTES: Final = 64 << 20
 #: Each worker gets segments in advance until their total size reaches this number of bytes. So it
 #: does not have to wait for the next segment.
 _QUEUED_BYTES: Final = 8 << 20
-_QUEUED_ITEMS: Final = 32
+_QUEUED_TASKS: Final = 32
 
 
-def count_scan_processes(options: BuildOptions, items: Sequence[ScanTask]) -> int:
+def count_scan_processes(options: BuildOptions, tasks: Sequence[ScanTask]) -> int:
     """The number of processes that scan, including this one."""
     if options.jobs is not None:
-        return max(1, min(options.jobs, len(items)))
-    enough = sum(item.bytes for item in items) >= MIN_PARALLEL_BYTES
-    return min(2, count_cores(), len(items)) if enough and items else 1
+        return max(1, min(options.jobs, len(tasks)))
+    has_enough_data = sum(task.bytes for task in tasks) >= MIN_PARALLEL_BYTES
+    return min(2, count_cores(), len(tasks)) if has_enough_data and tasks else 1
 
 
 def scan_in_process(
     connection: apsw.Connection,
     evidence: DigestingDirectory,
     options: BuildOptions,
-    items: Sequence[ScanTask],
+    tasks: Sequence[ScanTask],
     on_progress: Callable[[int], None],
 ) -> Iterator[ScanResult]:
     """Scan in this process, and write directly to the database."""
     headers = RecordHeaders()
     headers.load_existing(connection)
     loader = SegmentLoader(connection, evidence, options, headers, on_progress)
-    for item in items:
-        yield loader.load(item)
+    for task in tasks:
+        yield loader.load(task)
 
 
 def scan_in_parallel(
     connection: apsw.Connection,
     evidence: DigestingDirectory,
-    shards: str,
+    shard_prefix: str,
     options: BuildOptions,
-    items: Sequence[ScanTask],
+    tasks: Sequence[ScanTask],
     jobs: int,
     on_progress: Callable[[int], None],
 ) -> Iterator[ScanResult]:
     """Scan in ``jobs`` processes, including this one, or in as many as the system allows.
 
-    There must be no open transaction. ``shards`` is the prefix of the path of each shard. Raises
-    :class:`BuildError` if a worker exits unexpectedly. If a worker reports an error, that error is
-    raised.
+    There must be no open transaction. Raises :class:`BuildError` if a worker exits unexpectedly. If
+    a worker reports an error, that error is raised.
     """
     headers = RecordHeaders(step=jobs)
     headers.load_existing(connection)
     handles = evidence.handles()
     setups = [
         WorkerSetup(
-            evidence.location, f"{shards}-{index}", options, headers.next + index, jobs, handles
+            log_dir=evidence.location,
+            shard_prefix=f"{shard_prefix}-{index}",
+            options=options,
+            first_header_id=headers.next_id + index,
+            header_id_step=jobs,
+            handles=handles,
         )
         for index in range(1, jobs)
     ]
@@ -100,7 +104,7 @@ def scan_in_parallel(
                 stack.callback(worker.end)
                 worker.send(setup)
         loader = SegmentLoader(connection, evidence, options, headers)
-        yield from _Pool(loader, workers, items, on_progress).run()
+        yield from _Pool(loader, workers, tasks, on_progress).run()
 
 
 class _Pool:
@@ -110,62 +114,61 @@ class _Pool:
         self,
         loader: SegmentLoader,
         workers: list[Child],
-        items: Sequence[ScanTask],
+        tasks: Sequence[ScanTask],
         on_progress: Callable[[int], None],
     ) -> None:
         self.loader = loader
         self.connection = loader.connection
-        #: For each worker, the items that it has not finished.
-        self.workers: dict[Child, deque[int]] = {worker: deque() for worker in workers}
-        self.items = items
+        #: For each worker, the indexes of the tasks that it has not finished.
+        self.tasks_by_worker: dict[Child, deque[int]] = {worker: deque() for worker in workers}
+        self.tasks = tasks
         self.on_progress = on_progress
-        #: This process scans the items before ``_front``. Workers scan the items from ``_back``
-        #: onwards.
-        self._front, self._back = 0, len(items)
-        # The finished shards and the results from the workers, by the index of their item.
+        #: This process scans the tasks before ``_front``, and workers those from ``_back`` onwards.
+        self._front, self._back = 0, len(tasks)
+        # The finished shards and the results from the workers, by the index of their task.
         self._shards: dict[int, list[str]] = {}
         self._done: dict[int, ScanResult] = {}
         loader.on_progress = self._on_own_progress
 
     def run(self) -> Iterator[ScanResult]:
         """Scan all segments. Yield the result of each when its rows are in the database."""
-        for worker in self.workers:
-            self._assign_items(worker)
+        for worker in self.tasks_by_worker:
+            self._assign_tasks(worker)
         while self._front < self._back:
-            item = self.items[self._front]
+            task = self.tasks[self._front]
             self._front += 1
             self.connection.execute("begin")
-            scanned = self.loader.load(item)
+            scanned = self.loader.load(task)
             self.connection.execute("commit")
             yield scanned
-        for index in range(self._back, len(self.items)):
+        for index in range(self._back, len(self.tasks)):
             while index not in self._done:
-                self._receive_messages(None)
+                self._receive_messages(timeout=None)
             for path in self._shards.pop(index, ()):
                 self._merge_shard(path)
             yield self._done.pop(index)
 
-    def _assign_items(self, worker: Child) -> None:
-        assigned = self.workers[worker]
+    def _assign_tasks(self, worker: Child) -> None:
+        assigned = self.tasks_by_worker[worker]
         while (
             self._front < self._back
-            and len(assigned) < _QUEUED_ITEMS
-            and sum(self.items[index].bytes for index in assigned) < _QUEUED_BYTES
+            and len(assigned) < _QUEUED_TASKS
+            and sum(self.tasks[index].bytes for index in assigned) < _QUEUED_BYTES
         ):
             self._back -= 1
             assigned.append(self._back)
-            worker.send(self.items[self._back])
+            worker.send(self.tasks[self._back])
 
     def _on_own_progress(self, size: int) -> None:
         self.on_progress(size)
-        self._receive_messages(0)
+        self._receive_messages(timeout=0)
 
     def _receive_messages(self, timeout: float | None) -> None:
         """Read one message from each worker that has sent one.
 
         If ``timeout`` is ``None``, wait until there is a message.
         """
-        for worker in wait_for_messages(self.workers, timeout):
+        for worker in wait_for_messages(self.tasks_by_worker, timeout):
             try:
                 message = worker.receive()
             except EOFError as error:
@@ -175,11 +178,11 @@ class _Pool:
             if isinstance(message, BytesScanned):
                 self.on_progress(message.bytes)
             elif isinstance(message, ShardReady):
-                # A worker scans its items in order, so the shard belongs to its first one.
-                self._shards.setdefault(self.workers[worker][0], []).append(message.path)
+                # A worker runs its tasks in order, so the shard belongs to its first one.
+                self._shards.setdefault(self.tasks_by_worker[worker][0], []).append(message.path)
             elif isinstance(message, ScanDone):
-                self._done[self.workers[worker].popleft()] = message.scanned
-                self._assign_items(worker)
+                self._done[self.tasks_by_worker[worker].popleft()] = message.scanned
+                self._assign_tasks(worker)
             else:
                 _raise_worker_error(message)
 

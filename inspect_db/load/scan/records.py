@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from cursus.formats.segment.columns import ExtendedColumns, RecordColumns
 from cursus.formats.segment.text_column import Int64s, TextColumn, UInt64s
 from cursus.replay.interfaces import SegmentRef
-from inspect_db.load.bulk import Column, insert_lists, store_unsigned
+from inspect_db.load.bulk import Column, insert_lists, to_sql_unsigned
 from inspect_db.values import SqlName, name, name_or_none
 
 #: Maximum number of combinations in memory. If there are more, some are written twice.
@@ -48,7 +48,13 @@ _NUMBER_COLUMNS: Final = {
 }
 _TEXTS: Final = tuple(_TEXT_COLUMNS.values())
 _NUMBERS: Final = tuple(_NUMBER_COLUMNS.values())
-_HEADER: Final = ("named_topic", "named_partition", *_TEXT_COLUMNS, *_NUMBER_COLUMNS, "shared_key")
+_HEADER_COLUMNS: Final = (
+    "named_topic",
+    "named_partition",
+    *_TEXT_COLUMNS,
+    *_NUMBER_COLUMNS,
+    "shared_key",
+)
 _INSERT: Final = "insert or ignore"
 #: A code for the value of each row, and the number of different codes.
 _Codes = tuple[NDArray[np.int64], int]
@@ -71,7 +77,7 @@ class RecordHeaders:
         highest = connection.execute("select coalesce(max(header_id), 0) from _record_headers").get
         self._next = max(self._next, highest + 1)
         for row in connection.execute(
-            f"select header_id, {', '.join(_HEADER)} from _record_headers "
+            f"select header_id, {', '.join(_HEADER_COLUMNS)} from _record_headers "
             "where header_id > ? and transactional_id is null",
             (highest - MAX_HEADERS,),
         ):
@@ -79,30 +85,34 @@ class RecordHeaders:
             self._ids[tuple(header)] = int(str(header_id))
 
     @property
-    def next(self) -> int:
+    def next_id(self) -> int:
         """The next free ID."""
         return self._next
 
     def assign(self, connection: apsw.Connection, headers: Iterable[tuple[Any, ...]]) -> list[int]:
         """The ID of each combination. New combinations are written to the database."""
-        known, ids, new = self._ids, [], []
+        id_by_header = self._ids
+        ids = []
+        new_rows = []
         for header in headers:
-            header_id = known.get(header)
+            header_id = id_by_header.get(header)
             if header_id is None:
-                if len(known) >= MAX_HEADERS:
-                    known.clear()
-                header_id = known[header] = self._next
+                if len(id_by_header) >= MAX_HEADERS:
+                    id_by_header.clear()
+                header_id = id_by_header[header] = self._next
                 self._next += self._step
-                new.append((header_id, *header))
+                new_rows.append((header_id, *header))
             ids.append(header_id)
-        if new:
+        if new_rows:
             # Turn the new rows into columns. A column with only one value becomes a scalar.
-            lists = zip(("header_id", *_HEADER), map(list, zip(*new, strict=True)), strict=True)
+            lists = zip(
+                ("header_id", *_HEADER_COLUMNS), map(list, zip(*new_rows, strict=True)), strict=True
+            )
             columns: dict[str, Column] = {
-                column: values[0] if values.count(values[0]) == len(new) else values
+                column: values[0] if values.count(values[0]) == len(new_rows) else values
                 for column, values in lists
             }
-            insert_lists(connection, "_record_headers", len(new), columns)
+            insert_lists(connection, "_record_headers", len(new_rows), columns)
         return ids
 
 
@@ -120,7 +130,7 @@ def insert_rows(
     count = len(columns)
     if not count:
         return
-    keys = _shared_keys(columns) if segment.internal else None
+    keys = _find_shared_keys(columns) if segment.internal else None
     insert_lists(
         connection,
         "_record_rows",
@@ -130,13 +140,13 @@ def insert_rows(
             "position": columns.position.tolist(),
             "length": _scalar_or_list(columns.length),
             "header_id": _assign_header_ids(connection, headers, segment, columns, keys),
-            "record_offset": None if estimated else store_unsigned(columns.offset),
+            "record_offset": None if estimated else to_sql_unsigned(columns.offset),
             "sequence": _unsigned_or_none(columns.sequence),
             "aggregate_version": _unsigned_or_none(columns.aggregate_version),
-            "key": _store_names(columns.key) if keys is None else None,
-            "metadata": _store_names(columns.metadata),
+            "key": _encode_names(columns.key) if keys is None else None,
+            "metadata": _encode_names(columns.metadata),
             "payload_bytes": _scalar_or_list(columns.payload.length),
-            "payload": _store_payloads(columns.payload, payload_bytes) if payload_bytes else None,
+            "payload": _encode_payloads(columns.payload, payload_bytes) if payload_bytes else None,
         },
         _INSERT,
     )
@@ -156,8 +166,8 @@ def _insert_later_fields(
         "generation": _scalar_or_list(later.generation),
         "leader_epoch": [None if epoch < 0 else epoch for epoch in later.leader_epoch.tolist()],
         "append_time_ms": _unsigned_or_none(later.append_time_ms.astype(np.uint64)),
-        "event_id": _store_names(later.event_id),
-        "payload_digest": _store_names(later.payload_digest),
+        "event_id": _encode_names(later.event_id),
+        "payload_digest": _encode_names(later.payload_digest),
     }
     insert_lists(connection, "_later_records", len(later), values, _INSERT)
 
@@ -176,13 +186,13 @@ def _unsigned_or_none(values: UInt64s) -> Column:
     zeros = values == 0
     if bool(zeros.all()):
         return None
-    stored = store_unsigned(values)
+    stored = to_sql_unsigned(values)
     for index in np.flatnonzero(zeros).tolist():
         stored[index] = None
     return stored
 
 
-def _store_names(column: TextColumn) -> Column:
+def _encode_names(column: TextColumn) -> Column:
     """Convert names to their stored form. Empty names become null."""
     present = column.present
     if not present.any():
@@ -200,7 +210,7 @@ def _store_names(column: TextColumn) -> Column:
     return stored
 
 
-def _store_payloads(column: TextColumn, max_bytes: int) -> list[Any]:
+def _encode_payloads(column: TextColumn, max_bytes: int) -> list[Any]:
     """The beginning of each payload, as text if possible.
 
     ``max_bytes`` is the maximum number of bytes. An incomplete character at the end is omitted.
@@ -212,15 +222,15 @@ def _store_payloads(column: TextColumn, max_bytes: int) -> list[Any]:
             return texts
     except UnicodeDecodeError:
         pass
-    return list(map(store_truncated_payload, values, column.length.tolist()))
+    return list(map(to_sql_truncated_payload, values, column.length.tolist()))
 
 
-def store_truncated_payload(start: bytes, length: int) -> SqlName:
+def to_sql_truncated_payload(start: bytes, length: int) -> SqlName:
     """The stored form of the ``start`` of a payload that has ``length`` bytes."""
-    return name(_whole_characters(start) if length > len(start) else start)
+    return name(_strip_partial_character(start) if length > len(start) else start)
 
 
-def _whole_characters(data: bytes) -> bytes:
+def _strip_partial_character(data: bytes) -> bytes:
     """``data`` without an incomplete character at its end."""
     try:
         data.decode()
@@ -233,7 +243,7 @@ def _whole_characters(data: bytes) -> bytes:
 # -- headers -------------------------------------------------------------------------------
 
 
-def _shared_keys(columns: RecordColumns) -> _Codes | None:
+def _find_shared_keys(columns: RecordColumns) -> _Codes | None:
     """The codes of the keys, if so few keys occur that they belong in the headers.
 
     The key of an offset snapshot is four times as long as the rest of its row.
@@ -250,7 +260,10 @@ def _assign_header_ids(
     keys: _Codes | None,
 ) -> Column:
     """Return the header ID of each record, and store the headers that are new."""
-    codes, rows = _number_combinations([*_field_codes(columns), *([keys] if keys else [])])
+    field_codes = list(_field_codes(columns))
+    if keys:
+        field_codes.append(keys)
+    codes, rows = _number_combinations(field_codes)
     examples = columns.rows(np.array(rows))
     ids = headers.assign(connection, _header_values(examples, segment, with_keys=keys is not None))
     if codes is None:
@@ -303,24 +316,24 @@ def _field_codes(columns: RecordColumns) -> Iterator[_Codes]:
 def _header_values(
     columns: RecordColumns, segment: SegmentRef, *, with_keys: bool
 ) -> Iterator[tuple[Any, ...]]:
-    """The values of each row for the columns in :data:`_HEADER`.
+    """The values of each row for the columns in :data:`_HEADER_COLUMNS`.
 
     The topic and the partition are null unless they differ from those of the segment.
     """
     return zip(
-        _repeated_names(columns.topic, segment.topic.encode("utf-8", "surrogateescape")),
+        _encode_repeated_names(columns.topic, segment.topic.encode("utf-8", "surrogateescape")),
         [
             None if partition == segment.partition else partition
             for partition in columns.partition.tolist()
         ],
-        *(_repeated_names(columns.text(field)) for field in _TEXTS),
+        *(_encode_repeated_names(columns.text(field)) for field in _TEXTS),
         *(getattr(columns, field).tolist() for field in _NUMBERS),
-        _repeated_names(columns.key) if with_keys else [None] * len(columns),
+        _encode_repeated_names(columns.key) if with_keys else [None] * len(columns),
         strict=True,
     )
 
 
-def _repeated_names(column: TextColumn, omitted: bytes = b"") -> list[SqlName | None]:
+def _encode_repeated_names(column: TextColumn, omitted: bytes = b"") -> list[SqlName | None]:
     """Convert each distinct name to its stored form only once. ``omitted`` becomes null."""
     values, codes = column.distinct()
     stored = [None if value == omitted else name_or_none(value) for value in values]

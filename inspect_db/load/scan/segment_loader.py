@@ -39,14 +39,14 @@ MAX_LARGEST_RECORDS: Final = 100
 class ResumePoint:
     """The state from which the scan of a segment continues after the segment has grown.
 
-    ``known`` has the digests of all bytes that the scan skips (``BlockDigester.so_far``). These
-    bytes are the same as in the earlier scan.
+    ``known_digests`` has the digests of all bytes that the scan skips. These bytes are the same as
+    in the earlier scan.
 
     ``batches`` is the number of rows that the segment already has in ``_batches``.
     """
 
     scan: SegmentScan
-    known: tuple[bytes, ...]
+    known_digests: tuple[bytes, ...]
     summary: Summary
     batches: int
 
@@ -71,7 +71,7 @@ class ScanTask:
 class ScanResult:
     """The result of a scan. ``blocks`` is ``None`` if the segment was not read completely."""
 
-    item: ScanTask
+    task: ScanTask
     report: SegmentReport
     summary: Summary
     blocks: Blocks | None
@@ -80,8 +80,8 @@ class ScanResult:
 class _Summariser:
     """Computes the summary of one segment."""
 
-    def __init__(self, item: ScanTask) -> None:
-        previous = item.resume.summary if item.resume is not None else None
+    def __init__(self, task: ScanTask) -> None:
+        previous = task.resume.summary if task.resume is not None else None
         self._runs = RunCollector(previous.runs if previous else None)
         self._summary = (
             msgspec.structs.replace(previous) if previous else Summary(self._runs.runs())
@@ -89,7 +89,7 @@ class _Summariser:
         self._summary.largest = list(self._summary.largest)
         self._summary.unreachable_sequences = list(self._summary.unreachable_sequences)
         # Compaction causes gaps between sequences, so compacted segments are omitted.
-        self._with_sequences = not (item.files.ref.gaps_allowed or item.files.ref.deleted)
+        self._with_sequences = not (task.files.ref.gaps_allowed or task.files.ref.deleted)
 
     def add_batch(self, batch: RecordBatch, columns: RecordColumns) -> None:
         """Add the records of a batch."""
@@ -129,7 +129,7 @@ class _Summariser:
             columns.payload.length,
         )
         largest += map(LargeRecord, *(column[rows].tolist() for column in fields))
-        largest.sort(key=lambda item: (-item.length, item.position))
+        largest.sort(key=lambda record: (-record.length, record.position))
         del largest[MAX_LARGEST_RECORDS:]
 
 
@@ -146,33 +146,34 @@ class SegmentLoader:
     options: BuildOptions
     headers: RecordHeaders
     on_progress: Callable[[int], None] | None = None
-    _batches: int = 0
+    _next_batch_number: int = 0
 
-    def load(self, item: ScanTask) -> ScanResult:
+    def load(self, task: ScanTask) -> ScanResult:
         """Scan one segment."""
-        summary, resume = _Summariser(item), item.resume
-        self._batches = resume.batches if resume is not None else 0
+        summariser = _Summariser(task)
+        resume = task.resume
+        self._next_batch_number = resume.batches if resume is not None else 0
         if resume is not None:
-            self.evidence.known = resume.known
+            self.evidence.known_digests = resume.known_digests
         report = scan_segment(
             self.evidence,
-            item.files,
-            lambda batch: self._store_batch(item, batch, summary),
+            task.files,
+            lambda batch: self._store_batch(task, batch, summariser),
             resume.scan if resume is not None else None,
         )
-        return ScanResult(item, report, summary.close(), self.evidence.blocks)
+        return ScanResult(task, report, summariser.close(), self.evidence.blocks)
 
-    def _store_batch(self, item: ScanTask, batch: RecordBatch, summary: _Summariser) -> None:
+    def _store_batch(self, task: ScanTask, batch: RecordBatch, summariser: _Summariser) -> None:
         if not len(batch):
             return
         columns, options = batch.columns(), self.options
-        replay_data = batch.to_rows(aggregates=item.files.aggregates)
-        summary.add_batch(batch, columns)
+        replay_data = batch.to_rows(aggregates=task.files.aggregates)
+        summariser.add_batch(batch, columns)
         if options.records == "all" or (options.records == "internal" and batch.segment.internal):
             insert_rows(
                 self.connection,
                 self.headers,
-                item.file_id,
+                task.file_id,
                 batch.segment,
                 columns,
                 options.payload_bytes,
@@ -181,8 +182,8 @@ class SegmentLoader:
         if not replay_data.is_empty:
             self.connection.execute(
                 "insert into _batches (file_id, batch, data) values (?, ?, ?)",
-                (item.file_id, self._batches, encode_rows(replay_data)),
+                (task.file_id, self._next_batch_number, encode_rows(replay_data)),
             )
-            self._batches += 1
+            self._next_batch_number += 1
         if self.on_progress is not None:
             self.on_progress(int(columns.length.sum()))

@@ -36,16 +36,14 @@ TABLES: Final = ("_record_headers", "_record_rows", "_later_records", "_batches"
 class WorkerSetup:
     """The first message to a worker.
 
-    ``shards`` is the prefix of the path of each shard. The worker assigns the record header IDs
-    ``first_header``, ``first_header + step`` and so on. ``handles`` has the paths through which a
-    worker can open the files that the parent keeps open.
+    ``handles`` has the paths through which a worker can open the files that the parent keeps open.
     """
 
     log_dir: Location
-    shards: str
+    shard_prefix: str
     options: BuildOptions
-    first_header: int
-    step: int
+    first_header_id: int
+    header_id_step: int
     handles: dict[str, str]
 
 
@@ -87,14 +85,14 @@ class _Worker:
     def __init__(self, setup: WorkerSetup, parent: Channel) -> None:
         self.setup = setup
         self.parent = parent
-        self.headers = RecordHeaders(setup.first_header, setup.step)
+        self.headers = RecordHeaders(setup.first_header_id, setup.header_id_step)
         self._shard_count = 0
         self._shard_bytes = 0
         self._path = ""
 
-    def scan(self, item: ScanTask) -> None:
+    def scan(self, task: ScanTask) -> None:
         """Scan one segment, and send its progress, its shards and its result to the parent."""
-        entries = [item.entry, *([item.files.index] if item.files.index is not None else [])]
+        entries = [task.entry, *([task.files.index] if task.files.index is not None else [])]
         options = self.setup.options
         with DigestingDirectory.at(self.setup.log_dir, walk=False) as evidence:
             # Use the parent's directory entries, so that a file that was replaced since is
@@ -112,7 +110,7 @@ class _Worker:
 
             loader.on_progress = on_progress
             try:
-                scanned = loader.load(item)
+                scanned = loader.load(task)
                 self._send_shard(loader.connection)
             finally:
                 loader.connection.close()
@@ -121,7 +119,7 @@ class _Worker:
     def _new_shard(self) -> apsw.Connection:
         self._shard_count += 1
         self._shard_bytes = 0
-        self._path = f"{self.setup.shards}-{self._shard_count}"
+        self._path = f"{self.setup.shard_prefix}-{self._shard_count}"
         os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
         connection = open_for_writing(self._path)
         for statement in _shard_tables():

@@ -1,8 +1,8 @@
 """Store the assessment of a directory: its incidents, their impact and the recovery steps.
 
-:mod:`inspect_db.load.pipeline` calls :func:`assess` in each build. An assessment can read logs
-again, so an update repeats it only if its *basis* has changed. That is a digest of what the
-assessment depends on. :mod:`inspect_db.load.update` has already compared the version of the
+:mod:`inspect_db.load.pipeline` calls :func:`update_assessment` in each build. An assessment can
+read logs again, so an update repeats it only if its *basis* has changed. That is a digest of what
+the assessment depends on. :mod:`inspect_db.load.update` has already compared the version of the
 program, the path of the directory, the options and the configuration.
 
 The *plan* is the result of the startup check. An *orphan* is a topic directory that the manifest
@@ -35,20 +35,25 @@ TABLES: Final = (*Assessment.__struct_fields__, "orphan_contents", "_assessed")
 _UNCOUNTED: Final = (Impact(measure="possibly_missing", records=None, precision="unknown"),)
 
 
-def assess(writer: Writer, evidence: LogDirectory, plan: Plan, config: StartupConfig) -> None:
+def update_assessment(
+    writer: Writer, evidence: LogDirectory, plan: Plan, config: StartupConfig
+) -> None:
     """Bring :data:`TABLES` up to date. The tables ``files`` and ``topics`` must be loaded."""
     connection = writer.connection
     # Taken first, so that a change during the assessment is noticed by the next update.
-    facts = hashlib.sha256()
+    inputs_digest = hashlib.sha256()
     for fact in (*_file_facts(connection, evidence), *_plan_facts(plan), *_host_facts(evidence)):
-        facts.update(ascii(fact).encode())
+        inputs_digest.update(ascii(fact).encode())
 
-    def basis() -> bytes:
-        # Without the renames, the directory has another plan, in which the time may matter.
-        renamed = connection.execute("select 1 from incidents where kind = 'renamed'").fetchall()
-        return facts.digest() + (b"%d" % plan.as_of if renamed else b"")
+    def compute_basis() -> bytes:
+        # Renamed files are assessed by a second startup check under their original names. Its
+        # findings are not in the digest, and may depend on the startup time.
+        has_renames = connection.execute(
+            "select 1 from incidents where kind = 'renamed'"
+        ).fetchall()
+        return inputs_digest.digest() + (b"%d" % plan.as_of if has_renames else b"")
 
-    if connection.execute("select basis from _assessed").fetchall() == [(basis(),)]:
+    if connection.execute("select basis from _assessed").fetchall() == [(compute_basis(),)]:
         return
     for table in TABLES:
         connection.execute(f"delete from {table}")
@@ -57,7 +62,7 @@ def assess(writer: Writer, evidence: LogDirectory, plan: Plan, config: StartupCo
     orphans_compared = load_orphans(writer, evidence, plan)
     # Without an incident, the assessment costs nothing.
     if orphans_compared and result.incidents and result.impact != _UNCOUNTED:
-        connection.execute("insert into _assessed values (?)", (basis(),))
+        connection.execute("insert into _assessed values (?)", (compute_basis(),))
 
 
 def _file_facts(connection: apsw.Connection, evidence: LogDirectory) -> Iterator[object]:

@@ -9,8 +9,8 @@ Unlike the startup check, a summary covers every snapshot outside deleted segmen
 rejects or ignores it.
 
 A *loss* is a committed offset that a lower commit or a new epoch has replaced. A *tombstone* is the
-record that deletes a group. ``located`` is a run together with its position in the log, and a run
-has the offsets of its ``first`` and ``last`` snapshot and their times, ``began`` and ``ended``.
+record that deletes a group. A run has the offsets of its ``first`` and ``last`` snapshot and their
+times, ``began`` and ``ended``.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Registration(NamedTuple):
     """The epoch in which a group was last registered, and whether no tombstone has ended it."""
 
     epoch: int
-    current: bool
+    is_live: bool
 
 
 #: A partition, its old commit and its new one.
@@ -68,69 +68,70 @@ class Summaries:
     losses: dict[tuple[str, str], list[Loss]] = field(default_factory=dict)
 
 
-def summarise_commits(snapshots: Snapshots, registered: dict[str, Registration]) -> Summaries:
-    """Count the commits, and find disputed revisions and lost offsets.
-
-    ``registered`` has the last registration of each group.
-    """
+def summarise_commits(
+    snapshots: Snapshots, last_registrations: dict[str, Registration]
+) -> Summaries:
+    """Count the commits, and find disputed revisions and lost offsets."""
     summaries = Summaries()
-    for group_and_topic, history_keys in groupby(
-        sorted(snapshots.histories), key=lambda name: name[:2]
+    for (group, topic), history_keys in groupby(
+        sorted(snapshots.histories), key=lambda key: key[:2]
     ):
-        runs = (run for name in history_keys for run in _count_runs(snapshots, name, summaries))
-        losses = list(
-            _find_losses(runs, registered.get(group_and_topic[0], Registration(0, False)))
+        runs = (
+            run for key in history_keys for run in _iter_and_count_runs(snapshots, key, summaries)
         )
-        if losses and group_and_topic not in summaries.disputed_topics:
-            summaries.losses[group_and_topic] = losses
+        registration = last_registrations.get(group, Registration(epoch=0, is_live=False))
+        losses = list(_find_losses(runs, registration))
+        if losses and (group, topic) not in summaries.disputed_topics:
+            summaries.losses[group, topic] = losses
     return summaries
 
 
-def _count_runs(snapshots: Snapshots, name: HistoryKey, summaries: Summaries) -> Iterator[Run]:
+def _iter_and_count_runs(
+    snapshots: Snapshots, history_key: HistoryKey, summaries: Summaries
+) -> Iterator[Run]:
     """Yield the runs of a history in revision order, and add them to ``summaries``."""
     commits = Commits()
-    for duplicates in snapshots.histories[name].by_revision(
-        lambda located: located.state != "deleted"
+    for duplicates in snapshots.histories[history_key].by_revision(
+        lambda stored_run: stored_run.state != "deleted"
     ):
         first = duplicates[0].run
         commits.count += first.count
-        if not all(same_offsets(first, located.run) for located in duplicates[1:]):
+        if not all(same_offsets(first, stored_run.run) for stored_run in duplicates[1:]):
             commits.disputed = True
-            summaries.disputed += (located.order for located in duplicates)
-            summaries.disputed_topics.add(name[:2])
-        for located in duplicates:
-            ended = located.run.ended
+            summaries.disputed += (stored_run.order for stored_run in duplicates)
+            summaries.disputed_topics.add(history_key[:2])
+        for stored_run in duplicates:
+            ended = stored_run.run.ended
             commits.last = ended if commits.last is None else max(commits.last, ended)
-            yield located.run
+            yield stored_run.run
     if commits.count:
-        summaries.commits[name] = commits
+        summaries.commits[history_key] = commits
 
 
-def _find_losses(runs: Iterator[Run], registered: Registration) -> Iterator[Loss]:
+def _find_losses(runs: Iterator[Run], registration: Registration) -> Iterator[Loss]:
     """Find the committed offsets that a lower commit or a new epoch has replaced.
 
     A new epoch begins without offsets, however high its first commit is. If the group has not
-    committed an offset for the partition since ``registered``, the new offset is missing.
+    committed an offset for the partition since ``registration``, the new offset is missing.
     """
-    last: dict[int, Commit] = {}
+    last_commits: dict[int, Commit] = {}
     previous: Run | None = None
     for run in runs:
         if previous is not None and not _continues(previous, run):
-            last.update(_last_commits(previous))
+            last_commits.update(_last_commits(previous))
             for partition, offset in zip(run.partitions, run.first, strict=True):
-                before = last.get(partition)
-                if (
-                    before
-                    and before.offset
-                    and (offset < before.offset or run.epoch > before.epoch)
-                ):
-                    yield partition, before, Commit(run.epoch, offset, run.began)
+                old_commit = last_commits.get(partition)
+                if old_commit is None or not old_commit.offset:
+                    continue  # there was no progress to lose
+                if offset < old_commit.offset or run.epoch > old_commit.epoch:
+                    yield partition, old_commit, Commit(run.epoch, offset, run.began)
         previous = run
-    if previous is not None and (last or registered.epoch > previous.epoch):
-        last.update(_last_commits(previous))
-    for partition, before in last.items():
-        if registered.epoch > before.epoch and (before.offset or registered.current):
-            yield partition, before, Commit(registered.epoch, None, None)
+    # Also report the partitions that have no commit since the last registration.
+    if previous is not None and (last_commits or registration.epoch > previous.epoch):
+        last_commits.update(_last_commits(previous))
+    for partition, old_commit in last_commits.items():
+        if registration.epoch > old_commit.epoch and (old_commit.offset or registration.is_live):
+            yield partition, old_commit, Commit(registration.epoch, offset=None, committed_at=None)
 
 
 def _continues(previous: Run, run: Run) -> bool:

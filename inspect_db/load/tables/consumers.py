@@ -37,7 +37,7 @@ from inspect_db.load.tables.commit_history import (
 )
 from inspect_db.load.tables.later_consumers import load_later
 from inspect_db.load.tables.logs import LogOffsets
-from inspect_db.load.tables.snapshots import content_digest, store_history_key
+from inspect_db.load.tables.snapshots import content_digest, to_sql_history_key
 from inspect_db.load.writer import Row, Writer
 from inspect_db.offsets.partition_offsets import NO_LOG, PartitionOffsets, ReadablePrefix
 
@@ -52,7 +52,7 @@ def replay_all(
     If there are no such records, the result is ``broker_result``.
     """
     partitions = [item for item in survey.partitions if item.internal]
-    reports = [segments.report(files) for item in partitions for files in item.segments]
+    reports = [segments.get_report(files) for item in partitions for files in item.segments]
     if all(item.live for item in partitions) and not any(r.scan.unreachable for r in reports):
         return broker_result
     replay = LaterReplay(max((item.partition for item in partitions), default=0) + 1)
@@ -68,27 +68,29 @@ def replay_all(
 
 @dataclass(frozen=True, slots=True)
 class _LifecycleRecord:
-    """A decoded registration or tombstone. ``content`` is its digest."""
+    """A decoded registration or tombstone."""
 
     row: ConsumerRow
     record: ConsumerRecord
     state: str
-    content: int
+    digest: int
 
 
 def load_consumers(
     writer: Writer,
     result: ConsumerResult,
     logs: LogOffsets,
-    doubts: Mapping[str, str] = MappingProxyType({}),
+    unverified_reasons: Mapping[str, str] = MappingProxyType({}),
 ) -> None:
     """Write the result of the replay, and the records that are not snapshots.
 
-    ``doubts`` says, by group, why its offsets are unverified.
+    ``unverified_reasons`` says, by group, why its offsets are unverified.
     """
     # ``others`` are the records that are not snapshots.
     lifecycle_records = [
-        _LifecycleRecord(row, row.decoded, _record_state(row, logs.reached), _digest(row.decoded))
+        _LifecycleRecord(
+            row, row.decoded, _record_state(row, logs.readable_prefixes), _digest(row.decoded)
+        )
         for row in result.others
         if row.decoded is not None
     ]
@@ -96,10 +98,10 @@ def load_consumers(
     summaries = summarise_commits(result.snapshots, _last_registrations(on_disk))
     _load_recovery(writer, result)
     _load_dispositions(writer, result.snapshots, summaries)
-    rows = (_consumer_row(row, _record_state(row, logs.reached)) for row in result.others)
+    rows = (_consumer_row(row, _record_state(row, logs.readable_prefixes)) for row in result.others)
     writer.insert("consumer_records", rows)
     if isinstance(result, LaterResult):
-        load_later(writer, result.later, lambda row: _record_state(row, logs.reached))
+        load_later(writer, result.later, lambda row: _record_state(row, logs.readable_prefixes))
     writer.insert("lifecycle_records", map(_lifecycle_row, lifecycle_records))
     writer.insert(
         "initial_offsets", (row for item in lifecycle_records for row in _initial_offset_rows(item))
@@ -112,20 +114,23 @@ def load_consumers(
         ),
     )
     disputed = summaries.disputed_topics
-    _load_groups(writer, result, {group for group, _ in disputed}, _find_conflicts(on_disk), doubts)
+    _load_groups(
+        writer,
+        result,
+        {group for group, _ in disputed},
+        _find_conflicts(on_disk),
+        unverified_reasons,
+    )
     writer.insert("group_lives", _epoch_rows(on_disk, summaries))
     writer.insert("offset_losses", _loss_rows(summaries))
     writer.insert("committed_offsets", _committed_offset_rows(result, disputed, logs.offsets))
 
 
-def _record_state(row: ConsumerRow, reached: Mapping[str, ReadablePrefix]) -> str:
-    """Return ``deleted``, ``live`` or ``unreachable``.
-
-    ``reached`` has the part of each segment that a broker can read, by path.
-    """
+def _record_state(row: ConsumerRow, readable_prefixes: Mapping[str, ReadablePrefix]) -> str:
+    """Return ``deleted``, ``live`` or ``unreachable``."""
     if row.state == "deleted":
         return "deleted"
-    return "live" if row.position < reached[row.path].bytes else "unreachable"
+    return "live" if row.position < readable_prefixes[row.path].bytes else "unreachable"
 
 
 def _digest(record: ConsumerRecord) -> int:
@@ -159,7 +164,8 @@ def _position_columns(row: ConsumerRow) -> dict[str, object]:
 
 def _consumer_row(row: ConsumerRow, state: str) -> Row:
     decoded = row.decoded
-    kind = decoded.type if decoded else row.later.type if row.later else None
+    record = decoded or row.later
+    kind = record.type if record else None
     return {
         **_position_columns(row),
         "length": row.length,
@@ -172,7 +178,7 @@ def _consumer_row(row: ConsumerRow, state: str) -> Row:
         "generation": f"version {row.later.version}" if row.later else row.form,
         "key": row.key or None,
         # The raw payload is stored only if it could not be decoded.
-        "payload": row.payload or None if decoded is None else None,
+        "payload": (row.payload or None) if decoded is None else None,
     }
 
 
@@ -185,7 +191,7 @@ def _lifecycle_row(item: _LifecycleRecord) -> Row:
         "state": item.state,
         "disposition": item.row.disposition,
         "code": item.row.code,
-        "content": item.content,
+        "content": item.digest,
         "type": item.record.type,
         "partition_count": item.record.partition_count,
         "written_at": item.record.timestamp,
@@ -209,15 +215,14 @@ def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summarie
     )
     connection.executemany(
         "update _histories set disposition = ? where (group_name, topic, epoch) = (?, ?, ?)",
-        ((usual, *store_history_key(history)) for history, usual in snapshots.usual.items()),
+        ((usual, *to_sql_history_key(history)) for history, usual in snapshots.usual.items()),
     )
     ids = [writer.ids[segment.path] for segment in snapshots.segments]
     connection.executemany(
         "update _consumer_records set disposition = ?, code = ? where file_id = ? and position = ?",
         (
-            # ``snapshots.own`` has the disposition and finding code of each exception.
-            (*exception, ids[segment], position)
-            for (segment, position), exception in snapshots.own.items()
+            (disposition, code, ids[segment], position)
+            for (segment, position), (disposition, code) in snapshots.own.items()
         ),
     )
     connection.executemany(
@@ -229,14 +234,17 @@ def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summarie
 def _initial_offset_rows(item: _LifecycleRecord) -> Iterator[Row]:
     """Yield the offsets that a registration starts with. A topic with none gets partition -1."""
     for topic_offsets in item.record.initial_offsets:
-        common = _position_columns(item.row) | {
+        common_columns = _position_columns(item.row) | {
             "topic": topic_offsets.topic,
             "revision": topic_offsets.revision,
         }
         if not topic_offsets.offsets:
-            yield common | {"partition": -1}
+            yield common_columns | {"partition": -1}
         for offset in topic_offsets.offsets:
-            yield common | {"partition": offset.partition, "committed_offset": offset.offset}
+            yield common_columns | {
+                "partition": offset.partition,
+                "committed_offset": offset.offset,
+            }
 
 
 # -- groups --------------------------------------------------------------------------------
@@ -256,49 +264,50 @@ def _last_registrations(lifecycle_records: Iterable[_LifecycleRecord]) -> dict[s
 
 def _find_conflicts(lifecycle_records: Iterable[_LifecycleRecord]) -> set[tuple[str, int]]:
     """Groups and epochs with two different lifecycle records."""
-    seen: dict[tuple[str, int], int] = {}
-    return {
-        (item.record.group, item.record.epoch)
-        for item in lifecycle_records
-        if seen.setdefault((item.record.group, item.record.epoch), item.content) != item.content
-    }
+    first_digests: dict[tuple[str, int], int] = {}
+    conflicts = set()
+    for item in lifecycle_records:
+        key = (item.record.group, item.record.epoch)
+        if first_digests.setdefault(key, item.digest) != item.digest:
+            conflicts.add(key)
+    return conflicts
 
 
 def _load_groups(
     writer: Writer,
     result: ConsumerResult,
-    disputed: set[str],
-    contradicted: set[tuple[str, int]],
-    doubts: Mapping[str, str],
+    disputed_groups: set[str],
+    conflicting_epochs: set[tuple[str, int]],
+    unverified_reasons: Mapping[str, str],
 ) -> None:
     """Write the live and the deleted groups.
 
-    ``disputed`` are the groups with a disputed revision. ``contradicted`` are the groups and epochs
-    with two different lifecycle records.
+    ``disputed_groups`` are the groups with a disputed revision. ``conflicting_epochs`` are the
+    groups and epochs with two different lifecycle records.
     """
 
-    def common(group: str, epoch: int, state: str) -> dict[str, object]:
+    def common_columns(group: str, epoch: int, state: str) -> dict[str, object]:
         return {
             "group_name": group,
             "epoch": epoch,
-            "state": "conflict" if (group, epoch) in contradicted else state,
-            "disputed": group in disputed,
+            "state": "conflict" if (group, epoch) in conflicting_epochs else state,
+            "disputed": group in disputed_groups,
             # The lowest epoch that a new registration of the group may have.
             "next_epoch": result.floors.get(group),
-            "doubt": doubts.get(group),
+            "doubt": unverified_reasons.get(group),
         }
 
     writer.insert(
         "consumer_groups",
         (
-            common(group.name, group.epoch, "live")
+            common_columns(group.name, group.epoch, "live")
             | {"topic": group.topic, "partition_count": group.partition_count}
             for group in result.groups.values()
         ),
     )
     writer.insert(
         "consumer_groups",
-        (common(group, epoch, "deleted") for group, epoch in result.deleted.items()),
+        (common_columns(group, epoch, "deleted") for group, epoch in result.deleted.items()),
     )
 
 
@@ -331,9 +340,9 @@ def _offset_columns(
         "partition": partition,
         "committed_offset": offset,
         # Whether the offset is below the log start, in the log or beyond its end.
-        "place": log.place(offset),
-        "unread": log.unread(offset),
-        "unreachable": log.unreachable(offset),
+        "place": log.locate_offset(offset),
+        "unread": log.count_unread(offset),
+        "unreachable": log.count_unreachable(offset),
         "log_end": None if log.base is None else log.log_end,
     }
 
@@ -356,7 +365,7 @@ class _EpochSummary:
     began: int | None = None
     last_commit: int | None = None
     commits: int = 0
-    content: int | None = None
+    digest: int | None = None
     conflict: bool = False
 
     def add_record(self, item: _LifecycleRecord) -> None:
@@ -365,9 +374,9 @@ class _EpochSummary:
             self.topic = self.topic or record.topic
             began = self.began
             self.began = record.timestamp if began is None else min(began, record.timestamp)
-        if self.content is None:
-            self.content = item.content
-        self.conflict |= self.content != item.content
+        if self.digest is None:
+            self.digest = item.digest
+        self.conflict |= self.digest != item.digest
 
     def add_commits(self, commits: Commits) -> None:
         self.commits += commits.count
@@ -385,26 +394,26 @@ def _epoch_rows(
     """
     epochs: dict[tuple[str, int], _EpochSummary] = {}
     highest: dict[str, int] = {}
-    ended: dict[tuple[str, int], int] = {}
+    deletion_times: dict[tuple[str, int], int] = {}
     for item in lifecycle_records:
         record = item.record
         epochs.setdefault((record.group, record.epoch), _EpochSummary()).add_record(item)
         highest[record.group] = max(highest.get(record.group, 0), record.epoch)
         if record.type == TOMBSTONE:
             key = (record.group, record.epoch - 1)
-            ended[key] = min(ended.get(key, record.timestamp), record.timestamp)
+            deletion_times[key] = min(deletion_times.get(key, record.timestamp), record.timestamp)
             epochs.setdefault(key, _EpochSummary())
     for (group, _, epoch), commits in summaries.commits.items():
         epochs.setdefault((group, epoch), _EpochSummary()).add_commits(commits)
     for (group, epoch), summary in epochs.items():
-        if summary.began is None and not summary.commits and (group, epoch) not in ended:
+        if summary.began is None and not summary.commits and (group, epoch) not in deletion_times:
             continue  # the epoch has only a tombstone
         state = "unregistered"
         if summary.conflict:
             state = "conflict"
         elif highest.get(group, 0) > epoch:
             state = "over"
-        elif summary.content is not None:
+        elif summary.digest is not None:
             state = "current"
         yield {
             "group_name": group,
@@ -412,7 +421,7 @@ def _epoch_rows(
             "topic": summary.topic,
             "state": state,
             "began": summary.began,
-            "ended": ended.get((group, epoch)),
+            "ended": deletion_times.get((group, epoch)),
             "last_commit": summary.last_commit,
             "commits": summary.commits,
         }

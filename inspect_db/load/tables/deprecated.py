@@ -15,7 +15,7 @@ from typing import Final
 
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Partition, Plan
-from inspect_db.load.bulk import insert_arrays, store_names
+from inspect_db.load.bulk import insert_arrays, to_sql_names
 from inspect_db.load.scan.cache import ScanResults
 from inspect_db.load.tables.sequences import count_sequences
 from inspect_db.load.tables.stale_rows import LowestEpochs, OutdatedRows
@@ -39,24 +39,25 @@ def load_runs(
         ),
     )
     connection = writer.connection
-    changed = outdated.producers if outdated is not None else {}
-    for key, lowest in changed.items():
+    outdated_by_partition = outdated.producers if outdated is not None else {}
+    for key, lowest_epochs in outdated_by_partition.items():
         connection.executemany(
             f"delete {_FROM_PARTITION} and producer = ? and epoch >= ?",
-            [(*_store_key(key), *pair) for pair in lowest.items()],
+            [(*_to_sql_key(key), *pair) for pair in lowest_epochs.items()],
         )
     for key, partition in plan.partitions.items():
         # A change of the manifest can add or remove all rows, although no segment has changed.
         if not partition.live:
-            connection.execute(f"delete {_FROM_PARTITION}", _store_key(key))
-        elif not connection.execute(f"select 1 {_FROM_PARTITION} limit 1", _store_key(key)).get:
-            _insert_runs(writer, key, partition, segments, None)
-        elif key in changed:
-            _insert_runs(writer, key, partition, segments, changed[key])
+            connection.execute(f"delete {_FROM_PARTITION}", _to_sql_key(key))
+        elif not connection.execute(f"select 1 {_FROM_PARTITION} limit 1", _to_sql_key(key)).get:
+            _insert_runs(writer, key, partition, segments, outdated_epochs=None)
+        elif key in outdated_by_partition:
+            _insert_runs(writer, key, partition, segments, outdated_by_partition[key])
 
 
-def _store_key(key: PartitionKey) -> tuple[SqlName, SqlNumber]:
-    return name(key[0]), number(key[1])
+def _to_sql_key(key: PartitionKey) -> tuple[SqlName, SqlNumber]:
+    topic, partition = key
+    return name(topic), number(partition)
 
 
 def _insert_runs(
@@ -71,8 +72,8 @@ def _insert_runs(
         (runs for scan in scans for runs in segments.producer_runs(scan.segment)), outdated_epochs
     )
     if table:
-        table["producer"] = store_names(names, table["producer"])
-        partition_columns = dict(zip(("topic", "partition"), _store_key(key), strict=True))
+        table["producer"] = to_sql_names(names, table["producer"])
+        partition_columns = dict(zip(("topic", "partition"), _to_sql_key(key), strict=True))
         insert_arrays(
             writer.connection, "producer_runs", len(table["epoch"]), {**partition_columns, **table}
         )

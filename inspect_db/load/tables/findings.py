@@ -115,7 +115,7 @@ def load_build(
     plan: Judged,
     inventory: bytes | None,
     inventory_error: str | None,
-    changed: int,
+    changed_count: int,
 ) -> None:
     """Write how and when the database was built."""
     cause = plan.first_cause
@@ -128,13 +128,14 @@ def load_build(
         "in_use": plan.in_use,
         "verdict": plan.verdict,
         # The ID of the first finding that causes the verdict, or null.
-        "first_cause": cause
-        and next(number for number, item in enumerate(plan.findings, 1) if item is cause),
+        "first_cause": next(
+            (number for number, item in enumerate(plan.findings, 1) if item is cause), None
+        ),
         "records": options.records,
         "payload_bytes": options.payload_bytes,
         "hashed": options.hashes,
         "config": config_text(options),
-        "changed_files": changed,
+        "changed_files": changed_count,
         "inventory": inventory,
         "inventory_error": inventory_error,
     }

@@ -54,6 +54,10 @@ class JournalTransaction:
     topics: set[str] = field(default_factory=set)
     records: list[tuple[JournalFrame, int, StagedRecord]] = field(default_factory=list)
 
+    @property
+    def frames_after_initialisation(self) -> list[JournalFrame]:
+        return self.frames[1:] if self.initialised else self.frames
+
 
 def read_frame(source: ByteSource, frame: JournalFrame) -> Envelope | None:
     """Decode a frame again. The result is ``None`` if the journal has changed since its scan."""
@@ -83,8 +87,7 @@ def read_transactions(
             return read_frame(source, frame)
         return Envelope(frame.version, "snapshot", state)
 
-    # The position of each frame that follows damaged bytes.
-    damage = [b.position for a, b in pairwise(frames) if a.position + a.length != b.position]
+    damage_ends = [b.position for a, b in pairwise(frames) if a.position + a.length != b.position]
     by_id: dict[str, list[JournalFrame]] = {}
     for frame in frames:
         identified = (
@@ -96,9 +99,8 @@ def read_transactions(
         transactions = _split_into_transactions(read, id_frames)
         for number, transaction in enumerate(transactions, 1):
             _read_contents(read, transaction)
-            _set_outcome(
-                transaction, transactions[number] if number < len(transactions) else None, damage
-            )
+            next_transaction = transactions[number] if number < len(transactions) else None
+            _set_outcome(transaction, next_transaction, damage_ends)
             yield transaction
             transaction.records = []
 
@@ -106,7 +108,10 @@ def read_transactions(
 def _transaction_state(envelope: Envelope | None) -> Transaction:
     if envelope is None:
         return Transaction()
-    return envelope.delta["metadata"] if envelope.delta else envelope.transaction or Transaction()
+    if envelope.delta:
+        state: Transaction = envelope.delta["metadata"]
+        return state
+    return envelope.transaction or Transaction()
 
 
 def _identify_delta(source: ByteSource, frame: JournalFrame) -> JournalFrame:
@@ -128,21 +133,10 @@ def _split_into_transactions(
     transactions: list[JournalTransaction] = []
     finished = False
     for frame, next_frame in zip(frames, [*frames[1:], None], strict=True):
-        # Only an initialised producer can begin, so most of these frames need no decoding.
-        # An initialisation has the state "aborted" and the flag ``ready``.
-        initialises = frame.state == "aborted" and (
-            (
-                next_frame is not None
-                and (next_frame.state, next_frame.epoch) == ("open", frame.epoch)
-            )
-            or _transaction_state(read(frame)).ready
-        )
-        if (
-            initialises
-            or not transactions
-            or frame.epoch != transactions[-1].frames[0].epoch
-            or (finished and frame.state not in tj.FINISHED)
-        ):
+        initialises = _is_initialisation(read, frame, next_frame)
+        has_new_epoch = not transactions or frame.epoch != transactions[-1].frames[0].epoch
+        begins_again = finished and frame.state not in tj.FINISHED
+        if initialises or has_new_epoch or begins_again:
             transactions.append(JournalTransaction([frame], initialises))
         else:
             transactions[-1].frames.append(frame)
@@ -150,13 +144,24 @@ def _split_into_transactions(
     return transactions
 
 
+def _is_initialisation(
+    read: _FrameReader, frame: JournalFrame, next_frame: JournalFrame | None
+) -> bool:
+    """Return whether the frame has the state "aborted" and the flag ``ready``."""
+    if frame.state != "aborted":
+        return False
+    # Only an initialised producer can begin, so most of these frames need no decoding.
+    if next_frame is not None and (next_frame.state, next_frame.epoch) == ("open", frame.epoch):
+        return True
+    return _transaction_state(read(frame)).ready
+
+
 def _read_contents(read: _FrameReader, transaction: JournalTransaction) -> None:
     """Find the records and topics of a transaction, and its own frame that ends it."""
     seen: set[tuple[str, int, Message]] = set()
     covered_length = 0
-    # Skip the initialisation, if there is one (``True`` counts as 1). A snapshot that is no longer
-    # than a later one has no other records.
-    for frame in reversed(transaction.frames[transaction.initialised :]):
+    # A snapshot that is no longer than a later one has no other records.
+    for frame in reversed(transaction.frames_after_initialisation):
         finished = frame.state in tj.FINISHED
         if not finished and frame.kind == "snapshot" and frame.length <= covered_length:
             continue
@@ -177,19 +182,21 @@ def _read_contents(read: _FrameReader, transaction: JournalTransaction) -> None:
 
 
 def _set_outcome(
-    transaction: JournalTransaction, following: JournalTransaction | None, damage: Sequence[int]
+    transaction: JournalTransaction,
+    next_transaction: JournalTransaction | None,
+    damage_ends: Sequence[int],
 ) -> None:
     """Set the outcome. An initialisation aborts a transaction that is still open."""
     last = transaction.frames[-1]
     transaction.outcome = _OUTCOMES.get(last.state, "undecided")
-    if transaction.outcome != "open" or following is None:
+    if transaction.outcome != "open" or next_transaction is None:
         return
-    first = following.frames[0]
+    first = next_transaction.frames[0]
     # A damaged part between the two frames may have had the commit.
-    adjacent = first.revision == last.revision + 1 or (
-        bisect_right(damage, last.position) == bisect_right(damage, first.position)
+    no_frame_lost = first.revision == last.revision + 1 or (
+        bisect_right(damage_ends, last.position) == bisect_right(damage_ends, first.position)
     )
-    if following.initialised and adjacent:
+    if next_transaction.initialised and no_frame_lost:
         transaction.outcome, transaction.end = "aborted", first
     else:
         transaction.outcome = "undecided"

@@ -33,12 +33,12 @@ from inspect_db.offsets.partition_offsets import (
     LiveSegment,
     PartitionOffsets,
     ReadablePrefix,
+    analyse_offsets,
     find_readable_prefix,
-    partition_offsets,
 )
 
 #: The value of the column ``seam`` for each finding about the boundary between two segments.
-_SEAMS: Final = {
+_BOUNDARY_BY_CODE: Final = {
     "segment_offsets_gap": "gap",
     "segment_offsets_overlap": "overlap",
     "segment_first_offset_mismatch": "misnamed",
@@ -60,9 +60,7 @@ def load_topics(writer: Writer, plan: Plan) -> None:
                     topic, definitions.get(topic), storage.get(topic), has_manifest=has_manifest
                 ),
                 **(later_definitions[topic].additions() if topic in later_definitions else {}),
-                "retention_time": True
-                if has_retention_time and topic in later_definitions
-                else None,
+                "retention_time": (has_retention_time and topic in later_definitions) or None,
             }
             for topic in sorted({*definitions, *storage})
         ),
@@ -129,12 +127,13 @@ class LogOffsets:
     """The combined result for all segments of a directory.
 
     ``offsets`` has the offsets of each partition, and ``hwm`` has the high watermark from its
-    checkpoint. ``reached`` maps the path of each segment to the part that a broker can read.
+    checkpoint. ``readable_prefixes`` maps the path of each segment to the part that a broker can
+    read.
     """
 
     offsets: dict[PartitionKey, PartitionOffsets] = field(default_factory=dict)
     hwm: dict[PartitionKey, int | None] = field(default_factory=dict)
-    reached: dict[str, ReadablePrefix] = field(default_factory=dict)
+    readable_prefixes: dict[str, ReadablePrefix] = field(default_factory=dict)
 
 
 def compute_log_offsets(
@@ -152,10 +151,10 @@ def compute_log_offsets(
             hwm = judge_hwm(evidence, log, openable=False)
         logs.hwm[key] = hwm.written
         live = [LiveSegment.of(scan, summaries[scan.segment.path].runs) for scan in log.segments]
-        logs.reached.update((item.scan.segment.path, item.reached) for item in live)
-        logs.offsets[key] = partition_offsets(
+        logs.readable_prefixes.update((item.scan.segment.path, item.readable) for item in live)
+        logs.offsets[key] = analyse_offsets(
             live,
-            keeps_head=_starts_at_zero(log, plan.manifest.by_name.get(log.topic)),
+            starts_at_zero=_starts_at_zero(log, plan.manifest.by_name.get(log.topic)),
             hwm=hwm.written,
         )
     return logs
@@ -206,7 +205,7 @@ def _partition_row(
 ) -> Row:
     log, offsets = partition.log, logs.offsets[key]
     paths = [scan.segment.path for scan in log.segments]
-    reachable = sum(logs.reached[path].records for path in paths)
+    reachable = sum(logs.readable_prefixes[path].records for path in paths)
     start = log.first_offset
     if start is None:
         start = log.segments[-1].segment.base if log.segments else 0
@@ -229,8 +228,8 @@ def _partition_row(
         "cut_position": log.cut[1] if log.cut else None,
         "readable": log.readable,
         # Counted from offset 0, and without control records.
-        "data_records": offsets.unread(0),
-        "unreachable_data_records": offsets.unreachable(0),
+        "data_records": offsets.count_unread(0),
+        "unreachable_data_records": offsets.count_unreachable(0),
     }
 
 
@@ -239,12 +238,12 @@ def _segment_rows(
 ) -> Iterator[Row]:
     previous: SegmentScan | None = None
     previous_unknown = False
-    boundary_findings = {item.path: item for item in log.findings if item.code in _SEAMS}
+    boundary_findings = {item.path: item for item in log.findings if item.code in _BOUNDARY_BY_CODE}
     for scan in log.segments:
         path = scan.segment.path
         seam = _classify_boundary(scan, previous, previous_unknown, boundary_findings.get(path))
         yield {
-            **_segment_row(scan, summaries[path], logs.reached[path]),
+            **_segment_row(scan, summaries[path], logs.readable_prefixes[path]),
             "seam": seam,
             "previous_last": previous.last_offset if previous else None,
         }
@@ -292,7 +291,7 @@ def _classify_boundary(
 ) -> str:
     """The column ``seam``: is there a gap or an overlap after the previous segment?"""
     if finding is not None:
-        return _SEAMS[finding.code]
+        return _BOUNDARY_BY_CODE[finding.code]
     if scan.end == "unreadable" and scan.first_offset is None:
         return "unknown"
     if scan.first_offset is None:

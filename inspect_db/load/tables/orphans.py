@@ -33,24 +33,22 @@ def load_orphans(writer: Writer, evidence: LogDirectory, plan: Plan) -> bool:
         "join segments as s using (topic) where t.declared = 0 group by topic"
     )
     # Without a manifest, no topic can be called an orphan.
-    record_counts = {
-        str(topic): n for topic, n in writer.connection.execute(sql) if plan.manifest.present
-    }
-    copies = (
-        {copy.folder: copy for copy in find_copied_topics(evidence, plan)} if record_counts else {}
-    )
+    record_counts = {str(topic): count for topic, count in writer.connection.execute(sql)}
+    if not plan.manifest.present or not record_counts:
+        return True
+    copies = {copy.folder: copy for copy in find_copied_topics(evidence, plan)}
     rows = [
-        _orphan_row(evidence, plan, folder, copies.get(folder), listed)
-        for folder, listed in record_counts.items()
+        _orphan_row(evidence, plan, folder, copies.get(folder), scanned_records)
+        for folder, scanned_records in record_counts.items()
     ]
     writer.insert("orphan_contents", rows)
-    return all("records" in row for row in rows)
+    return all("records" in row for row in rows)  # a failed comparison has no such column
 
 
 def _orphan_row(
-    evidence: LogDirectory, plan: Plan, folder: str, copy: Backup | None, listed: int
+    evidence: LogDirectory, plan: Plan, folder: str, copy: Backup | None, scanned_records: int
 ) -> Row:
-    """Return the row of one orphan. ``listed`` is its number of records in ``segments``."""
+    """Return the row of one orphan. ``scanned_records`` is its count in ``segments``."""
     row = {"topic": folder, "disk_bytes": _disk_bytes(evidence, folder)}
     try:
         comparison = compare_orphan(evidence, plan, folder, copy)
@@ -58,10 +56,10 @@ def _orphan_row(
         reason = "A file changed, or could not be read. Stop the broker, and build again."
         return {**row, "answer": "unknown", "reason": reason}
     sentences = [comparison.reason, comparison.whereabouts]
-    if comparison.records > listed:
+    if comparison.records > scanned_records:
         sentences.append(
-            f"The inventory and orphan_directories miss {comparison.records - listed:,} of its "
-            "records, "
+            f"The inventory and orphan_directories miss {comparison.records - scanned_records:,} "
+            "of its records, "
             "because in this folder they do not read past damage in a file."
         )
     return {
@@ -89,11 +87,12 @@ def _disk_bytes(evidence: LogDirectory, folder: str) -> int | None:
         ]
     except OSError:
         return None
-    links = Counter((info.st_dev, info.st_ino) for info in stats)
+    stat_by_inode = {(info.st_dev, info.st_ino): info for info in stats}
+    links_inside = Counter((info.st_dev, info.st_ino) for info in stats)
     return _BLOCK_BYTES * sum(
         info.st_blocks
-        for inode, info in {(info.st_dev, info.st_ino): info for info in stats}.items()
-        if stat.S_ISDIR(info.st_mode) or links[inode] >= info.st_nlink
+        for inode, info in stat_by_inode.items()
+        if stat.S_ISDIR(info.st_mode) or links_inside[inode] >= info.st_nlink
     )
 
 

@@ -5,8 +5,8 @@ transactions and topic truncations. And if that log is damaged, the salvage code
 committed offsets can still be verified.
 
 A transaction is *decided* if the journal has its decision to commit. ``plan.after`` is the state
-after startup, or ``None`` if the broker refuses to start. A *doubt* is the reason why a group's
-offsets cannot be verified. A ``LaterResult`` is the replay of a later upstream release's log.
+after startup, or ``None`` if the broker refuses to start. A ``LaterResult`` is the replay of a
+later upstream release's log.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ def groups_after_startup(plan: Plan, replayed: ConsumerResult) -> ConsumerResult
     """Return the groups after a broker has finished decided commits and truncations."""
     if plan.after is None:
         # A decided commit counts even if this broker does not start, as it does in a salvage.
-        decided = "committed" if isinstance(replayed, LaterResult) else "committing"
-        return with_staged_offsets(replayed, plan.journal, (decided,))
+        decided_state = "committed" if isinstance(replayed, LaterResult) else "committing"
+        return with_staged_offsets(replayed, plan.journal, (decided_state,))
     groups, epochs = plan.after.groups, plan.after.epochs
     deleted = {name: epochs[name] for name in replayed.groups if name not in groups}
     return replace(replayed, groups=groups, deleted=replayed.deleted | deleted)
@@ -44,22 +44,24 @@ def verify_group_offsets(
     """
     if plan.release.age != "current" or definitions.doubt_about_offsets(plan) is None:
         return result, {}
-    groups, doubts = dict(result.groups), {}
+    groups, unverified_reasons = dict(result.groups), {}
     revisions: dict[tuple[str, int], dict[str, int]] = {}
     for (name, topic, epoch), history in result.snapshots.histories.items():
         revisions.setdefault((name, epoch), {})[topic] = max(
-            located.run.last_revision for located in history
+            stored_run.run.last_revision for stored_run in history
         )
     with suppress(Failure, OSError):  # a file has changed, which has a finding of its own
-        epochs = result.highest_epochs
+        highest_epochs = result.highest_epochs
         for salvaged in DirectorySalvage(evidence, plan).positions.groups:
-            name, epoch = salvaged.group, epochs.get(salvaged.group, 0)
+            name, epoch = salvaged.group, highest_epochs.get(salvaged.group, 0)
             if salvaged.doubt:
-                doubts[name] = salvaged.doubt
+                unverified_reasons[name] = salvaged.doubt
             elif epoch <= result.epochs.get(name, 0):
                 continue
             elif plan.after is not None or name not in groups:
-                doubts[name] = f"it has commits of epoch {epoch}, whose registration is lost"
+                unverified_reasons[name] = (
+                    f"it has commits of epoch {epoch}, whose registration is lost"
+                )
             else:
                 last_revisions = dict.fromkeys(salvaged.offsets, 0) | revisions.get(
                     (name, epoch), {}
@@ -74,4 +76,4 @@ def verify_group_offsets(
                 )
                 for topic in salvaged.offsets:
                     result.snapshots.committed_at.pop((name, topic), None)
-    return replace(result, groups=groups), doubts
+    return replace(result, groups=groups), unverified_reasons

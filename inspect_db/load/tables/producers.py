@@ -18,7 +18,7 @@ from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Partition, Plan
 from cursus.replay.rows.records import ProducerRuns
 from inspect_db.load.scan.cache import ScanResults
-from inspect_db.load.tables.sequences import Table, mark_heads, unite_sequences
+from inspect_db.load.tables.sequences import Table, mark_group_starts, unite_sequences
 from inspect_db.load.writer import Row, Writer
 
 
@@ -89,27 +89,27 @@ def _find_gaps(
 
     There is also a gap after a producer's last range if the checkpoint has a higher sequence.
     """
-    producer, epoch, last = ranges["producer"], ranges["epoch"], ranges["last_sequence"]
+    producer, epoch, last_sequence = ranges["producer"], ranges["epoch"], ranges["last_sequence"]
 
-    def gap(row: int, last_missing: int, offset_after: int | None) -> Row:
+    def make_gap_row(row: int, last_missing: int, offset_after: int | None) -> Row:
         return {
             "producer": names[producer.item(row)],
             "producer_epoch": epoch.item(row),
-            "first_missing": last.item(row) + 1,
+            "first_missing": last_sequence.item(row) + 1,
             "last_missing": last_missing,
             "offset_before": ranges["last_offset"].item(row),
             "offset_after": offset_after,
         }
 
     # A range is the last of its producer and epoch if the next row is the first of another.
-    is_last_range = np.roll(mark_heads(ranges), -1)
+    is_last_range = np.roll(mark_group_starts(ranges), -1)
     for row in map(int, np.flatnonzero(~is_last_range)):
-        yield gap(
+        yield make_gap_row(
             row, ranges["first_sequence"].item(row + 1) - 1, ranges["first_offset"].item(row + 1)
         )
     entries = [checkpoint.get(name.decode("utf-8", "surrogateescape")) for name in names]
-    epochs = np.array([stored.epoch if stored else -1 for stored in entries], np.int64)
-    for row in np.flatnonzero(is_last_range & (epoch == epochs[producer])).tolist():
+    checkpoint_epochs = np.array([stored.epoch if stored else -1 for stored in entries], np.int64)
+    for row in np.flatnonzero(is_last_range & (epoch == checkpoint_epochs[producer])).tolist():
         entry = entries[producer.item(row)]
-        if entry and entry.sequence > last.item(row):
-            yield gap(row, entry.sequence, None)
+        if entry and entry.sequence > last_sequence.item(row):
+            yield make_gap_row(row, entry.sequence, offset_after=None)

@@ -1,8 +1,7 @@
 """Merge the runs of producer sequence numbers of a partition, with NumPy.
 
 The loaders of ``producer_runs`` and ``producer_gaps`` call this module. A *run* is a range of
-consecutive sequences of one producer and epoch. In a sorted table, a *head* is the first row of a
-producer and epoch, and a *tail* is the last.
+consecutive sequences of one producer and epoch. The rows of one producer and epoch form a group.
 
 Each transaction adds two runs to its partition: one for its records, and one for its marker. A
 compacted log can have a run for each record. So the runs are merged repeatedly while they are read,
@@ -23,10 +22,11 @@ from inspect_db.load.tables.stale_rows import LowestEpochs
 
 #: Arrays of equal length, by column of ``producer_runs``. ``producer`` is the number of a name.
 Table = dict[str, NDArray[Any]]
-_COPIED: Final = ("epoch", "first_sequence", "last_sequence", "first_offset", "last_offset")
+_RUN_COLUMNS: Final = ("epoch", "first_sequence", "last_sequence", "first_offset", "last_offset")
 _COUNTS: Final = ("records", "gaps", "duplicates")
 #: Merging starts when at least this many new runs are pending.
-REDUCED_FROM: Final = 100_000
+MIN_RUNS_TO_MERGE: Final = 100_000
+_MAX_UINT64: Final = np.uint64(2**64 - 1)
 _ONE: Final = np.uint64(1)
 
 
@@ -39,7 +39,7 @@ def count_sequences(
     missing. ``duplicates`` is the number of records whose sequence is not above the highest earlier
     one. The table has no columns if there are no runs.
     """
-    return _reduce(batches, _count, wanted)
+    return _reduce(batches, _count_per_epoch, wanted)
 
 
 def unite_sequences(batches: Iterable[ProducerRuns]) -> tuple[list[bytes], Table]:
@@ -47,19 +47,21 @@ def unite_sequences(batches: Iterable[ProducerRuns]) -> tuple[list[bytes], Table
 
     If a sequence occurs twice, its offset is the lower one.
     """
-    return _reduce(batches, _unite, None)
+    return _reduce(batches, _merge_ranges, wanted=None)
 
 
-def mark_heads(table: Table) -> Mask:
+def mark_group_starts(table: Table) -> Mask:
     """Mark the first row of each producer and epoch in a sorted table."""
     producer, epoch = table["producer"], table["epoch"]
     return np.append(True, (producer[1:] != producer[:-1]) | (epoch[1:] != epoch[:-1]))
 
 
 def _reduce(
-    batches: Iterable[ProducerRuns], join: Callable[[Table], None], wanted: LowestEpochs | None
+    batches: Iterable[ProducerRuns],
+    reduce_table: Callable[[Table], None],
+    wanted: LowestEpochs | None,
 ) -> tuple[list[bytes], Table]:
-    """Collect the runs of all batches, and shrink them with ``join`` when enough are pending."""
+    """Collect the runs of all batches, and call ``reduce_table`` when enough are pending."""
     names: dict[bytes, int] = {}
     table: Table = {}
     pieces: list[Table] = []
@@ -68,83 +70,93 @@ def _reduce(
         # As an index, ``...`` selects every row.
         selected = wanted.covers(runs.producers, runs.producer, runs.epoch) if wanted else ...
         codes = np.array([names.setdefault(name, len(names)) for name in runs.producers], np.int32)
-        piece = {column: getattr(runs, column)[selected].copy() for column in _COPIED}
+        piece = {column: getattr(runs, column)[selected].copy() for column in _RUN_COLUMNS}
         piece["producer"] = codes[runs.producer[selected]]
-        if join is _count:
+        if reduce_table is _count_per_epoch:
             piece["records"] = piece["last_sequence"] - piece["first_sequence"] + _ONE
             piece["gaps"] = piece["duplicates"] = np.zeros(len(piece["epoch"]), np.uint64)
         pieces.append(piece)
         pending += len(piece["epoch"])
-        if pending >= max(REDUCED_FROM, len(table.get("epoch", ()))):
-            table, pending = _merge(table, pieces, join), 0
-    return list(names), _merge(table, pieces, join) if pending else table
+        if pending >= max(MIN_RUNS_TO_MERGE, len(table.get("epoch", ()))):
+            table = _merge(table, pieces, reduce_table)
+            pending = 0
+    if pending:
+        table = _merge(table, pieces, reduce_table)
+    return list(names), table
 
 
-def _merge(table: Table, pieces: list[Table], join: Callable[[Table], None]) -> Table:
+def _merge(table: Table, pieces: list[Table], reduce_table: Callable[[Table], None]) -> Table:
     """Join ``table`` and ``pieces``. Both are emptied column by column, which halves the memory."""
     parts = [table, *pieces] if table else pieces
     merged = {
         column: np.concatenate([part.pop(column) for part in parts]) for column in [*parts[0]]
     }
     pieces.clear()
-    join(merged)
+    reduce_table(merged)
     return merged
 
 
 def _sort(table: Table, *within: str) -> Mask:
-    """Sort by producer, epoch and ``within``, and otherwise keep the order. Return the heads."""
+    """Sort by producer, epoch and ``within``, and otherwise keep the order. Mark group starts."""
     order = np.lexsort([table[column] for column in (*within[::-1], "epoch", "producer")])
     for column, values in table.items():
         table[column] = values[order]
-    return mark_heads(table)
+    return mark_group_starts(table)
 
 
-def _find_highest(last: UInt64s, heads: Mask) -> UInt64s:
-    """For each row, the highest value since the last head."""
+def _running_max_per_group(last: UInt64s, is_group_start: Mask) -> UInt64s:
+    """For each row, the highest value so far in its group."""
     values, ranks = np.unique(last, return_inverse=True)
-    floor = np.cumsum(heads) * len(values)  # lifts each group above all earlier ones
-    highest: UInt64s = values[np.maximum.accumulate(ranks + floor) - floor]
+    group_bias = np.cumsum(is_group_start) * len(values)  # lifts each group above all earlier ones
+    highest: UInt64s = values[np.maximum.accumulate(ranks + group_bias) - group_bias]
     return highest
 
 
-def _keep_first(table: Table, begins: Mask, joined: Table) -> None:
-    """Replace each group of rows by ``joined``, and by its first row in the other columns."""
+def _collapse_groups(table: Table, begins: Mask, aggregated: Table) -> None:
+    """Replace each group of rows by ``aggregated``, and by its first row in the other columns."""
     for column, values in table.items():
-        table[column] = joined[column] if column in joined else values[begins]
+        table[column] = aggregated[column] if column in aggregated else values[begins]
 
 
-def _count(table: Table) -> None:
+def _count_per_epoch(table: Table) -> None:
     """Reduce the table in place to one row per producer and epoch, counting gaps and duplicates."""
-    heads = _sort(table)
-    if heads.all():
+    is_group_start = _sort(table)
+    if is_group_start.all():
         return
     first, last = table["first_sequence"], table["last_sequence"]
-    highest = _find_highest(last, heads)
-    # The highest earlier sequence. For a head, use one that causes no gap and no duplicate.
-    highest_before = np.where(heads, first - _ONE, np.roll(highest, 1))
+    highest = _running_max_per_group(last, is_group_start)
+    # The highest earlier sequence. At a group's start, use one that gives no gap or duplicate.
+    highest_before = np.where(is_group_start, first - _ONE, np.roll(highest, 1))
     is_duplicate = first <= highest_before
-    table["gaps"] += ~is_duplicate & (first - highest_before != _ONE)
-    table["duplicates"][is_duplicate] += (
-        np.minimum(last[is_duplicate], highest_before[is_duplicate]) - first[is_duplicate] + _ONE
-    )
-    starts, tails = np.flatnonzero(heads), np.roll(heads, -1)
+    follows_gap = ~is_duplicate & (first - highest_before != _ONE)
+    table["gaps"] += follows_gap
+    last_duplicates = np.minimum(last[is_duplicate], highest_before[is_duplicate])
+    table["duplicates"][is_duplicate] += last_duplicates - first[is_duplicate] + _ONE
+    starts, is_group_end = np.flatnonzero(is_group_start), np.roll(is_group_start, -1)
     for column in _COUNTS:
         table[column] = np.add.reduceat(table[column], starts)
-    ends = {"last_sequence": highest[tails], "last_offset": table["last_offset"][tails]}
-    _keep_first(table, heads, ends | {column: table[column] for column in _COUNTS})
+    ends = {
+        "last_sequence": highest[is_group_end],
+        "last_offset": table["last_offset"][is_group_end],
+    }
+    _collapse_groups(table, is_group_start, ends | {column: table[column] for column in _COUNTS})
 
 
-def _unite(table: Table) -> None:
+def _merge_ranges(table: Table) -> None:
     """Merge the overlapping or adjacent runs of each producer and epoch, in place."""
-    heads = _sort(table, "first_sequence", "first_offset")
-    if heads.all():
+    is_group_start = _sort(table, "first_sequence", "first_offset")
+    if is_group_start.all():
         return
     first, last = table["first_sequence"], table["last_sequence"]
-    highest = _find_highest(last, heads)
-    begins = heads | (first - _ONE > np.roll(highest, 1))  # sequences are above 0
+    highest = _running_max_per_group(last, is_group_start)
+    is_range_start = is_group_start | (first - _ONE > np.roll(highest, 1))  # sequences are above 0
     # The last sequence of each merged range.
-    ends = highest[np.roll(begins, -1)]
+    range_ends = highest[np.roll(is_range_start, -1)]
     # Of the runs that reach that sequence, take the lowest offset. Others get the maximum value.
-    offsets = np.where(last == ends[np.cumsum(begins) - 1], table["last_offset"], ~np.uint64(0))
-    lowest = np.minimum.reduceat(offsets, np.flatnonzero(begins))
-    _keep_first(table, begins, {"last_sequence": ends, "last_offset": lowest})
+    range_index = np.cumsum(is_range_start) - 1
+    reaches_range_end = last == range_ends[range_index]
+    offsets = np.where(reaches_range_end, table["last_offset"], _MAX_UINT64)
+    last_offsets = np.minimum.reduceat(offsets, np.flatnonzero(is_range_start))
+    _collapse_groups(
+        table, is_range_start, {"last_sequence": range_ends, "last_offset": last_offsets}
+    )

@@ -15,7 +15,6 @@ offset. So a view finds any offset with one ``substr``::
     moves = '034'       partition 0: 500, partition 1: 73,              partition 2: 13
 
 ``content`` is a digest of a snapshot, by which two snapshots of one revision are compared.
-``name``, ``number`` and ``time_text`` convert values to the form in which the database stores them.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ def content_digest(content: tuple[object, ...]) -> int:
     return int.from_bytes(digest, "big", signed=True)
 
 
-def store_history_key(history: HistoryKey) -> tuple[SqlValue, ...]:
+def to_sql_history_key(history: HistoryKey) -> tuple[SqlValue, ...]:
     """The group, topic and epoch as the database stores them."""
     group, topic, epoch = history
     return name(group), name(topic), number(epoch)
@@ -83,11 +82,11 @@ class SnapshotLoader:
         rows: list[tuple[Any, ...]] = []
         for full_run in runs:
             history_id = self._history_id((full_run.group, full_run.topic, full_run.epoch))
-            digits = _count_digits(full_run)
-            fits = sum(digits.values()) <= MAX_DIGITS
+            digit_counts = _count_digits(full_run)
+            fits = sum(digit_counts.values()) <= MAX_DIGITS
             # If ``moves`` would be too long, store each snapshot as a run of its own.
             for run in (full_run,) if fits else full_run.singles():
-                run_digits = digits if fits else {}
+                run_digits = digit_counts if fits else {}
                 self.connection.executemany(
                     _INSERT_OFFSETS, _base_offset_rows(file_id, run, run_digits)
                 )
@@ -112,7 +111,7 @@ class SnapshotLoader:
             ((stored,),) = self.connection.execute(
                 "insert into _histories (group_name, topic, epoch, key) values (?, ?, ?, ?) "
                 "on conflict do update set key = excluded.key returning history_id",
-                (*store_history_key(history), offset_key(*history[:2])),
+                (*to_sql_history_key(history), offset_key(*history[:2])),
             )
             history_id = self._ids[history] = int(str(stored))
         return history_id
@@ -126,26 +125,31 @@ def _count_digits(run: Run) -> dict[int, int]:
     return {index: len(str(last - first)) for index, (first, last) in pairs if last != first}
 
 
-def _base_offset_rows(file_id: int, run: Run, digits: dict[int, int]) -> Iterator[tuple[Any, ...]]:
+def _base_offset_rows(
+    file_id: int, run: Run, digit_counts: dict[int, int]
+) -> Iterator[tuple[Any, ...]]:
     """Yield the rows of ``_base_offsets`` for the first snapshot of a run.
 
-    ``digits`` is the result of :func:`_count_digits`.
+    ``digit_counts`` is the result of :func:`_count_digits`.
     """
     position, first_digit = run.address.position, 1
     for index, (partition, offset) in enumerate(zip(run.partitions, run.first, strict=True)):
-        width = digits.get(index)
-        # If the offset never moves, ``width`` is None, and both digit columns are null.
-        yield file_id, position, partition, number(offset), width and first_digit, width
-        first_digit += width or 0
+        width = digit_counts.get(index)
+        if width is None:  # the offset never moves
+            yield file_id, position, partition, number(offset), None, None
+        else:
+            yield file_id, position, partition, number(offset), first_digit, width
+            first_digit += width
 
 
-def _snapshot_columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], ...]:
+def _snapshot_columns(run: Run, digit_counts: dict[int, int]) -> tuple[Sequence[Any], ...]:
     """Return the first nine columns of :data:`_INSERT`, with one value for each snapshot.
 
     Only the first snapshot has ``last_revision``. Only the later ones have ``moves`` and ``base``,
     which is the position of the first snapshot.
     """
-    start, later_count = run.address, run.count - 1
+    start = run.address
+    later_count = run.count - 1
     if not later_count:
         revision, time = number(run.revision), _stored_time(run.time)
         row = (start.position, start.length, number(start.offset), revision, time)
@@ -153,18 +157,23 @@ def _snapshot_columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], 
         # A single snapshot has no base and no moves, and its revision is the last one.
         return tuple([value] for value in (*row, content, None, None, revision))
     # ``steps`` has the differences between consecutive snapshots. ``steps.moves`` lists them
-    # snapshot by snapshot, so the slice with the step ``stride`` belongs to one partition.
-    steps, stride = run.steps(), len(run.first)
+    # snapshot by snapshot, so the slice with the step ``partition_count`` belongs to one partition.
+    steps, partition_count = run.steps(), len(run.first)
     # For each partition, its committed offset in every snapshot.
-    entries = (
-        map(OffsetEntry, repeat(partition), accumulate(steps.moves[index::stride], initial=first))
-        if index in digits
-        else repeat(OffsetEntry(partition, first), run.count)
-        for index, (partition, first) in enumerate(zip(run.partitions, run.first, strict=True))
-    )
+    entries: list[Iterable[OffsetEntry]] = []
+    for index, (partition, first) in enumerate(zip(run.partitions, run.first, strict=True)):
+        if index in digit_counts:
+            offsets = accumulate(steps.moves[index::partition_count], initial=first)
+            entries.append(map(OffsetEntry, repeat(partition), offsets))
+        else:
+            entries.append(repeat(OffsetEntry(partition, first), run.count))
     # One zero-padded field for each moving partition, such as b"%02d%01d".
-    moves_format = b"".join(b"%%0%dd" % count for count in digits.values())
-    distances = zip(*(accumulate(steps.moves[index::stride]) for index in digits), strict=True)
+    moves_format = b"".join(b"%%0%dd" % count for count in digit_counts.values())
+    distances = zip(
+        *(accumulate(steps.moves[index::partition_count]) for index in digit_counts), strict=True
+    )
+    nulls = [None] * later_count
+    moves = map(moves_format.__mod__, distances) if digit_counts else nulls
     return (
         list(accumulate(steps.positions, initial=start.position)),  # position
         [start.length, *steps.lengths],  # length
@@ -173,9 +182,8 @@ def _snapshot_columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], 
         list(map(_stored_time, [run.time, *steps.times])),  # committed_at
         _content_digests(run, zip(*entries, strict=True)),  # content
         [None, *[start.position] * later_count],  # base
-        # moves
-        [None, *(map(moves_format.__mod__, distances) if digits else [None] * later_count)],
-        [run.last_revision, *[None] * later_count],  # last_revision
+        [None, *moves],  # moves
+        [run.last_revision, *nulls],  # last_revision
     )
 
 

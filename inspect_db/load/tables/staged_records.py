@@ -13,7 +13,7 @@ from typing import Final
 
 from cursus import layout
 from inspect_db.load.options import BuildOptions
-from inspect_db.load.scan.records import store_truncated_payload
+from inspect_db.load.scan.records import to_sql_truncated_payload
 from inspect_db.load.tables.journal_history import JournalTransaction
 from inspect_db.load.writer import Writer
 from inspect_db.values import name, name_or_none, number
@@ -50,7 +50,7 @@ class StagedRecords:
         self._cursor = writer.connection.cursor()
         self._file_id = writer.ids.get(layout.JOURNAL)
         self._options = options
-        self._in_doubt = False
+        self._needs_comparison = False
 
     def add(self, transaction: JournalTransaction) -> None:
         """Write the records of one transaction."""
@@ -67,9 +67,13 @@ class StagedRecords:
             ((written,),) = self._cursor.execute(
                 _COUNT_WRITTEN, (*id_and_epoch, name(topic), partition)
             )
-            is_complete = written == staged and transaction.outcome == "committed"
-            in_log[topic, partition] = 1 if is_complete else _IN_DOUBT if written else 0
-        self._in_doubt |= _IN_DOUBT in in_log.values()
+            if written == staged and transaction.outcome == "committed":
+                in_log[topic, partition] = 1
+            elif written:
+                in_log[topic, partition] = _IN_DOUBT
+            else:
+                in_log[topic, partition] = 0
+        self._needs_comparison |= _IN_DOUBT in in_log.values()
         max_bytes = self._options.payload_bytes
         for frame, item, record in transaction.records:
             message = record.message
@@ -80,7 +84,7 @@ class StagedRecords:
                 record.partition,
                 number(message.sequence),
                 name_or_none(message.key),
-                store_truncated_payload(payload[:max_bytes], len(payload)) if max_bytes else None,
+                to_sql_truncated_payload(payload[:max_bytes], len(payload)) if max_bytes else None,
                 len(payload),
                 transaction.outcome,
                 in_log[record.topic, record.partition],
@@ -93,5 +97,5 @@ class StagedRecords:
 
     def finish(self) -> None:
         """Look up the records of transactions of which a log has only a part."""
-        if self._in_doubt:
+        if self._needs_comparison:
             self._cursor.execute(_COMPARE)

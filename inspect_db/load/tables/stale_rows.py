@@ -38,9 +38,9 @@ class LowestEpochs:
         """The pairs of name and epoch."""
         return self._lowest.items()
 
-    def add(self, stored: SqlName, epoch: int) -> None:
+    def add(self, sql_name: SqlName, epoch: int) -> None:
         """Add one name and epoch."""
-        self._lowest[stored] = min(epoch, self._lowest.get(stored, SIGNED_MAX))
+        self._lowest[sql_name] = min(epoch, self._lowest.get(sql_name, SIGNED_MAX))
 
     def add_columns(self, names: Sequence[bytes], codes: NDArray[Any], epochs: Int64s) -> None:
         """Add ``names[codes[i]]`` with ``epochs[i]`` for each ``i``."""
@@ -65,11 +65,11 @@ class OutdatedRows:
         self.transactions = LowestEpochs()
         self.producers: defaultdict[PartitionKey, LowestEpochs] = defaultdict(LowestEpochs)
 
-    def add(self, runs: OffsetRuns, batches: Iterable[RowBatch], old_runs: int = 0) -> None:
-        """Add what a scan has found. A continued scan has inherited the first ``old_runs`` runs."""
-        new = slice(max(old_runs - 1, 0), None)  # the last old run may have become longer
+    def add(self, runs: OffsetRuns, batches: Iterable[RowBatch], old_run_count: int = 0) -> None:
+        """Add what a scan has found. A continued scan has inherited ``old_run_count`` runs."""
+        new_runs = slice(max(old_run_count - 1, 0), None)  # the last old run may have become longer
         names = [kind.transactional_id for kind in runs.kinds]
-        self.transactions.add_columns(names, runs.kind[new], runs.epoch[new])
+        self.transactions.add_columns(names, runs.kind[new_runs], runs.epoch[new_runs])
         for batch in batches:
             if len(producer_runs := batch.producers):
                 lowest = self.producers[batch.segment.topic, batch.segment.partition]

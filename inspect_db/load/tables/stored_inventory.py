@@ -31,7 +31,7 @@ from inspect_db.load.scan.cache import ScanResults, decode_rows
 from inspect_db.values import from_number
 
 #: The records are stored if the segments of ``__consumer_offsets`` have at most this many bytes.
-LISTED_UP_TO: Final = 4 << 20
+MAX_LISTED_BYTES: Final = 4 << 20
 _RECORDS: Final = "consumer_metadata_records"
 
 
@@ -39,7 +39,7 @@ def inventory_to_store(
     evidence: Evidence, segments: ScanResults
 ) -> tuple[bytes | None, str | None]:
     """The document, or the reason why there is none."""
-    with_records = segments.internal_bytes <= LISTED_UP_TO
+    with_records = segments.internal_bytes <= MAX_LISTED_BYTES
     try:
         inventory = take_inventory(
             evidence, segments.scan_for_inventory(evidence), with_records=with_records

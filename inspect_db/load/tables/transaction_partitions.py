@@ -11,7 +11,7 @@ Nearly all transactions of an old log are *simple*: the journal no longer mentio
 occurs twice, and one marker follows their records. Their rows are written by column.
 
 *Staged* records and offsets are those that a transaction holds in the journal. *Written* records
-are in a partition's log. ``owner`` is a transactional ID, or its index in a list of IDs.
+are in a partition's log.
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -29,7 +29,7 @@ from cursus.formats.metadata.journal import Transaction
 from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
-from inspect_db.load.bulk import insert_arrays, store_names
+from inspect_db.load.bulk import insert_arrays, to_sql_names
 from inspect_db.load.scan.cache import Summary
 from inspect_db.load.tables.stale_rows import LowestEpochs, OutdatedRows
 from inspect_db.load.writer import Row, Writer
@@ -57,17 +57,17 @@ def load_transaction_partitions(
     ``states`` has the last state of each ID in the journal. Only one partition is in memory at a
     time.
     """
-    changed = None if outdated is None else outdated.transactions
-    if changed is not None:
+    outdated_epochs = None if outdated is None else outdated.transactions
+    if outdated_epochs is not None:
         for state in states.values():
-            changed.add(name(state.id), state.epoch)
+            outdated_epochs.add(name(state.id), state.epoch)
         delete = f"delete from {_TABLE} where transactional_id = ? and producer_epoch >= ?"
-        writer.connection.executemany(delete, changed.items())
+        writer.connection.executemany(delete, outdated_epochs.items())
     staged = _count_staged(states.values())
     for key, partition in plan.partitions.items():
         segments = (summaries[scan.segment.path] for scan in partition.log.segments)
         if segment_runs := [summary.runs for summary in segments if summary.transactional]:
-            runs = _gather_runs(segment_runs, changed)
+            runs = _gather_runs(segment_runs, outdated_epochs)
             other_transactions = _insert_simple(writer, key, runs, states)
             writer.insert(
                 _TABLE, _other_rows(key, runs, other_transactions, states, staged.get(key, {}))
@@ -75,9 +75,9 @@ def load_transaction_partitions(
     writer.insert(
         _TABLE,
         (
-            _row((owner, states[owner].epoch), key, "staged", counts)
+            _make_row((transactional_id, states[transactional_id].epoch), key, "staged", counts)
             for key, ids in staged.items()
-            for owner, counts in ids.items()
+            for transactional_id, counts in ids.items()
         ),
     )
 
@@ -85,27 +85,28 @@ def load_transaction_partitions(
 class _Runs(NamedTuple):
     """The runs of the transactions of a partition, in the order of the log.
 
-    Run ``i`` has the kind ``kinds[kind[i]]``, whose transactional ID is ``ids[owners[kind[i]]]``.
+    Run ``i`` has the kind ``kinds[kind[i]]``, whose transactional ID is
+    ``ids[id_of_kind[kind[i]]]``.
     """
 
     ids: list[bytes]
     kinds: list[RecordKind]
-    owners: _Codes
+    id_of_kind: _Codes
     kind: _Codes
     epoch: Int64s
     first: UInt64s
     last: UInt64s
 
 
-def _gather_runs(segments: Iterable[OffsetRuns], changed: LowestEpochs | None) -> _Runs:
+def _gather_runs(segments: Iterable[OffsetRuns], outdated_epochs: LowestEpochs | None) -> _Runs:
     kinds: dict[RecordKind, int] = {}
     pieces = []
     for runs in segments:
         names = [kind.transactional_id for kind in runs.kinds]
         # Only the runs that have a transactional ID.
         selected = np.array([bool(transactional_id) for transactional_id in names])[runs.kind]
-        if changed is not None:
-            selected &= changed.covers(names, runs.kind, runs.epoch)
+        if outdated_epochs is not None:
+            selected &= outdated_epochs.covers(names, runs.kind, runs.epoch)
         codes = np.array([kinds.setdefault(kind, len(kinds)) for kind in runs.kinds], np.int32)
         pieces.append(
             (
@@ -116,9 +117,9 @@ def _gather_runs(segments: Iterable[OffsetRuns], changed: LowestEpochs | None) -
             )
         )
     ids = sorted({kind.transactional_id for kind in kinds})  # the order of the table
-    id_numbers = {owner: index for index, owner in enumerate(ids)}
-    owners = np.array([id_numbers[kind.transactional_id] for kind in kinds], np.int32)
-    return _Runs(ids, list(kinds), owners, *map(np.concatenate, zip(*pieces, strict=True)))
+    id_numbers = {transactional_id: index for index, transactional_id in enumerate(ids)}
+    id_of_kind = np.array([id_numbers[kind.transactional_id] for kind in kinds], np.int32)
+    return _Runs(ids, list(kinds), id_of_kind, *map(np.concatenate, zip(*pieces, strict=True)))
 
 
 def _insert_simple(
@@ -127,38 +128,41 @@ def _insert_simple(
     """Write the simple transactions. Return the numbers of the runs of each other transaction."""
     if not len(runs.kind):
         return iter(())
-    # After sorting, ``heads`` and ``tails`` are the first and last run of each transaction.
-    order = np.lexsort((runs.first, runs.epoch, runs.owners[runs.kind]))
+    # Sort the runs, so that those of each transaction are adjacent and in offset order.
+    order = np.lexsort((runs.first, runs.epoch, runs.id_of_kind[runs.kind]))
     kind, epoch = runs.kind[order], runs.epoch[order]
     first, last = runs.first[order], runs.last[order]
-    owner = runs.owners[kind]
-    control = np.array([record_kind.control for record_kind in runs.kinds])[kind]
-    same_transaction = (owner[1:] == owner[:-1]) & (epoch[1:] == epoch[:-1])
-    heads = np.flatnonzero(np.append(True, ~same_transaction))
-    tails = np.append(heads[1:], len(order)) - 1
+    id_index = runs.id_of_kind[kind]
+    is_control = np.array([record_kind.control for record_kind in runs.kinds])[kind]
+    same_transaction = (id_index[1:] == id_index[:-1]) & (epoch[1:] == epoch[:-1])
+    first_runs = np.flatnonzero(np.append(True, ~same_transaction))
+    last_runs = np.append(first_runs[1:], len(order)) - 1
     # A run is irregular if its transaction continues after a marker, or repeats an offset.
-    irregular = np.append(same_transaction & (control[:-1] | (first[1:] <= last[:-1])), False)
-    # A simple transaction has no irregular run, ends with a marker, and has a run before it.
-    simple = ~np.logical_or.reduceat(irregular, heads) & control[tails] & (heads < tails)
-    simple &= ~_is_in_journal(runs.ids, owner[heads], epoch[heads], states)
-    # The number of records of each transaction, without its markers.
-    counts = np.add.reduceat((last - first + np.uint64(1)) * ~control, heads)
-    remaining = np.ones(len(heads), np.bool_)
+    irregular = np.append(same_transaction & (is_control[:-1] | (first[1:] <= last[:-1])), False)
+    has_irregular_run = np.logical_or.reduceat(irregular, first_runs)
+    ends_with_marker = is_control[last_runs]
+    has_records = first_runs < last_runs
+    simple = ~has_irregular_run & ends_with_marker & has_records
+    simple &= ~_is_in_journal(runs.ids, id_index[first_runs], epoch[first_runs], states)
+    data_records_per_run = np.where(is_control, np.uint64(0), last - first + np.uint64(1))
+    counts = np.add.reduceat(data_records_per_run, first_runs)
+    topic, partition = key
+    remaining = np.ones(len(first_runs), np.bool_)
     for marker in ("commit", "abort"):
         is_marker = np.array([record_kind.marker == marker.encode() for record_kind in runs.kinds])
-        selected = simple & is_marker[kind[tails]]
+        selected = simple & is_marker[kind[last_runs]]
         remaining &= ~selected
-        begins, ends = heads[selected], tails[selected]
+        begins, ends = first_runs[selected], last_runs[selected]
         insert_arrays(
             writer.connection,
             _TABLE,
             len(begins),
             {
-                "transactional_id": store_names(runs.ids, owner[begins]),
+                "transactional_id": to_sql_names(runs.ids, id_index[begins]),
                 "producer_epoch": epoch[begins],
-                "topic": name(key[0]),
-                "partition": number(key[1]),
-                "outcome": _outcome(None, 0, marker),
+                "topic": name(topic),
+                "partition": number(partition),
+                "outcome": "committed" if marker == "commit" else "aborted",
                 "written_records": counts[selected],
                 "first_offset": first[begins],
                 "last_offset": last[ends - 1],
@@ -168,17 +172,17 @@ def _insert_simple(
                 "staged_offsets": 0,
             },
         )
-    spans = zip(heads[remaining], tails[remaining], strict=True)
+    spans = zip(first_runs[remaining], last_runs[remaining], strict=True)
     return (sorted(order[head : tail + 1].tolist()) for head, tail in spans)
 
 
 def _is_in_journal(
-    ids: Sequence[bytes], owner: _Codes, epoch: Int64s, states: Mapping[str, Transaction]
+    ids: Sequence[bytes], id_index: _Codes, epoch: Int64s, states: Mapping[str, Transaction]
 ) -> Mask:
     """For each ID and epoch, does the journal have a state?"""
     journal_states = (states.get(from_name(stored_id)) for stored_id in ids)
     epochs = [-1 if state is None else state.epoch for state in journal_states]
-    in_journal: Mask = np.array(epochs, np.int64)[owner] == epoch
+    in_journal: Mask = np.array(epochs, np.int64)[id_index] == epoch
     return in_journal
 
 
@@ -190,18 +194,18 @@ def _other_rows(
     staged: dict[str, _StagedCounts],
 ) -> Iterator[Row]:
     """The rows of transactions that are not simple. What they report is removed from ``staged``."""
-    for numbers in transactions:
+    for run_indexes in transactions:
         records = _WrittenRecords()
-        for index in numbers:
+        for index in run_indexes:
             kind = runs.kinds[runs.kind.item(index)]
             records.add(kind, runs.first.item(index), runs.last.item(index))
-        owner, epoch = from_name(kind.transactional_id), runs.epoch.item(numbers[0])
-        state = states.get(owner)
-        current = state is not None and state.epoch == epoch
-        counts = staged.get(owner, _NOTHING_STAGED) if current else _NOTHING_STAGED
-        rows = _written_rows(state, (owner, epoch), key, records, counts)
-        if rows and current:
-            staged.pop(owner, None)
+        transactional_id, epoch = from_name(kind.transactional_id), runs.epoch.item(run_indexes[0])
+        state = states.get(transactional_id)
+        is_in_journal = state is not None and state.epoch == epoch
+        counts = staged.get(transactional_id, _NOTHING_STAGED) if is_in_journal else _NOTHING_STAGED
+        rows = _written_rows(state, (transactional_id, epoch), key, records, counts)
+        if rows and is_in_journal:
+            staged.pop(transactional_id, None)
         yield from rows
 
 
@@ -223,7 +227,7 @@ class _WrittenRecords:
         elif last > self.marker_offset:
             self.marker, self.marker_offset = from_name(kind.marker), last
 
-    def split(self) -> Iterator[tuple[str | None, list[tuple[int, int]]]]:
+    def split_at_marker(self) -> Iterator[tuple[str | None, list[tuple[int, int]]]]:
         """Yield the records before the marker, and the records after it, which have no marker."""
         merged = _merge_ranges(self.records)
         marker_offset = self.marker_offset
@@ -271,13 +275,15 @@ def _written_rows(
     staged: _StagedCounts,
 ) -> list[Row]:
     """One row for each outcome of the records. Only the first row reports what is ``staged``."""
+    _, epoch = transaction
     outcomes: dict[str, tuple[str | None, list[tuple[int, int]]]] = {}
-    for marker, ranges in records.split():
+    for marker, ranges in records.split_at_marker():
         if ranges:
-            outcome = _outcome(state, transaction[1], marker)
-            outcomes.setdefault(outcome, (marker, []))[1].extend(ranges)
+            outcome = _decide_outcome(state, epoch, marker)
+            _, outcome_ranges = outcomes.setdefault(outcome, (marker, []))
+            outcome_ranges.extend(ranges)
     return [
-        _row(transaction, key, outcome, _NOTHING_STAGED if index else staged)
+        _make_row(transaction, key, outcome, _NOTHING_STAGED if index else staged)
         | {
             "written_records": sum(last - first + 1 for first, last in ranges),
             "first_offset": min(first for first, _ in ranges),
@@ -289,22 +295,25 @@ def _written_rows(
     ]
 
 
-def _row(
+def _make_row(
     transaction: TransactionKey, key: PartitionKey, outcome: str, staged: _StagedCounts
 ) -> dict[str, object]:
+    transactional_id, epoch = transaction
+    topic, partition = key
+    staged_records, staged_offsets = staged
     return {
-        "transactional_id": transaction[0],
-        "producer_epoch": transaction[1],
-        "topic": key[0],
-        "partition": key[1],
+        "transactional_id": transactional_id,
+        "producer_epoch": epoch,
+        "topic": topic,
+        "partition": partition,
         "outcome": outcome,
         "written_records": 0,
-        "staged_records": staged[0],
-        "staged_offsets": staged[1],
+        "staged_records": staged_records,
+        "staged_offsets": staged_offsets,
     }
 
 
-def _outcome(state: Transaction | None, epoch: int, marker: str | None) -> str:
+def _decide_outcome(state: Transaction | None, epoch: int, marker: str | None) -> str:
     """The outcome of a transaction's records. ``marker`` is the next marker in their partition."""
     journal_state = None
     if state is not None and state.epoch == epoch and not state.expired:

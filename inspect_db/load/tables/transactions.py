@@ -70,8 +70,8 @@ def load_transactions(
     )
     writer.insert("staged_offsets", _staged_offset_rows(states.values()))
     load_transaction_partitions(writer, states, plan, summaries, outdated)
-    decoded = {last_frames[name].position: state for name, state in states.items()}
-    roles = _load_history(StagedRecords(writer, options), evidence, frames, decoded)
+    states_by_position = {last_frames[name].position: state for name, state in states.items()}
+    roles = _load_history(StagedRecords(writer, options), evidence, frames, states_by_position)
     writer.insert(
         "journal_frames",
         (_frame_row(evidence, frame, roles.get(frame.position, _NO_ROLE)) for frame in frames),
@@ -85,7 +85,7 @@ def _load_history(
     staged: StagedRecords,
     evidence: Evidence,
     frames: Sequence[JournalFrame],
-    decoded: Mapping[int, Transaction],
+    states_by_position: Mapping[int, Transaction],
 ) -> dict[int, _FrameRole]:
     """Write the staged records, and return what the frame at each position means."""
     roles: dict[int, _FrameRole] = {}
@@ -93,20 +93,18 @@ def _load_history(
         return roles
     # If the journal has gone since its scan, the build reports it as a changed file.
     with suppress(OSError, UnreadableError), evidence.open(layout.JOURNAL) as source:
-        for transaction in read_transactions(source, frames, decoded):
+        for transaction in read_transactions(source, frames, states_by_position):
             tick()
             staged.add(transaction)
             topics = ",".join(sorted(transaction.topics)) or None
-            own_frames, role = transaction.frames, _FrameRole(topics=topics)
+            role = _FrameRole(topics=topics)
             if transaction.initialised:
-                roles.setdefault(
-                    own_frames[0].position, _INITIALISATION
-                )  # or it ended a transaction
-            # Skip the initialisation, if there is one (``True`` counts as 1).
-            for frame in own_frames[transaction.initialised :]:
+                # The frame already has a role if it aborted the previous transaction.
+                roles.setdefault(transaction.frames[0].position, _INITIALISATION)
+            for frame in transaction.frames_after_initialisation:
                 roles[frame.position] = role
             if end := transaction.end:
-                is_initialisation = end.position > own_frames[-1].position
+                is_initialisation = end.position > transaction.frames[-1].position
                 roles[end.position] = _FrameRole(is_initialisation, transaction.outcome, topics)
     staged.finish()
     return roles
@@ -133,11 +131,11 @@ def _frame_row(evidence: Evidence, frame: JournalFrame, role: _FrameRole) -> Row
 
 
 def _last_states(
-    evidence: Evidence, journal: JournalReplay, last: Mapping[str, JournalFrame]
+    evidence: Evidence, journal: JournalReplay, last_frames: Mapping[str, JournalFrame]
 ) -> Iterator[tuple[str, Transaction]]:
-    """Each transactional ID, and the transaction in its ``last`` frame."""
-    for name in sorted(last):
-        frame = last[name]
+    """Each transactional ID, and the transaction in its ``last_frames`` frame."""
+    for name in sorted(last_frames):
+        frame = last_frames[name]
         state = _read_state(evidence, frame) if frame.salvage else journal.transactions.get(name)
         if state is not None:
             yield name, state

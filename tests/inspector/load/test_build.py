@@ -44,7 +44,7 @@ def digest_of(path: Path) -> str:
         connection.close()
 
 
-def once(action: Callable[[], object]) -> load.Progress:
+def on_first_progress(action: Callable[[], object]) -> load.Progress:
     done: list[int] = []
 
     def progress(_: int, __: int) -> None:
@@ -114,7 +114,7 @@ def old(evidence: Path, tmp_path: Path) -> tuple[Path, bytes]:
     return target, target.read_bytes()
 
 
-def unharmed(old: tuple[Path, bytes]) -> None:
+def assert_unchanged(old: tuple[Path, bytes]) -> None:
     target, data = old
     assert target.read_bytes() == data
     assert [path.name for path in target.parent.iterdir()] == ["broker.db"]
@@ -138,7 +138,7 @@ def test_full_disk(evidence: Path, old: tuple[Path, bytes]) -> None:
     assert done.returncode == 1
     assert done.stderr.startswith("error: ")
     assert "Traceback" not in done.stderr
-    unharmed(old)
+    assert_unchanged(old)
 
 
 @pytest.mark.slow
@@ -167,7 +167,7 @@ def test_destination_that_cannot_be_written(evidence: Path) -> None:
         os._exit(4)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     target.parent.chmod(0o755)
-    unharmed(old)
+    assert_unchanged(old)
 
 
 def interrupt() -> None:
@@ -177,8 +177,8 @@ def interrupt() -> None:
 @pytest.mark.slow
 def test_interruption(evidence: Path, old: tuple[Path, bytes]) -> None:
     with pytest.raises(KeyboardInterrupt):
-        load.build(str(evidence), str(old[0]), options(), once(interrupt))
-    unharmed(old)
+        load.build(str(evidence), str(old[0]), options(), on_first_progress(interrupt))
+    assert_unchanged(old)
 
 
 @pytest.mark.slow
@@ -188,7 +188,7 @@ def test_killed_worker_leaves_the_old_database_and_the_next_build_cleans_up(
     target, data = old
     child = os.fork()
     if child == 0:
-        kill = once(lambda: os.kill(os.getpid(), signal.SIGKILL))
+        kill = on_first_progress(lambda: os.kill(os.getpid(), signal.SIGKILL))
         load.build(str(evidence), str(target), options(), kill)
         os._exit(1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
@@ -207,7 +207,7 @@ def test_leftovers_of_an_older_database_go(evidence: Path, old: tuple[Path, byte
     assert [path.name for path in target.parent.iterdir()] == ["broker.db"]
 
 
-def a_log(evidence: Path) -> Path:
+def last_orders_segment(evidence: Path) -> Path:
     return sorted((evidence / "orders").glob("partition_1_segment_*.log"))[-1]
 
 
@@ -233,8 +233,10 @@ def test_evidence_that_changes_is_told(
     evidence: Path, tmp_path: Path, change: Callable[[Path], None]
 ) -> None:
     target = tmp_path / "broker.db"
-    log = a_log(evidence)
-    result = load.build(str(evidence), str(target), options(), once(lambda: change(log)))
+    log = last_orders_segment(evidence)
+    result = load.build(
+        str(evidence), str(target), options(), on_first_progress(lambda: change(log))
+    )
     path = log.relative_to(evidence).as_posix()
     if not result.changed:  # what it found was grave, so it looked again
         again = tmp_path / "again.db"
@@ -253,8 +255,13 @@ def test_evidence_that_changes_is_told(
 @pytest.mark.slow
 def test_evidence_that_goes_away(evidence: Path, old: tuple[Path, bytes]) -> None:
     with pytest.raises(load.BuildError):
-        load.build(str(evidence), str(old[0]), options(), once(lambda: shutil.rmtree(evidence)))
-    unharmed(old)
+        load.build(
+            str(evidence),
+            str(old[0]),
+            options(),
+            on_first_progress(lambda: shutil.rmtree(evidence)),
+        )
+    assert_unchanged(old)
 
 
 def test_nothing_is_written_into_the_log_directory(evidence: Path, tmp_path: Path) -> None:
@@ -294,7 +301,7 @@ def test_payloads_and_hashes(evidence: Path, tmp_path: Path) -> None:
     load.build(str(evidence), str(target), options(payload_bytes=5, hashes=True))
     lengths = help_.rows(target, "select max(length(payload)) from records")
     assert lengths == [(5,)]
-    path = a_log(evidence)
+    path = last_orders_segment(evidence)
     sha = subprocess.run(["sha256sum", path], capture_output=True, text=True, check=True)
     found = help_.rows(
         target,
@@ -404,13 +411,13 @@ EMPTY = [
 
 @pytest.mark.parametrize(("name", "fixture"), EMPTY)
 def test_questions_without_an_answer(name: str, fixture: str) -> None:
-    assert answer(name, fixture) == []
+    assert run_named_query(name, fixture) == []
 
 
-def answer(query: str, fixture: str, **given: str) -> list[dict[str, object]]:
+def run_named_query(query: str, fixture: str, **parameters: str) -> list[dict[str, object]]:
     connection = open_database(str(help_.built(fixture)))
     try:
-        columns, found = session.run(connection, catalogue.get(query), given)
+        columns, found = session.run(connection, catalogue.get(query), parameters)
         return [dict(zip(columns, row, strict=True)) for row in found]
     finally:
         connection.close()
@@ -420,9 +427,11 @@ def test_answers_that_the_book_keeping_of_the_shop_knows() -> None:
     name = "shop-healthy"
     truth = json.loads((help_.ROOT / name / "expected.json").read_text("utf-8"))
     replayed = truth["consumer_metadata"]["replay"]
-    committed = [row for row in answer("unread", name) if row["committed_offset"] is not None]
+    committed = [
+        row for row in run_named_query("unread", name) if row["committed_offset"] is not None
+    ]
     assert len(committed) == replayed["restored_offsets"]
-    assert len(answer("transaction_history", name)) == truth["journal"]["frames"]
+    assert len(run_named_query("transaction_history", name)) == truth["journal"]["frames"]
 
 
 def test_a_healthy_shop_answers_no_to_alarming_questions() -> None:
@@ -439,14 +448,14 @@ def test_a_healthy_shop_answers_no_to_alarming_questions() -> None:
         "segment_seams",
         "topic_drift",
     ):
-        assert answer(query, "shop-healthy") == [], query
-    outcomes = {row["outcome"] for row in answer("recovery_steps", "shop-healthy")}
+        assert run_named_query(query, "shop-healthy") == [], query
+    outcomes = {row["outcome"] for row in run_named_query("recovery_steps", "shop-healthy")}
     assert outcomes <= {"passed", "recovers"}
 
 
 def test_keys_and_their_records() -> None:
-    top = answer("keys_with_most_versions", "shop-healthy", topic="prices", limit="1")[0]
-    found = answer("records_of_key", "shop-healthy", key=str(top["key"]))
+    top = run_named_query("keys_with_most_versions", "shop-healthy", topic="prices", limit="1")[0]
+    found = run_named_query("records_of_key", "shop-healthy", key=str(top["key"]))
     assert len([row for row in found if row["topic"] == "prices"]) >= int(str(top["records"]))
 
 

@@ -36,14 +36,14 @@ def command(before: str = "") -> list[str]:
     ]
 
 
-def old_database(place: Path) -> tuple[Path, bytes]:
+def old_database(folder: Path) -> tuple[Path, bytes]:
     """A database where the next one goes, and its bytes."""
-    target = place / "broker.db"
+    target = folder / "broker.db"
     target.write_bytes(database_help.built(OLD).read_bytes())
     return target, target.read_bytes()
 
 
-def intact(target: Path, before: bytes) -> bool:
+def is_intact(target: Path, before: bytes) -> bool:
     """The old database stands as it was, and nothing stands beside it."""
     return target.read_bytes() == before and os.listdir(target.parent) == [target.name]
 
@@ -55,7 +55,7 @@ def test_orders_and_answers_larger_than_their_pipes(tmp_path: Path) -> None:
     topic.mkdir(parents=True)
     for partition in range(400):
         (topic / layout.segment_log(partition, 0)).write_bytes(b"no record")
-    many = "import inspect_db.load.scan.pool as pool; pool._QUEUED_ITEMS = 400; "
+    many = "import inspect_db.load.scan.pool as pool; pool._QUEUED_TASKS = 400; "
     words = [*command(many), str(topic.parent), "-o", str(tmp_path / "i.db"), "--jobs", "2"]
     done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
@@ -73,7 +73,7 @@ def test_full_disk(small_disk: Path) -> None:
     target, before = old_database(small_disk)
     with pytest.raises(load.BuildError, match="no space left for the database"):
         load.build(str(database_help.log_dir(LARGE)), str(target), options(LARGE))
-    assert intact(target, before)
+    assert is_intact(target, before)
     open_database(str(target)).close()
 
 
@@ -85,7 +85,7 @@ def test_full_disk_by_the_command(small_disk: Path) -> None:
     assert done.returncode == 1
     assert done.stderr.count("\n") == 1
     assert "no space left for the database" in done.stderr
-    assert intact(target, before)
+    assert is_intact(target, before)
 
 
 @pytest.mark.slow
@@ -97,30 +97,30 @@ def test_limit_of_a_file(tmp_path: Path) -> None:
     assert done.returncode == 1
     assert "the database cannot be written" in done.stderr
     assert "Traceback" not in done.stderr
-    assert intact(target, before)
+    assert is_intact(target, before)
 
 
 @pytest.fixture
 def read_only(tmp_path: Path) -> Iterator[Path]:
     """A directory with an old database where nothing can be written, for root neither."""
-    place = tmp_path / "read only"
-    place.mkdir()
-    old_database(place)
+    folder = tmp_path / "read only"
+    folder.mkdir()
+    old_database(folder)
     libc = ctypes.CDLL(None, use_errno=True)
     mounted = False
     if os.geteuid() == 0:
-        raw, bind, remount, ro = os.fsencode(place), 0x1000, 0x20, 0x1
+        raw, bind, remount, ro = os.fsencode(folder), 0x1000, 0x20, 0x1
         mounted = libc.mount(raw, raw, None, bind, None) == 0
         if not mounted or libc.mount(None, raw, None, bind | remount | ro, None) != 0:
             if mounted:
                 libc.umount2(raw, 2)
             pytest.skip("root writes everywhere, and mounting is not permitted here")
     else:
-        place.chmod(0o555)
-    yield place
+        folder.chmod(0o555)
+    yield folder
     if mounted:
-        libc.umount2(os.fsencode(place), 2)
-    place.chmod(0o755)
+        libc.umount2(os.fsencode(folder), 2)
+    folder.chmod(0o755)
 
 
 def test_read_only_destination(read_only: Path) -> None:
@@ -128,18 +128,18 @@ def test_read_only_destination(read_only: Path) -> None:
     before = target.read_bytes()
     with pytest.raises(load.BuildError, match=r"Read-only file system|Permission denied"):
         load.build(str(database_help.log_dir(OLD)), str(target), options(OLD))
-    assert intact(target, before)
+    assert is_intact(target, before)
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root lists every directory")
 def test_destination_that_cannot_be_listed(tmp_path: Path) -> None:
-    place = tmp_path / "drop"
-    place.mkdir(mode=0o300)
+    folder = tmp_path / "drop"
+    folder.mkdir(mode=0o300)
     try:
         with pytest.raises(load.BuildError, match="Permission denied"):
-            load.build(str(database_help.log_dir(OLD)), str(place / "i.db"), options(OLD))
+            load.build(str(database_help.log_dir(OLD)), str(folder / "i.db"), options(OLD))
     finally:
-        place.chmod(0o700)
+        folder.chmod(0o700)
 
 
 def test_destination_that_is_not_there(tmp_path: Path) -> None:
@@ -148,9 +148,9 @@ def test_destination_that_is_not_there(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def fresh(place: Path, name: str = OLD) -> Path:
-    place.mkdir(exist_ok=True)
-    return fixtures.materialise(database_help.FIXTURES[name], place)
+def copy_log_dir(folder: Path, name: str = OLD) -> Path:
+    folder.mkdir(exist_ok=True)
+    return fixtures.materialise(database_help.FIXTURES[name], folder)
 
 
 def listing(log_dir: Path) -> list[tuple[str, int]]:
@@ -160,7 +160,7 @@ def listing(log_dir: Path) -> list[tuple[str, int]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["plainly", "deeper", "dots", "linked directory", "linked file"])
 def test_destination_inside_the_log_directory(way: str, tmp_path: Path) -> None:
-    log_dir = fresh(tmp_path / "evidence")
+    log_dir = copy_log_dir(tmp_path / "evidence")
     outside = tmp_path / "outside"
     outside.mkdir()
     topic = next(item for item in sorted(log_dir.iterdir()) if item.is_dir())
@@ -194,18 +194,18 @@ def test_what_is_no_database_is_not_overwritten(kind: str, tmp_path: Path) -> No
 # -- the process -----------------------------------------------------------------------------
 
 
-def unfinished(place: Path) -> list[Path]:
-    return sorted(place.glob(".broker.db.building-*"))
+def list_unfinished(folder: Path) -> list[Path]:
+    return sorted(folder.glob(".broker.db.building-*"))
 
 
-def started(target: Path) -> subprocess.Popen[str]:
+def start_build(target: Path) -> subprocess.Popen[str]:
     """A build of a larger directory that has begun to write."""
     # A shell in the background starts its children deaf to interrupts.
     hearing = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
     words = [*command(hearing), str(database_help.log_dir(LARGE)), "-o", str(target), "--hash"]
     child = subprocess.Popen(words, stderr=subprocess.PIPE, text=True)
     until = time.monotonic() + 30
-    while not any(path.stat().st_size > 1 << 16 for path in unfinished(target.parent)):
+    while not any(path.stat().st_size > 1 << 16 for path in list_unfinished(target.parent)):
         assert child.poll() is None, child.communicate()
         assert time.monotonic() < until
         time.sleep(0.002)
@@ -216,22 +216,22 @@ def started(target: Path) -> subprocess.Popen[str]:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted(number: signal.Signals, tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
-    child = started(target)
+    child = start_build(target)
     child.send_signal(number)
     _, said = child.communicate(timeout=30)
     assert child.returncode not in {0, None}
     assert "Traceback" not in said
-    assert intact(target, before)
+    assert is_intact(target, before)
 
 
 @pytest.mark.slow
 def test_killed(tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
-    child = started(target)
+    child = start_build(target)
     child.kill()
     child.communicate(timeout=30)
     assert target.read_bytes() == before
-    assert len(unfinished(tmp_path)) == 1
+    assert len(list_unfinished(tmp_path)) == 1
     load.build(str(database_help.log_dir(OLD)), str(target), options(OLD))
     assert os.listdir(tmp_path) == ["broker.db"]
     open_database(str(target)).close()
@@ -259,7 +259,7 @@ def test_anything_raised_in_the_middle(
     assert isinstance(wanted, type)
     with pytest.raises(wanted):
         load.build(str(database_help.log_dir(OLD)), str(target), options(OLD), fail)
-    assert intact(target, before)
+    assert is_intact(target, before)
 
 
 # -- workers -----------------------------------------------------------------------------------
@@ -279,7 +279,7 @@ def workers_of(parent: int) -> list[int]:
     return found
 
 
-def gone(processes: list[int]) -> bool:
+def wait_for_exit(processes: list[int]) -> bool:
     """Have these ended, within a while? One that nobody has waited for counts."""
     until = time.monotonic() + 60
     for process in processes:
@@ -308,8 +308,8 @@ def test_a_killed_worker_ends_the_build(tmp_path: Path) -> None:
     with pytest.raises(load.BuildError, match="killed by signal 9"):
         load.build(str(database_help.log_dir(LARGE)), str(target), options(LARGE, jobs=3), kill)
     assert len(seen) == 2
-    assert gone(seen)
-    assert intact(target, before)
+    assert wait_for_exit(seen)
+    assert is_intact(target, before)
 
 
 def test_a_failure_between_two_segments_ends_the_workers(
@@ -328,7 +328,7 @@ def test_a_failure_between_two_segments_ends_the_workers(
         load.build(str(database_help.log_dir(LARGE)), str(target), options(LARGE, jobs=3))
     assert len(seen) == 2
     assert not workers_of(os.getpid())
-    assert intact(target, before)
+    assert is_intact(target, before)
 
 
 def test_full_disk_of_a_worker(small_disk: Path) -> None:
@@ -338,14 +338,14 @@ def test_full_disk_of_a_worker(small_disk: Path) -> None:
     )
     with pytest.raises(load.BuildError, match="no space left for the database"):
         load.build(str(database_help.log_dir(LARGE)), str(target), given)
-    assert intact(target, before)
+    assert is_intact(target, before)
     assert not workers_of(os.getpid())
 
 
 @pytest.mark.slow
 def test_evidence_that_a_worker_cannot_reach(tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
-    log_dir = fresh(tmp_path / "evidence")
+    log_dir = copy_log_dir(tmp_path / "evidence")
     left = [log_dir]
 
     def move(_: int, __: int) -> None:
@@ -355,17 +355,17 @@ def test_evidence_that_a_worker_cannot_reach(tmp_path: Path) -> None:
     with pytest.raises(load.BuildError):
         load.build(str(log_dir), str(target), options(OLD, jobs=2), move)
     assert target.read_bytes() == before
-    assert not unfinished(tmp_path)
+    assert not list_unfinished(tmp_path)
     assert not workers_of(os.getpid())
 
 
-def shared(target: Path) -> tuple[subprocess.Popen[str], list[int]]:
+def start_parallel_build(target: Path) -> tuple[subprocess.Popen[str], list[int]]:
     """A build with workers that have begun, and their processes."""
     hearing = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
     words = [*command(hearing), str(database_help.log_dir(LARGE)), "-o", str(target), "--jobs", "3"]
     child = subprocess.Popen(words, stderr=subprocess.PIPE, text=True, start_new_session=True)
     until = time.monotonic() + 30
-    while not any(".shard-" in path.name for path in unfinished(target.parent)):
+    while not any(".shard-" in path.name for path in list_unfinished(target.parent)):
         assert child.poll() is None, child.communicate()
         assert time.monotonic() < until
         time.sleep(0.002)
@@ -379,7 +379,7 @@ def shared(target: Path) -> tuple[subprocess.Popen[str], list[int]]:
 def test_interrupted_with_workers(number: signal.Signals, to: str, tmp_path: Path) -> None:
     """A terminal interrupts the whole group, a supervisor the first process."""
     target, before = old_database(tmp_path)
-    child, workers = shared(target)
+    child, workers = start_parallel_build(target)
     if to == "all":
         os.killpg(child.pid, number)
     else:
@@ -387,17 +387,17 @@ def test_interrupted_with_workers(number: signal.Signals, to: str, tmp_path: Pat
     _, said = child.communicate(timeout=30)
     assert child.returncode not in {0, None}
     assert "Traceback" not in said
-    assert gone(workers)
-    assert intact(target, before)
+    assert wait_for_exit(workers)
+    assert is_intact(target, before)
 
 
 @pytest.mark.slow
 def test_workers_end_with_a_killed_build(tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
-    child, workers = shared(target)
+    child, workers = start_parallel_build(target)
     child.kill()
     child.communicate(timeout=30)
-    assert gone(workers)
+    assert wait_for_exit(workers)
     assert target.read_bytes() == before
     load.build(str(database_help.log_dir(OLD)), str(target), options(OLD))
     assert os.listdir(tmp_path) == ["broker.db"]
@@ -467,7 +467,7 @@ FILES = (
 )
 
 
-def chosen(log_dir: Path, which: str) -> Path:
+def choose_file(log_dir: Path, which: str) -> Path:
     if which.startswith("__"):
         return log_dir / which
     logs = sorted(p for p in log_dir.rglob("*.log") if p.stat().st_size)
@@ -483,8 +483,8 @@ def chosen(log_dir: Path, which: str) -> Path:
 def test_evidence_that_changes_is_said_to(
     change: Callable[[Path], None], which: str, tmp_path: Path
 ) -> None:
-    log_dir = fresh(tmp_path / "evidence")
-    path = chosen(log_dir, which)
+    log_dir = copy_log_dir(tmp_path / "evidence")
+    path = choose_file(log_dir, which)
     assert path.is_file()
     target = tmp_path / "broker.db"
     left = [path]
@@ -513,7 +513,7 @@ def test_evidence_that_changes_is_said_to(
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["directory", "file", "file in a topic"])
 def test_what_appears_is_said_to(kind: str, tmp_path: Path) -> None:
-    log_dir = fresh(tmp_path / "evidence")
+    log_dir = copy_log_dir(tmp_path / "evidence")
     topic = next(item for item in sorted(log_dir.iterdir()) if item.is_dir())
     new = topic / "new" if kind == "file in a topic" else log_dir / "new"
     target = tmp_path / "broker.db"
@@ -536,7 +536,9 @@ def test_what_appears_is_said_to(kind: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_quiet_evidence_is_not_said_to_change(tmp_path: Path) -> None:
-    result = load.build(str(fresh(tmp_path / "e")), str(tmp_path / "broker.db"), options(OLD))
+    result = load.build(
+        str(copy_log_dir(tmp_path / "e")), str(tmp_path / "broker.db"), options(OLD)
+    )
     assert result.changed == ()
     sql = "select count(*) from findings where code = 'file_changed_while_reading'"
     assert database_help.rows(tmp_path / "broker.db", sql) == [(0,)]
@@ -545,10 +547,10 @@ def test_quiet_evidence_is_not_said_to_change(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("to", ["nothing", "a link", "another directory"])
 def test_the_directory_goes_away(to: str, tmp_path: Path) -> None:
-    place = tmp_path / "out"
-    place.mkdir()
-    target, before = old_database(place)
-    log_dir = fresh(tmp_path / "evidence")
+    folder = tmp_path / "out"
+    folder.mkdir()
+    target, before = old_database(folder)
+    log_dir = copy_log_dir(tmp_path / "evidence")
     left = [log_dir.with_name("moved")]
 
     def during(_: int, __: int) -> None:
@@ -567,18 +569,18 @@ def test_the_directory_goes_away(to: str, tmp_path: Path) -> None:
         return
     with pytest.raises(load.BuildError):
         load.build(str(log_dir), str(target), options(OLD), during)
-    assert intact(target, before)
+    assert is_intact(target, before)
 
 
 @pytest.mark.slow
 def test_the_command_warns(tmp_path: Path) -> None:
     """A file that grows all the time, under the command itself."""
-    log_dir = fresh(tmp_path / "evidence", LARGE)
-    path = chosen(log_dir, "last segment")
+    log_dir = copy_log_dir(tmp_path / "evidence", LARGE)
+    path = choose_file(log_dir, "last segment")
     target = tmp_path / "broker.db"
     words = [*command(), str(log_dir), "-o", str(target)]
     child = subprocess.Popen(words, stderr=subprocess.PIPE, text=True)
-    while not unfinished(tmp_path) and child.poll() is None:
+    while not list_unfinished(tmp_path) and child.poll() is None:
         time.sleep(0.002)
     while child.poll() is None:
         grow(path)

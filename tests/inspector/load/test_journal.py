@@ -37,20 +37,20 @@ class Entry(NamedTuple):
 
 
 def run_application(client, seed, count):
-    chance, ledger = random.Random(seed), []
+    rng, ledger = random.Random(seed), []
     for topic in TOPICS:
         client.create_topic(topic, partitions=2)
     for number in range(count):
-        name = f"till-{chance.randrange(6)}"
-        ending = chance.choice(["committed", "committed", "aborted", "open"])
+        name = f"till-{rng.randrange(6)}"
+        ending = rng.choice(["committed", "committed", "aborted", "open"])
         ledger = [
             it._replace(outcome="aborted") if it[:2] == (name, "open") else it for it in ledger
         ]
         transaction, records = client.transaction(name), []
         transaction.begin()
-        for item in range(chance.randint(1, 3)):
+        for item in range(rng.randint(1, 3)):
             mark = f"{number}-{item}"
-            sent = Sent(chance.choice(TOPICS), f"key-{mark}", f'pay-{mark}: <é"\n.')
+            sent = Sent(rng.choice(TOPICS), f"key-{mark}", f'pay-{mark}: <é"\n.')
             transaction.send(sent.topic, sent.payload, key=sent.key)
             records.append(sent)
         if ending != "open":
@@ -77,7 +77,7 @@ def day(request, tmp_path_factory):
     return copy, ledger, kept
 
 
-def opened(logs, **options):
+def build_and_open(logs, **options):
     target = logs.with_name("broker.db")
     inspect_db.build(logs, target, jobs=1, **options)
     return inspect_db.open(target)
@@ -86,7 +86,7 @@ def opened(logs, **options):
 @pytest.mark.slow
 def test_every_acknowledged_record_is_found_by_its_key_and_by_its_text(day):
     logs, ledger, kept = day
-    with opened(logs, payload_bytes=100) as database:
+    with build_and_open(logs, payload_bytes=100) as database:
         for entry in ledger:
             in_log = entry.outcome == "committed"
             staged = [(entry.name, entry.outcome, in_log)] * (entry in kept)
@@ -106,7 +106,7 @@ def test_every_acknowledged_record_is_found_by_its_key_and_by_its_text(day):
 @pytest.mark.parametrize("topic", [None, *TOPICS])
 def test_the_timeline_has_the_commits_and_aborts_of_the_ledger(day, topic):
     logs, _, kept = day
-    with opened(logs, records="none") as database:
+    with build_and_open(logs, records="none") as database:
         for name in {it.name for it in kept}:
             given = {"who": name, "limit": 9999} | ({"topic": topic} if topic else {})
             answer = database.query("timeline", **given)
@@ -130,7 +130,7 @@ def test_committed_records_that_the_log_has_lost_are_marked(day, tmp_path):
         segment.write_bytes(data[: cuts[len(cuts) // 2]] if cuts else data)
     left = b"".join(it.read_bytes() for it in logs.glob("*/*.log"))
     lost = {it.key for it in committed if it.payload.encode() not in left}
-    with opened(logs) as database:
+    with build_and_open(logs) as database:
         sql = "select key from staged_records where outcome = 'committed' and not in_log"
         assert {key for (key,) in database.sql(sql).rows} == lost != set()
 
@@ -152,7 +152,7 @@ def state(revision, name, *keys, epoch=0, **more):
     return values | {"created_at": "2026-01-01T00:00:00Z", "updated_at": at} | more
 
 
-def framed(body):
+def encode_journal_frame(body):
     if body == "damage":
         return b"\xff" * 40
     whole = body if "version" in body else {"version": 1, "transaction": body}
@@ -160,10 +160,10 @@ def framed(body):
     return struct.pack(">I", len(payload)) + payload + struct.pack(">I", zlib.crc32(payload))
 
 
-def directory(tmp_path, bodies):
+def write_log_dir(tmp_path, bodies):
     logs = tmp_path / "logs"
     logs.mkdir(exist_ok=True)
-    (logs / layout.JOURNAL).write_bytes(b"".join(map(framed, bodies)))
+    (logs / layout.JOURNAL).write_bytes(b"".join(map(encode_journal_frame, bodies)))
     return logs
 
 
@@ -234,7 +234,7 @@ JOURNALS = {
 @pytest.mark.slow
 @pytest.mark.parametrize(("bodies", "frames", "records"), JOURNALS.values(), ids=JOURNALS)
 def test_the_meaning_of_frames(bodies, frames, records, tmp_path):
-    with opened(directory(tmp_path, bodies)) as database:
+    with build_and_open(write_log_dir(tmp_path, bodies)) as database:
         marks = database.sql("select initialisation, outcome from journal_frames").rows
         assert [f"{'i' * i} {outcome or ''}".strip() for i, outcome in marks] == frames
         found = database.sql("select key, outcome from staged_records order by key").rows
@@ -243,8 +243,8 @@ def test_the_meaning_of_frames(bodies, frames, records, tmp_path):
 
 def test_a_record_has_the_position_of_its_last_frame(tmp_path):
     bodies = [state(at + 2, "open", *map(str, range(at + 1))) for at in range(50)]
-    last = sum(len(framed(it)) for it in bodies[:-1])
-    with opened(directory(tmp_path, bodies)) as database:
+    last = sum(len(encode_journal_frame(it)) for it in bodies[:-1])
+    with build_and_open(write_log_dir(tmp_path, bodies)) as database:
         found = database.sql("select key, position, item from staged_records order by item").rows
     assert list(map(tuple, found)) == [(str(item), last, item) for item in range(50)]
 
@@ -262,8 +262,8 @@ def test_a_record_has_the_position_of_its_last_frame(tmp_path):
     ],
 )
 def test_the_options_for_records_and_payloads_apply(options, expected, tmp_path):
-    logs = directory(tmp_path, [state(2, "open", messages=[record("k", "aé\0z")])])
-    with opened(logs, **options) as database:
+    logs = write_log_dir(tmp_path, [state(2, "open", messages=[record("k", "aé\0z")])])
+    with build_and_open(logs, **options) as database:
         found = database.sql("select payload, payload_bytes from staged_records").rows
         assert list(map(tuple, found)) == expected
         if not expected:
@@ -272,8 +272,8 @@ def test_the_options_for_records_and_payloads_apply(options, expected, tmp_path)
 
 
 def test_the_span_of_the_timeline_includes_both_ends(tmp_path):
-    logs = directory(tmp_path, [state(revision, "open") for revision in range(1, 7)])
-    with opened(logs) as database:
+    logs = write_log_dir(tmp_path, [state(revision, "open") for revision in range(1, 7)])
+    with build_and_open(logs) as database:
         span = {"since": "2026-01-01T00:00:02Z", "until": "2026-01-01T01:00:04+01:00"}
         assert [row[5] for row in database.query("timeline", **span).rows] == [4, 3, 2]
 
@@ -283,8 +283,8 @@ def test_an_update_follows_the_journal(tmp_path):
     logs = shutil.copytree(database_help.log_dir("small-healthy"), tmp_path / "logs")
     inspect_db.build(logs, tmp_path / "updated.db", payload_bytes=9)
     with (logs / layout.JOURNAL).open("ab") as journal:
-        journal.write(framed(state(2, "open", "new")))
-        journal.write(framed(state(4, "initialised", epoch=1, id="batch-open")))
+        journal.write(encode_journal_frame(state(2, "open", "new")))
+        journal.write(encode_journal_frame(state(4, "initialised", epoch=1, id="batch-open")))
     assert not inspect_db.build(logs, tmp_path / "updated.db", payload_bytes=9, update=True).full
     inspect_db.build(logs, tmp_path / "new.db", payload_bytes=9)
     with (

@@ -27,31 +27,31 @@ def logs(tmp_path):
     return later.upgraded(tmp_path / "logs")
 
 
-def built(logs, *options):
+def build_database(logs, *options):
     database = logs.parent / "later.db"
     assert run(["build", str(logs), "-o", str(database), *options]) == 0
     return lambda sql: rows(database, sql)
 
 
-def saved(logs):
+def run_salvage(logs):
     return salvage_with_report(str(logs), str(logs.parent / "saved"))
 
 
-def lines(logs, name):
+def read_salvaged_lines(logs, name):
     return [json.loads(line) for line in (logs.parent / "saved" / name).read_bytes().splitlines()]
 
 
 def values(logs, name="parcels-0.jsonl"):
-    return [line["value"] for line in lines(logs, name)]
+    return [line["value"] for line in read_salvaged_lines(logs, name)]
 
 
-def change(path, old, new):
+def replace_bytes(path, old, new):
     assert old in path.read_bytes()
     path.write_bytes(path.read_bytes().replace(old, new))
 
 
 def test_a_healthy_directory_is_refused_but_has_no_damage(logs):
-    ask = built(logs)
+    ask = build_database(logs)
     assert ask("select verdict from build") == [("refuses",)]
     assert ask("select * from damage") == []
     assert ask("select distinct ends from segments") == [("clean",)]
@@ -88,7 +88,7 @@ def test_a_healthy_directory_is_refused_but_has_no_damage(logs):
 
 
 def test_payload_and_dump_read_every_format(logs, capsys):
-    built(logs)
+    build_database(logs)
     sql = (
         "select cast(payload(file_id, position) as text) as value, "
         "record_json(file_id, position) ->> 'append_time_ms' as time "
@@ -117,18 +117,20 @@ def test_payload_and_dump_read_every_format(logs, capsys):
 
 def test_one_topic_folder_of_a_later_release(logs):
     folder = (logs / "ledger").rename(logs.parent / "copy")
-    assert built(folder)("select distinct topic, later_format from records") == [("ledger", "CDM5")]
+    assert build_database(folder)("select distinct topic, later_format from records") == [
+        ("ledger", "CDM5")
+    ]
 
 
 @pytest.mark.slow
 def test_an_update_and_workers_give_the_same_rows(logs):
     sql = "select topic, record_offset, later_format, event_id from records order by 1, 2, 3"
-    built(logs)
+    build_database(logs)
     later.write_log(logs, "ledger", [later.frame(6, "ledger", 0, "v", event_id="new")])
-    wanted = built(logs, "--update")(sql)
+    wanted = build_database(logs, "--update")(sql)
     assert ("ledger", 0, "CDM6", "new") in wanted
     inspect_db.build(str(logs), str(logs.parent / "later.db"))
-    assert built(logs, "--jobs", "2")(sql) == wanted
+    assert build_database(logs, "--jobs", "2")(sql) == wanted
 
 
 @pytest.mark.slow
@@ -163,18 +165,18 @@ def test_the_scan_by_columns_agrees_with_the_plain_scan(tmp_path, seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [3, 4, 9])
 def test_a_wrong_checksum_is_damage(logs, capsys, at):
-    change(logs / LOG, b"parcel %d" % at, b"parcel X")
+    replace_bytes(logs / LOG, b"parcel %d" % at, b"parcel X")
     assert run(["verdict", str(logs)]) == 5
     said = " ".join(capsys.readouterr().out.split())
     assert "some of its files are also damaged" in said
     assert "Its checksum does not match" in said
     assert "empty the log directory" not in said
-    ask = built(logs)
+    ask = build_database(logs)
     assert ask("select first_offset, last_offset from damage where kind = 'damaged'") == [(at, at)]
     position = len(b"".join(later.parcels()[:at]))
     sql = "select path, position from findings where code = 'record_checksum_mismatch'"
     assert ask(sql) == [(LOG, position)]
-    report = saved(logs)
+    report = run_salvage(logs)
     assert not report.complete
     assert [(gap.first, gap.reason) for gap in report.partitions[1].gaps] == [(at, "damaged")]
     assert values(logs) == VALUES[:at] + VALUES[at + 1 :]
@@ -184,8 +186,8 @@ def test_a_wrong_checksum_is_damage(logs, capsys, at):
 def test_a_record_inside_a_damaged_record_is_doubtful(logs):
     inner = later.frame(5, "parcels", 1, "forged")
     frames = [later.frame(5, "parcels", at, it) for at, it in enumerate(["a", inner + b"!?", "c"])]
-    change(later.write_log(logs, "parcels", frames), b"!?", b"??")
-    assert not saved(logs).complete
+    replace_bytes(later.write_log(logs, "parcels", frames), b"!?", b"??")
+    assert not run_salvage(logs).complete
     assert (values(logs), values(logs, "doubtful/parcels-0.jsonl")) == (["a", "c"], ["forged"])
 
 
@@ -193,7 +195,7 @@ def test_the_checksum_proves_a_record_whose_length_field_is_wrong(logs):
     frames = later.parcels()
     frames[5] = b"\1" + frames[5][1:]
     later.write_log(logs, "parcels", frames)
-    assert saved(logs).partitions[1].repaired == (5,)
+    assert run_salvage(logs).partitions[1].repaired == (5,)
     assert values(logs) == VALUES
 
 
@@ -201,10 +203,10 @@ def test_the_checksum_proves_a_record_whose_length_field_is_wrong(logs):
 
 
 def test_a_salvage_has_everything(logs):
-    report = saved(logs)
+    report = run_salvage(logs)
     assert (report.complete, report.offsets_replayed) == (True, True)
     assert values(logs) == VALUES
-    assert lines(logs, "parcels-0.jsonl")[9] == {
+    assert read_salvaged_lines(logs, "parcels-0.jsonl")[9] == {
         **{"topic": "parcels", "partition": 0, "offset": 9, "key": "k9", "value": "parcel 9"},
         **{"event_id": "e9", "payload_digest": "d", "leader_epoch": 7},
         "append_time_ms": 1_793_000_000_009,
@@ -248,7 +250,7 @@ def test_without_proof_a_salvage_is_not_complete(logs, path, content):
     file = logs / path
     file.parent.mkdir(exist_ok=True)
     file.write_bytes(content(file.read_bytes() if file.exists() else b""))
-    assert not saved(logs).complete
+    assert not run_salvage(logs).complete
     assert values(logs)[:9] == VALUES[:9]
     assert "twO" not in values(logs, "snapshots/ledger-0.jsonl")
 
@@ -273,7 +275,7 @@ def test_the_journal_decides_a_record_without_a_marker(logs, state, more, good, 
     record = later.frame(6, "parcels", 10, "late", txn="x", state="open", epoch=1, sequence=1)
     later.write_log(logs, "parcels", [*later.parcels(), record])
     (logs / JOURNAL).write_bytes(later.journal(DONE | {"state": state} | more))
-    assert saved(logs).complete == complete
+    assert run_salvage(logs).complete == complete
     assert values(logs) == VALUES + ["late"] * good
 
 
@@ -304,7 +306,7 @@ def test_versions_2_to_7_are_rows_but_only_commits_move_offsets(logs):
             later.commit("g", "parcels", 3, 7, version=7, coordinator_epoch=1, **OWNER),
         ],
     )
-    ask = built(logs)
+    ask = build_database(logs)
     sql = "select version, revision, current, problem from later_consumer_records order by version"
     assert ask(sql) == [
         (2, 0, 1, None),
@@ -325,7 +327,7 @@ def test_versions_2_to_7_are_rows_but_only_commits_move_offsets(logs):
         ("subscribed", None, None, None),
     ]
     assert ask("select committed_offset from committed_offsets") == [(2,)]
-    report = saved(logs)
+    report = run_salvage(logs)
     assert report.groups[0].offsets == {"parcels": {0: 2}}
     assert report.notes == ('transactions have reserved offsets of the groups "g"',)
 
@@ -359,12 +361,14 @@ REGISTERED, FIRST = later.registration("g", "parcels"), later.commit("g", "parce
 )
 def test_the_committed_offset_follows_the_later_rules(logs, records, offsets):
     later.write_consumers(logs, records)
-    report = saved(logs)
+    report = run_salvage(logs)
     assert report.offsets_replayed == (offsets is not None)
     found = [held[0] for group in report.groups for held in group.offsets.values()]
     assert found == (offsets or [])
     if offsets is not None:
-        assert built(logs)("select committed_offset from committed_offsets") == [*zip(offsets)]
+        assert build_database(logs)("select committed_offset from committed_offsets") == [
+            *zip(offsets)
+        ]
 
 
 @pytest.mark.slow
@@ -375,5 +379,5 @@ def test_a_committed_transaction_in_the_journal_raises_an_offset(logs, state, ep
     staged = {"Topic": "parcels", "Group": "billing", "Offset": 9, "registration_epoch": epoch}
     (logs / JOURNAL).write_bytes(later.journal(DONE | {"state": state, "offsets": [staged]}))
     sql = "select committed_offset from committed_offsets where group_name = 'billing'"
-    assert built(logs)(sql) == [(offset,)]
-    assert saved(logs).groups[1].offsets == {"parcels": {0: offset}}
+    assert build_database(logs)(sql) == [(offset,)]
+    assert run_salvage(logs).groups[1].offsets == {"parcels": {0: offset}}

@@ -120,9 +120,9 @@ def test_each_transaction_has_its_outcome_and_offsets(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.parametrize("reduced_from", [1, sequences.REDUCED_FROM])
+@pytest.mark.parametrize("reduced_from", [1, sequences.MIN_RUNS_TO_MERGE])
 def test_sequences_are_counted_across_segments(reduced_from, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(sequences, "REDUCED_FROM", reduced_from)
+    monkeypatch.setattr(sequences, "MIN_RUNS_TO_MERGE", reduced_from)
     store, most = Store(tmp_path), 2**64 - 1
     for numbers in ([1, 2, 7], [8, 2, 3], [7, 8, 9, 12]):
         store.append(0, *staged("a", 0, *numbers))

@@ -29,7 +29,9 @@ from inspect_db.values import from_number
 AS_OF = 63_900_000_000 * 10**9
 
 
-def built(log_dir: Path, name: str = "db", **options: object) -> tuple[Path, load.BuildResult]:
+def build_database(
+    log_dir: Path, name: str = "db", **options: object
+) -> tuple[Path, load.BuildResult]:
     path = log_dir.with_name(name)
     return path, load.build(str(log_dir), str(path), load.BuildOptions(AS_OF, **options))
 
@@ -39,13 +41,13 @@ def digest_of(path: Path) -> str:
         return digest(connection)
 
 
-def without_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+def disable_fast_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the strict reader decodes, so each snapshot is replayed and stored on its own."""
     monkeypatch.setattr(fast_decoder, "read", lambda _: None)
     monkeypatch.setattr(fast_decoder, "read_all", lambda payloads: [None] * len(payloads))
 
 
-def written(tmp_path: Path, seed: int, commits: int = 120) -> tuple[Path, list[dict]]:
+def write_history(tmp_path: Path, seed: int, commits: int = 120) -> tuple[Path, list[dict]]:
     records = commit_histories.history(seed, commits)
     commit_histories.append(tmp_path / "log", records)
     return tmp_path / "log", records
@@ -57,7 +59,7 @@ def test_a_replay_of_runs_equals_a_replay_of_single_snapshots(
 ) -> None:
     histories = [commit_histories.history(seed, 80) for seed in range(60)]
     fast = [consumer_vectors.replay(records, 4) for records in histories]
-    without_runs(monkeypatch)
+    disable_fast_decoder(monkeypatch)
     for records, found in zip(histories, fast, strict=True):
         single = consumer_vectors.replay(records, 4)
         assert found == single
@@ -72,12 +74,12 @@ def test_a_replay_of_runs_equals_a_replay_of_single_snapshots(
 def test_a_database_of_runs_equals_a_database_of_single_snapshots(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log_dir, _ = written(tmp_path, seed)
-    packed, _ = built(log_dir)
+    log_dir, _ = write_history(tmp_path, seed)
+    packed, _ = build_database(log_dir)
     monkeypatch.setattr(snapshots, "MAX_DIGITS", 6)
-    partly, _ = built(log_dir, "partly")
-    without_runs(monkeypatch)
-    plain, _ = built(log_dir, "plain")
+    partly, _ = build_database(log_dir, "partly")
+    disable_fast_decoder(monkeypatch)
+    plain, _ = build_database(log_dir, "plain")
     assert digest_of(packed) == digest_of(partly) == digest_of(plain)
     count = "select count(*) from _base_offsets"
     assert database_help.rows(packed, count) < database_help.rows(plain, count)
@@ -86,8 +88,8 @@ def test_a_database_of_runs_equals_a_database_of_single_snapshots(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_views_show_the_offsets_of_every_payload(seed: int, tmp_path: Path) -> None:
-    log_dir, records = written(tmp_path, seed)
-    with closing(sqlite3.connect(built(log_dir)[0])) as connection:
+    log_dir, records = write_history(tmp_path, seed)
+    with closing(sqlite3.connect(build_database(log_dir)[0])) as connection:
         found = connection.execute(
             "select c.log_partition, c.log_offset, h.revision, h.partition, h.committed_offset, "
             "o.committed_offset, c.key, r.key from offset_history as h "
@@ -115,7 +117,7 @@ def test_offsets_at_finds_the_highest_revision_even_if_the_clock_went_back(tmp_p
     # Revision 6 was written at second 2. All others were written at the second of their number.
     commits[5]["payload"] = commits[5]["payload"].replace("00:00:06", "00:00:02")
     commit_histories.append(tmp_path / "log", [registration, *commits])
-    with closing(apsw.Connection(str(built(tmp_path / "log")[0]))) as connection:
+    with closing(apsw.Connection(str(build_database(tmp_path / "log")[0]))) as connection:
         query = catalogue.get("offsets_at")
         for second, offsets in {0: [], 1: [10], 2: [60], 5: [60], 7: [70], 9: [80]}.items():
             given = {"moment": f"2026-09-02T00:00:0{second}Z", "group": "a"}
@@ -130,15 +132,15 @@ def test_an_update_decodes_only_the_new_snapshots(
     records = commit_histories.history(seed, 200)
     log_dir = tmp_path / "log"
     commit_histories.append(log_dir, records[:150])
-    path, _ = built(log_dir)
+    path, _ = build_database(log_dir)
     commit_histories.append(log_dir, records[150:])
     decoded, reduce = [], snapshot_runs.reduce
     monkeypatch.setattr(
         snapshot_runs, "reduce", lambda *columns: decoded.extend(columns[0]) or reduce(*columns)
     )
-    assert not built(log_dir, update=True)[1].full
+    assert not build_database(log_dir, update=True)[1].full
     assert len(decoded) == len(records) - 150
-    assert digest_of(path) == digest_of(built(log_dir, "fresh")[0])
+    assert digest_of(path) == digest_of(build_database(log_dir, "fresh")[0])
 
 
 def test_an_update_forgets_the_marks_of_a_segment_that_is_gone(tmp_path: Path) -> None:
@@ -150,13 +152,13 @@ def test_an_update_forgets_the_marks_of_a_segment_that_is_gone(tmp_path: Path) -
     segment = next(log_dir.glob(f"*/partition_{forged['partition']}_*.log"))
     before = segment.read_bytes()
     commit_histories.append(log_dir, [{**forged, "offset": 1 if before else 0}])
-    path, _ = built(log_dir)
+    path, _ = build_database(log_dir)
     marks = "select sum(disputed), count(code) from snapshots"
     assert database_help.rows(path, marks) == [(2, 1)]
     segment.write_bytes(before)
-    assert not built(log_dir, update=True)[1].full
+    assert not build_database(log_dir, update=True)[1].full
     assert database_help.rows(path, marks) == [(0, 0)]
-    assert digest_of(path) == digest_of(built(log_dir, "fresh")[0])
+    assert digest_of(path) == digest_of(build_database(log_dir, "fresh")[0])
 
 
 @pytest.mark.parametrize(
@@ -175,11 +177,11 @@ def test_a_stored_run_that_was_changed_is_refused(change) -> None:
 def test_a_large_inventory_is_made_on_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stored_inventory, "LISTED_UP_TO", 1000)
-    log_dir, _ = written(tmp_path, 0)
+    monkeypatch.setattr(stored_inventory, "MAX_LISTED_BYTES", 1000)
+    log_dir, _ = write_history(tmp_path, 0)
     with LogDirectory.at(str(log_dir)) as evidence:
         expected = canonical_json.pretty(inventory_document(take_inventory(evidence)))
-    with closing(sqlite3.connect(built(log_dir)[0])) as connection:
+    with closing(sqlite3.connect(build_database(log_dir)[0])) as connection:
         (stored,) = connection.execute("select inventory from build").fetchone()
         assert json.loads(stored)["consumer_metadata_records"] is None
         assert reference_inventory(connection) == expected

@@ -38,7 +38,9 @@ def by_check(connection: apsw.Connection, check: str, condition: str = "1") -> s
     )
 
 
-def agree(connection: apsw.Connection, findings: Iterable[Finding], *, declared: bool) -> None:
+def assert_checks_match_findings(
+    connection: apsw.Connection, findings: Iterable[Finding], *, declared: bool
+) -> None:
     connection.execute("pragma query_only = 0")  # of the views alone: the file is read-only
     connection.execute(CHECKS)
     told = list(findings)
@@ -111,7 +113,9 @@ def agree(connection: apsw.Connection, findings: Iterable[Finding], *, declared:
 def test_on_every_fixture(name: str) -> None:
     plan = help_.judged(name)
     connection = open_database(str(help_.built(name)))
-    agree(connection, plan.findings, declared=plan.manifest.definitions is not None)
+    assert_checks_match_findings(
+        connection, plan.findings, declared=plan.manifest.definitions is not None
+    )
     connection.close()
 
 
@@ -128,5 +132,5 @@ def test_on_every_vector(vector: dict[str, Any]) -> None:
         for held in history:
             segment = result.snapshots.segments[held.segment]
             snapshots.insert(writer.ids[segment.path], segment, [held.run], 1 << 60)
-    load.load_consumers(writer, result, LogOffsets(reached=whole))
-    agree(connection, result.findings, declared=False)
+    load.load_consumers(writer, result, LogOffsets(readable_prefixes=whole))
+    assert_checks_match_findings(connection, result.findings, declared=False)

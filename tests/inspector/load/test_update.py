@@ -37,14 +37,14 @@ from inspect_db.load.tables import assessment
 TINY = "written-by-0.4.0"
 
 
-def mend(path: Path) -> None:
+def complete_torn_tail(path: Path) -> None:
     """A torn tail grows to the whole frame."""
     for record in following(path, 1):
         with path.open("ab") as log:
             log.write(codec.encode_frame(record)[-5:])
 
 
-def cut(path: Path) -> None:
+def truncate_by_half(path: Path) -> None:
     os.truncate(path, path.stat().st_size // 2)
 
 
@@ -98,11 +98,11 @@ def compact(path: Path) -> None:
     marker.write_bytes(compaction_marker.encode())
 
 
-def without_index(path: Path) -> None:
+def remove_index(path: Path) -> None:
     path.with_suffix(".index").unlink(missing_ok=True)
 
 
-def shorter_index(path: Path) -> None:
+def shorten_index(path: Path) -> None:
     index = path.with_suffix(".index")
     if index.exists():
         os.truncate(index, index.stat().st_size // 2)
@@ -111,8 +111,8 @@ def shorter_index(path: Path) -> None:
 CHANGES: tuple[Callable[[Path], None], ...] = (
     append,
     tear,
-    mend,
-    cut,
+    complete_torn_tail,
+    truncate_by_half,
     cut_at_a_frame,
     replace,
     touch,
@@ -121,8 +121,8 @@ CHANGES: tuple[Callable[[Path], None], ...] = (
     mark_deleted,
     roll,
     compact,
-    without_index,
-    shorter_index,
+    remove_index,
+    shorten_index,
 )
 
 
@@ -178,7 +178,7 @@ def test_of_a_segment_that_grows_only_the_end_is_scanned(size: int, tmp_path: Pa
     bench.build()
     for at in range(6):
         before = frames(log)[-1][0]
-        (tear if at % 3 == 1 else mend if at % 3 == 2 else append)(log)
+        (tear if at % 3 == 1 else complete_torn_tail if at % 3 == 2 else append)(log)
         if at % 3 == 0:
             append_large(log, size)
         result = bench.update(jobs=1 + at % 2)
@@ -253,47 +253,55 @@ def test_a_segment_whose_index_was_rewritten_is_scanned_whole(tmp_path: Path) ->
 # -- many changes ----------------------------------------------------------------------------
 
 
-def a_new_topic(bench: Bench, chance: random.Random) -> None:
-    name = f"new-{chance.randrange(5)}"
+def add_topic(bench: Bench, rng: random.Random) -> None:
+    name = f"new-{rng.randrange(5)}"
     (bench.log_dir / name).mkdir(exist_ok=True)
-    record = codec.Record(name.encode(), 0, 0, b"app", 1, payload=chance.randbytes(40))
+    record = codec.Record(name.encode(), 0, 0, b"app", 1, payload=rng.randbytes(40))
     path = bench.log_dir / name / layout.segment_log(0, 0)
-    path.write_bytes(codec.encode_frame(record) * chance.choice([1, 1, 2]))
+    path.write_bytes(codec.encode_frame(record) * rng.choice([1, 1, 2]))
 
 
-def a_topic_less(bench: Bench, chance: random.Random) -> None:
+def remove_topic(bench: Bench, rng: random.Random) -> None:
     topics = sorted(path for path in bench.log_dir.iterdir() if path.is_dir())
     if topics:
-        shutil.rmtree(chance.choice(topics))
+        shutil.rmtree(rng.choice(topics))
 
 
-def another_file(bench: Bench, chance: random.Random) -> None:
+def change_metadata_file(bench: Bench, rng: random.Random) -> None:
     """Manifest, journal, checkpoints, locks: whatever is no log."""
     found = sorted(
         path for path in bench.log_dir.rglob("*") if path.is_file() and path.suffix != ".log"
     )
     if found:
-        path = chance.choice(found)
-        chance.choice([cut, replace, touch, edit, remove])(path)
+        path = rng.choice(found)
+        rng.choice([truncate_by_half, replace, touch, edit, remove])(path)
 
 
-def a_foreign_file(bench: Bench, chance: random.Random) -> None:
-    (bench.log_dir / f"notes-{chance.randrange(3)}.txt").write_bytes(chance.randbytes(10))
+def add_foreign_file(bench: Bench, rng: random.Random) -> None:
+    (bench.log_dir / f"notes-{rng.randrange(3)}.txt").write_bytes(rng.randbytes(10))
 
 
-def a_log(bench: Bench, chance: random.Random) -> None:
+def change_log(bench: Bench, rng: random.Random) -> None:
     logs = bench.logs()
     if logs:
-        chance.choice(CHANGES)(chance.choice(logs))
+        rng.choice(CHANGES)(rng.choice(logs))
 
 
-def an_internal_log(bench: Bench, chance: random.Random) -> None:
+def change_internal_log(bench: Bench, rng: random.Random) -> None:
     logs = bench.logs(layout.INTERNAL_TOPIC)
     if logs:
-        chance.choice(CHANGES)(chance.choice(logs))
+        rng.choice(CHANGES)(rng.choice(logs))
 
 
-EVENTS = (a_log, a_log, a_log, an_internal_log, another_file, a_new_topic, a_foreign_file)
+EVENTS = (
+    change_log,
+    change_log,
+    change_log,
+    change_internal_log,
+    change_metadata_file,
+    add_topic,
+    add_foreign_file,
+)
 
 
 @pytest.mark.slow
@@ -303,17 +311,17 @@ EVENTS = (a_log, a_log, a_log, an_internal_log, another_file, a_new_topic, a_for
     [(NAME, 0), (NAME, 1), ("shop-killed", 0), *(("values-at-the-edge", n) for n in range(3))],
 )
 def test_after_many_changes(name: str, seed: int, tmp_path: Path) -> None:
-    chance = random.Random(f"{name} {seed}")
-    options = chance.choice(
+    rng = random.Random(f"{name} {seed}")
+    options = rng.choice(
         [{}, {"records": "none"}, {"hashes": True, "payload_bytes": 7}, {"records": "internal"}]
     )
     bench = Bench(tmp_path, name, **options)
     for _ in range(5):
-        for _ in range(chance.choice([1, 1, 2, 4])):
-            chance.choice(EVENTS)(bench, chance)
-        if chance.random() < 0.1:
-            a_topic_less(bench, chance)
-        bench.update(jobs=chance.choice([1, 1, 1, 2]))
+        for _ in range(rng.choice([1, 1, 2, 4])):
+            rng.choice(EVENTS)(bench, rng)
+        if rng.random() < 0.1:
+            remove_topic(bench, rng)
+        bench.update(jobs=rng.choice([1, 1, 1, 2]))
         bench.agrees()
 
 

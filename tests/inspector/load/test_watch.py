@@ -17,7 +17,7 @@ from support import database_help
 from support.growing_logs import append, roll, tear
 
 from inspect_db import fixtures
-from inspect_db.load.watch import State, differences
+from inspect_db.load.watch import State, describe_changes
 
 NAME = "small-healthy"
 
@@ -121,7 +121,7 @@ def test_lines_are_few() -> None:
     for at in range(9):
         after.findings[f"code at file:{at}"] += 1
         after.records[f"topic-{at}"] += 1000
-    assert list(differences(before, after)) == [
+    assert list(describe_changes(before, after)) == [
         "verdict: starts_clean → refuses",
         "found: code at file:0",
         "found: code at file:1",
@@ -129,4 +129,4 @@ def test_lines_are_few() -> None:
         "found: 6 more findings",
         "records: topic-0 +1,000, topic-1 +1,000, topic-2 +1,000 and 6 more topics",
     ]
-    assert list(differences(after, after)) == []
+    assert list(describe_changes(after, after)) == []

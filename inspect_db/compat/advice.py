@@ -5,8 +5,7 @@ the earlier release wrote. But that advice can contradict the current recovery s
 deletes data before anything has been saved.
 
 The *advice* of a finding says what to do about it. A *clean bootstrap* empties the log directory
-and starts the broker again. The table ``way_out`` has the recovery steps, and ``rows`` is the
-database connection.
+and starts the broker again. The table ``way_out`` has the recovery steps.
 """
 
 from __future__ import annotations
@@ -39,10 +38,10 @@ def current_advice(code: str, stored_advice: str, schema_version: int) -> str:
     return FINDINGS[code].action if code in FINDINGS else _DEFAULT_ADVICE
 
 
-def has_outdated_steps(rows: Rows) -> bool:
+def has_outdated_steps(connection: Rows) -> bool:
     """Return whether the database has the unsafe recovery steps of version 0.3.0.
 
     Those steps empty the directory before they restore anything.
     """
     sql = "select 1 from build, way_out where tool_version = '0.3.0'"
-    return bool(rows.execute(sql).fetchall())
+    return bool(connection.execute(sql).fetchall())

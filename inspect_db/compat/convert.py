@@ -40,15 +40,14 @@ def _migrate_from_4(copy: apsw.Connection) -> None:
 
 
 def _migrate_from_6(copy: apsw.Connection) -> None:
-    if "journal_frames" in _create_statements(copy, "table"):  # partial evidence has no journal
+    if "journal_frames" in _read_definitions(copy, "table"):  # partial evidence has no journal
         copy.execute(script("compat", "from_6.sql"))
 
 
 def _migrate_from_7(copy: apsw.Connection) -> None:
     copy.execute("drop table if exists orphan_contents")
-    if {"topics", "segments"} <= _create_statements(
-        copy, "table"
-    ).keys():  # reports may have no logs
+    tables = _read_definitions(copy, "table")
+    if "topics" in tables and "segments" in tables:  # reports may have no logs
         copy.execute(script("compat", "from_7.sql"))
 
 
@@ -69,32 +68,23 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     ``build.schema_version`` still tells with which schema the database was built.
     """
     version = copy.pragma("user_version")
-    tables, views = _create_statements(current, "table"), _create_statements(current, "view")
+    tables, views = _read_definitions(current, "table"), _read_definitions(current, "view")
     # Renaming a table must not rewrite, or check, what refers to it.
     copy.pragma("legacy_alter_table", True)
     copy.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     copy.execute("begin")
     # Version 0.3.0 filled every table from an incremental archive. These tables stay readable.
-    filled_tables = {*_create_statements(copy, "table")} if version >= 6 else set()
-    our_views = _create_statements(copy, "view").keys() & {*tables, *views}
-    for name in our_views:
-        # A table that a user has dropped is an error. Below, it would come back empty.
-        try:
-            copy.execute(f"select * from {name} limit 0")
-        except apsw.SQLError as error:
-            if missing_evidence_message(error) is None:
-                raise
-    for name in our_views:
-        copy.execute(f"drop view {name}")
+    filled_tables = {*_read_definitions(copy, "table")} if version >= 6 else set()
+    _drop_views(copy, _read_definitions(copy, "view").keys() & {*tables, *views})
     for step_version, step in _STEPS.items():
         if step_version >= version:
             step(copy)
-    for name in _create_statements(copy, "table").keys() & tables.keys():
+    for name in _read_definitions(copy, "table").keys() & tables.keys():
         if _column_layout(copy, name) != _column_layout(current, name):
             _rebuild_table(copy, name, tables[name])
     for kind in ("table", "view", "index"):
         present = {name for (name,) in copy.execute("select name from sqlite_schema")}
-        for name, statement in _create_statements(current, kind).items():
+        for name, statement in _read_definitions(current, kind).items():
             if name not in present:
                 copy.execute(statement)
     copy.execute(script("compat", "columns.sql"))
@@ -109,7 +99,22 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     copy.execute("analyze")
 
 
-def _create_statements(connection: apsw.Connection, kind: str) -> dict[str, str]:
+def _drop_views(copy: apsw.Connection, views: set[str]) -> None:
+    """Drop the views, but fail if a user has dropped a table that they read.
+
+    The conversion would otherwise recreate that table without rows.
+    """
+    for name in views:
+        try:
+            copy.execute(f"select * from {name} limit 0")
+        except apsw.SQLError as error:
+            if missing_evidence_message(error) is None:
+                raise
+    for name in views:
+        copy.execute(f"drop view {name}")
+
+
+def _read_definitions(connection: apsw.Connection, kind: str) -> dict[str, str]:
     """Return the ``create`` statement of each table, view or index, by name."""
     rows = connection.execute(
         "select name, sql from sqlite_schema where type = ? and sql is not null", (kind,)

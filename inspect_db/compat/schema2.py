@@ -6,10 +6,9 @@ not read. It rebuilds the runs of consecutive offsets of each segment from the s
 the log directory may be gone, and passes them to the code that a build uses
 (:mod:`inspect_db.offsets.partition_offsets`).
 
-In the tables, ``place`` says whether a committed offset is in its log, below its start or beyond
-its end, or whether there is ``no_log``. A record is *unreachable* if it is intact, but follows
-damage at which a broker stops reading. ``number`` and ``from_number`` convert a number to and from
-its stored form.
+In the tables, ``place`` says whether a committed offset is in its log, below its start or
+beyond its end, or whether there is ``no_log``. A record is *unreachable* if it is intact, but
+follows damage at which a broker stops reading.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from cursus.formats import timestamps
 from cursus.replay.interfaces import SegmentRef, SegmentScan
 from cursus.replay.verdicts import CAUSES
 from inspect_db.offsets.offset_runs import OffsetRuns, RecordKind
-from inspect_db.offsets.partition_offsets import LiveSegment, partition_offsets
+from inspect_db.offsets.partition_offsets import LiveSegment, PartitionOffsets, analyse_offsets
 from inspect_db.schema import script
 from inspect_db.values import from_number, from_number_or_none, number, time_text
 from inspect_db.values import name as stored_name
@@ -67,15 +66,16 @@ order by base_offset
 """
 #: The next two statements list the byte ranges of a segment that have valid records. A row has the
 #: position, the length, the first and last offset, and whether these are control records.
-#: ``_RECORDS`` has a row for each record. ``_OUTLINE`` needs no stored records, but is less exact.
-_RECORDS: Final = """
+#: ``_RANGES_FROM_RECORDS`` has a row for each record. ``_RANGES_FROM_SUMMARY`` needs no stored
+#: records, but is less exact.
+_RANGES_FROM_RECORDS: Final = """
 select position, length, record_offset, record_offset, control_type is not null
 from record_rows
 cross join record_shapes using (shape_id)
 where file_id = ?
 order by position
 """
-_OUTLINE: Final = """
+_RANGES_FROM_SUMMARY: Final = """
 select 0, end_position, first_offset, last_offset, 0
 from segments
 where file_id = ?1 and record_count > 0
@@ -170,21 +170,30 @@ def _convert_partition(
             gaps_allowed=compacted,
             internal=False,
         )
-        # The other fields of the scan stay empty.
-        scan = SegmentScan(ref, end_state, end_position, None, None, 0, 0, ())
+        scan = SegmentScan(
+            ref,
+            end_state,
+            end_position,
+            first_offset=None,
+            last_offset=None,
+            record_count=0,
+            expected_next=0,
+            findings=(),
+        )
         byte_ranges = copy.execute(
-            _RECORDS if has_records and not is_one_run else _OUTLINE, (file_id,)
+            _RANGES_FROM_RECORDS if has_records and not is_one_run else _RANGES_FROM_SUMMARY,
+            (file_id,),
         )
         segment = LiveSegment.of(scan, _join_runs(byte_ranges, end_position))
         copy.execute(
             "insert into _reached select file_id, ?, min(?, record_count) from segments "
             "where file_id = ?",
-            (segment.reached.bytes, number(segment.reached.records), file_id),
+            (segment.readable.bytes, number(segment.readable.records), file_id),
         )
         if not deleted:
             live_segments.append(segment)
             counts_are_exact = counts_are_exact and (has_records or is_one_run)
-    log = partition_offsets(live_segments, keeps_head=starts_at_zero, hwm=hwm)
+    log = analyse_offsets(live_segments, starts_at_zero=starts_at_zero, hwm=hwm)
     copy.execute(
         "insert into _log_ends values (?, ?, ?, ?, ?)",
         (*key, *map(number, (log.log_end, log.count("missing"), log.count("damaged")))),
@@ -193,13 +202,24 @@ def _convert_partition(
         "insert into damage values (?, ?, ?, ?, ?, ?)",
         [(*key, kind, *map(number, (low, high, high - low + 1))) for kind, low, high in log.damage],
     )
+    _store_unread_counts(copy, key, log, counts_are_exact=counts_are_exact)
+
+
+def _store_unread_counts(
+    copy: apsw.Connection, key: tuple[Any, Any], log: PartitionOffsets, *, counts_are_exact: bool
+) -> None:
+    """Compare each committed offset of a partition with its log, and update ``_unread``."""
     commits = "select rowid, committed_offset from _unread where topic = ? and partition = ?"
     for rowid, stored_offset in _fetch_all(copy, commits, *key):
         offset = from_number(stored_offset)
-        counts = (log.unread(offset), log.unreachable(offset)) if counts_are_exact else (None, None)
+        counts = (
+            (log.count_unread(offset), log.count_unreachable(offset))
+            if counts_are_exact
+            else (None, None)
+        )
         copy.execute(
             "update _unread set place = ?, unread = ?, unreachable = ? where rowid = ?",
-            (log.place(offset), *counts, rowid),
+            (log.locate_offset(offset), *counts, rowid),
         )
 
 
@@ -233,12 +253,12 @@ def _join_runs(byte_ranges: Iterator[Any], first_damage: int) -> OffsetRuns:
     # One array for each field of _Run. ``is_control`` becomes the index into the list of kinds.
     firsts, lasts, positions, kinds, after_damage = np.array(runs, np.uint64).reshape(-1, 5).T
     return OffsetRuns(
-        [RecordKind(), RecordKind(control=True)],
-        firsts,
-        lasts,
-        positions.astype(np.int64),
-        kinds.astype(np.int32),
-        np.zeros(len(kinds), np.int64),
-        after_damage.astype(np.bool_),
-        end,
+        kinds=[RecordKind(), RecordKind(control=True)],
+        first=firsts,
+        last=lasts,
+        position=positions.astype(np.int64),
+        kind=kinds.astype(np.int32),
+        epoch=np.zeros(len(kinds), np.int64),
+        after_damage=after_damage.astype(np.bool_),
+        end=end,
     )

@@ -24,8 +24,7 @@ are missing`` ends the note that the result gets after compaction (:mod:`inspect
 ``answer`` names the columns that a narrow terminal must not omit. The statement can use the macros
 of :mod:`inspect_db.schema`.
 
-The ``occasion`` is the subject under which a query is listed. ``name`` and ``number`` convert a
-value to the form in which the database stores it, and ``from_name`` converts a name back to text.
+The ``occasion`` is the subject under which a query is listed.
 """
 
 from __future__ import annotations
@@ -168,37 +167,36 @@ class Table:
                 names = ", ".join(item.columns)
                 raise QueryError(f"{item.type} {self.name} has no column {key!r} (it has: {names})")
             conditions.append(f'"{column}" = :{key}')
-        return (
-            f"select * from {self.name}" + " where " * bool(conditions) + " and ".join(conditions)
-        )
+        where = f" where {' and '.join(conditions)}" if conditions else ""
+        return f"select * from {self.name}{where}"
 
 
 def _convert_parameter(parameter: Parameter, text: SqlName | None) -> SqlValue:
     if text is None:
         return None
-    what = f"parameter {parameter.name}"
+    label = f"parameter {parameter.name}"
     match parameter.kind:
         case "integer":
-            return parse_integer_parameter(what, from_name(text))
+            return parse_integer_parameter(label, from_name(text))
         case "time":
-            return parse_time_parameter(what, from_name(text))
+            return parse_time_parameter(label, from_name(text))
         case _:
             return name(text)
 
 
-def parse_time_parameter(what: str, text: str) -> SqlValue:
+def parse_time_parameter(label: str, text: str) -> SqlValue:
     """Convert a time from text to its stored form. Raises :class:`QueryError`."""
     try:
         return time_text(timestamps.parse_user_time(text))
     except ValueError:
         example = timestamps.USER_TIME_EXAMPLE
-        raise QueryError(f"{what} needs a time like {example}, not {text[:40]!r}") from None
+        raise QueryError(f"{label} needs a time like {example}, not {text[:40]!r}") from None
 
 
-def parse_integer_parameter(what: str, text: str) -> SqlValue:
+def parse_integer_parameter(label: str, text: str) -> SqlValue:
     """Convert a number from text to its stored form. Raises :class:`QueryError`."""
     if not (text.isascii() and text.isdigit()) or len(text) > DIGITS:
-        raise QueryError(f"{what} needs a number, not {text[:40]!r}")
+        raise QueryError(f"{label} needs a number, not {text[:40]!r}")
     return number(int(text))
 
 
@@ -207,7 +205,7 @@ def named_queries() -> dict[str, NamedQuery]:
     """All queries by name, in the order in which an investigator needs them."""
     folder = resources.files("inspect_db") / "queries"
     files = sorted(item.name for item in folder.iterdir() if item.name.endswith(".sql"))
-    queries = (_parse_query(file[:-4], script("queries", file)) for file in files)
+    queries = (_parse_query(file.removesuffix(".sql"), script("queries", file)) for file in files)
     ordered = sorted(queries, key=lambda query: (OCCASIONS.index(query.occasion), query.name))
     return {query.name: query for query in ordered}
 
@@ -217,18 +215,22 @@ def deprecated_queries() -> dict[str, NamedQuery]:
     """The queries of schema 2 that no longer exist, or that had more columns or parameters."""
     queries = {}
     for entry in script("compat", "queries.sql").split("\n-- name: ")[1:]:
-        query, text = entry.split("\n", 1)
+        query_name, text = entry.split("\n", 1)
         old = _parse_query(
-            query, text, {"title": query, "question": "", "occasion": "", "how to read": ""}
+            query_name,
+            text,
+            {"title": query_name, "question": "", "occasion": "", "how to read": ""},
         )
-        if current := named_queries().get(query):
+        if current := named_queries().get(query_name):
             sql = f"with answer as (\n{current.sql}\n)\n{old.sql}"
             old = replace(current, sql=sql, parameters=current.parameters + old.parameters)
-        queries[query] = old
+        queries[query_name] = old
     return queries
 
 
-def _parse_query(query: str, text: str, defaults: Mapping[str, str] | None = None) -> NamedQuery:
+def _parse_query(
+    query_name: str, text: str, defaults: Mapping[str, str] | None = None
+) -> NamedQuery:
     fields = dict(defaults or {})
     needs: list[Any] = []
     older_needs: list[tuple[int, str]] = []
@@ -245,15 +247,16 @@ def _parse_query(query: str, text: str, defaults: Mapping[str, str] | None = Non
         elif match := _OLDER_NEED.fullmatch(line):
             older_needs.append((int(match[1]), match[2]))
         elif match := _PARAMETER.fullmatch(line):
-            kind: Any = match[5] or "name"
-            parameters.append(Parameter(match[1], match[2], bool(match[3]), match[4], kind))
+            parameter_name, help_text, required, default, declared_kind = match.groups()
+            kind: Any = declared_kind or "name"
+            parameters.append(Parameter(parameter_name, help_text, bool(required), default, kind))
         elif (match := _CONTINUATION.fullmatch(line)) and last_field:
             fields[last_field] += f" {match[1]}"
         else:
             break
         header_lines += 1
     return NamedQuery(
-        name=query,
+        name=query_name,
         title=fields["title"],
         question=fields["question"],
         occasion=fields["occasion"],

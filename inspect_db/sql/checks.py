@@ -3,7 +3,7 @@
 Every front end calls this module. A misspelt name, or data that the build omitted, would otherwise
 give an empty result that looks like "there are none".
 
-``rows`` is the database connection. ``coverage_of`` lists the available tables and queries if the
+``coverage_of`` lists the available tables and queries if the
 database was built from only a part of a log directory, and otherwise returns ``None``. ``escaped``
 text can contain the backslash escapes that the web pages print.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from inspect_db.schema import Rows, schema_objects
 from inspect_db.schema.coverage import coverage_of
@@ -23,31 +23,38 @@ from inspect_db.sql.lexer import tables_of, words_of
 from inspect_db.values import SqlName, SqlValue
 
 _NO_COLUMN: Final = re.compile(r'no such column: "?([\w.]{1,100})')
-#: Parameters whose value must exist in the database. Each has a noun for messages, and SQL that
-#: returns all valid values. ``group_lives`` has the epochs of groups, ``_histories`` their commits,
+
+
+class _NameKind(NamedTuple):
+    noun: str
+    valid_values_sql: str
+
+
+#: Parameters whose value must exist in the database.
+#: ``group_lives`` has the epochs of groups, ``_histories`` their commits,
 #: and ``historical_offsets`` the commits in the formats of older upstream releases.
-_NAME_PARAMETERS: Final[dict[str, tuple[str, str]]] = {
-    "group": (
+_NAME_PARAMETERS: Final[dict[str, _NameKind]] = {
+    "group": _NameKind(
         "group",
         "select group_name from group_lives union select group_name from _histories "
         "union select group_name from historical_offsets",
     ),
-    "topic": (
+    "topic": _NameKind(
         "topic",
         "select topic from topics union select topic from partitions "
         "union select topic from group_lives union select topic from _histories "
         "union select topic from historical_offsets union select topic from staged_offsets",
     ),
-    "transaction": (
+    "transaction": _NameKind(
         "transactional id",
         "select transactional_id from transactions "
         "union select transactional_id from transaction_partitions "
         "union select transactional_id from journal_frames",
     ),
 }
-_NAME_PARAMETERS["who"] = (
+_NAME_PARAMETERS["who"] = _NameKind(
     "group or transactional id",
-    f"{_NAME_PARAMETERS['group'][1]} union {_NAME_PARAMETERS['transaction'][1]}",
+    " union ".join(_NAME_PARAMETERS[key].valid_values_sql for key in ("group", "transaction")),
 )
 #: Parameters that take one of a few words. Any other word would silently select nothing.
 CHOICES: Final = {
@@ -57,7 +64,7 @@ CHOICES: Final = {
 
 
 def validate_query(
-    rows: Rows, query: NamedQuery, arguments: Mapping[str, SqlName], *, escaped: bool = False
+    connection: Rows, query: NamedQuery, arguments: Mapping[str, SqlName], *, escaped: bool = False
 ) -> tuple[NamedQuery, dict[str, SqlValue], list[str]]:
     """Return the query to run, the values of its parameters, and notes. Raises :class:`QueryError`.
 
@@ -69,7 +76,7 @@ def validate_query(
         item.name in arguments for item in {*deprecated.parameters} - {*query.parameters}
     ):
         query = deprecated
-    if message := why_unanswerable(rows, query):
+    if message := why_unanswerable(connection, query):
         raise QueryError(message)
     values = query.bind(arguments)
     notes = []
@@ -81,43 +88,43 @@ def validate_query(
                     f"parameter {item.name} needs one of {', '.join(choices)}, not {invalid!r}"
                 )
         elif item.kind == "name" and isinstance(text := arguments.get(item.name), str):
-            lookups = _lookup_statements(rows, query, item.name)
+            lookups = _lookup_statements(connection, query, item.name)
             values[item.name], lookup_notes = name_lookup.resolve_pasted_name(
-                rows, lookups, f"parameter {item.name}", text, escaped=escaped
+                connection, lookups, f"parameter {item.name}", text, escaped=escaped
             )
             notes += lookup_notes
     # If the query also reads another database, a name might be only in that database.
     # A deprecated query returns no rows, as it did when it was released.
     if not query.databases and query.name in named_queries():
         names = {key: values[key] for key in arguments if key in _NAME_PARAMETERS}
-        if "topic" in names and _is_in_journal(rows, query, names["topic"]):
+        if "topic" in names and _is_in_journal(connection, query, names["topic"]):
             del names["topic"]
-        _check_names(rows, names)
+        _check_names(connection, names)
     return query, values, notes
 
 
-def _lookup_statements(rows: Rows, query: NamedQuery, parameter: str) -> list[str]:
+def _lookup_statements(connection: Rows, query: NamedQuery, parameter: str) -> list[str]:
     """Return the statements that test whether a value of ``parameter`` exists in the database."""
     if parameter in _NAME_PARAMETERS:
-        return [f"{_valid_values_sql(rows, parameter)} where name = ?"]
+        return [f"{_valid_values_sql(connection, parameter)} where name = ?"]
     column = {"key": ["key"], "text": ["payload"]}.get(parameter)
     table = "staged_records" if query.name == "journal_records" else "records"
     # Look in the one column that the parameter searches, or else in all that the query mentions.
-    return name_lookup.lookups_in(["from", table, *column] if column else words_of(query.sql))
+    return name_lookup.build_lookups(["from", table, *column] if column else words_of(query.sql))
 
 
-def _is_in_journal(rows: Rows, query: NamedQuery, topic: SqlValue) -> bool:
+def _is_in_journal(connection: Rows, query: NamedQuery, topic: SqlValue) -> bool:
     """Does the query search the journal for a topic that may have no other trace?"""
     if query.name not in {"timeline", "journal_records"}:
         return False
     sql = "select 1 from journal_frames where instr(',' || topics || ',', ',' || ? || ',') limit 1"
-    return coverage_of(rows) is None and bool(rows.execute(sql, (topic,)).fetchall())
+    return coverage_of(connection) is None and bool(connection.execute(sql, (topic,)).fetchall())
 
 
-def _valid_values_sql(rows: Rows, parameter: str) -> str:
+def _valid_values_sql(connection: Rows, parameter: str) -> str:
     """SQL that returns all valid values of a parameter."""
-    names = _NAME_PARAMETERS[parameter][1]
-    if coverage := coverage_of(rows):
+    names = _NAME_PARAMETERS[parameter].valid_values_sql
+    if coverage := coverage_of(connection):
         # Keep only the parts of the union whose table, their last word, is available.
         selects = names.split(" union ")
         names = " union ".join(
@@ -126,24 +133,25 @@ def _valid_values_sql(rows: Rows, parameter: str) -> str:
     return f"with known(name) as ({names}) select name from known"
 
 
-def why_unanswerable(rows: Rows, query: NamedQuery, schema: str = "main") -> str | None:
+def why_unanswerable(connection: Rows, query: NamedQuery, schema: str = "main") -> str | None:
     """Return why a database cannot run a query with any parameters, or ``None`` if it can."""
-    coverage = coverage_of(rows, schema)
+    coverage = coverage_of(connection, schema)
     if coverage and (refusal := coverage.refusal(query.name)):
         return refusal
-    ((records, payload_bytes, version),) = rows.execute(
+    ((records, payload_bytes, version),) = connection.execute(
         f"select records, payload_bytes, schema_version from {schema}.build"
     ).fetchall()
     return query.missing(str(records), int(payload_bytes), int(version))
 
 
-def _check_names(rows: Rows, names: Mapping[str, SqlValue]) -> None:
+def _check_names(connection: Rows, names: Mapping[str, SqlValue]) -> None:
     """Raise :class:`QueryError` if a name does not exist in the database."""
     for parameter, value in names.items():
-        noun, known_names = _NAME_PARAMETERS[parameter][0], _valid_values_sql(rows, parameter)
-        cursor = rows.execute(f"{known_names} where name = ?", (value,))
+        noun = _NAME_PARAMETERS[parameter].noun
+        valid_values_sql = _valid_values_sql(connection, parameter)
+        cursor = connection.execute(f"{valid_values_sql} where name = ?", (value,))
         if cursor.fetchone() is None:
-            known = rows.execute(f"{known_names} limit 1000")
+            known = connection.execute(f"{valid_values_sql} limit 1000")
             texts = [str(name) for (name,) in known if isinstance(name, str)]
             similar = difflib.get_close_matches(str(value), texts, n=1)
             hint = f"; did you mean {similar[0]!r}?" if similar else ""

@@ -25,15 +25,18 @@ _AFTER_FROM: Final = frozenset(("select", "where", "group", "order", "limit", "w
 
 def split_statements(sql: str) -> list[str]:
     """Split SQL into statements. There is always at least one, which can be empty."""
-    complete: list[str] = []
-    start, empty = 0, True
+    statements: list[str] = []
+    start, statement_is_empty = 0, True
     for token in tokens_of(sql):
         if token[0] != ";":
-            empty = False
-        elif empty or _is_complete(sql[start : token.end()]):
-            complete += [] if empty else [sql[start : token.start()]]
-            start, empty = token.end(), True
-    return (complete if empty else [*complete, sql[start:]]) or [sql]
+            statement_is_empty = False
+        elif statement_is_empty or _is_complete(sql[start : token.end()]):
+            if not statement_is_empty:
+                statements.append(sql[start : token.start()])
+            start, statement_is_empty = token.end(), True
+    if not statement_is_empty:
+        statements.append(sql[start:])
+    return statements or [sql]
 
 
 def _is_complete(sql: str) -> bool:
@@ -62,7 +65,7 @@ def literals_of(sql: str) -> list[str]:
 def tables_of(words: Sequence[str]) -> list[tuple[str, str]]:
     """The schema and name of each documented table or view in a ``from`` clause."""
     tables = []
-    known = schema_objects()
+    documented_tables = schema_objects()
     in_from = [False]  # for each open bracket
     expects_table = False
     for index, word in enumerate(words):
@@ -70,9 +73,9 @@ def tables_of(words: Sequence[str]) -> list[tuple[str, str]]:
             tables += [
                 (word, table)
                 for table in words[index + 2 : index + 3]
-                if table in known and word.isidentifier()
+                if table in documented_tables and word.isidentifier()
             ]
-        elif expects_table and word in known:
+        elif expects_table and word in documented_tables:
             tables.append(("main", word))
         if word == "(":
             in_from.append(expects_table)

@@ -1,14 +1,13 @@
 """Write the notes that say when the result of a named query is incomplete.
 
 The invariant is that a result has a note whenever a limit or a known loss removes rows from it.
-Every front end runs all of :data:`CHECKS`, and each ``on_…`` function returns the notes on one
+Every front end runs all of :data:`CHECKS`, each of which returns the notes on one
 cause.
 
 A new query is covered through its parameter ``limit``, and through the tables that it reads. Only
 compaction needs a line in its header (``if commits are missing``).
 
-``rows`` is the database connection, and ``values`` has the query's parameters. ``from_name``
-converts a stored name to text, and ``listed`` formats the first few names for a message.
+``values`` has the query's parameters.
 ``coverage_of`` is ``None`` unless the database was built from only a part of a log directory.
 """
 
@@ -45,7 +44,7 @@ _UNLIMITED_SQL: Final = {
     ),
 }
 #: The searches count the lost offsets in a note of their own.
-_COUNTING_LOSSES: Final = frozenset(("records_of_key", "payload_search"))
+_QUERIES_WITH_LOSS_NOTE: Final = frozenset(("records_of_key", "payload_search"))
 #: The queries that list topic directories.
 _DIRECTORY_QUERIES: Final = frozenset(("orphan_contents", "orphan_directories", "copies"))
 #: The notes on events that leave no trace in a log directory, by query.
@@ -111,7 +110,7 @@ order by 1, 2
 """
 
 
-def on_limit(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_limit(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The note on rows that the parameter ``limit`` leaves out."""
     limit = values.get("limit")
     if not isinstance(limit, int):
@@ -121,16 +120,20 @@ def on_limit(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     current = named_queries().get(query.name, query)
     unlimited_sql = _UNLIMITED_SQL.get(query.name) or _ORDER_AND_LIMIT.sub("", current.sql)
     sql = f"select count(*) from (select 1 from ({unlimited_sql}\n) limit :most)"
-    ((total,),) = rows.execute(sql, {**values, "most": count_limit}).fetchall()
+    ((total,),) = connection.execute(sql, {**values, "most": count_limit}).fetchall()
     messages = []
     if total > limit:
-        total_text = "at least " * (total == count_limit) + counted(total, "row")
+        total_text = counted(total, "row")
+        if total == count_limit:
+            total_text = f"at least {total_text}"
         messages.append(
             f"the result has only the first {limit:,} of {total_text}. To get more, raise the "
             "parameter limit."
         )
     elif query.name == "largest_records":
-        ((records,),) = rows.execute("select coalesce(sum(records), 0) from segments").fetchall()
+        ((records,),) = connection.execute(
+            "select coalesce(sum(records), 0) from segments"
+        ).fetchall()
         if records > total:
             messages.append(
                 f"the database lists only the {total:,} largest of {records:,} records."
@@ -138,51 +141,53 @@ def on_limit(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     return tuple(map(IncompleteNote, messages))
 
 
-def on_gaps(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def on_gaps(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The notes on data that the query would have read, but that is lost or unreadable."""
     topic = values.get("topic")
     tables_read = tables_of(words_of(named_queries().get(query.name, query).sql))
-    has_own_note = query.name in _COUNTING_LOSSES and notes.on_losses(rows, topic)
+    losses_already_noted = query.name in _QUERIES_WITH_LOSS_NOTE and notes.on_losses(
+        connection, topic
+    )
     messages = []
     for schema in dict.fromkeys(schema for schema, _ in tables_read):
         tables = frozenset(table for table_schema, table in tables_read if table_schema == schema)
         relevant_gaps = [
             gap
-            for gap in gaps.gaps_of(rows, schema)
-            # Keep the gaps that affect these tables. A search has its own note on lost offsets.
-            if gap.cuts(tables, topic if isinstance(topic, str) else None)
-            if gap.unread or not has_own_note
+            for gap in gaps.find_gaps(connection, schema)
+            if gap.affects(tables, topic if isinstance(topic, str) else None)
+            if gap.unread or not losses_already_noted
         ]
         if relevant_gaps:
-            contents, *others = {gap.contents for gap in relevant_gaps}
+            contents, *others = {gap.lost_data_noun for gap in relevant_gaps}
+            prefix = "" if schema == "main" else f"{schema}: "
             messages.append(
-                f"{schema}: "
-                * (schema != "main")
-                + f"this list may be incomplete. It may be missing "
+                f"{prefix}this list may be incomplete. It may be missing "
                 f"{'data' if others else contents}, "
-                f"because of a problem in the log directory: {gaps.summary(relevant_gaps)}. "
+                f"because of a problem in the log directory: {gaps.summarise_gaps(relevant_gaps)}. "
                 "See the query findings_by_code."
             )
     return tuple(map(IncompleteNote, messages))
 
 
-def on_compaction(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_compaction(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The note on earlier commits that are no longer on disk."""
     if values.get("kind") in {"transaction", "abort"}:
         return ()
-    note = notes.missing_commits(rows, query, values)
+    note = notes.note_on_missing_commits(connection, query, values)
     return (IncompleteNote(note),) if note else ()
 
 
-def on_rewritten_journal(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_rewritten_journal(
+    connection: Rows, query: NamedQuery, values: Values
+) -> tuple[str, ...]:
     """The note on earlier frames that are no longer in the journal. Revisions begin with 1."""
     if query.name not in {"timeline", "transaction_history", "journal_records"}:
         return ()
-    if values.get("kind") not in {None, "transaction", "abort"} or coverage_of(rows):
+    if values.get("kind") not in {None, "transaction", "abort"} or coverage_of(connection):
         return ()
     # In the timeline, ``who`` is a group name or a transactional ID.
     filters = {"id": values.get("transaction", values.get("who")), "since": values.get("since")}
-    names = [from_name(name) for (name,) in rows.execute(_COMPACTED_IDS, filters)]
+    names = [from_name(name) for (name,) in connection.execute(_COMPACTED_IDS, filters)]
     note = (
         f"the journal no longer has the earlier states of {listed(names)}, usually because "
         "compaction has removed them."
@@ -190,7 +195,7 @@ def on_rewritten_journal(rows: Rows, query: NamedQuery, values: Values) -> tuple
     return (IncompleteNote(note),) if names else ()
 
 
-def on_unsearched(rows: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
+def notes_on_unsearched(connection: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
     """The note on a search for a text, if event streams have texts that it does not read."""
     if query.name != "payload_search":
         return ()
@@ -199,10 +204,10 @@ def on_unsearched(rows: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
         "the snapshots of aggregates, and the metadata and event types of records, were not "
         "searched."
     )
-    return (note,) if rows.execute(sql).fetchall() else ()
+    return (note,) if connection.execute(sql).fetchall() else ()
 
 
-def on_unassigned(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_unassigned(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The note on a lag, if a group does not read all partitions of its topic."""
     if query.name != "unread":
         return ()
@@ -211,7 +216,7 @@ def on_unassigned(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, .
         f"from ({named_queries()['never_received'].sql}\n) "
         "where reason = 'not_assigned' group by group_name order by 3 desc, 1"
     )
-    if not (groups := rows.execute(sql, {"group": values.get("group")}).fetchall()):
+    if not (groups := connection.execute(sql, {"group": values.get("group")}).fetchall()):
         return ()
     name, partitions, records = groups[0]
     others = [from_name(other) for other, *_ in groups[1:]]
@@ -219,24 +224,24 @@ def on_unassigned(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, .
     note = (
         f"group {listed([from_name(name)])} does not read {counted(partitions, 'partition')} of "
         f"its topic, so the result leaves out {left_out} there. "
-        + f"Other groups that do not read all partitions: {listed(others)}. " * bool(others)
-        + "See the query never_received."
     )
-    return (IncompleteNote(note),)
+    if others:
+        note += f"Other groups that do not read all partitions: {listed(others)}. "
+    return (IncompleteNote(f"{note}See the query never_received."),)
 
 
-def on_uncommitted(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_uncommitted(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The note on the groups and partitions that had no commit at the time of ``offsets_at``."""
     if query.name != "offsets_at":
         return ()
     # Replace the final select of the query, and keep its common table expressions.
     sql = named_queries()[query.name].sql.partition("\nselect ")[0] + _UNCOMMITTED
-    cursor = rows.execute(sql, {"group": values.get("group"), "moment": values["moment"]})
+    cursor = connection.execute(sql, {"group": values.get("group"), "moment": values["moment"]})
     by_group: dict[str, list[str]] = {}
-    absent = []
+    absent_groups = []
     for group, topic, count, committed in cursor:
         if topic is None:
-            absent.append(from_name(group))
+            absent_groups.append(from_name(group))
         else:
             by_group.setdefault(from_name(group), []).append(
                 _describe_uncommitted(from_name(topic), count, committed)
@@ -246,11 +251,11 @@ def on_uncommitted(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, 
         details = {group: f" ({_join_first(partitions)})" for group, partitions in by_group.items()}
         messages.append(
             "the result leaves out the partitions that had no commit on disk at that time, for "
-            f"group{'s' * (len(by_group) > 1)} {listed(list(by_group), details)}."
+            f"{'groups' if len(by_group) > 1 else 'group'} {listed(list(by_group), details)}."
         )
-    if absent:
+    if absent_groups:
         messages.append(
-            f"the result leaves out group{'s' * (len(absent) > 1)} {listed(absent)}, which had no "
+            f"the result leaves out {notes.format_groups(absent_groups)}, which had no "
             "current registration or commit at that time. See the query group_lives."
         )
     return tuple(messages)
@@ -271,40 +276,50 @@ def _describe_uncommitted(topic: str, count: int, committed: str | None) -> str:
 
 def _join_first(items: list[str], total: int = 0) -> str:
     more = max(total, len(items)) - MAX_NAMES
-    return ", ".join(items[:MAX_NAMES]) + f" and {more:,} more" * (more > 0)
+    return ", ".join(items[:MAX_NAMES]) + (f" and {more:,} more" if more > 0 else "")
 
 
-def on_lost_partitions(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_lost_partitions(
+    connection: Rows, query: NamedQuery, values: Values
+) -> tuple[str, ...]:
     """The note on a lag, if a partition of a group has lost its log."""
-    return notes.on_lost_partitions(rows, values.get("group")) if query.name == "unread" else ()
+    return (
+        notes.notes_on_lost_partitions(connection, values.get("group"))
+        if query.name == "unread"
+        else ()
+    )
 
 
-def on_older_losses(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_older_losses(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The note on lost offsets that an earlier release did not store."""
-    return notes.on_older_losses(rows, values.get("group")) if query.name == "offset_losses" else ()
+    return (
+        notes.on_older_losses(connection, values.get("group"))
+        if query.name == "offset_losses"
+        else ()
+    )
 
 
-def on_unread_folders(rows: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
+def notes_on_unread_folders(connection: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
     """The note on a list of orphans or copies, if other directories have segments too."""
-    return notes.on_unread_folders(rows) if query.name in _DIRECTORY_QUERIES else ()
+    return notes.on_unread_folders(connection) if query.name in _DIRECTORY_QUERIES else ()
 
 
-def on_unrecorded(_rows: Rows, query: NamedQuery, _values: Values) -> tuple[str, ...]:
+def notes_on_unrecorded(_rows: Rows, query: NamedQuery, _values: Values) -> tuple[str, ...]:
     """The note on what no log directory records."""
     return (_UNRECORDED[query.name],) if query.name in _UNRECORDED else ()
 
 
 #: Each check reads other tables than the query, and so needs other permissions.
 CHECKS: Final[tuple[Check, ...]] = (
-    on_limit,
+    notes_on_limit,
     on_gaps,
-    on_compaction,
-    on_rewritten_journal,
-    on_unsearched,
-    on_unassigned,
-    on_uncommitted,
-    on_lost_partitions,
-    on_older_losses,
-    on_unread_folders,
-    on_unrecorded,
+    notes_on_compaction,
+    notes_on_rewritten_journal,
+    notes_on_unsearched,
+    notes_on_unassigned,
+    notes_on_uncommitted,
+    notes_on_lost_partitions,
+    notes_on_older_losses,
+    notes_on_unread_folders,
+    notes_on_unrecorded,
 )

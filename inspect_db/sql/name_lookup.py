@@ -8,8 +8,7 @@ readings.
 
 A *lookup* is a statement with one parameter that returns a row if the database contains that value.
 
-``rows`` is the database connection. The *stored form* of a name is text, or bytes if it is not
-UTF-8 or contains NUL. ``unescaped`` undoes the backslash escapes of our tables. ``NumberText`` and
+The *stored form* of a name is text, or bytes if it is not UTF-8 or contains NUL. ``NumberText`` and
 ``CollectionText`` are the texts of a number and of a collection that a Python program has passed;
 ``spelled`` is the number as the program wrote it.
 """
@@ -34,9 +33,9 @@ from inspect_db.values import SqlName, name, name_bytes
 
 _PYTHON_BYTES: Final = re.compile(r"""b(['"])(.*)\1""")
 _QUOTED: Final = re.compile(r"""(['"])(.+)\1""", re.DOTALL)
-_EQUAL: Final = frozenset({"=", "==", "in", "is"})
-_SAMPLE: Final = 10_000
-_PATTERNS: Final = frozenset({"like", "glob"})
+_EQUALITY_OPERATORS: Final = frozenset({"=", "==", "in", "is"})
+_SAMPLE_ROWS: Final = 10_000
+_PATTERN_OPERATORS: Final = frozenset({"like", "glob"})
 #: Queries search inside payloads, so a part of one counts as contained.
 _PAYLOAD_CONTAINS: Final = "instr(cast(payload as blob), cast(? as blob))"
 
@@ -79,7 +78,7 @@ def all_readings(text: str) -> list[SqlName]:
     )
 
 
-def lookups_in(words: Sequence[str]) -> list[str]:
+def build_lookups(words: Sequence[str]) -> list[str]:
     """For each column of names or bytes that a statement reads, SQL that looks for a value."""
     lookups = []
     for schema, table in tables_of(words):
@@ -92,10 +91,10 @@ def lookups_in(words: Sequence[str]) -> list[str]:
     return lookups
 
 
-def _contains(rows: Rows, lookups: Iterable[str], value: SqlName) -> bool:
+def _contains(connection: Rows, lookups: Iterable[str], value: SqlName) -> bool:
     for sql in lookups:
         try:
-            if value and rows.execute(f"{sql} limit 1", (value,)).fetchall():
+            if value and connection.execute(f"{sql} limit 1", (value,)).fetchall():
                 return True
         except Exception as error:  # of apsw or sqlite3
             # The statement itself reports a table that is absent or has no evidence.
@@ -105,7 +104,7 @@ def _contains(rows: Rows, lookups: Iterable[str], value: SqlName) -> bool:
 
 
 def resolve_pasted_name(
-    rows: Rows, lookups: Sequence[str], label: str, text: str, *, escaped: bool = False
+    connection: Rows, lookups: Sequence[str], label: str, text: str, *, escaped: bool = False
 ) -> tuple[SqlName, list[str]]:
     """Return the stored value that ``text`` means, and the notes on this choice.
 
@@ -113,34 +112,40 @@ def resolve_pasted_name(
     passes ``escaped`` text.
     """
     if isinstance(text, NumberText):
-        number_text, notes = resolve_number(rows, lookups, label, text)
+        number_text, notes = resolve_number(connection, lookups, label, text)
         return number_text or str(text), notes
-    if isinstance(text, CollectionText) and not _contains(rows, lookups, to_stored_name(str(text))):
+    if isinstance(text, CollectionText) and not _contains(
+        connection, lookups, to_stored_name(str(text))
+    ):
         raise QueryError(f"{label} needs one value, not a collection")
-    return _choose_reading(rows, lookups, label, str(text), escaped)
+    return _choose_reading(connection, lookups, label, str(text), escaped)
 
 
 def resolve_number(
-    rows: Rows, lookups: Sequence[str], label: str, number: NumberText
+    connection: Rows, lookups: Sequence[str], label: str, number: NumberText
 ) -> tuple[str | None, list[str]]:
     """The text of a number that the database contains, if any, and the notes on this choice."""
     forms = dict.fromkeys((str(number), number.spelled))
-    whole_values = [sql for sql in lookups if _PAYLOAD_CONTAINS not in sql]
-    matches = [form for form in forms if _contains(rows, whole_values, form)]
+    exact_lookups = [sql for sql in lookups if _PAYLOAD_CONTAINS not in sql]
+    matches = [form for form in forms if _contains(connection, exact_lookups, form)]
     if not matches or matches[0] == number.spelled:
         return next(iter(matches), None), []
-    also = f" The database also contains {number.spelled}; pass that as text." * (len(matches) > 1)
-    return matches[0], [f"{label} was searched as {matches[0]}, not as {number.spelled}.{also}"]
+    note = f"{label} was searched as {matches[0]}, not as {number.spelled}."
+    if len(matches) > 1:
+        note += f" The database also contains {number.spelled}; pass that as text."
+    return matches[0], [note]
 
 
 def _choose_reading(
-    rows: Rows, lookups: Sequence[str], label: str, text: str, escaped: bool
+    connection: Rows, lookups: Sequence[str], label: str, text: str, escaped: bool
 ) -> tuple[SqlName, list[str]]:
     """Choose the first reading of ``text`` that the database contains, and return it with notes."""
 
     def with_notes(value: SqlName, *notes: str) -> tuple[SqlName, list[str]]:
+        if value == to_stored_name(text):
+            return value, list(notes)
         decoded = f"{label} was decoded as a printed value, instead of being used as it is."
-        return value, [decoded] * (value != to_stored_name(text)) + list(notes)
+        return value, [decoded, *notes]
 
     first = unescaped(text) if escaped else text
     readings = list(dict.fromkeys(map(to_stored_name, (first, text, *_decode_printed(text)))))
@@ -149,15 +154,20 @@ def _choose_reading(
         for reading in dict.fromkeys(map(to_stored_name, _without_quotes(text)))
         if reading not in readings
     ]
-    if not lookups or (len(readings) == 1 and not unquoted and "…" not in text):
+    is_ambiguous = len(readings) > 1 or unquoted or "…" in text
+    if not lookups or not is_ambiguous:
         return with_notes(readings[0])
-    if matches := [reading for reading in readings if _contains(rows, lookups, reading)]:
-        also = f"{label} can also mean another value in the database. To select that one, write "
-        return with_notes(matches[0], *(also + _hex_spelling(other) for other in matches[1:]))
+    if matches := [reading for reading in readings if _contains(connection, lookups, reading)]:
+        ambiguity_note = (
+            f"{label} can also mean another value in the database. To select that one, write "
+        )
+        return with_notes(
+            matches[0], *(ambiguity_note + _hex_spelling(other) for other in matches[1:])
+        )
     for value in unquoted:
-        if _contains(rows, (sql for sql in lookups if _PAYLOAD_CONTAINS not in sql), value):
+        if _contains(connection, (sql for sql in lookups if _PAYLOAD_CONTAINS not in sql), value):
             return value, [f"{label} was found only without its quotes, so they were removed."]
-    if any(_contains(rows, lookups, value) for value in unquoted):
+    if any(_contains(connection, lookups, value) for value in unquoted):
         note = f"{label} was searched with its quotes. Payloads contain it without them."
         return with_notes(readings[0], note)
     if "…" in text:
@@ -172,11 +182,17 @@ def _hex_spelling(value: SqlName) -> str:
     return json.dumps({"hex": name_bytes(value).hex()}, separators=(",", ":"))
 
 
-def on_literals(rows: Rows, lookups: Sequence[str], literals: Iterable[str]) -> Iterator[str]:
+def notes_on_literals(
+    connection: Rows, lookups: Sequence[str], literals: Iterable[str]
+) -> Iterator[str]:
     """Notes on printed values that were pasted into SQL, which knows no escapes."""
     for text in literals:
         value = to_stored_name(unescaped(text))
-        if value != text and not _contains(rows, lookups, text) and _contains(rows, lookups, value):
+        if (
+            value != text
+            and not _contains(connection, lookups, text)
+            and _contains(connection, lookups, value)
+        ):
             blob = f"x'{name_bytes(value).hex()}'"
             yield (
                 "SQL has no escapes, so a text in this statement is not the value that we print "
@@ -184,32 +200,36 @@ def on_literals(rows: Rows, lookups: Sequence[str], literals: Iterable[str]) -> 
             )
 
 
-def on_comparisons(rows: Rows, lookups: Sequence[str], words: Sequence[str]) -> Iterator[str]:
+def notes_on_comparisons(
+    connection: Rows, lookups: Sequence[str], words: Sequence[str]
+) -> Iterator[str]:
     """Notes on comparisons that are always false in SQLite, because the two types differ."""
-    words = [*words, "", "", ""]
+    words = [*words, "", "", ""]  # padding for the lookahead
     for index, word in enumerate(words[:-3]):
-        # ``other`` is the word after the operator, or after the bracket of ``in (``.
-        operator, other = words[index + 1], words[index + 2 + (words[index + 2] == "(")]
+        operator = words[index + 1]
+        operand = words[index + 3] if words[index + 2] == "(" else words[index + 2]
         column_lookups = [sql for sql in lookups if sql.endswith(f" {word} = ?")]
         if (
             column_lookups
-            and operator in _EQUAL
-            and other.isdigit()
-            and _contains(rows, column_lookups, other)
+            and operator in _EQUALITY_OPERATORS
+            and operand.isdigit()
+            and _contains(connection, column_lookups, operand)
         ):
-            yield f"{word} is text, so the number {other} does not match. Write '{other}'."
-        if column_lookups and operator in _PATTERNS and word in {"key", "payload"}:
+            yield f"{word} is text, so the number {operand} does not match. Write '{operand}'."
+        if column_lookups and operator in _PATTERN_OPERATORS and word in {"key", "payload"}:
             # A statement with a limit can be much cheaper than a full scan, so check only a sample.
             tables = (
                 sql.removeprefix("select 1 from ").partition(" ")[0] for sql in column_lookups
             )
-            samples = (f"select {word} from {table} limit {_SAMPLE}" for table in tables)
+            samples = (f"select {word} from {table} limit {_SAMPLE_ROWS}" for table in tables)
             blobs = (f"select 1 from ({sample}) where typeof({word}) = ?" for sample in samples)
-            if _contains(rows, blobs, "blob"):
+            if _contains(connection, blobs, "blob"):
                 yield f"{operator} can miss a binary {word}. Use instr({word}, …) instead."
         if (word, operator) == ("payload", "(") and ")" in words[index:]:
             end = words.index(")", index)
             # After the call come the operator and the other operand: a literal or a parameter.
             is_text = words[end + 2].startswith(("'", ":"))
-            if words[end + 1] in _PATTERNS or (words[end + 1] in _EQUAL and is_text):
+            if words[end + 1] in _PATTERN_OPERATORS or (
+                words[end + 1] in _EQUALITY_OPERATORS and is_text
+            ):
                 yield "payload() returns bytes, which match no text. Use cast(payload(…) as text)."

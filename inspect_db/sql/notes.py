@@ -1,14 +1,13 @@
 """Write the notes that accompany a query result, such as "payloads are truncated".
 
-Every front end calls the ``on_…`` functions, each of which returns the notes on one subject. They
-warn about data that the build omitted, that is lost, or that no consumer receives.
+Every front end calls the ``notes_on_…`` functions, each of which returns the notes on one subject.
+They warn about data that the build omitted, that is lost, or that no consumer receives.
 :mod:`inspect_db.sql.limit_notes` adds the checks that apply to all named queries.
 
-``rows`` is the database connection, and ``words`` are the lower-case tokens of a statement.
+``words`` are the lower-case tokens of a statement.
 *Evidence* is the log directory. ``coverage_of`` describes a database that was built from only a
 part of one, and is otherwise ``None``. An *orphan* is a topic directory that the manifest does not
-declare. *Staged* records are those in the transaction journal. ``from_name`` converts a stored name
-to text, and ``listed`` formats the first few names for a message.
+declare. *Staged* records are those in the transaction journal.
 """
 
 from __future__ import annotations
@@ -69,13 +68,14 @@ order by group_name
 MAX_STORED_PAYLOAD_BYTES: Final = 1 << 20
 #: A statement can be much cheaper than a count of all records, so its note counts only this many.
 _MAX_COUNTED: Final = 10_000
+_NO_LIMIT: Final = -1
 #: One row for each payload of more than ``:size`` bytes, outside the topic ``:omitted``.
-_LONGER: Final = """
+_LONG_PAYLOADS: Final = """
 select 1 from "{0}".segments as s cross join "{0}"._record_rows as r using (file_id)
 where s.largest_record > :size and s.topic is not :omitted and r.payload_bytes > :size
 """
 _STAGED: Final = "staged_records"
-_LONGER_STAGED: Final = 'select 1 from "{0}".staged_records where payload_bytes > :size'
+_LONG_STAGED_PAYLOADS: Final = 'select 1 from "{0}".staged_records where payload_bytes > :size'
 _WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
 #: The tables and views with the column ``unread``, the records that a group still has to read.
 _WITH_UNREAD: Final = frozenset(("committed_offsets", "consumer_lag", "group_partitions"))
@@ -99,7 +99,7 @@ where declared = 0 and topic <> :internal and (:topic is null or topic = :topic)
 order by topic
 """
 _JOURNAL_QUERIES: Final = frozenset(("timeline", "transaction_history"))
-_OLDER_FRAMES: Final = (
+_OLDER_FRAMES_NOTE: Final = (
     "an earlier inspect-db release built this database. It cannot always tell an initialisation "
     "from an abort, and does not include the topics of aborted transactions. Build it again from "
     "the log directory."
@@ -149,30 +149,39 @@ class IncompleteNote(str):
     __slots__ = ()
 
 
-def on_query(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> tuple[str, ...]:
+def format_groups(names: list[str]) -> str:
+    """Return "group" or "groups", followed by the first few names."""
+    return f"{'groups' if len(names) > 1 else 'group'} {listed(names)}"
+
+
+def on_query(
+    connection: Rows, query: NamedQuery, values: Mapping[str, SqlValue]
+) -> tuple[str, ...]:
     """The notes on the result of a named query. Its other databases must be attached."""
-    others = [item.name for item in query.databases]
-    older = _OLDER_FRAMES if query.name in _JOURNAL_QUERIES and _has_older_frames(rows) else None
-    return (*filter(None, [older]), *_on_evidence(rows, others))
+    other_schemas = [item.name for item in query.databases]
+    notes = []
+    if query.name in _JOURNAL_QUERIES and _has_older_frames(connection):
+        notes.append(_OLDER_FRAMES_NOTE)
+    return (*notes, *_notes_on_partial_evidence(connection, other_schemas))
 
 
-def _has_older_frames(rows: Rows) -> bool:
+def _has_older_frames(connection: Rows) -> bool:
     """Was the journal loaded before schema 7, which stores more about each frame?"""
-    return coverage_of(rows) is None and why_no_staged_records(rows) is not None
+    return coverage_of(connection) is None and why_no_staged_records(connection) is not None
 
 
-def on_search(rows: Rows, table: str, condition: str) -> str | None:
+def note_on_search(connection: Rows, table: str, condition: str) -> str | None:
     """The note on a search without evidence, in the rows that meet the SQL ``condition``."""
-    return _on_payloads(rows, "main", table, "searched", -1, condition)
+    return _note_on_payloads(connection, "main", table, is_search=True, condition=condition)
 
 
-def on_losses(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
+def on_losses(connection: Rows, topic: SqlValue = None) -> tuple[str, ...]:
     """The note on a search in one topic or in all, if these have lost offsets."""
-    coverage = coverage_of(rows)
+    coverage = coverage_of(connection)
     if coverage and "damage" not in coverage.tables:
         return ()
     lost: Counter[str] = Counter()
-    for name, partition, count in rows.execute(_LOST_OFFSETS, {"topic": topic}):
+    for name, partition, count in connection.execute(_LOST_OFFSETS, {"topic": topic}):
         lost[f"{from_name(name)}/{int(partition)}"] += int(count)
     if not lost:
         return ()
@@ -184,11 +193,15 @@ def on_losses(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
     )
 
 
-def on_orphans(rows: Rows, topic: SqlValue = None, schema: str = "main") -> tuple[str, ...]:
+def notes_on_orphans(
+    connection: Rows, topic: SqlValue = None, schema: str = "main"
+) -> tuple[str, ...]:
     """The note on a result about one topic or all, if it can have records of orphans."""
-    if coverage_of(rows, schema):
+    if coverage_of(connection, schema):
         return ()
-    cursor = rows.execute(_ORPHANS.format(schema), {"topic": topic, "internal": INTERNAL_TOPIC})
+    cursor = connection.execute(
+        _ORPHANS.format(schema), {"topic": topic, "internal": INTERNAL_TOPIC}
+    )
     if not (names := [from_name(name) for (name,) in cursor]):
         return ()
     note = (
@@ -198,12 +211,12 @@ def on_orphans(rows: Rows, topic: SqlValue = None, schema: str = "main") -> tupl
     return (note if schema == "main" else f"{schema}: {note}",)
 
 
-def find_unread_folders(rows: Rows) -> list[str]:
+def find_unread_folders(connection: Rows) -> list[str]:
     """Find the directories with segments that the build did not read, such as ``orders copy``.
 
     A broker ignores a directory whose name is not a topic name, and nested directories.
     """
-    paths = (from_name(path).rpartition("/") for (path,) in rows.execute(_UNREAD_SEGMENTS))
+    paths = (from_name(path).rpartition("/") for (path,) in connection.execute(_UNREAD_SEGMENTS))
     return sorted(
         {
             folder or "."
@@ -213,9 +226,9 @@ def find_unread_folders(rows: Rows) -> list[str]:
     )
 
 
-def on_unread_folders(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
+def on_unread_folders(connection: Rows, topic: SqlValue = None) -> tuple[str, ...]:
     """The note on directories that were not read. They can have records of any ``topic``."""
-    if not (folders := find_unread_folders(rows)):
+    if not (folders := find_unread_folders(connection)):
         return ()
     several = len(folders) > 1
     noun = "directories" if several else "directory"
@@ -224,52 +237,57 @@ def on_unread_folders(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
         "which a broker ignores. Their records may exist nowhere else. To read "
         f"{'such a' if several else 'this'} directory, copy it out of the log directory, give the "
         "copy the name of its topic, and run `inspect-db build` on the copy."
-        + " The query other_files lists all their files."
-        * several
     )
+    if several:
+        note += " The query other_files lists all their files."
     return (IncompleteNote(note),)
 
 
-def on_older_losses(rows: Rows, group: SqlValue = None) -> tuple[str, ...]:
+def on_older_losses(connection: Rows, group: SqlValue = None) -> tuple[str, ...]:
     """The note on rows of ``offset_losses`` that an earlier release did not store."""
-    coverage = coverage_of(rows)
-    if _read_schema_version(rows) >= 9 or (coverage and "offset_losses" not in coverage.tables):
+    coverage = coverage_of(connection)
+    if _read_schema_version(connection) >= 9 or (
+        coverage and "offset_losses" not in coverage.tables
+    ):
         return ()
-    names = [from_name(name) for (name,) in rows.execute(_OMITTED_LOSSES, {"group": group})]
+    names = [from_name(name) for (name,) in connection.execute(_OMITTED_LOSSES, {"group": group})]
     if not names:
         return ()
     note = (
-        f"an earlier inspect-db release built this database, and left out offsets that group"
-        f"{'s' * (len(names) > 1)} {listed(names)} lost by restarting in a new epoch. The "
+        f"an earlier inspect-db release built this database, and left out offsets that "
+        f"{format_groups(names)} lost by restarting in a new epoch. The "
         "query offset_history has the commits. For all rows, build it again from the log directory."
     )
     return (IncompleteNote(note),)
 
 
-def on_lost_partitions(rows: Rows, group: SqlValue = None) -> tuple[str, ...]:
+def notes_on_lost_partitions(connection: Rows, group: SqlValue = None) -> tuple[str, ...]:
     """The note on a lag, if a partition of one group or of any has lost its log."""
     sql = "select group_name from _group_totals where lost and coalesce(group_name = ?, 1)"
-    if not (groups := [from_name(name) for (name,) in rows.execute(sql, (group,))]):
+    if not (groups := [from_name(name) for (name,) in connection.execute(sql, (group,))]):
         return ()
     note = (
-        f"the lag of group{'s' * (len(groups) > 1)} {listed(groups)} is unknown in the partitions "
+        f"the lag of {format_groups(groups)} is unknown in the partitions "
         "whose place is no_log, because their logs are lost. There, 0 does not mean that all "
         "records were read."
     )
     return (IncompleteNote(note),)
 
 
-def _read_schema_version(rows: Rows) -> int:
-    ((version,),) = rows.execute("select schema_version from build").fetchall()
+def _read_schema_version(connection: Rows) -> int:
+    ((version,),) = connection.execute("select schema_version from build").fetchall()
     return int(version)
 
 
-def on_committed(rows: Rows, sql: str) -> tuple[str, ...]:
+def on_committed(connection: Rows, sql: str) -> tuple[str, ...]:
     """The notes on a statement that takes ``committed_records`` for what consumers receive."""
     schemas = [schema for schema, table in tables_of(words_of(sql)) if table == "committed_records"]
-    known = {"main", *map(str.lower, _attached_schemas(rows))} if schemas else ()
+    known = {"main", *map(str.lower, _attached_schemas(connection))} if schemas else ()
     return tuple(
-        note for name in schemas if name in known for note in on_orphans(rows, schema=name)
+        note
+        for name in schemas
+        if name in known
+        for note in notes_on_orphans(connection, schema=name)
     )
 
 
@@ -281,10 +299,10 @@ def on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
     for index in (index for index, word in enumerate(words) if word == "payload"):
         # The column can be inside a function, and the pattern can consist of several parts.
         following = tokens[index + 1 : index + 16]
-        after = list(takewhile(lambda token: token.lower() not in _COMPARISON_ENDS, following))
+        comparison = list(takewhile(lambda token: token.lower() not in _COMPARISON_ENDS, following))
         in_instr = "instr" in words[max(index - 6, 0) : index]
-        if in_instr or {"like", "glob"} & {*map(str.lower, after)}:
-            texts = (values.get(token[1:]) if token[0] in ":@$" else token for token in after)
+        if in_instr or {"like", "glob"} & {*map(str.lower, comparison)}:
+            texts = (values.get(token[1:]) if token[0] in ":@$" else token for token in comparison)
             if any(isinstance(text, str) and not text.isascii() for text in texts):
                 return (
                     "JSON can store such letters as escapes. The query payload_search finds both.",
@@ -292,60 +310,62 @@ def on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
     return ()
 
 
-def on_statement(rows: Rows, sql: str) -> tuple[str, ...]:
+def on_statement(connection: Rows, sql: str) -> tuple[str, ...]:
     """The notes on the result of any statement."""
     words = words_of(sql)
-    attached = _attached_schemas(rows)
-    others = sorted(name for name in attached if name.lower() in words)
+    attached = _attached_schemas(connection)
+    other_schemas = sorted(name for name in attached if name.lower() in words)
     return (
-        *_on_records(rows, words, {name.lower() for name in attached}),
-        *_on_omissions(rows, words),
-        *_on_evidence(rows, others),
+        *_notes_on_records(connection, words, {name.lower() for name in attached}),
+        *_notes_on_omissions(connection, words),
+        *_notes_on_partial_evidence(connection, other_schemas),
     )
 
 
-def _on_omissions(rows: Rows, words: list[str]) -> Iterator[str]:
+def _notes_on_omissions(connection: Rows, words: list[str]) -> Iterator[str]:
     """Yield a note if the build left rows or values out of the tables that a statement reads."""
     tables = {table for schema, table in tables_of(words) if schema == "main"}
     if tables & {"records", "orphan_contents", "orphan_directories"}:
-        yield from on_unread_folders(rows)
+        yield from on_unread_folders(connection)
     if "offset_losses" in tables:
-        yield from on_older_losses(rows)
+        yield from on_older_losses(connection)
     if tables & _WITH_UNREAD and (_has_star(words) or "unread" in words):
-        yield from on_lost_partitions(rows)
+        yield from notes_on_lost_partitions(connection)
     reads_settings = "topics" in tables and (_has_star(words) or _NEWER_SETTINGS & {*words})
-    if reads_settings and _read_schema_version(rows) < 9 and not coverage_of(rows):
+    if reads_settings and _read_schema_version(connection) < 9 and not coverage_of(connection):
         yield OLDER_SETTINGS
 
 
-def _attached_schemas(rows: Rows) -> set[str]:
+def _attached_schemas(connection: Rows) -> set[str]:
     try:
-        names = {name for _, name, _ in rows.execute("pragma database_list")}
+        names = {name for _, name, _ in connection.execute("pragma database_list")}
     except UnicodeDecodeError:  # a path is not UTF-8; only Datasette forbids this other form
-        names = {name for (name,) in rows.execute("select name from pragma_database_list")}
+        names = {name for (name,) in connection.execute("select name from pragma_database_list")}
     return names - {"main", "temp"}
 
 
-def missing_commits(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> str | None:
+def note_on_missing_commits(
+    connection: Rows, query: NamedQuery, values: Mapping[str, SqlValue]
+) -> str | None:
     """The note on commits that are missing from the result, or ``None`` if there is no gap."""
     if query.if_commits_are_missing is None:
         return None
     # A query has either a span of time or one ``moment``, and a ``group`` or a ``who``.
     filters = {key: values.get(key, values.get("moment")) for key in ("since", "until")}
     filters |= {"group": values.get("group", values.get("who")), "topic": values.get("topic")}
-    cursor = rows.execute(_GROUPS_WITH_GAPS, filters)
+    cursor = connection.execute(_GROUPS_WITH_GAPS, filters)
     if not (groups := [from_name(name) for (name,) in cursor]):
         return None
     return (
-        f"earlier revisions of group{'s' * (len(groups) > 1)} {listed(groups)} are no longer on "
+        f"earlier revisions of {format_groups(groups)} are no longer on "
         f"disk, usually because compaction has removed them. {query.if_commits_are_missing}"
     )
 
 
-def _on_evidence(rows: Rows, others: list[str]) -> Iterator[str]:
+def _notes_on_partial_evidence(connection: Rows, other_schemas: list[str]) -> Iterator[str]:
     """Yield a note for each database that was built from only a part of a log directory."""
-    for schema in ("main", *others):
-        if coverage := coverage_of(rows, schema):
+    for schema in ("main", *other_schemas):
+        if coverage := coverage_of(connection, schema):
             yield coverage.note if schema == "main" else f"{schema}: {coverage.note}"
 
 
@@ -369,14 +389,14 @@ def _has_star(words: Sequence[str]) -> bool:
     )
 
 
-def _on_records(rows: Rows, words: list[str], attached: set[str]) -> Iterator[str]:
+def _notes_on_records(connection: Rows, words: list[str], attached: set[str]) -> Iterator[str]:
     """Yield a note if a statement reads records or payloads that are missing or truncated."""
     for schema, table in tables_of(words):
         if schema != "main" and schema not in attached:
             continue
         note = None
         if table in _WITH_PAYLOADS:
-            note = _on_view(rows, schema, table, words)
+            note = _note_on_view(connection, schema, table, words)
         elif table == "consumer_records" and _mentions_payload(words):
             note = (
                 "consumer_records has only the beginning of a payload, and only if the record is "
@@ -385,25 +405,34 @@ def _on_records(rows: Rows, words: list[str], attached: set[str]) -> Iterator[st
         if note:
             yield note if schema == "main" else f"{schema}: {note}"
     if _reads_with_default_limit(words) and (
-        longer := _count_longer(rows, _LONGER.format("main"), DEFAULT_LIMIT, None, _MAX_COUNTED)
+        count_text := _describe_long_payloads(
+            connection,
+            _LONG_PAYLOADS.format("main"),
+            size=DEFAULT_LIMIT,
+            omitted_topic=None,
+            count_limit=_MAX_COUNTED,
+        )
     ):
         yield (
-            f"the log directory has {longer} of more than {DEFAULT_LIMIT:,} bytes. payload() and "
-            "similar functions truncate these, unless a third argument sets a higher limit."
+            f"the log directory has {count_text} of more than {DEFAULT_LIMIT:,} bytes. "
+            "payload() and similar functions truncate these, "
+            "unless a third argument sets a higher limit."
         )
 
 
 def _reads_with_default_limit(words: Sequence[str]) -> bool:
     """Is ``payload()`` or a similar function called without its third argument, the limit?"""
-    calls = (words[at + 1 : at + 16] for at, word in enumerate(words) if word in FUNCTIONS)
-    return any(
-        call[:1] == ["("] and list(takewhile(")".__ne__, call)).count(",") < 2 for call in calls
-    )
+    for index, word in enumerate(words):
+        if word in FUNCTIONS:
+            call = list(takewhile(lambda token: token != ")", words[index + 1 : index + 16]))
+            if call[:1] == ["("] and call.count(",") < 2:
+                return True
+    return False
 
 
-def _on_view(rows: Rows, schema: str, view: str, words: Sequence[str]) -> str | None:
+def _note_on_view(connection: Rows, schema: str, view: str, words: Sequence[str]) -> str | None:
     """Return the note on a view of records, if the build left out records or payloads."""
-    built = rows.execute(f'select records, payload_bytes from "{schema}".build')
+    built = connection.execute(f'select records, payload_bytes from "{schema}".build')
     ((records, stored_bytes),) = built.fetchall()
     if records != "all":
         return (
@@ -412,30 +441,32 @@ def _on_view(rows: Rows, schema: str, view: str, words: Sequence[str]) -> str | 
         )
     # If no payloads are stored, `select *` needs no note: the column is obviously empty.
     if _mentions_payload(words) or (stored_bytes and _has_star(words)):
-        return _on_payloads(rows, schema, view, "read", _MAX_COUNTED)
+        return _note_on_payloads(connection, schema, view, is_search=False)
     return None
 
 
-def _on_payloads(
-    rows: Rows, schema: str, view: str, verb: str, count_limit: int, condition: str = "true"
+def _note_on_payloads(
+    connection: Rows, schema: str, view: str, *, is_search: bool, condition: str = "true"
 ) -> str | None:
     """Return the note on payloads that the database has only in part, or ``None``.
 
-    ``verb`` is ``read`` or ``searched``. ``count_limit`` is -1 for an exact count.
+    A search gets an exact count of them. For a statement, counting stops at a limit.
     """
-    ((stored_bytes,),) = rows.execute(f'select payload_bytes from "{schema}".build').fetchall()
+    ((stored_bytes,),) = connection.execute(
+        f'select payload_bytes from "{schema}".build'
+    ).fetchall()
     whole_or_null = view == "committed_records"
-    sql = f"{_LONGER_STAGED if view == _STAGED else _LONGER} and {condition}"
-    longer = _count_longer(
-        rows,
+    sql = f"{_LONG_STAGED_PAYLOADS if view == _STAGED else _LONG_PAYLOADS} and {condition}"
+    count_text = _describe_long_payloads(
+        connection,
         sql.format(schema),
-        stored_bytes,
-        INTERNAL_TOPIC if whole_or_null else None,
-        count_limit,
+        size=stored_bytes,
+        omitted_topic=INTERNAL_TOPIC if whole_or_null else None,
+        count_limit=_NO_LIMIT if is_search else _MAX_COUNTED,
     )
-    if not longer:
+    if not count_text:
         return None
-    if verb == "searched":
+    if is_search:
         advice = "To search the files instead, add --evidence LOG_DIR."
     elif stored_bytes < MAX_STORED_PAYLOAD_BYTES:
         advice = f"Build it again with --payload-bytes {MAX_STORED_PAYLOAD_BYTES}."
@@ -449,16 +480,22 @@ def _on_payloads(
     if whole_or_null:
         return (
             f"payloads of more than {size} are null, because the database does not contain them. "
-            f"This affects {longer}. {advice}"
+            f"This affects {count_text}. {advice}"
         )
+    verb = "searched" if is_search else "read"
     return (
-        f"{longer} could not be {verb} in full, because the database has only the first {size} of "
-        f"each. {advice}"
+        f"{count_text} could not be {verb} in full, because the database has only the first "
+        f"{size} of each. {advice}"
     )
 
 
-def _count_longer(rows: Rows, sql: str, size: int, omitted: str | None, count_limit: int) -> str:
+def _describe_long_payloads(
+    connection: Rows, sql: str, size: int, omitted_topic: str | None, count_limit: int
+) -> str:
     """The number of payloads above ``size`` in words, or an empty text if there are none."""
-    values = {"size": size, "omitted": omitted, "most": count_limit}
-    ((count,),) = rows.execute(f"select count(*) from ({sql} limit :most)", values).fetchall()
-    return "at least " * (count == count_limit) + counted(count, "payload") if count else ""
+    values = {"size": size, "omitted": omitted_topic, "most": count_limit}
+    ((count,),) = connection.execute(f"select count(*) from ({sql} limit :most)", values).fetchall()
+    if not count:
+        return ""
+    text = counted(count, "payload")
+    return f"at least {text}" if count == count_limit else text

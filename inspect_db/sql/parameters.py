@@ -24,8 +24,8 @@ A key is stored as text or as a blob, depending on its bytes, so ``key = :k`` fi
 
 The kinds are ``name`` and ``bytes`` (text or binary data from a log directory), ``word`` (text that
 the build chooses), ``time``, and the kinds in ``NUMBERS``. ``index``, ``first`` and ``last`` are
-indexes into the words. ``rows`` is the database connection, and a *lookup* is a statement that
-tests whether the database contains a value (:mod:`inspect_db.sql.name_lookup`).
+indexes into the words. A *lookup* is a statement that tests whether the database contains a value
+(:mod:`inspect_db.sql.name_lookup`).
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ _START_OF_TIME: Final = re.compile(
     r"\d{4}(-\d\d(-\d\d([T ]\d\d(:\d\d(:\d\d(\.\d+)?)?)?)?)?)?", re.ASCII
 )
 _EQUALITY: Final = {"=": "in", "==": "in", "<>": "not in", "!=": "not in"}
-_ORDER: Final = frozenset(("<", "<=", ">", ">=", "between"))
-_COMPARISON: Final = frozenset((*_EQUALITY, *_ORDER, "is"))
+_ORDER_OPERATORS: Final = frozenset(("<", "<=", ">", ">=", "between"))
+_COMPARISON: Final = frozenset((*_EQUALITY, *_ORDER_OPERATORS, "is"))
 _MATCHING: Final = frozenset((*_COMPARISON, "in", "like", "glob"))
 #: Functions through which a value is still matched with a column.
 _TRANSPARENT_FUNCTIONS: Final = frozenset(("cast", "lower", "upper", "trim", "hex", "quote"))
@@ -86,6 +86,8 @@ _NOT_A_TIME_NOTE: Final = (
 _BLOBS: Final = frozenset(("canonical", "content"))
 #: An operand is followed through at most this many tokens, so that a long statement stays cheap.
 _MAX_LOOKAROUND: Final = 64
+#: A value is followed outwards through at most this many enclosing expressions.
+_MAX_NESTING: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +114,7 @@ def require_values(sql: str, arguments: Mapping[str, object]) -> None:
 
 
 def prepared(
-    rows: Rows, sql: str, arguments: Mapping[str, Any], *, typed: bool
+    connection: Rows, sql: str, arguments: Mapping[str, Any], *, typed: bool
 ) -> tuple[AdaptedStatement, dict[str, Any]]:
     """Resolve pasted values and rewrite the statement for them. Return both.
 
@@ -120,15 +122,15 @@ def prepared(
     them.
     """
     values = dict(arguments)
-    lookups = name_lookup.lookups_in(words_of(sql))
-    notes = list(name_lookup.on_literals(rows, lookups, literals_of(sql)))
-    notes += dict.fromkeys(name_lookup.on_comparisons(rows, lookups, words_of(sql)))
+    lookups = name_lookup.build_lookups(words_of(sql))
+    notes = list(name_lookup.notes_on_literals(connection, lookups, literals_of(sql)))
+    notes += dict.fromkeys(name_lookup.notes_on_comparisons(connection, lookups, words_of(sql)))
     uses = _find_uses(sql)
     for key in uses:
         label, value = f"parameter {key}", values.get(key)
         if isinstance(value, str):
             resolved, lookup_notes = name_lookup.resolve_pasted_name(
-                rows, lookups if uses[key] else (), label, value
+                connection, lookups if uses[key] else (), label, value
             )
             notes += lookup_notes
             # A program's text stays text if SQLite can take it, even with a NUL.
@@ -137,7 +139,7 @@ def prepared(
         elif isinstance(value, float | Decimal):
             compared_lookups = lookups if "compared" in uses[key] else ()
             text, lookup_notes = name_lookup.resolve_number(
-                rows, compared_lookups, label, NumberText(value)
+                connection, compared_lookups, label, NumberText(value)
             )
             notes += lookup_notes
             # A whole number finds its text anyway, and may also be compared with numbers.
@@ -153,7 +155,7 @@ def _find_uses(sql: str) -> dict[str, set[Literal["compared", "searched"]]]:
     for index, token in enumerate(tokens_of(sql)):
         if _PARAMETER.fullmatch(token[0]):
             uses = uses_by_name.setdefault(token[0][1:], set())
-            if _compared_with(words, index, aliases) in _NAME_KINDS:
+            if _infer_operand_kind(words, index, aliases) in _NAME_KINDS:
                 uses.add("compared")
             elif any(kind(word) in _NAME_KINDS for word in _matched_expression(words, index)):
                 uses.add("searched")
@@ -173,7 +175,7 @@ def compared_with(sql: str, arguments: Mapping[str, Any]) -> dict[str, set[Opera
             words[index] = "' '"
     kinds: dict[str, set[OperandKind]] = {}
     for index, key in keys.items():
-        operand_kind = _compared_with(words, index, aliases)
+        operand_kind = _infer_operand_kind(words, index, aliases)
         if operand_kind or _COMPARISON.intersection(
             (words[_operator_index(words, index)], words[index + 1])
         ):
@@ -202,12 +204,12 @@ def adapt_statement(
     parts: list[str] = []
     originals: dict[str, str] = {}
     notes: dict[str, str] = {}
-    copied = 0
+    copied_up_to = 0
     for index, token in enumerate(tokens):
         value = arguments.get(token[0][1:]) if _PARAMETER.fullmatch(token[0]) else None
         if value is None or value == "":  # a form sends its blank fields
             continue
-        operand_kind = _compared_with(words, index, aliases)
+        operand_kind = _infer_operand_kind(words, index, aliases)
         converted: str | None = None
         is_safe_anywhere = True
         if operand_kind == "time":
@@ -220,27 +222,29 @@ def adapt_statement(
                 )
                 operand_kind = None
         # The key of json_each() can be a number, and so can an alias that is compared by size.
-        ordered = _ORDER.intersection((words[_operator_index(words, index)], words[index + 1]))
+        is_order_comparison = _ORDER_OPERATORS.intersection(
+            (words[_operator_index(words, index)], words[index + 1])
+        )
         if (
             isinstance(value, int | float)
             and operand_kind in _NAME_KINDS
-            and (ordered or reads_json)
+            and (is_order_comparison or reads_json)
         ):
             continue
         if converted is None:
             converted, is_safe_anywhere = _conversion_sql(token[0], value, operand_kind, typed)
         if converted is None:
             continue
-        first, new = _replacement(words, index, token[0], converted, is_safe_anywhere)
-        if new == token[0]:
+        first, new_sql = _build_replacement(words, index, token[0], converted, is_safe_anywhere)
+        if new_sql == token[0]:
             continue
         start = tokens[first].start()
-        # The comment makes each replacement unique, so that ``named`` can undo it in column names.
-        marked = f"/*{index}*/{new}"
-        parts += [sql[copied:start], marked]
-        originals[marked] = originals[new] = sql[start : token.end()]
-        copied = token.end()
-    return AdaptedStatement("".join(parts) + sql[copied:], originals, tuple(notes.values()))
+        # The comment makes each replacement unique, so that it can be undone in column names.
+        marked = f"/*{index}*/{new_sql}"
+        parts += [sql[copied_up_to:start], marked]
+        originals[marked] = originals[new_sql] = sql[start : token.end()]
+        copied_up_to = token.end()
+    return AdaptedStatement("".join(parts) + sql[copied_up_to:], originals, tuple(notes.values()))
 
 
 def _conversion_sql(
@@ -251,9 +255,8 @@ def _conversion_sql(
         case str() if _NUMBER.fullmatch(value) and (
             operand_kind in NUMBERS or (typed and not operand_kind)
         ):
-            return _numeric_sql(parameter, value), bool(
-                operand_kind or _CANONICAL_NUMBER.fullmatch(value)
-            )
+            is_safe_anywhere = bool(operand_kind or _CANONICAL_NUMBER.fullmatch(value))
+            return _numeric_sql(parameter, value), is_safe_anywhere
         case str() if operand_kind in _NAME_KINDS and "\0" in value:
             return f"cast({parameter} as blob)", True
         case bytes() if operand_kind in _NAME_KINDS and isinstance(
@@ -278,7 +281,7 @@ def _numeric_sql(parameter: str, text: str) -> str:
     return f"cast({parameter} as numeric)"
 
 
-def _replacement(
+def _build_replacement(
     words: Sequence[str], index: int, parameter: str, converted: str, is_safe_anywhere: bool
 ) -> tuple[int, str]:
     """The first token to replace, and the SQL that replaces all tokens up to the parameter."""
@@ -313,12 +316,14 @@ def _operator_index(words: Sequence[str], index: int) -> int:
 # -- the other side of a comparison ------------------------------------------------------------
 
 
-def _compared_with(words: Sequence[str], index: int, aliases: Mapping[str, int]) -> OperandKind:
+def _infer_operand_kind(
+    words: Sequence[str], index: int, aliases: Mapping[str, int]
+) -> OperandKind:
     """The kind of what the value at ``index`` is compared with, or ``None`` if this is unknown."""
     # Widen the expression around the value, level by level, until it is one side of a comparison.
     first = last = index
     sibling_kind: OperandKind = None
-    for _ in range(8):
+    for _ in range(_MAX_NESTING):
         if other_kind := _kind_of_other_side(words, first, last, aliases):
             return other_kind
         # Outside a comparison, the value is a result, and must keep its form.
@@ -329,27 +334,21 @@ def _compared_with(words: Sequence[str], index: int, aliases: Mapping[str, int])
         # A branch of ``case`` widens to the whole ``case``. An item of a list widens to its
         # brackets.
         if words[first - 1] in {"then", "else"} and words[last + 1] in {"when", "else", "end"}:
-            first, last = (
-                _matching_bracket(words, first, -1, -1),
-                _matching_bracket(words, last, 1, 1),
-            )
+            first, last = _find_enclosing_brackets(words, first, last)
         elif words[first - 1] in {"(", ",", "select"} and words[last + 1] in {",", ")"}:
-            start, end = (
-                _matching_bracket(words, first - 1, -1, -1),
-                _matching_bracket(words, last + 1, 1, 1),
-            )
+            start, end = _find_enclosing_brackets(words, first - 1, last + 1)
             if min(start, end) < 0:
                 return None
-            items, function = _item_starts(words, start), words[start - 1]
+            items = _item_starts(words, start)
+            function = words[start - 1]
             item_number = sum(item <= first for item in items) - 1
             if function in _SELECTING_FUNCTIONS or (function == "iif" and item_number):
-                others = (
-                    item_start
-                    # The first argument of iif() is the condition, and not a possible result.
-                    for item_start in items[function == "iif" :]
-                    if _is_bare_column(words, item_start)
+                # The first argument of iif() is the condition, and not a possible result.
+                results = items[1:] if function == "iif" else items
+                column_starts = (item for item in results if _is_bare_column(words, item))
+                kinds = (
+                    _kind_starting_at(words, item_start, aliases) for item_start in column_starts
                 )
-                kinds = (_kind_from(words, item_start, aliases) for item_start in others)
                 sibling_kind = sibling_kind or next(filter(None, kinds), None)
                 start -= 1
             elif function.isidentifier() and function not in _BEFORE_BRACKET:
@@ -367,28 +366,24 @@ def _compared_with(words: Sequence[str], index: int, aliases: Mapping[str, int])
 def _matched_expression(words: Sequence[str], index: int) -> Sequence[str]:
     """The words of the expression that the value at ``index`` is matched with, or searched in."""
     first = last = index
-    for _ in range(8):
+    for _ in range(_MAX_NESTING):
         while words[first - 1] == "||" and first > 1:
             first -= 2
         while words[last + 1] == "||" and words[last + 2]:
             last += 2
         if words[operator := _operator_index(words, first)] in _MATCHING:
             end = operator - 2 if words[operator - 1] == "not" else operator - 1
-            return words[_matching_bracket(words, end, -1) if words[end] == ")" else end : end + 1]
+            start = _find_opening(words, end) if words[end] == ")" else end
+            return words[start : end + 1]
         if words[last + 1] in _MATCHING:
             start = last + 2
-            end = _matching_bracket(words, start + 1, 1) if words[start + 1] == "(" else start + 2
+            end = _find_closing(words, start + 1) if words[start + 1] == "(" else start + 2
             return words[start : end + 1]
-        start, end = (
-            _matching_bracket(words, first - 1, -1, -1),
-            _matching_bracket(words, last + 1, 1, 1),
-        )
+        start, end = _find_enclosing_brackets(words, first - 1, last + 1)
         if min(start, end) < 0:
             break
-        function, item_number = (
-            words[start - 1],
-            sum(item_start <= first for item_start in _item_starts(words, start)) - 1,
-        )
+        function = words[start - 1]
+        item_number = sum(item <= first for item in _item_starts(words, start)) - 1
         if function in {"instr", "like", "glob"} or (function == "replace" and item_number == 1):
             return words[start:end]
         if function in _TRANSPARENT_FUNCTIONS:
@@ -407,9 +402,9 @@ def _kind_of_other_side(
     operator = _operator_index(words, first)
     if words[operator] in {*_COMPARISON, "in"} and _ends_operand(words[last + 1]):
         end = operator - 2 if words[operator - 1] == "not" else operator - 1
-        return _kind_until(words, end, aliases)
+        return _kind_ending_at(words, end, aliases)
     if words[last + 1] in _COMPARISON and words[first - 1] not in {*_ARITHMETIC, "||"}:
-        return _kind_from(words, last + 2, aliases)
+        return _kind_starting_at(words, last + 2, aliases)
     return None
 
 
@@ -418,10 +413,11 @@ def _kind_from_alias_uses(words: Sequence[str], alias: int) -> OperandKind:
     uses = [index for index, word in enumerate(words) if word == words[alias] and index != alias]
     kinds = {
         # In ``table.alias``, the operand begins two words earlier.
-        _kind_of_other_side(words, index - 2 * (words[index - 1] == "."), index, {})
+        _kind_of_other_side(words, index - 2 if words[index - 1] == "." else index, index, {})
         for index in uses[:_MAX_LOOKAROUND]
     }
-    return next(iter(kinds - {None})) if len(kinds - {None}) == 1 else None
+    kinds.discard(None)
+    return kinds.pop() if len(kinds) == 1 else None
 
 
 def _kind_in_row_value(
@@ -430,17 +426,19 @@ def _kind_in_row_value(
     """The kind of the counterpart in a comparison such as ``(topic, key) = (:t, :k)``."""
     other = -1
     if words[start - 1] in _COMPARISON and words[start - 2] == ")":
-        other = _matching_bracket(words, start - 2, -1)
+        other = _find_opening(words, start - 2)
     elif words[end + 1] in _COMPARISON and words[end + 2] == "(":
         other = end + 2
     items = _item_starts(words, other) if other >= 0 else []
-    return _kind_from(words, items[item_number], aliases) if item_number < len(items) else None
+    return (
+        _kind_starting_at(words, items[item_number], aliases) if item_number < len(items) else None
+    )
 
 
 def _item_starts(words: Sequence[str], start: int) -> list[int]:
     """Where each item of the list in the bracket at ``start`` begins."""
     starts, depth = [start + 1], 0
-    for index in range(start, _matching_bracket(words, start, 1)):
+    for index in range(start, _find_closing(words, start)):
         depth += _DEPTH.get(words[index], 0)
         if words[index] == "," and depth == 1:
             starts.append(index + 1)
@@ -453,54 +451,71 @@ def _is_bare_column(words: Sequence[str], first: int) -> bool:
     return words[first + (3 if words[first + 1] == "." else 1)] in {",", ")"}
 
 
-def _kind_until(words: Sequence[str], last: int, aliases: Mapping[str, int]) -> OperandKind:
+def _kind_ending_at(words: Sequence[str], last: int, aliases: Mapping[str, int]) -> OperandKind:
     """The kind of the operand that ends at ``last``."""
-    first = _matching_bracket(words, last, -1) - 1 if words[last] == ")" else last
+    first = _find_opening(words, last) - 1 if words[last] == ")" else last
     while words[first - 1] == ".":
         first -= 2
     if first < 0 or words[first - 1] in _ARITHMETIC:
         return None
-    return "word" if words[first - 1] == "||" else _kind_from(words, first, aliases)
+    return "word" if words[first - 1] == "||" else _kind_starting_at(words, first, aliases)
 
 
-def _kind_from(words: Sequence[str], first: int, aliases: Mapping[str, int]) -> OperandKind:
+def _kind_starting_at(words: Sequence[str], first: int, aliases: Mapping[str, int]) -> OperandKind:
     """The kind of the operand that begins at ``first``."""
     # Each round skips two words: a qualifier and its dot, or a function such as max() and its
     # bracket.
     for index in range(first, min(first + _MAX_LOOKAROUND, len(words) - 2), 2):
-        word, call = words[index], words[index + 1] == "("
-        last = _matching_bracket(words, index + 1, 1) if call else index
+        word, is_call = words[index], words[index + 1] == "("
+        last = _find_closing(words, index + 1) if is_call else index
         if last < 0 or words[last + 1] in _ARITHMETIC:
             return None
-        if call and word in _TIME_FORMATTERS and _writes_space(words[index : last + 1]):
+        if is_call and word in _TIME_FORMATTERS and _writes_space(words[index : last + 1]):
             return "datetime"
-        if words[last + 1] == "||" or (call and word in _TEXT_FUNCTIONS):
+        if words[last + 1] == "||" or (is_call and word in _TEXT_FUNCTIONS):
             return "word"
-        if words[index + 1] == "." or (call and word in _SELECTING_FUNCTIONS):
+        if words[index + 1] == "." or (is_call and word in _SELECTING_FUNCTIONS):
             continue
-        if call:
+        if is_call:
             return None
         if word in _BLOBS:
             return None
         if word in aliases and aliases[word] != index:
             # Users can give any expression a name such as `at`, but `key` still means a key.
             name_kind = kind(word) if kind(word) in {"name", "bytes"} else None
-            return _kind_until(words, aliases[word], {}) or name_kind
+            return _kind_ending_at(words, aliases[word], {}) or name_kind
         return kind(word)
     return None
 
 
 def _writes_space(call: Sequence[str]) -> bool:
     """Does this call put a space between date and time? Modifiers have spaces of their own."""
-    # Look at the format of strftime(), or at the last argument of replace().
-    return call[0] == "datetime" or " " in call[2 if call[0] == "strftime" else -2]
+    function = call[0]
+    if function == "datetime":
+        return True
+    # The format is the first argument of strftime(), or the last one of replace().
+    return " " in (call[2] if function == "strftime" else call[-2])
 
 
-def _matching_bracket(words: Sequence[str], index: int, step: int, depth: int = 0) -> int:
-    """The index of the bracket that matches the one at ``index``, or -1.
+def _find_opening(words: Sequence[str], closing: int) -> int:
+    return _scan_brackets(words, closing, step=-1)
 
-    With a ``depth`` equal to ``step``, it is the bracket around ``index``. ``case`` and ``end``
-    count as brackets.
+
+def _find_closing(words: Sequence[str], opening: int) -> int:
+    return _scan_brackets(words, opening, step=1)
+
+
+def _find_enclosing_brackets(words: Sequence[str], first: int, last: int) -> tuple[int, int]:
+    """Find the nearest unmatched brackets, back from ``first`` and forward from ``last``."""
+    opening = _scan_brackets(words, first, step=-1, depth=-1)
+    closing = _scan_brackets(words, last, step=1, depth=1)
+    return opening, closing
+
+
+def _scan_brackets(words: Sequence[str], index: int, *, step: int, depth: int = 0) -> int:
+    """Walk from ``index`` until the nesting depth is 0. Return that index, or -1 if there is none.
+
+    ``case`` and ``end`` count as brackets.
     """
     for current in range(index, max(-1, min(index + step * _MAX_LOOKAROUND, len(words) - 2)), step):
         depth += _DEPTH.get(words[current], 0)

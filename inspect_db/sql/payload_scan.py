@@ -10,7 +10,6 @@ one without.
 A *frame* is one record of a log, or one entry of the transaction journal, with its 4-byte length
 prefix. A journal frame can hold many records. An *excerpt* is a range of bytes from a file. It is
 ``proven`` if it matches a digest from the build, and ``grown`` if the file has become longer since.
-The argument ``rows`` is the database connection, unless a docstring says otherwise.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from inspect_db.values import from_name
 _BLOCK_BYTES: Final = 1 << 20
 _CHUNK_BYTES: Final = 8 * _BLOCK_BYTES
 #: The pattern for escapes covers only this many characters. The query checks the whole text.
-_CHARACTERS: Final = 200
+_MAX_PATTERN_CHARACTERS: Final = 200
 #: The position of a frame, and the number of a record in it.
 Address = tuple[int, int]
 
@@ -44,11 +43,12 @@ class TextFilter:
     def __init__(self, needles: Sequence[bytes], unescaped: str = "") -> None:
         """Look for each of ``needles``, and for ``unescaped`` in all spellings of JSON."""
         self.needles = needles
-        self.escaped = bool(unescaped)
-        characters = unescaped[:_CHARACTERS]
-        # Matches the escape of any one character. ``_whole`` matches the text, escaped or not.
-        self._any = re.compile(rb"\\(?:%s)" % b"|".join(map(_escapes, set(characters))))
-        self._whole = re.compile(b"".join(map(_spellings, characters)))
+        self.matches_escapes = bool(unescaped)
+        characters = unescaped[:_MAX_PATTERN_CHARACTERS]
+        self._any_escape = re.compile(
+            rb"\\(?:%s)" % b"|".join(map(_escape_pattern, set(characters)))
+        )
+        self._any_spelling = re.compile(b"".join(map(_spelling_pattern, characters)))
 
     def may_be_in(self, data: bytes) -> bool:
         """Can these bytes contain the text?"""
@@ -56,10 +56,12 @@ class TextFilter:
             if needle in data:
                 return True
         # Most data lacks the escapes, and it is much faster to look only for them.
-        return self.escaped and bool(self._any.search(data) and self._whole.search(data))
+        return self.matches_escapes and bool(
+            self._any_escape.search(data) and self._any_spelling.search(data)
+        )
 
 
-def _escapes(character: str) -> bytes:
+def _escape_pattern(character: str) -> bytes:
     """A pattern for what can follow the backslash in an escape of this character."""
     units = character.encode("utf-16-be").hex(" ", 2).split()
     forms = [r"\\".join(f"u(?i:{unit})" for unit in units)]
@@ -70,43 +72,42 @@ def _escapes(character: str) -> bytes:
     return "|".join(forms).encode()
 
 
-def _spellings(character: str) -> bytes:
+def _spelling_pattern(character: str) -> bytes:
     """A pattern for a character in JSON, written as itself or as an escape."""
     # In JSON, a backslash never stands for itself. That choice would take exponential time.
     plain = b"" if character == "\\" else re.escape(character.encode()) + b"|"
-    return rb"(?:%s\\(?:%s))" % (plain, _escapes(character))
+    return rb"(?:%s\\(?:%s))" % (plain, _escape_pattern(character))
 
 
 @dataclass(frozen=True, slots=True)
 class SearchedTable:
     """Where the records of a table are, as SQL.
 
-    ``rows`` has one row for each record, and ``item`` is its number in its frame. ``frames`` has
-    the length of each frame. ``files`` selects the ID, the path and a bound for the size of the
-    payloads of each file.
+    ``item_sql`` is the number of a record in its frame. ``frame_table`` has the length of each
+    frame. ``files_sql`` selects the ID, the path and a bound for the payload size of each file.
     """
 
     name: str
-    rows: str
-    item: str
-    frames: str
-    files: str
+    record_table: str
+    item_sql: str
+    frame_table: str
+    files_sql: str
 
 
 LOGS: Final = SearchedTable(
-    "records",
-    "_record_rows",
-    "0",
-    "_record_rows",
-    "select file_id, path, largest_record from segments join files using (file_id) "
+    name="records",
+    record_table="_record_rows",
+    item_sql="0",
+    frame_table="_record_rows",
+    files_sql="select file_id, path, largest_record from segments join files using (file_id) "
     "order by segments.topic, segments.partition, segments.base_offset",
 )
 JOURNAL: Final = SearchedTable(
-    "staged_records",
-    "staged_records",
-    "item",
-    "journal_frames",
-    "select file_id, path, size from files "
+    name="staged_records",
+    record_table="staged_records",
+    item_sql="item",
+    frame_table="journal_frames",
+    files_sql="select file_id, path, size from files "
     "where file_id = (select file_id from staged_records limit 1)",
 )
 
@@ -115,65 +116,80 @@ JOURNAL: Final = SearchedTable(
 class Chunk:
     """The payloads that may contain the text, in the frames that begin in a range of a file.
 
-    No payload is longer than ``largest``. ``refused`` says why the file could not be read, and
-    ``missed`` counts the payloads that were therefore not searched in full.
+    If the file could not be read, ``unsearched_count`` counts the payloads that were not searched
+    in full.
     """
 
     file_id: int
     path: str
-    largest: int
+    max_payload_bytes: int
     start: int
     end: int
     payloads: dict[Address, bytes] = field(default_factory=dict)
     grown: bool = False
-    refused: str = ""
-    missed: int = 0
+    read_error: str = ""
+    unsearched_count: int = 0
 
 
 class ChunkReader:
-    """Reads the files of a table chunk by chunk, for the rows that meet the SQL ``only``."""
+    """Reads the files of a table chunk by chunk, for the rows that meet the SQL ``row_filter``."""
 
     def __init__(
-        self, rows: Rows, reader: EvidenceReader | None, table: SearchedTable, only: str = "true"
+        self,
+        connection: Rows,
+        reader: EvidenceReader | None,
+        table: SearchedTable,
+        row_filter: str = "true",
     ) -> None:
-        self.rows, self.reader, self.table, self.only = rows, reader, table, only
-        ((self._stored_bytes,),) = rows.execute("select payload_bytes from build").fetchall()
+        self.connection = connection
+        self.reader = reader
+        self.table = table
+        self.row_filter = row_filter
+        ((self._stored_bytes,),) = connection.execute("select payload_bytes from build").fetchall()
         self._range_sql = (
-            f"from {table.rows} where file_id = ? and position >= ? and position < ? and {only}"
+            f"from {table.record_table} "
+            f"where file_id = ? and position >= ? and position < ? and {row_filter}"
         )
 
-    def ranges(self) -> Iterator[Chunk]:
+    def iter_ranges(self) -> Iterator[Chunk]:
         """Yield the chunks without payloads, in the order of topics, partitions and offsets."""
-        for file_id, path, largest in self.rows.execute(self.table.files).fetchall():
+        for file_id, path, max_payload_bytes in self.connection.execute(
+            self.table.files_sql
+        ).fetchall():
             yield from self._split(
-                Chunk(file_id, from_name(path), largest, 0, 1 << 62), _CHUNK_BYTES
+                Chunk(file_id, from_name(path), max_payload_bytes, start=0, end=1 << 62),
+                _CHUNK_BYTES,
             )
 
-    def each(self, text_filter: TextFilter) -> Iterator[Chunk]:
+    def iter_candidates(self, text_filter: TextFilter) -> Iterator[Chunk]:
         """Yield the chunks with their payloads."""
-        for chunk in self.ranges():
+        for chunk in self.iter_ranges():
             # The file is needed only if a payload can be longer than what the database stores.
-            reader = self.reader if chunk.largest > self._stored_bytes else None
+            reader = self.reader if chunk.max_payload_bytes > self._stored_bytes else None
             yield from self._read_candidates(chunk, reader, text_filter)
 
-    def total(self) -> int:
+    def count_all(self) -> int:
         """The number of all records."""
         sql = "select sum(records) from segments"
         if self.table is JOURNAL:
-            sql = f"select count(*) from staged_records where {self.only}"
-        return int(self.rows.execute(sql).fetchone()[0])
+            sql = f"select count(*) from staged_records where {self.row_filter}"
+        return int(self.connection.execute(sql).fetchone()[0])
 
     def count(self, chunk: Chunk, condition: str = "true") -> int:
         """The number of records in a chunk."""
         sql = f"select count(*) {self._range_sql} and {condition}"
-        return int(self.rows.execute(sql, (chunk.file_id, chunk.start, chunk.end)).fetchone()[0])
+        return int(
+            self.connection.execute(sql, (chunk.file_id, chunk.start, chunk.end)).fetchone()[0]
+        )
 
     def _split(self, chunk: Chunk, size: int) -> Iterator[Chunk]:
         """Split a chunk at multiples of ``size`` bytes, and skip the ranges without records."""
-        sql, start = f"select position {self._range_sql} order by position limit 1", chunk.start
-        while first := self.rows.execute(sql, (chunk.file_id, start, chunk.end)).fetchone():
-            start = first[0] - first[0] % size + size
-            yield Chunk(chunk.file_id, chunk.path, chunk.largest, first[0], start)
+        sql = f"select position {self._range_sql} order by position limit 1"
+        end = chunk.start
+        while row := self.connection.execute(sql, (chunk.file_id, end, chunk.end)).fetchone():
+            (start,) = row
+            end = start - start % size + size
+            yield Chunk(chunk.file_id, chunk.path, chunk.max_payload_bytes, start, end)
 
     def _read_candidates(
         self, chunk: Chunk, reader: EvidenceReader | None, text_filter: TextFilter
@@ -181,52 +197,63 @@ class ChunkReader:
         """Read the candidate payloads of a chunk from its file, or else from the database."""
         if reader is not None:
             try:
-                self._from_file(chunk, reader, text_filter)
+                self._read_from_file(chunk, reader, text_filter)
             except ReadRefused as error:
                 if chunk.end - chunk.start > _BLOCK_BYTES:  # the other blocks may be unchanged
                     for block in self._split(chunk, _BLOCK_BYTES):
                         yield from self._read_candidates(block, reader, text_filter)
                     return
-                chunk.refused = str(error)
-                chunk.missed = self.count(chunk, f"payload_bytes > {int(self._stored_bytes)}")
-        if reader is None or chunk.refused:
-            self._from_database(chunk, text_filter)
+                chunk.read_error = str(error)
+                chunk.unsearched_count = self.count(
+                    chunk, f"payload_bytes > {int(self._stored_bytes)}"
+                )
+        if reader is None or chunk.read_error:
+            self._read_from_database(chunk, text_filter)
         yield chunk
 
-    def _from_database(self, chunk: Chunk, text_filter: TextFilter) -> None:
+    def _read_from_database(self, chunk: Chunk, text_filter: TextFilter) -> None:
         # SQL preselects the payloads with a needle, or with a backslash that may begin an escape.
-        # An empty needle matches every payload.
-        needles = [*text_filter.needles, *[b"\\"] * text_filter.escaped]
-        tests = " or ".join("instr(cast(payload as blob), ?)" for _ in needles)
-        cursor = self.rows.execute(
-            f"select position, {self.table.item}, cast(payload as blob) {self._range_sql} "
-            f"and {f'({tests})' if all(needles) else 'payload is not null'}",
-            (chunk.file_id, chunk.start, chunk.end, *(needles if all(needles) else ())),
+        needles = list(text_filter.needles)
+        if text_filter.matches_escapes:
+            needles.append(b"\\")
+        if all(needles):
+            test = " or ".join("instr(cast(payload as blob), ?)" for _ in needles)
+        else:  # an empty needle matches every payload
+            test = "payload is not null"
+            needles = []
+        cursor = self.connection.execute(
+            f"select position, {self.table.item_sql}, cast(payload as blob) {self._range_sql} "
+            f"and ({test})",
+            (chunk.file_id, chunk.start, chunk.end, *needles),
         )
         chunk.payloads = {
             (position, item): data for position, item, data in cursor if text_filter.may_be_in(data)
         }
 
-    def _from_file(self, chunk: Chunk, reader: EvidenceReader, text_filter: TextFilter) -> None:
+    def _read_from_file(
+        self, chunk: Chunk, reader: EvidenceReader, text_filter: TextFilter
+    ) -> None:
         bounds = (chunk.file_id, chunk.start, chunk.end)
-        last = self.rows.execute(
-            f"select position + length from {self.table.frames} where file_id = ? and position = "
+        end_row = self.connection.execute(
+            f"select position + length from {self.table.frame_table} "
+            "where file_id = ? and position = "
             f"(select position {self._range_sql} order by position desc limit 1)",
             (chunk.file_id, *bounds),
         ).fetchone()
-        excerpt = last and read(
-            self.rows, reader, chunk.file_id, chunk.start, last[0] - chunk.start
+        excerpt = end_row and read(
+            self.connection, reader, chunk.file_id, chunk.start, end_row[0] - chunk.start
         )
         if not excerpt:
             raise ReadRefused("the database has records outside their file; build it again")
         chunk.grown = excerpt.grown
         if self.table is JOURNAL:
             sql = f"select position, item, payload_bytes {self._range_sql} order by position"
-            payloads = _journal_payloads(excerpt, self.rows.execute(sql, bounds).fetchall())
+            payloads = _journal_payloads(excerpt, self.connection.execute(sql, bounds).fetchall())
         elif text_filter.may_be_in(excerpt.data):
             sql = f"select position {self._range_sql} order by position"
             payloads = _log_payloads(
-                excerpt, [record_position for (record_position,) in self.rows.execute(sql, bounds)]
+                excerpt,
+                [record_position for (record_position,) in self.connection.execute(sql, bounds)],
             )
         else:
             return
@@ -235,7 +262,9 @@ class ChunkReader:
         }
         if excerpt.grown and not excerpt.proven:
             for position, _ in chunk.payloads:
-                read_frame(self.rows, reader, chunk.file_id, position)  # compares it with its row
+                read_frame(
+                    self.connection, reader, chunk.file_id, position
+                )  # compares it with its row
 
 
 def _frame_body(excerpt: Excerpt, position: int) -> bytes:
@@ -290,10 +319,11 @@ def _journal_payloads(
     ``rows`` has the frame position, the index in the frame and the payload size of each record.
     """
     records: Sequence[journal.StagedRecord] = ()
-    current = None
+    decoded_position = None
     for position, item, size in rows:
-        if position != current:
-            current, frame = position, _frame_body(excerpt, position)
+        if position != decoded_position:
+            decoded_position = position
+            frame = _frame_body(excerpt, position)
             end = position - excerpt.position + 4 + len(frame)
             if journal.checksum(frame) != int.from_bytes(excerpt.data[end : end + 4], "big"):
                 raise _changed_error(excerpt, position)

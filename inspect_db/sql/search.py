@@ -9,10 +9,9 @@ the same SQL decides what matches, whether a payload comes from the database or 
 
 The journal has records that no log has. :func:`on_journal` counts them for a note.
 
-``rows`` is the database connection, and ``reader`` reads the *evidence*, the files of the log
-directory. A *chunk* is a range of a few MiB in one file. A *needle* is the search text as bytes.
-``escaped`` text can contain the backslash escapes that the web pages print. ``name`` converts a
-value to its stored form, and ``in_log`` marks the journal records that a log has too.
+``reader`` reads the *evidence*, the files of the log directory. A *chunk* is a range of a few MiB
+in one file. A *needle* is the search text as bytes. ``escaped`` text can contain the backslash
+escapes that the web pages print. ``in_log`` marks the journal records that a log has too.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ _LOG_QUERIES: Final = {
     "transaction_outcomes": "",
 }
 #: The notes on the logs that a search has read. Each needs other tables, and so other permissions.
-ON_LOGS: Final = (notes.on_losses, notes.on_orphans, notes.on_unread_folders)
+ON_LOGS: Final = (notes.on_losses, notes.notes_on_orphans, notes.on_unread_folders)
 #: A note names at most this many files.
 _MAX_LISTED_FILES: Final = 3
 #: One statement copies the rows at this many positions.
@@ -85,7 +84,7 @@ def with_evidence(query: NamedQuery, reader: EvidenceReader | None) -> NamedQuer
 
 
 def run_search(
-    rows: Rows,
+    connection: Rows,
     reader: EvidenceReader | None,
     query: NamedQuery,
     arguments: Mapping[str, SqlName],
@@ -100,33 +99,48 @@ def run_search(
     The search ends after ``most`` rows or about ``seconds``. It skips the records that do not meet
     the SQL condition ``only``. Raises :class:`QueryError`.
     """
-    started, row_limit = time.monotonic(), math.inf if most is None else most
+    started = time.monotonic()
+    row_limit = math.inf if most is None else most
     if not is_search(query, arguments):
-        query, values, messages = checks.validate_query(rows, query, arguments, escaped=escaped)
-        messages += notes.on_query(rows, query, values)
-        chunks = ChunkReader(rows, None, LOGS if query.name in _LOG_QUERIES else JOURNAL, only)
-        result_rows, stop = _run_by_chunks(chunks, query, values, row_limit, started + seconds)
+        query, values, messages = checks.validate_query(
+            connection, query, arguments, escaped=escaped
+        )
+        messages += notes.on_query(connection, query, values)
+        chunks = ChunkReader(
+            connection, None, LOGS if query.name in _LOG_QUERIES else JOURNAL, only
+        )
+        result_rows, stop_notes = _run_by_chunks(
+            chunks, query, values, row_limit, started + seconds
+        )
         return SearchResult(
-            _result_columns(query), iter(result_rows), (*stop, *messages), bool(stop), stop
+            _result_columns(query),
+            iter(result_rows),
+            notes=(*stop_notes, *messages),
+            stopped=bool(stop_notes),
+            gaps=stop_notes,
         )
     text = arguments["text"]
     # Bytes are taken as they are. What the text means depends on the payloads in the files.
     _, values, messages = checks.validate_query(
-        rows, with_evidence(query, reader), {**arguments, "text": b""}, escaped=escaped
+        connection, with_evidence(query, reader), {**arguments, "text": b""}, escaped=escaped
     )
-    chunks = ChunkReader(rows, reader, SEARCHES[query.name], only)
-    with _temporary_space():
+    chunks = ChunkReader(connection, reader, SEARCHES[query.name], only)
+    with _translate_full_disk():
         if isinstance(text, str):
             text, lookup_notes = _resolve_text(chunks, text, escaped, started + seconds / 2)
             messages += lookup_notes
         values["text"] = text = name(text)
         search = _Search(chunks, query, text)
-        search.run(row_limit, started + seconds)
-        result = search.result(values)
-    gaps = tuple(search.notes())
-    messages += [*gaps, *notes.on_query(rows, query, values)]
+        search.copy_candidates(row_limit, started + seconds)
+        result = search.run_query(values)
+    gaps = tuple(search.iter_notes())
+    messages += [*gaps, *notes.on_query(connection, query, values)]
     return SearchResult(
-        _result_columns(query), result, tuple(messages), bool(search.stop_note), gaps
+        _result_columns(query),
+        result,
+        notes=tuple(messages),
+        stopped=bool(search.stop_note),
+        gaps=gaps,
     )
 
 
@@ -141,28 +155,31 @@ def _run_by_chunks(
 
     Return its rows, and a note if a limit has stopped it.
     """
-    table, position = chunks.table.name, _result_columns(query).index("position")
+    table = chunks.table.name
+    position_column = _result_columns(query).index("position")
     # The common table expression hides the real table, so that the query sees only one chunk.
     sql = (
         f"with {table} as (select * from main.{table} where file_id = :file_id "
-        f"and position >= :start and position < :end and {chunks.only}) "
+        f"and position >= :start and position < :end and {chunks.row_filter}) "
         f"select * from ({query.sql}\n) order by position"
     )
     result_rows: list[tuple[SqlValue, ...]] = []
     searched: list[Chunk] = []
-    for chunk in chunks.ranges():
+    for chunk in chunks.iter_ranges():
         if searched and time.monotonic() > deadline:
-            return result_rows, (_stop_note(chunks, searched, chunk, chunk.start),)
+            return result_rows, (_format_stop_note(chunks, searched, chunk, chunk.start),)
         bounds = {"file_id": chunk.file_id, "start": chunk.start, "end": chunk.end}
-        for row in chunks.rows.execute(sql, {**values, **bounds}).fetchall():
+        for row in chunks.connection.execute(sql, {**values, **bounds}).fetchall():
             if len(result_rows) >= max_rows:
-                return result_rows, (_stop_note(chunks, searched, chunk, row[position], max_rows),)
+                return result_rows, (
+                    _format_stop_note(chunks, searched, chunk, row[position_column], max_rows),
+                )
             result_rows.append(tuple(row))
         searched.append(chunk)
     return result_rows, ()
 
 
-def _stop_note(
+def _format_stop_note(
     chunks: ChunkReader,
     searched: Iterable[Chunk],
     chunk: Chunk,
@@ -170,11 +187,11 @@ def _stop_note(
     max_rows: float | None = None,
 ) -> str:
     """The note on a search that has ended at its time limit, or else after ``max_rows`` rows."""
-    done = sum(map(chunks.count, (*searched, replace(chunk, end=position))))
+    searched_count = sum(map(chunks.count, (*searched, replace(chunk, end=position))))
     limit_name = "time limit" if max_rows is None else f"limit of {counted(int(max_rows), 'row')}"
     return (
-        f"the search stopped at its {limit_name}, after {done:,} of "
-        f"{counted(chunks.total(), 'record')}, at byte {position:,} of {chunk.path}. "
+        f"the search stopped at its {limit_name}, after {searched_count:,} of "
+        f"{counted(chunks.count_all(), 'record')}, at byte {position:,} of {chunk.path}. "
         "`inspect-db query` has no such limit."
     )
 
@@ -189,7 +206,7 @@ def _result_columns(query: NamedQuery) -> tuple[str, ...]:
 
 
 @contextmanager
-def _temporary_space() -> Iterator[None]:
+def _translate_full_disk() -> Iterator[None]:
     try:
         yield
     except (apsw.FullError, apsw.CantOpenError):
@@ -205,16 +222,15 @@ def _resolve_text(
     reading of the text.
     """
     is_number = isinstance(text, NumberText)
-    forms = [
-        *name_lookup.all_readings(str(text)),
-        *([text.spelled] if isinstance(text, NumberText) else []),
-    ]
+    forms = name_lookup.all_readings(str(text))
+    if isinstance(text, NumberText):
+        forms.append(text.spelled)
     needles = [form for form in dict.fromkeys(map(name_bytes, forms)) if form]
     is_ambiguous = len(needles) > 1 or "…" in text or isinstance(text, CollectionText)
     # One payload for each needle, and for whether the needle is the whole payload.
     examples: dict[tuple[bytes, bool], bytes] = {}
     timeout_notes = []
-    for chunk in chunks.each(TextFilter(needles)) if is_ambiguous and needles else ():
+    for chunk in chunks.iter_candidates(TextFilter(needles)) if is_ambiguous and needles else ():
         for payload in chunk.payloads.values():
             examples |= {(form, form == payload): payload for form in needles if form in payload}
         # Once the text itself is found, it no longer matters whether a payload equals a reading.
@@ -233,7 +249,7 @@ def _resolve_text(
         example_db.executemany(
             "insert into records values (?)", [(name(form),) for form in examples.values()]
         )
-        lookups = name_lookup.lookups_in(["from", "records", "payload"])
+        lookups = name_lookup.build_lookups(["from", "records", "payload"])
         value, lookup_notes = name_lookup.resolve_pasted_name(
             example_db, lookups, "parameter text", text, escaped=escaped
         )
@@ -244,49 +260,50 @@ def _resolve_text(
 class _Search:
     """A search for one text. ``stop_note`` is the note that says where a limit has ended it.
 
-    ``_grown`` has the IDs of the files that have grown since the build. For each file that could
-    not be read, ``_missed`` counts the payloads that were not searched, and ``_reasons`` says why.
+    The counts and errors of unreadable files are by file ID.
     """
 
     chunks: ChunkReader
     query: NamedQuery
     text: SqlName
     stop_note: str = ""
-    _grown: set[int] = field(default_factory=set)
-    _missed: Counter[int] = field(default_factory=Counter)
-    _reasons: dict[int, str] = field(default_factory=dict)
+    _grown_file_ids: set[int] = field(default_factory=set)
+    _unsearched_counts: Counter[int] = field(default_factory=Counter)
+    _read_errors: dict[int, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        table, words = self.chunks.table.name, {"payload", *words_of(self.query.sql)}
+        table = self.chunks.table.name
+        words = {"payload", *words_of(self.query.sql)}
         self._columns = [column for column in schema_objects()[table].columns if column in words]
         self._shows_payload = "payload" in _result_columns(self.query)
-        self._copy = apsw.Connection("")  # SQLite moves it to a temporary file as it grows
-        self._copy.execute(f"create table {table} ({', '.join(self._columns)}); begin")
+        self._temp_database = apsw.Connection("")  # SQLite moves it to a temporary file as it grows
+        self._temp_database.execute(f"create table {table} ({', '.join(self._columns)}); begin")
 
-    def run(self, max_rows: float, deadline: float) -> None:
+    def copy_candidates(self, max_rows: float, deadline: float) -> None:
         """Copy up to ``max_rows`` candidate rows, until the clock has passed ``deadline``."""
         text_filter = TextFilter(
             [name_bytes(self.text)], self.text if isinstance(self.text, str) else ""
         )
         remaining = max_rows
         searched: list[Chunk] = []
-        for chunk in self.chunks.each(text_filter):
+        for chunk in self.chunks.iter_candidates(text_filter):
             if searched and time.monotonic() > deadline:
-                self.stop_note = _stop_note(self.chunks, searched, chunk, chunk.start)
+                self.stop_note = _format_stop_note(self.chunks, searched, chunk, chunk.start)
                 return
             if chunk.grown:
-                self._grown.add(chunk.file_id)
-            if chunk.missed:
-                self._missed[chunk.file_id] += chunk.missed
-                self._reasons.setdefault(chunk.file_id, chunk.refused)
+                self._grown_file_ids.add(chunk.file_id)
+            if chunk.unsearched_count:
+                self._unsearched_counts[chunk.file_id] += chunk.unsearched_count
+                self._read_errors.setdefault(chunk.file_id, chunk.read_error)
             if len(chunk.payloads) > remaining:
                 addresses = sorted(chunk.payloads)
                 chunk.payloads = {
                     address: chunk.payloads[address] for address in addresses[: int(remaining)]
                 }
                 self._copy_rows(chunk)
-                self.stop_note = _stop_note(
-                    self.chunks, searched, chunk, addresses[int(remaining)][0], max_rows
+                stop_position, _ = addresses[int(remaining)]
+                self.stop_note = _format_stop_note(
+                    self.chunks, searched, chunk, stop_position, max_rows
                 )
                 return
             remaining -= len(chunk.payloads)
@@ -297,20 +314,18 @@ class _Search:
         """Copy the candidate rows of a chunk, with their payloads, to the temporary database."""
         if not chunk.payloads:
             return
-        table, needle, payload_index = (
-            self.chunks.table,
-            name_bytes(self.text),
-            self._columns.index("payload"),
-        )
+        table = self.chunks.table
+        needle = name_bytes(self.text)
+        payload_index = self._columns.index("payload")
         sql = (
-            f"select position, {table.item}, {', '.join(self._columns)} from {table.name} "
+            f"select position, {table.item_sql}, {', '.join(self._columns)} from {table.name} "
             f"where file_id = ? and position in ({', '.join('?' * _POSITIONS_PER_STATEMENT)})"
         )
         positions = list({position for position, _ in chunk.payloads})
         # Pad the list to whole statements with a position that no record has.
         positions += [-1] * (-len(positions) % _POSITIONS_PER_STATEMENT)
         stored_rows = chain.from_iterable(
-            self.chunks.rows.execute(
+            self.chunks.connection.execute(
                 sql, (chunk.file_id, *positions[start : start + _POSITIONS_PER_STATEMENT])
             )
             for start in range(0, len(positions), _POSITIONS_PER_STATEMENT)
@@ -325,36 +340,44 @@ class _Search:
                     yield row
 
         placeholders = ", ".join("?" * len(self._columns))
-        self._copy.executemany(f"insert into {table.name} values ({placeholders})", with_payloads())
+        self._temp_database.executemany(
+            f"insert into {table.name} values ({placeholders})", with_payloads()
+        )
 
-    def result(self, values: Mapping[str, SqlValue]) -> Iterator[tuple[SqlValue, ...]]:
+    def run_query(self, values: Mapping[str, SqlValue]) -> Iterator[tuple[SqlValue, ...]]:
         """Run the query on the copied rows."""
-        self._copy.set_progress_handler(lambda: False, 100_000)  # lets Python react to Ctrl-C
-        return iter(self._copy.execute(self.query.sql, dict(values)))
+        self._temp_database.set_progress_handler(
+            lambda: False, 100_000
+        )  # lets Python react to Ctrl-C
+        return iter(self._temp_database.execute(self.query.sql, dict(values)))
 
-    def notes(self) -> Iterator[str]:
+    def iter_notes(self) -> Iterator[str]:
         """What the search has not covered."""
         chunks = self.chunks
         if self.stop_note:
             yield self.stop_note
         if chunks.reader is None:
-            yield from filter(None, [notes.on_search(chunks.rows, chunks.table.name, chunks.only)])
-        for file_id, count in list(self._missed.items())[:_MAX_LISTED_FILES]:
-            yield f"{counted(count, 'payload')} could not be searched: {self._reasons[file_id]}."
-        if others := list(self._missed.values())[_MAX_LISTED_FILES:]:
+            yield from filter(
+                None,
+                [notes.note_on_search(chunks.connection, chunks.table.name, chunks.row_filter)],
+            )
+        for file_id, count in list(self._unsearched_counts.items())[:_MAX_LISTED_FILES]:
+            error = self._read_errors[file_id]
+            yield f"{counted(count, 'payload')} could not be searched: {error}."
+        if others := list(self._unsearched_counts.values())[_MAX_LISTED_FILES:]:
             yield (
                 f"{counted(sum(others), 'payload')} in {counted(len(others), 'other file')} "
                 "could not be searched either."
             )
-        if self._grown:
+        if self._grown_file_ids:
             yield (
-                f"{counted(len(self._grown), 'file has', 'files have')} grown since the database "
-                "was built. To search the new records too, build it again."
+                f"{counted(len(self._grown_file_ids), 'file has', 'files have')} grown since "
+                "the database was built. To search the new records too, build it again."
             )
         unreadable = (
             "select path from segments join files using (file_id) where ends = 'unreadable'"
         )
-        if chunks.table is LOGS and (paths := chunks.rows.execute(unreadable).fetchall()):
+        if chunks.table is LOGS and (paths := chunks.connection.execute(unreadable).fetchall()):
             yield (
                 f"the build could not read {counted(len(paths), 'segment')} to the end, such as "
                 f"{from_name(paths[0][0])}. The unread records were not searched."
@@ -362,7 +385,7 @@ class _Search:
 
 
 def on_logs(
-    rows: Rows,
+    connection: Rows,
     note: Callable[[Rows, SqlValue], tuple[str, ...]],
     query: NamedQuery,
     given: Mapping[str, SqlName],
@@ -373,15 +396,17 @@ def on_logs(
     if query.name not in {"records_of_key", "payload_search"}:
         return ()
     if "topic" not in given:
-        return note(rows, None)
+        return note(connection, None)
     topic = {"topic": given["topic"]}
     # Any query with only the parameter ``topic`` would do. It resolves the topic's name.
-    _, values, _ = checks.validate_query(rows, named_queries()["damage"], topic, escaped=escaped)
-    return note(rows, values["topic"])
+    _, values, _ = checks.validate_query(
+        connection, named_queries()["damage"], topic, escaped=escaped
+    )
+    return note(connection, values["topic"])
 
 
 def on_journal(
-    rows: Rows,
+    connection: Rows,
     reader: EvidenceReader | None,
     query: NamedQuery,
     arguments: Mapping[str, SqlName],
@@ -391,26 +416,35 @@ def on_journal(
 ) -> tuple[str, ...]:
     """The notes on the records that belong in a result, but are only in the journal."""
     # A partial database has no journal, and every result says so.
-    if query.name not in _LOG_QUERIES or coverage_of(rows):
+    if query.name not in _LOG_QUERIES or coverage_of(connection):
         return ()
-    if problem := why_no_staged_records(rows):
+    if problem := why_no_staged_records(connection):
         return (problem,)
-    staged = named_queries()["journal_records"]
+    journal_query = named_queries()["journal_records"]
     # The logs have such a value, so it is not refused, even if the journal lacks it.
     arguments = {
         key: str(value) if isinstance(value, CollectionText) else value
         for key, value in arguments.items()
     }
     arguments = {
-        item.name: arguments[item.name] for item in staged.parameters if item.name in arguments
+        item.name: arguments[item.name]
+        for item in journal_query.parameters
+        if item.name in arguments
     }
-    if problem := checks.why_unanswerable(rows, staged):
-        frames = rows.execute("select 1 from journal_frames limit 1").fetchall()
-        return (f"records that are only in the journal are not counted. {problem}",) * len(frames)
-    if not rows.execute("select 1 from staged_records where not in_log limit 1").fetchall():
+    if problem := checks.why_unanswerable(connection, journal_query):
+        if not connection.execute("select 1 from journal_frames limit 1").fetchall():
+            return ()
+        return (f"records that are only in the journal are not counted. {problem}",)
+    if not connection.execute("select 1 from staged_records where not in_log limit 1").fetchall():
         return ()
     result = run_search(
-        rows, reader, staged, arguments, seconds=seconds, escaped=escaped, only="not in_log"
+        connection,
+        reader,
+        journal_query,
+        arguments,
+        seconds=seconds,
+        escaped=escaped,
+        only="not in_log",
     )
     outcomes = Counter(map(itemgetter(result.columns.index("outcome")), result.rows))
     limits = tuple(f"in the journal, {note}" for note in result.gaps)
@@ -418,10 +452,10 @@ def on_journal(
         return limits
     breakdown = ", ".join(f"{count:,} {word!s}" for word, count in outcomes.most_common())
     return (
-        f"the journal has {'at least ' * result.stopped}{counted(total, 'record')}"
+        f"the journal has {'at least ' if result.stopped else ''}{counted(total, 'record')}"
         f"{_LOG_QUERIES[query.name]} that no log has ({breakdown}). "
         f"To see {'them' if total > 1 else 'it'}, "
-        f"run the query {staged.name}{_describe_parameters(arguments)}",
+        f"run the query {journal_query.name}{_describe_parameters(arguments)}",
         *limits,
     )
 

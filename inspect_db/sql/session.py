@@ -4,9 +4,8 @@ The command, the shell and Python programs only call :func:`run_query`. Datasett
 connections, so :mod:`inspect_db.datasette.queries` calls the same checks, conversion of parameters
 and notes.
 
-A *note* warns that a result may be incomplete or misleading. The ``on_…`` functions each return the
-notes on one subject. *Partial evidence* is less than a whole log directory, so that the database
-lacks some tables and columns.
+A *note* warns that a result may be incomplete or misleading. *Partial evidence* is less than a
+whole log directory, so that the database lacks some tables and columns.
 """
 
 from __future__ import annotations
@@ -209,9 +208,11 @@ def _read_table(
     if table.deprecated_columns:
         return result
     # The statement cannot list the columns, because partial evidence refuses some by name.
-    kept = [column not in schema_objects()[table.name].deprecated for column in result.columns]
-    rows = (tuple(compress(row, kept)) for row in result.rows)
-    return replace(result, columns=tuple(compress(result.columns, kept)), rows=rows)
+    is_current_column = [
+        column not in schema_objects()[table.name].deprecated for column in result.columns
+    ]
+    rows = (tuple(compress(row, is_current_column)) for row in result.rows)
+    return replace(result, columns=tuple(compress(result.columns, is_current_column)), rows=rows)
 
 
 def run(

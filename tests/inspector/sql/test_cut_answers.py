@@ -46,12 +46,12 @@ def required():
 
 
 @cache
-def ask(path, name, **given):
+def run_named_query(path, name, **arguments):
     needed = {
         it.name: required()[it.name] for it in named_queries()[name].parameters if it.required
     }
     with inspect_db.open(path) as opened:
-        return opened.query(name, **needed | given)
+        return opened.query(name, **needed | arguments)
 
 
 @pytest.mark.slow
@@ -59,7 +59,7 @@ def ask(path, name, **given):
 def test_every_answer_that_a_loss_changes_has_a_new_note(harmed):
     changed, silent = [], []
     for name in named_queries().keys() - OF_THE_PRESENT:
-        whole, cut = ask(database(), name), ask(database(harmed), name)
+        whole, cut = run_named_query(database(), name), run_named_query(database(harmed), name)
         if Counter(whole.rows) - Counter(cut.rows):
             changed.append(name)
             new = " ".join(set(cut.notes) - set(whole.notes))
@@ -73,18 +73,23 @@ def test_every_answer_that_a_loss_changes_has_a_new_note(harmed):
 
 @pytest.mark.slow
 def test_a_loss_elsewhere_gets_no_note():
-    for harmed, name, given in (
+    for harmed, name, arguments in (
         (LOGS, "timeline", {}),
         (LOGS, "offset_history", {}),
         (LOGS, "keys_with_most_versions", {"topic": "payments"}),
         ("__consumer_offsets/*.log", "keys_with_most_versions", {"topic": "payments"}),
         ("*.journal", "group_lives", {}),
     ):
-        assert ask(database(harmed), name, **given).notes == ask(database(), name, **given).notes
+        assert (
+            run_named_query(database(harmed), name, **arguments).notes
+            == run_named_query(database(), name, **arguments).notes
+        )
 
 
 def test_a_loss_in_the_other_database_is_named():
-    found = ask(database(), "backup_offsets", backup=str(database("__consumer_offsets/*.log")))
+    found = run_named_query(
+        database(), "backup_offsets", backup=str(database("__consumer_offsets/*.log"))
+    )
     assert [note[:67] for note in found.notes] == [
         "backup: this list may be incomplete. It may be missing commits and "
     ]
@@ -100,11 +105,11 @@ def test_every_limit_is_a_parameter_that_gets_a_note(name):
         assert depth or word != "limit" or words[at + 1 :] == [":limit"], "a hidden limit"
     if ":limit" not in words:
         return
-    whole = ask(database(), name, limit=10**6)
+    whole = run_named_query(database(), name, limit=10**6)
     count = len(whole.rows)
     assert count > 3
-    assert f"first 3 of {count:,} rows" in ask(database(), name, limit=3).notes[0]
-    for answer in (whole, ask(database(), name, limit=count)):
+    assert f"first 3 of {count:,} rows" in run_named_query(database(), name, limit=3).notes[0]
+    for answer in (whole, run_named_query(database(), name, limit=count)):
         assert not any("parameter limit" in note for note in answer.notes)
     assert ("only the 100 largest" in str(whole.notes)) == (name == "largest_records")
 
@@ -136,4 +141,4 @@ def test_a_user_who_may_not_view_the_losses_still_gets_the_answer():
 def test_a_search_says_what_it_does_not_read():
     page = Site({"a": database()}).page("/-/cursus/a/search?q=nowhere")
     assert "Not searched: the snapshots of aggregates, and the metadata and event types" in page
-    assert any("snapshots" in it for it in ask(database(), "payload_search").notes)
+    assert any("snapshots" in it for it in run_named_query(database(), "payload_search").notes)

@@ -34,7 +34,7 @@ PIECES = [
 FIXED = [b"007", b"=1+1", b"a b=c", b'"q"', (4711).to_bytes(8, "big")]
 
 
-def generated(seed, count):
+def generate_values(seed, count):
     """Values of which none is another one, or a part of it, in any spelling."""
     rng = random.Random(seed)
     return [
@@ -43,7 +43,7 @@ def generated(seed, count):
     ]
 
 
-class Place:
+class FrontEnds:
     """A log directory, its database, and the four front ends. Each returns rows and notes."""
 
     def __init__(self, folder, records, groups=(), payload_bytes=200):
@@ -131,18 +131,18 @@ SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.full_size) for seed in range(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_form_of_a_key_or_payload_finds_its_record(seed, tmp_path, size):
-    values = [*(FIXED if seed == 1 else ()), *generated(seed, 5)]
-    place = Place(tmp_path, [(value, value) for value in values])
+    values = [*(FIXED if seed == 1 else ()), *generate_values(seed, 5)]
+    front_ends = FrontEnds(tmp_path, [(value, value) for value in values])
     mine = "from records where topic = 't' and"
     statement = f"select record_offset {mine} key = coalesce(:k, key)"
     questions = cycle([("records_of_key", "key"), ("payload_search", "text"), (statement, "k")])
     for offset, value in enumerate(values):
-        forms = place.printed(f"select key {mine} record_offset = {offset}")
+        forms = front_ends.printed(f"select key {mine} record_offset = {offset}")
         consumed = json.loads(jsonl.encode(jsonl.RecordLine(jsonl.data(value))))
         forms |= {json.dumps(consumed["value"]), json.dumps(dump.to_json_value(value))}
         for form in (*sorted(forms), value, repr(value), consumed["value"]):
             for question, parameter in islice(questions, size(1, 3)):
-                for front_end in place.carrying(form, question):
+                for front_end in front_ends.carrying(form, question):
                     found = column(front_end(question, **{parameter: form}))
                     assert found == [offset], (front_end.__name__, question, form, value)
 
@@ -150,25 +150,25 @@ def test_every_form_of_a_key_or_payload_finds_its_record(seed, tmp_path, size):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_form_of_a_name_or_time_finds_its_commit(seed, tmp_path):
-    names = [it.decode(errors="ignore").replace("\0", "") for it in generated(seed, 4)]
-    place = Place(tmp_path, [(b"k", b"p")] * 20, ["4711", "-Müller", *names])
-    for number, group in enumerate(place.groups, 1):
+    names = [it.decode(errors="ignore").replace("\0", "") for it in generate_values(seed, 4)]
+    front_ends = FrontEnds(tmp_path, [(b"k", b"p")] * 20, ["4711", "-Müller", *names])
+    for number, group in enumerate(front_ends.groups, 1):
         start = f"from committed_offsets where committed_offset = {number}"
-        times = place.printed(f"select committed_at {start}") - {""}
+        times = front_ends.printed(f"select committed_at {start}") - {""}
         times = {it for it in times if '"' not in it}
-        asked = [(it, min(times)) for it in place.printed(f"select group_name {start}")]
+        asked = [(it, min(times)) for it in front_ends.printed(f"select group_name {start}")]
         asked += [(group.encode(), min(times))]
         stamp = pd.Timestamp(min(times)).tz_convert(timezone(timedelta(hours=number - 6)))
         asked += [(group, it) for it in (stamp, str(stamp), stamp.to_datetime64())]
         for name, time in asked:
-            usable = {*place.carrying(name, "")} & {*place.carrying(time, "")}
+            usable = {*front_ends.carrying(name, "")} & {*front_ends.carrying(time, "")}
             for front_end in usable:
                 found = front_end("offsets_at", group=name, moment=time)
                 assert column(found, "committed_offset") == [number], (front_end, name, time)
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory):
+def front_ends(tmp_path_factory):
     name = {"name": "Müller 😀", "note": 'a "b"\n<c>/d'}
     records = [
         (b"4711", json.dumps(name).encode()),
@@ -178,13 +178,13 @@ def place(tmp_path_factory):
         (b"\xff", b"C:\\Users " + b"x" * 70_000 + b"late"),
         *[(b"many", b"1")] * 1200,
     ]
-    return Place(tmp_path_factory.mktemp("finding"), records, ["g"])
+    return FrontEnds(tmp_path_factory.mktemp("finding"), records, ["g"])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-def test_a_search_resolves_json_escapes_and_counts_cut_payloads(place, front_end):
-    ask = getattr(place, front_end)
+def test_a_search_resolves_json_escapes_and_counts_cut_payloads(front_ends, front_end):
+    ask = getattr(front_ends, front_end)
     for text, offsets in {
         "Müller": [0, 1, 2, 3],
         '"name": "Müller 😀"': [0, 1],
@@ -196,7 +196,9 @@ def test_a_search_resolves_json_escapes_and_counts_cut_payloads(place, front_end
         assert column(ask("payload_search", text=text)) == offsets, text
     rows, notes = ask("payload_search", text="late")
     # A broker's own records are searched too.
-    ((cut,),) = help_.rows(place.path, "select count(*) from records where payload_bytes > 200")
+    ((cut,),) = help_.rows(
+        front_ends.path, "select count(*) from records where payload_bytes > 200"
+    )
     assert not rows
     assert f"{cut} payloads could not be searched in full" in notes
     for tables in ("records", "main.records", "topics as t, records", "(select * from records)"):
@@ -215,33 +217,37 @@ def test_a_search_resolves_json_escapes_and_counts_cut_payloads(place, front_end
         ("payload like '%Jürgen%'", "payload_search finds both"),
     ],
 )
-def test_a_comparison_that_cannot_match_has_a_note(place, front_end, condition, note):
-    rows, notes = getattr(place, front_end)(f"select record_offset from records where {condition}")
+def test_a_comparison_that_cannot_match_has_a_note(front_ends, front_end, condition, note):
+    rows, notes = getattr(front_ends, front_end)(
+        f"select record_offset from records where {condition}"
+    )
     assert (rows, note in notes) == ([], True)
 
 
 @pytest.mark.slow
-def test_the_bytes_of_the_function_payload_are_not_silently_compared_with_text(place):
+def test_the_bytes_of_the_function_payload_are_not_silently_compared_with_text(front_ends):
     sql = "select 1 from records where key = 'many' and {} = '1' limit 1"
-    with inspect_db.open(place.path, place.log_dir) as database:
+    with inspect_db.open(front_ends.path, front_ends.log_dir) as database:
         missed = database.sql(sql.format("payload(file_id, position)"))
         assert (missed.rows, "as text" in " ".join(missed.notes)) == ([], True)
         assert database.sql(sql.format("cast(payload(file_id, position) as text)")).rows == [(1,)]
 
 
 @pytest.mark.parametrize("pasted", ["4711", "b'4711'", '"4711"', '{"hex":"34373131"}'])
-def test_the_page_of_records_finds_a_pasted_key(place, pasted):
-    found = place.site.get("/-/cursus/a/topic/t/0/records.json", params={"key": pasted}).json()
+def test_the_page_of_records_finds_a_pasted_key(front_ends, pasted):
+    found = front_ends.site.get("/-/cursus/a/topic/t/0/records.json", params={"key": pasted}).json()
     assert [item["record_offset"] for item in found["items"]] == [0]
 
 
-def test_the_search_runs_in_plain_sqlite(place):
+def test_the_search_runs_in_plain_sqlite(front_ends):
     sql = named_queries()["payload_search"].sql.replace(":text", "?1")
-    assert [row[2] for row in help_.rows(place.path, sql, "Müller")] == [0, 1, 2, 3]
+    assert [row[2] for row in help_.rows(front_ends.path, sql, "Müller")] == [0, 1, 2, 3]
 
 
-def test_functions_and_attached_databases_note_cut_payloads(place):
-    with inspect_db.open(place.path, place.log_dir, {"old": str(place.path)}) as database:
+def test_functions_and_attached_databases_note_cut_payloads(front_ends):
+    with inspect_db.open(
+        front_ends.path, front_ends.log_dir, {"old": str(front_ends.path)}
+    ) as database:
         sql = "select 1 from records where key = :k and instr(payload(file_id, position{}), 'late')"
         assert "1 payload of more than 65,536" in database.sql(sql.format(""), k=b"\xff").notes[0]
         whole = database.sql(sql.format(", 99999"), k=b"\xff")
@@ -251,8 +257,8 @@ def test_functions_and_attached_databases_note_cut_payloads(place):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-def test_a_text_with_two_meanings_names_the_other(place, front_end):
-    ask = getattr(place, front_end)
+def test_a_text_with_two_meanings_names_the_other(front_ends, front_end):
+    ask = getattr(front_ends, front_end)
     first = ask("records_of_key", key="a\\n")
     assert column(first) == [2 if front_end == "browser" else 1]
     other = ask("records_of_key", key=first[1].split()[-1])
@@ -281,22 +287,22 @@ def test_a_text_with_two_meanings_names_the_other(place, front_end):
         "exists (select 1 from (select :k as wanted) as p where key = p.wanted)",
     ],
 )
-def test_a_key_of_digits_is_found_in_any_expression(place, condition):
+def test_a_key_of_digits_is_found_in_any_expression(front_ends, condition):
     sql = f"select record_offset from records as r where {condition}"
-    for front_end in (place.command, place.browser):
+    for front_end in (front_ends.command, front_ends.browser):
         assert column(front_end(sql, k="4711")) == [0]
     for value in ("4711", b"4711", 4711, np.int64(4711), 4711.0):
-        assert column(place.python(sql, k=value)) == [0], value
+        assert column(front_ends.python(sql, k=value)) == [0], value
 
 
-def test_values_of_a_dataframe_are_plain_values(place):
+def test_values_of_a_dataframe_are_plain_values(front_ends):
     frame = pd.DataFrame({"n": [3], "x": [0.5]})
     numbers = [frame.n[0], frame.iloc[0].n, np.uint8(3), np.float32(3), np.array(3), Decimal(3)]
     sql = "select record_offset from records where topic = 't' and record_offset {} :n"
     for number in numbers:
-        assert column(place.python(sql.format("="), n=number)) == [3]
-        assert column(place.python(sql.format("<"), n=number)) == [0, 1, 2]
-        assert len(place.python("largest_records", limit=number)[0]) == 3
+        assert column(front_ends.python(sql.format("="), n=number)) == [3]
+        assert column(front_ends.python(sql.format("<"), n=number)) == [0, 1, 2]
+        assert len(front_ends.python("largest_records", limit=number)[0]) == 3
     for given, plain in [
         *((it, None) for it in (pd.NA, pd.NaT, np.nan, np.datetime64("NaT"))),
         (np.True_, 1),
@@ -304,20 +310,20 @@ def test_values_of_a_dataframe_are_plain_values(place):
         (np.datetime64("2026-09-15"), "2026-09-15T00:00:00.000000000Z"),
         (pd.Timestamp("2026-09-15 02:00:00.000000001+02:00"), "2026-09-15T00:00:00.000000001Z"),
     ]:
-        assert place.python("select :v as v", v=given)[0] == [{"v": plain}]
+        assert front_ends.python("select :v as v", v=given)[0] == [{"v": plain}]
     with pytest.raises(Failure, match="one value"):
-        place.python("select :v", v=frame.n.to_numpy())
+        front_ends.python("select :v", v=frame.n.to_numpy())
 
 
-def test_what_programs_compare_as_blobs_and_numbers_stays(place):
+def test_what_programs_compare_as_blobs_and_numbers_stays(front_ends):
     for sql, value in [
         ("select 1 from records where cast(key as blob) = :v", b"4711"),
         ("select 1 from json_each('[5, 6]') where :v = key", 1),
         ("select 1 from (select 10 as producer) where producer > :v", 9),
     ]:
-        assert len(place.python(sql, v=value)[0]) == 1, sql
+        assert len(front_ends.python(sql, v=value)[0]) == 1, sql
     sql = "select coalesce(ended, :t) as t, ifnull(nullif(topic, 't'), :n) as n from group_lives"
-    assert place.python(sql, t="never", n=0) == ([{"t": "never", "n": 0}], "")
+    assert front_ends.python(sql, t="never", n=0) == ([{"t": "never", "n": 0}], "")
 
 
 @pytest.mark.parametrize(
@@ -333,62 +339,64 @@ def test_what_programs_compare_as_blobs_and_numbers_stays(place):
         html.unescape(re.sub("<.*?>", "", format_time("2026-09-15T10:00:00.000000000Z"))),
     ],
 )
-def test_times_as_people_write_them(place, text):
+def test_times_as_people_write_them(front_ends, text):
     stored = f"{datetime(2026, 9, 15, 10, tzinfo=UTC):%Y-%m-%dT%H:%M:%S}.000000000Z"
     sql = (
         f"with t(committed_at) as (select '{stored}') select 1 as n from t where committed_at = :t"
     )
-    assert place.command(sql, t=text) == ([{"n": 1}], "")
-    assert place.shell("offsets_at", moment=text)[0] == []
+    assert front_ends.command(sql, t=text) == ([{"n": 1}], "")
+    assert front_ends.shell("offsets_at", moment=text)[0] == []
 
 
-def test_columns_with_one_name_are_all_kept(place):
+def test_columns_with_one_name_are_all_kept(front_ends):
     sql = 'select 1 as a, 2 as "a:1", 3 as a, 4 as a'
-    for front_end in (place.command, place.python, place.browser):
+    for front_end in (front_ends.command, front_ends.python, front_ends.browser):
         assert front_end(sql)[0] == [{"a:2": 1, "a:1": 2, "a:3": 3, "a": 4}]
-    found = place.site.get("/a.json", params={"sql": "select 1 = :p, 2 = :p, 3 a, 4 a", "p": "1"})
+    found = front_ends.site.get(
+        "/a.json", params={"sql": "select 1 = :p, 2 = :p, 3 a, 4 a", "p": "1"}
+    )
     assert found.json()["rows"] == [[1, 0, 3, 4]]
 
 
 @pytest.mark.slow
-def test_a_download_is_whole_or_visibly_cut(place):
-    response = place.site.get("/a/query-records_of_key.csv?key=many")
+def test_a_download_is_whole_or_visibly_cut(front_ends):
+    response = front_ends.site.get("/a/query-records_of_key.csv?key=many")
     assert (len(response.text.splitlines()), response.headers.get("cursus-note")) == (1201, None)
     sql = "select printf('%8000d', record_offset) from records where topic = 't'"
-    response = place.site.get("/a.csv", params={"sql": sql})
+    response = front_ends.site.get("/a.csv", params={"sql": sql})
     rows = len(list(csv.reader(io.StringIO(response.text)))) - 1
     assert 1000 <= rows < 1200
     assert f"only the first {rows:,} rows" in response.headers["cursus-note"]
     assert f"incomplete-first-{rows}-rows.csv" in response.headers["content-disposition"]
-    response = place.site.get("/a/query-records_of_key.json?key=many&_shape=array")
+    response = front_ends.site.get("/a/query-records_of_key.json?key=many&_shape=array")
     assert "only the first 1,000 rows" in response.headers["cursus-note"]
 
 
-def test_a_log_directory_is_asked_without_a_build(place, tmp_path, monkeypatch):
+def test_a_log_directory_is_asked_without_a_build(front_ends, tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr("tempfile.tempdir", None)
-    done = place.run("query", "payload_search", "-ptext=late", "--json", on=place.log_dir)
+    done = front_ends.run("query", "payload_search", "-ptext=late", "--json", on=front_ends.log_dir)
     assert ([row["record_offset"] for row in json.loads(done.stdout)], done.stderr) == ([3, 4], "")
     lines = (
         "select length(payload(file_id, position, 5)) as n from records where key = 'cut';\n"
         ".query payload_search text=late\n"
     )
-    shown = place.run("shell", stdin=lines, on=place.log_dir).stdout.splitlines()
+    shown = front_ends.run("shell", stdin=lines, on=front_ends.log_dir).stdout.splitlines()
     assert (shown[2], len(shown)) == ("5", 7)
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS[:3])
-def test_a_table_is_asked_like_a_query(place, front_end):
-    ask = getattr(place, front_end)
+def test_a_table_is_asked_like_a_query(front_ends, front_end):
+    ask = getattr(front_ends, front_end)
     assert column(ask("records", topic="t", key="4711")) == [0]
     assert len(ask("committed_records", topic="t", partition="0")[0]) == 1205
 
 
-def test_a_query_wins_over_a_table_and_a_wrong_column_is_refused(place):
-    with inspect_db.open(place.path) as database:
+def test_a_query_wins_over_a_table_and_a_wrong_column_is_refused(front_ends):
+    with inspect_db.open(front_ends.path) as database:
         assert "position" not in database.query("staged_offsets").columns
         assert "item_offset" not in database.query("offset_revisions", group="g").columns
         with pytest.raises(Failure, match="has no column 'topik'"):
             database.query("files", topik="t")
-    assert "item_offset" in place.command("offset_revisions")[0][0]
+    assert "item_offset" in front_ends.command("offset_revisions")[0][0]

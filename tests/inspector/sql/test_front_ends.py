@@ -29,7 +29,7 @@ RIGHT = {
 }
 
 
-class Said(NamedTuple):
+class Response(NamedTuple):
     rows: object = None
     notes: tuple = ()
     error: str | None = None
@@ -60,26 +60,26 @@ def table(columns, rows):
     return out.getvalue()
 
 
-def printed(words, stdin=None):
+def run_cli(words, stdin=None):
     done = CliRunner().invoke(cli, list(map(str, words)), input=stdin, standalone_mode=False)
     if isinstance(done.exception, Failure):
-        return Said(error=str(done.exception))
+        return Response(error=str(done.exception))
     assert done.exception is None
     lines = done.stderr.splitlines()
     if errors := [line.removeprefix("error: ") for line in lines if line.startswith("error: ")]:
-        return Said(error=errors[0])
-    return Said(done.stdout, tuple(line[6:] for line in lines if line.startswith("note: ")))
+        return Response(error=errors[0])
+    return Response(done.stdout, tuple(line[6:] for line in lines if line.startswith("note: ")))
 
 
 def command(kind, question, given):
     asked = ["--sql", question] if " " in question else [question]
-    return printed(["query", database(kind), *asked, *(f"-p{k}={v}" for k, v in given.items())])
+    return run_cli(["query", database(kind), *asked, *(f"-p{k}={v}" for k, v in given.items())])
 
 
 def shell(kind, question, given):
     pairs = " ".join(f"{key}={value}" for key, value in given.items())
     line = question if " " in question else f".query {question} {pairs}"
-    return printed(["shell", database(kind)], line)
+    return run_cli(["shell", database(kind)], line)
 
 
 def python(kind, question, given):
@@ -87,21 +87,21 @@ def python(kind, question, given):
         try:
             answer = (opened.sql if " " in question else opened.query)(question, **given)
         except Failure as error:
-            return Said(error=str(error))
-    return Said(table(answer.columns, answer.rows), answer.notes)
+            return Response(error=str(error))
+    return Response(table(answer.columns, answer.rows), answer.notes)
 
 
 def datasette(kind, question, given):
     path, more = ("/a", {"sql": question}) if " " in question else (f"/a/query-{question}", {})
     found = site(kind).get(f"{path}.json", params=given | more).json()
     if not found["ok"]:
-        return Said(error=found["error"])
+        return Response(error=found["error"])
     columns = found["columns"]
     if " " not in question:  # JSON appends the deprecated columns of a query
         with inspect_db.open(database(kind)) as opened:
             columns = columns[: len(opened.query(question, **given).columns)]
     rows = [row[: len(columns)] for row in found["rows"]]
-    return Said(table(columns, rows), tuple(found.get("notes", ())))
+    return Response(table(columns, rows), tuple(found.get("notes", ())))
 
 
 def variants(kind, query):
@@ -249,26 +249,26 @@ def test_datasette_keeps_the_names_of_adapted_columns():
 
 @pytest.mark.slow
 def test_all_listings_have_the_same_headings():
-    lines = printed(["queries"]).rows.splitlines()
+    lines = run_cli(["queries"]).rows.splitlines()
     headings = [line for line in lines if not line.startswith(" ")]
     assert [line.split()[0] for line in lines if line not in headings] == [*named_queries()]
     assert (len(headings), headings[0]) == (5, "Will it start")
-    assert printed(["shell", database("whole")], ".queries").rows.splitlines() == lines
+    assert run_cli(["shell", database("whole")], ".queries").rows.splitlines() == lines
     for path in ("/a", "/-/cursus/a/queries"):
         page = site("whole").page(path)
         places = [page.index(f">{heading}</h") for heading in headings]
         assert places == sorted(places)
         assert places[1] < page.index("/query-unread") < places[2]
         assert page.count("/query-unread") == 1
-    assert "-p moment=…" in printed(["queries", "offsets_at"]).rows
-    assert "did you mean 'unread'" in printed(["queries", "unraed"]).error
+    assert "-p moment=…" in run_cli(["queries", "offsets_at"]).rows
+    assert "did you mean 'unread'" in run_cli(["queries", "unraed"]).error
 
 
 # -- several statements, and numbers that JSON lacks ----------------------------------------------
 
 
 def asked(sql, *options):
-    return printed(["query", database("whole"), "--sql", sql, *options])
+    return run_cli(["query", database("whole"), "--sql", sql, *options])
 
 
 def test_each_result_has_its_own_columns():

@@ -6,11 +6,11 @@ from support import database_help as help_
 from support.sent_evidence import run_inspector
 
 from inspect_db.sql.catalogue import get
-from inspect_db.sql.notes import missing_commits
+from inspect_db.sql.notes import note_on_missing_commits
 
 
 def note(rows, query, given):
-    return missing_commits(rows, query, query.bind(given))
+    return note_on_missing_commits(rows, query, query.bind(given))
 
 
 def day(number):

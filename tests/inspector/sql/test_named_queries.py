@@ -59,7 +59,7 @@ def answers(
 
 
 @cache
-def truth(name: str) -> Any:
+def read_ground_truth(name: str) -> Any:
     return json.loads((help_.ROOT / name / "expected.json").read_text("utf-8"))
 
 
@@ -72,20 +72,20 @@ def facts(name: str) -> Any:
     return case(name)["inspector"]["facts"]
 
 
-def told(name: str, code: str) -> list[dict[str, Any]]:
+def expected_findings(name: str, code: str) -> list[dict[str, Any]]:
     """Findings of one code that the case demands."""
     return [item for item in case(name)["inspector"]["findings"] if item["code"] == code]
 
 
 def partitions(name: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    for topic, item in truth(name)["topics"].items():
+    for topic, item in read_ground_truth(name)["topics"].items():
         for part in item["partitions"]:
             yield topic, part
 
 
 def committed(name: str) -> Iterator[tuple[str, str, int, int, dict[str, Any]]]:
     """Group, topic, partition, offset, group as the workload knows it."""
-    for group, item in truth(name)["consumer_groups"].items():
+    for group, item in read_ground_truth(name)["consumer_groups"].items():
         for topic, offsets in item.get("committed", {}).items():
             for partition, offset in offsets.items():
                 yield group, topic, int(partition), offset, item
@@ -102,7 +102,7 @@ def frames(path: Path) -> Iterator[tuple[int, Record, int]]:
 
 
 def undecided(name: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    for transactional_id, item in truth(name)["transactions"].items():
+    for transactional_id, item in read_ground_truth(name)["transactions"].items():
         if item["state"] in {"open", "committing"}:
             yield transactional_id, item
 
@@ -112,7 +112,7 @@ def undecided(name: str) -> Iterator[tuple[str, dict[str, Any]]]:
 MADE: dict[str, Callable[[Path], object]] = {}
 
 
-def made(fault: Callable[[Path], object]) -> str:
+def make_faulty_log_dir(fault: Callable[[Path], object]) -> str:
     """A log directory of SMALL with a fault; returns its name."""
     MADE[fault.__name__] = fault
     return fault.__name__
@@ -142,7 +142,7 @@ def rewrite(path: Path, change: Callable[[Record], Record]) -> None:
     path.write_bytes(b"".join(encode_frame(change(record)) for _, record, _ in list(frames(path))))
 
 
-@made
+@make_faulty_log_dir
 def skips_a_version(directory: Path) -> None:
     rewrite(
         directory / LOG.format("quotes", 0, 127),
@@ -152,14 +152,14 @@ def skips_a_version(directory: Path) -> None:
     )
 
 
-@made
+@make_faulty_log_dir
 def lost_the_last_events(directory: Path) -> None:
     path = directory / LOG.format("quotes", 0, 127)
     path.unlink()
     path.with_suffix(".index").unlink()
 
 
-@made
+@make_faulty_log_dir
 def retention_was_faster(directory: Path) -> None:
     for base in (0, 170, 337):
         path = directory / LOG.format("payments", 0, base)
@@ -167,18 +167,18 @@ def retention_was_faster(directory: Path) -> None:
         path.with_suffix(".index").unlink()
 
 
-@made
+@make_faulty_log_dir
 def topic_that_nobody_declared(directory: Path) -> None:
     shutil.copytree(directory / "visits", directory / "visits-2025")
 
 
-@made
+@make_faulty_log_dir
 def grows_under_the_reader(directory: Path) -> None:
     with (directory / LOG.format("visits", 0, 0)).open("ab") as log:
         log.write(b"\0")
 
 
-@made
+@make_faulty_log_dir
 def producer_skips_and_repeats(directory: Path) -> None:
     """The last record of desk-1 skips one sequence; the last one of desk-2 repeats one."""
     log = directory / LOG.format("orders", 0, 501)
@@ -212,8 +212,8 @@ def nothing() -> Rows:
 
 @answers("topic_history", SMALL, "event group_name epoch", True, topic="drafts")
 def topic_that_was_deleted() -> Rows:
-    assert "drafts" not in truth(SMALL)["topics"]
-    tombstone = truth(SMALL)["consumer_groups"]["draft-bot"]["epoch"]
+    assert "drafts" not in read_ground_truth(SMALL)["topics"]
+    tombstone = read_ground_truth(SMALL)["consumer_groups"]["draft-bot"]["epoch"]
     return [("deleted", None, None), ("group_ended", "draft-bot", tombstone - 1)]
 
 
@@ -242,7 +242,7 @@ def version_that_was_skipped() -> Rows:
 
 @answers("aggregate_snapshots_ahead", lost_the_last_events, "key snapshot_version log_version")
 def saved_states_above_what_is_left() -> Rows:
-    (part,) = truth(SMALL)["topics"]["quotes"]["partitions"]
+    (part,) = read_ground_truth(SMALL)["topics"]["quotes"]["partitions"]
     log = help_.log_dir(SMALL) / LOG.format("quotes", 0, 0)
     left = Counter(r.key.decode() for _, r, _ in frames(log))
     saved = {key: item["version"] for key, item in part["latest_snapshots"].items()}
@@ -258,7 +258,7 @@ def file_that_grew() -> Rows:
 def checkpoint_ahead() -> Rows:
     return [
         (f["path"], f["topic"], f["partition"], f["hwm"], f["log_end"], f["hwm"] - f["log_end"])
-        for f in told("damaged-cut-at-4096", "hwm_checkpoint_ahead_of_log")
+        for f in expected_findings("damaged-cut-at-4096", "hwm_checkpoint_ahead_of_log")
     ]
 
 
@@ -307,7 +307,7 @@ def the_record_that_refuses() -> Rows:
     name = "offset-goes-backwards"
     return [
         (f["code"], f["group"], f["path"], f["position"])
-        for f in told(name, "snapshot_offset_regression")
+        for f in expected_findings(name, "snapshot_offset_regression")
     ]
 
 
@@ -322,13 +322,13 @@ def twelve_payloads() -> Rows:
 @answers("groups_of_missing_topics", "group-topic-gone", "group_name topic epoch")
 def group_of_a_topic_that_is_gone() -> Rows:
     epochs = {name: item["epoch"] for name, item in facts("group-topic-gone")["groups"].items()}
-    found = told("group-topic-gone", "group_topic_missing")
+    found = expected_findings("group-topic-gone", "group_topic_missing")
     return [(f["group"], f["topic"], epochs[f["group"]]) for f in found]
 
 
 @answers("historical_offsets", "legacy-august", "group_name topic partition committed_offset")
 def offsets_of_august() -> Rows:
-    found = truth("legacy-august")["historical_maximum_offsets"]
+    found = read_ground_truth("legacy-august")["historical_maximum_offsets"]
     return [
         (*where.split("/"), int(partition), offset)
         for where, offsets in found.items()
@@ -338,7 +338,7 @@ def offsets_of_august() -> Rows:
 
 @answers("keys_with_most_versions", SMALL, "key records", ordered=True, topic="quotes", limit="5")
 def longest_streams() -> Rows:
-    (part,) = truth(SMALL)["topics"]["quotes"]["partitions"]
+    (part,) = read_ground_truth(SMALL)["topics"]["quotes"]["partitions"]
     return sorted(part["streams"].items(), key=lambda item: (-item[1], item[0]))[:5]
 
 
@@ -355,7 +355,7 @@ def longest_frames() -> Rows:
     "transactional_id producer_epoch topic partition written_records first_offset",
 )
 def no_journal_knows_it() -> Rows:
-    found = told("open-transaction-without-journal", "txn_record_unresolved")
+    found = expected_findings("open-transaction-without-journal", "txn_record_unresolved")
     first = facts("open-transaction-without-journal")["last_stable_offset"]["orders/0"]
     ids = {(f["transactional_id"], f["epoch"]) for f in found}
     return [(*one, "orders", 0, len(found), first) for one in ids]
@@ -393,7 +393,7 @@ def hole_of_one_segment() -> Rows:
 
 @answers("segment_seams", "merge-leftover-overlap", "base_offset previous_last seam")
 def offsets_that_are_there_twice() -> Rows:
-    found = told("merge-leftover-overlap", "segment_offsets_overlap")
+    found = expected_findings("merge-leftover-overlap", "segment_offsets_overlap")
     return [(f["first"], f["previous_last"], "overlap") for f in found]
 
 
@@ -432,7 +432,7 @@ def frames_before_the_damage() -> Rows:
 
 @answers("journal_records", SMALL, "key topic partition outcome in_log", transaction="batch-open")
 def records_of_the_open_transaction() -> Rows:
-    staged = truth(SMALL)["transactions"]["batch-open"]["staged_messages"]
+    staged = read_ground_truth(SMALL)["transactions"]["batch-open"]["staged_messages"]
     return [(item["key"], item["topic"], item["partition"], "open", 0) for item in staged]
 
 
@@ -447,7 +447,7 @@ def the_orphan_is_no_copy() -> Rows:
     return [(case("orphan-with-a-checkpoint")["broker"]["path"], "keep", "refunds", 0)]
 
 
-def answer(query: str, fixture: str, columns: str, given: dict[str, str]) -> Rows:
+def run_named_query(query: str, fixture: str, columns: str, given: dict[str, str]) -> Rows:
     connection = open_database(str(database_of(fixture)))
     try:
         names, found = session.run(connection, catalogue.get(query), given)
@@ -461,7 +461,7 @@ def answer(query: str, fixture: str, columns: str, given: dict[str, str]) -> Row
     "item", CASES, ids=lambda c: f"{c.query}-{c.fixture}-{c.expected.__name__}"
 )
 def test_the_answer_is_the_known_one(item: Case) -> None:
-    found = answer(item.query, item.fixture, item.columns, item.given)
+    found = run_named_query(item.query, item.fixture, item.columns, item.given)
     expected = item.expected()
     if not item.ordered:
         found, expected = sorted(found, key=repr), sorted(expected, key=repr)
@@ -476,15 +476,17 @@ def test_every_query_has_a_known_answer_that_is_not_empty() -> None:
 
 
 def test_history_of_transactions_ends_where_the_workload_ended() -> None:
-    found = answer(
+    found = run_named_query(
         "transaction_history", SMALL, "transactional_id producer_epoch revision state", {}
     )
-    known = truth(SMALL)["transactions"]
-    assert len(found) == truth(SMALL)["journal"]["frames"]
+    known = read_ground_truth(SMALL)["transactions"]
+    assert len(found) == read_ground_truth(SMALL)["journal"]["frames"]
     assert {row[0]: row[1:] for row in found} == {
         name: (item["epoch"], item["revision"], item["state"]) for name, item in known.items()
     }
-    ours = answer("transaction_history", SMALL, "transactional_id", {"transaction": "batch-open"})
+    ours = run_named_query(
+        "transaction_history", SMALL, "transactional_id", {"transaction": "batch-open"}
+    )
     assert ours
     assert set(ours) == {("batch-open",)}
 
@@ -501,7 +503,7 @@ def test_every_parameter_narrows() -> None:
                 value = "2999-01-01T00:00:00Z" if item.name == "since" else strange[item.kind]
                 given = required | {item.name: value}
                 try:
-                    rows = answer(query.name, "shop-healthy", "", given)
+                    rows = run_named_query(query.name, "shop-healthy", "", given)
                 except catalogue.QueryError as error:
                     assert "'nobody'" in str(error)  # noqa: PT017
                 else:

@@ -24,7 +24,7 @@ def plan(sql: str) -> list[str]:
         return [str(row[3]) for row in connection.execute(f"explain query plan {sql}", _Nulls())]
 
 
-def opened(sql: str) -> set[str]:
+def list_opened_tables(sql: str) -> set[str]:
     """Tables of the database that the program of a statement opens."""
     with closing(open_database(str(database_help.built("shop-healthy")))) as connection:
         if "backup." in sql:
@@ -41,7 +41,9 @@ def opened(sql: str) -> set[str]:
 @pytest.mark.parametrize("name", sorted(QUERIES))
 def test_only_queries_that_need_records_read_them(name: str) -> None:
     query = QUERIES[name]
-    assert bool({"_record_rows", "staged_records"} & {*opened(query.sql)}) == bool(query.needs)
+    assert bool({"_record_rows", "staged_records"} & {*list_opened_tables(query.sql)}) == bool(
+        query.needs
+    )
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,7 @@ def ask(front_end, path, evidence, query, **given):
     return len(json.loads(done.stdout)), done.stderr
 
 
-def written(folder, topics, payload_bytes=0):
+def write_and_build(folder, topics, payload_bytes=0):
     """A log directory in which only the topic ``t`` is declared, and its database."""
     log_dir = folder / "log"
     for topic, payloads in topics.items():
@@ -75,7 +75,7 @@ def test_the_files_give_the_rows_of_a_build_with_payloads(tmp_path):
     topics = {
         it: [b"", *(rng.choice(forms)(text(9)) for _ in range(150))] for it in ("t", "orphan")
     }
-    path, log_dir = written(tmp_path, topics)
+    path, log_dir = write_and_build(tmp_path, topics)
     inspect_db.build(log_dir, tmp_path / "b.db", payload_bytes=1000, jobs=1)
     sql = catalogue.get("payload_search").sql.replace(":text", "?1")
     hits = 0
@@ -108,7 +108,7 @@ def test_captured_directories_give_the_same_rows(case, tmp_path):
 def large(tmp_path_factory):
     """Three blocks of 1 MiB, with the word in the first and in the last record."""
     payloads = [b"word", *[b"x" * 2000] * 1200, b"." * 50 + b"word"]
-    return written(tmp_path_factory.mktemp("large"), {"t": payloads}, payload_bytes=10)
+    return write_and_build(tmp_path_factory.mktemp("large"), {"t": payloads}, payload_bytes=10)
 
 
 @pytest.mark.slow
@@ -183,10 +183,10 @@ ORPHAN = 'records of the orphaned directory "left", which no consumer receives'
 
 
 @pytest.fixture(scope="module")
-def holed(tmp_path_factory):
+def store_with_gap(tmp_path_factory):
     """The topic ``t`` lacks the offsets 2 to 6. Of two orphans, only ``left`` has a record."""
     folder = tmp_path_factory.mktemp("holed")
-    _, log_dir = written(folder, {"t": [b"word"] * 2, "left": [b"word"], "empty": []})
+    _, log_dir = write_and_build(folder, {"t": [b"word"] * 2, "left": [b"word"], "empty": []})
     last = record.Record(b"t", 0, 7, payload=b"last")
     (log_dir / "t" / layout.segment_log(0, 7)).write_bytes(record.encode_frame(last))
     inspect_db.build(log_dir, folder / "b.db", payload_bytes=10, jobs=1)
@@ -195,31 +195,33 @@ def holed(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-def test_a_search_counts_the_lost_offsets_and_names_the_orphans_of_its_topics(holed, front_end):
+def test_a_search_counts_the_lost_offsets_and_names_the_orphans_of_its_topics(
+    store_with_gap, front_end
+):
     for query, given, expected in [
         ("payload_search", {"text": "word"}, (3, True, True)),
         ("records_of_key", {"key": "only-a-key"}, (3, True, True)),
         ("records_of_key", {"key": "only-a-key", "topic": "t"}, (2, True, False)),
         ("records_of_key", {"key": "only-a-key", "topic": "left"}, (1, False, True)),
     ]:
-        rows, notes = ask(front_end, holed, None, query, **given)
+        rows, notes = ask(front_end, store_with_gap, None, query, **given)
         notes = " ".join(notes.split())
         assert (rows, LOST in notes, ORPHAN in notes) == expected, notes
 
 
-def test_committed_records_name_the_orphans_that_they_include(holed, large):
+def test_committed_records_name_the_orphans_that_they_include(store_with_gap, large):
     sql = "select count(*) from committed_records"
-    with inspect_db.open(holed) as database, inspect_db.open(large[0]) as without:
+    with inspect_db.open(store_with_gap) as database, inspect_db.open(large[0]) as without:
         assert ORPHAN in " ".join(database.sql(sql).notes)
         assert not without.sql(sql).notes
-    assert ORPHAN in html.unescape(Site({"a": holed}).page("/a/committed_records"))
+    assert ORPHAN in html.unescape(Site({"a": store_with_gap}).page("/a/committed_records"))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("denied", ["damage", "topics"])
-def test_a_viewer_loses_only_the_note_that_needs_a_denied_table(holed, denied):
+def test_a_viewer_loses_only_the_note_that_needs_a_denied_table(store_with_gap, denied):
     rules = {"allow_sql": False, "tables": {denied: {"allow": False}}}
-    site = Site({"a": holed}, metadata={"databases": {"a": rules}})
+    site = Site({"a": store_with_gap}, metadata={"databases": {"a": rules}})
     found = site.json("/a/query-records_of_key.json?key=only-a-key")
     notes = " ".join(found["notes"])
     assert len(found["rows"]) == 3
@@ -227,7 +229,9 @@ def test_a_viewer_loses_only_the_note_that_needs_a_denied_table(holed, denied):
     assert (ORPHAN in html.unescape(site.page("/a/committed_records"))) == (denied != "topics")
     if denied == "damage":
         assert "cannot cover" not in site.page("/-/cursus/a/search?q=word")
-        assert LOST[1:] in html.unescape(Site({"a": holed}).page("/-/cursus/a/search?q=word"))
+        assert LOST[1:] in html.unescape(
+            Site({"a": store_with_gap}).page("/-/cursus/a/search?q=word")
+        )
 
 
 # -- the journal ---------------------------------------------------------------------------

@@ -29,7 +29,7 @@ def stored(tmp_path_factory):
     return log_dir
 
 
-def built(stored, folder, epoch=1, marker=None):
+def build_with_epochs(stored, folder, epoch=1, marker=None):
     """A database of a copy in which the topic ``plain`` has these epochs."""
     log_dir = shutil.copytree(stored, folder / "logs")
     manifest = json.loads((log_dir / MANIFEST).read_text())
@@ -56,7 +56,7 @@ def built(stored, folder, epoch=1, marker=None):
     ],
 )
 def test_epochs_that_differ_are_shown(stored, tmp_path, epoch, marker, code, verdict):
-    with inspect_db.open(str(built(stored, tmp_path, epoch, marker))) as database:
+    with inspect_db.open(str(build_with_epochs(stored, tmp_path, epoch, marker))) as database:
         drift = database.query("topic_drift").dicts()
         found = database.sql("select code from findings where severity <> 'info'").rows
         assert database.judgement.verdict == verdict
@@ -65,7 +65,7 @@ def test_epochs_that_differ_are_shown(stored, tmp_path, epoch, marker, code, ver
 
 
 def test_a_marker_that_an_earlier_release_did_not_read_is_drift_too(stored, tmp_path):
-    path = built(stored, tmp_path, 1, 2)
+    path = build_with_epochs(stored, tmp_path, 1, 2)
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute("update topics set marker_epoch = null")
     with inspect_db.open(str(path)) as database:
@@ -73,7 +73,7 @@ def test_a_marker_that_an_earlier_release_did_not_read_is_drift_too(stored, tmp_
 
 
 def test_a_broker_starts_with_a_manifest_from_before_the_first_truncation(stored, tmp_path):
-    built(stored, tmp_path, 1, 2)
+    build_with_epochs(stored, tmp_path, 1, 2)
     with (
         RunningBroker(tmp_path / "logs") as broker,
         sync.Client(f"127.0.0.1:{broker.port}") as client,
@@ -83,7 +83,7 @@ def test_a_broker_starts_with_a_manifest_from_before_the_first_truncation(stored
 
 @pytest.mark.slow
 def test_the_topic_page_says_which_retention_applies(stored, tmp_path):
-    site = Site({"b": built(stored, tmp_path, 1, 2)})
+    site = Site({"b": build_with_epochs(stored, tmp_path, 1, 2)})
     for topic, retention in {
         "plain": "the broker's default time limit, the broker's default size limit",
         "hour": "1 hour, the broker's default size limit",

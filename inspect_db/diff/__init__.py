@@ -22,16 +22,16 @@ def compare(first: str, second: str, as_of: int) -> Comparison:
     ``as_of`` is the assumed startup time, in nanoseconds since 0001-01-01.
     """
     with open_pair(first, second, as_of) as pair:
-        changes = list(files.changes(pair))
+        changes = list(files.find_changes(pair))
         # Everything else follows from the files. Only the options and the release of a build could
         # still cause a difference.
-        if (changes or pair.notes) and pair.decoded_alike:
-            record_changes = list(records.changes(pair))
-            changes += [*record_changes, *state.changes(pair, record_changes)]
+        if (changes or pair.notes) and pair.are_rows_comparable:
+            record_changes = list(records.find_changes(pair))
+            changes += [*record_changes, *state.find_changes(pair, record_changes)]
         changes.sort(key=lambda change: SUBJECTS.index(change.subject))
-        empty = tuple(
+        empty_sides = tuple(
             side.label
             for side in pair.sides
             if side.judgement.holds_nothing and not side.unknown_paths
         )
-        return Comparison(pair.a.name, pair.b.name, tuple(changes), tuple(pair.notes), empty)
+        return Comparison(pair.a.name, pair.b.name, tuple(changes), tuple(pair.notes), empty_sides)

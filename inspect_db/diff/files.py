@@ -29,40 +29,45 @@ class _File(NamedTuple):
         return counted(self.size, "byte") if self.type == "file" else f"a {self.type}"
 
 
-def changes(pair: Pair) -> Iterator[Change]:
+def find_changes(pair: Pair) -> Iterator[Change]:
     """Yield a change for each file or directory that differs."""
     # Saved JSON reports of ``cursus-storage`` have no file contents.
     if any(side.reports is not None for side in pair.sides):
         return
-    first, second = (_read_files(pair, side) for side in pair.sides)
-    for path in sorted(filter(pair.can_list, {*first, *second})):
-        a, b = first.get(path), second.get(path)
+    files_a, files_b = (_read_files(pair, side) for side in pair.sides)
+    for path in sorted(filter(pair.can_list, {*files_a, *files_b})):
+        a, b = files_a.get(path), files_b.get(path)
         if (a is None and path in pair.a.unknown_paths) or (
             b is None and path in pair.b.unknown_paths
         ):
             continue  # it exists, but could not be examined
         if a is None or b is None:
-            what = f"is only in {'A' if a else 'B'} ({a or b})"
+            description = f"is only in {'A' if a else 'B'} ({a or b})"
         elif (a.type, a.size) != (b.type, b.size):
-            what = f"changes from {a} to {b}"
+            description = f"changes from {a} to {b}"
         elif a.size and pair.can_read(path) and _content_differs(pair, path, a, b):
-            what = "has the same size, but other content"
+            description = "has the same size, but other content"
         else:
             continue
-        values = ({"type": item.type, "size": item.size} if item else None for item in (a, b))
-        yield Change("file", {"path": path}, next(values), next(values), f"{path} {what}")
+        yield Change("file", {"path": path}, _to_values(a), _to_values(b), f"{path} {description}")
+
+
+def _to_values(file: _File | None) -> dict[str, object] | None:
+    return {"type": file.type, "size": file.size} if file else None
 
 
 def _read_files(pair: Pair, side: Side) -> dict[str, _File]:
     """Read the files of one side by path, and note those that changed while they were read."""
     files = {}
-    for path, changed, *values in side.rows(
+    for path, changed, *values in side.query(
         "select path, changed, type, iif(type = 'file', size, 0), content, file_id from files "
         "where not ((class = 'lock' or kind = 'checksum_list') and type = 'file')"
     ):
         files[from_name(path)] = _File(*values)
         if changed and pair.can_read(from_name(path)):
-            pair.note(f"later writes: {from_name(path)} changed in {side.label} while it was read")
+            pair.note_not_compared(
+                f"later writes: {from_name(path)} changed in {side.label} while it was read"
+            )
     return files
 
 
@@ -80,7 +85,7 @@ def _get_digest(pair: Pair, side: Side, path: str, file: _File) -> bytes | None:
         return file.content
     if side.directory is None:
         sql = "select sha256 from _file_blocks where file_id = ? order by block"
-        digests = [digest for (digest,) in side.rows(sql, file.file_id)]
+        digests = [digest for (digest,) in side.query(sql, file.file_id)]
         blocks = Blocks(file.size, digests) if digests else None
         reason = "the database has no digest of it; build it with --hash"
     else:
@@ -88,5 +93,5 @@ def _get_digest(pair: Pair, side: Side, path: str, file: _File) -> bytes | None:
         blocks = read_blocks(side.directory, entry, whole=False) if entry else None
         reason = "cannot be read"
     if blocks is None:
-        pair.note(f"the content of {path} in {side.label}: {reason}")
+        pair.note_not_compared(f"the content of {path} in {side.label}: {reason}")
     return blocks.content if blocks else None

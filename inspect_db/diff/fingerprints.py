@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import IO, Any, Final
+from typing import IO, Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,13 +25,19 @@ WINDOW: Final = 400_000
 MAX_RANGES: Final = 1000
 
 
+class _Chunk(NamedTuple):
+    min_offset: int
+    max_offset: int
+    record_count: int
+    file_position: int
+
+
 class Fingerprints:
     """The offsets and fingerprints of one side's records, stored in the temporary ``file``."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
-        #: The lowest offset, highest offset, number of records and file position of each chunk.
-        self.chunks: list[tuple[int, int, int, int]] = []
+        self.chunks: list[_Chunk] = []
 
     def add(
         self,
@@ -46,10 +52,10 @@ class Fingerprints:
         chunk["fingerprint"], chunk["partial"] = fingerprints, partial
         chunk["marker"] = marker
         low, high = int(chunk["offset"].min()), int(chunk["offset"].max())
-        self.chunks.append((low, high, len(chunk), self._file.tell()))
+        self.chunks.append(_Chunk(low, high, len(chunk), self._file.tell()))
         self._file.write(chunk.tobytes())
 
-    def between(self, start: int, end: int) -> NDArray[Any]:
+    def read_range(self, start: int, end: int) -> NDArray[Any]:
         """Return the records with ``start <= offset < end``."""
         parts = [np.empty(0, _RECORD)]
         for low, high, count, position in self.chunks:
@@ -65,11 +71,11 @@ class Fingerprints:
 class Offsets:
     """A set of offsets: its size, its highest member, and its first ranges (both ends included).
 
-    ``data`` is the number of offsets that have a record other than a transaction marker.
+    ``data_records`` is the number of offsets that have a record other than a transaction marker.
     """
 
     count: int = 0
-    data: int = 0
+    data_records: int = 0
     last: int = -1
     ranges: list[list[int]] = field(default_factory=list)
 
@@ -77,13 +83,14 @@ class Offsets:
         """Add records whose offsets are higher than all earlier ones."""
         if not len(records):
             return
-        self.data += len(np.unique(records["offset"][~records["marker"]]))
+        self.data_records += len(np.unique(records["offset"][~records["marker"]]))
         offsets = np.sort(records["offset"])
         steps = np.diff(offsets)
         self.count += 1 + int(np.count_nonzero(steps))
         self.last = int(offsets[-1])
-        ends = np.flatnonzero(steps > 1)[: MAX_RANGES + 1]
-        firsts, lasts = offsets[np.append(0, ends + 1)], offsets[np.append(ends, -1)]
+        before_gaps = np.flatnonzero(steps > 1)[: MAX_RANGES + 1]
+        firsts = offsets[np.append(0, before_gaps + 1)]
+        lasts = offsets[np.append(before_gaps, -1)]
         for first, last in zip(firsts.tolist(), lasts.tolist(), strict=True):
             if self.ranges and self.ranges[-1][1] + 1 == first:
                 self.ranges[-1][1] = last
@@ -110,12 +117,15 @@ def compare(first: Fingerprints, second: Fingerprints) -> Outcome:
     """Compare two sides. A fingerprint must depend on the offset too."""
     outcome = Outcome()
     for start, end in pairwise(_window_boundaries([*first.chunks, *second.chunks])):
-        a, b = first.between(start, end), second.between(start, end)
-        (offset_in_b, in_b), (offset_in_a, in_a) = _match_records(a, b), _match_records(b, a)
+        a, b = first.read_range(start, end), second.read_range(start, end)
+        offset_in_b, record_in_b = _match_records(a, b)
+        offset_in_a, record_in_a = _match_records(b, a)
         outcome.only_a.add(a[~offset_in_b])
         outcome.only_b.add(b[~offset_in_a])
-        outcome.different.add(np.append(a[offset_in_b & ~in_b], b[offset_in_a & ~in_a]))
-        outcome.unproven.add(a[in_b & a["partial"]])
+        outcome.different.add(
+            np.append(a[offset_in_b & ~record_in_b], b[offset_in_a & ~record_in_a])
+        )
+        outcome.unproven.add(a[record_in_b & a["partial"]])
     return outcome
 
 
@@ -127,12 +137,12 @@ def _match_records(records: NDArray[Any], other: NDArray[Any]) -> tuple[NDArray[
         return np.isin(records["offset"], offsets), same
     # An intact log is sorted already, and sorting takes most of the time of ``isin``.
     indexes = np.minimum(np.searchsorted(offsets, records["offset"]), len(other) - 1)
-    return offsets[indexes] == records["offset"], other["fingerprint"][indexes] == records[
-        "fingerprint"
-    ]
+    has_offset = offsets[indexes] == records["offset"]
+    has_record = other["fingerprint"][indexes] == records["fingerprint"]
+    return has_offset, has_record
 
 
-def _window_boundaries(chunks: list[tuple[int, int, int, int]]) -> Iterator[int]:
+def _window_boundaries(chunks: list[_Chunk]) -> Iterator[int]:
     """Yield the offsets that divide the records into windows of about :data:`WINDOW` records."""
     start = records = 0
     yield start

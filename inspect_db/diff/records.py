@@ -35,31 +35,47 @@ _LOCATION_COLUMNS: Final = {"topic", "partition", "state", "path", "file_id", "p
 _NOT_IN_SCHEMA_2: Final = {"metadata", "control_key", "control_value"}
 
 
+#: The column ``seam`` says how the offsets of a segment follow those of the previous one.
+_LIVE_SEGMENTS: Final = """
+select f.path, s.topic, s.partition, s.base_offset, s.active, s.compacted, s.size,
+    f.content as digest,
+    file_id,
+    s.size - s.record_bytes as undecoded_bytes,
+    s.records = s.reachable_records
+        and s.seam in ('first', 'contiguous', 'compacted', 'gap', 'empty') as self_contained,
+    exists (
+        select 1 from damage as d
+        where d.topic = s.topic and d.partition = s.partition and d.first_offset < s.base_offset
+    ) as after_loss
+from segments as s join files as f using (file_id)
+where s.state = 'live'
+"""
+
+
 class _Segment(NamedTuple):
     """A live segment of one side.
 
-    ``content`` is its digest, and ``undecoded`` counts the bytes that are not records. ``regular``
-    is true if it has no offsets that belong in another segment.
+    It is ``self_contained`` if it has no offsets that belong in another segment.
     """
 
     path: str
-    content: bytes | None
+    digest: bytes | None
     file_id: int
-    undecoded: int
-    regular: bool
+    undecoded_bytes: int
+    self_contained: bool
     ref: SegmentRef
 
     @property
     def identity(self) -> tuple[str, bytes | None]:
         """The path and the digest, which are equal for identical segments."""
-        return self.path, self.content
+        return self.path, self.digest
 
 
 class _UnknownOffsetsError(Exception):
     """Release 0.1.0 stored no offsets, so those after a loss cannot be counted."""
 
 
-def changes(pair: Pair) -> Iterator[Change]:
+def find_changes(pair: Pair) -> Iterator[Change]:
     """Yield, for each partition, the offsets that only A has, that only B has, and that differ."""
     # Saved JSON reports of ``cursus-storage`` have no records.
     if any(side.reports is not None for side in pair.sides):
@@ -67,48 +83,51 @@ def changes(pair: Pair) -> Iterator[Change]:
     first, second = _read_segments(pair.a), _read_segments(pair.b)
     for topic, partition in sorted({*first, *second}):
         a, b = first[topic, partition], second[topic, partition]
-        if not pair.can_read(topic) or not all(pair.can_read(item.path) for item in (*a, *b)):
+        if not pair.can_read(topic) or not all(pair.can_read(segment.path) for segment in (*a, *b)):
             continue
-        identical = {item.identity for item in a if item.content} & {item.identity for item in b}
+        identical = {segment.identity for segment in a if segment.digest} & {
+            segment.identity for segment in b
+        }
         if len(a) == len(b) == len(identical):
             continue
         for side, segments in zip(pair.sides, (a, b), strict=True):
-            for item in segments:
-                if item.undecoded and item.identity not in identical:
-                    size = counted(item.undecoded, "byte")
-                    pair.note(f"{size} of {item.path} in {side.label}: no record can be decoded")
-        if all(item.regular for item in (*a, *b)):
-            a, b = (
-                [item for item in side_segments if item.identity not in identical]
-                for side_segments in (a, b)
-            )
+            for segment in segments:
+                if segment.undecoded_bytes and segment.identity not in identical:
+                    size = counted(segment.undecoded_bytes, "byte")
+                    pair.note_not_compared(
+                        f"{size} of {segment.path} in {side.label}: no record can be decoded"
+                    )
+        if all(segment.self_contained for segment in (*a, *b)):
+            a = [segment for segment in a if segment.identity not in identical]
+            b = [segment for segment in b if segment.identity not in identical]
         yield from _compare_partition(pair, topic, partition, a, b)
 
 
 def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
     """Read the live segments of one side, by topic and partition."""
     segments = defaultdict(list)
-    # ``seam`` says how a segment's offsets follow the previous segment. ``more`` has the last three
-    # columns: undecoded bytes, whether the segment is regular, and whether a loss precedes it.
-    for path, topic, partition, base, active, gaps, content, file_id, size, *more in side.rows(
-        "select f.path, s.topic, s.partition, s.base_offset, s.active, s.compacted, f.content, "
-        "    file_id, s.size, s.size - s.record_bytes, s.records = s.reachable_records "
-        "    and s.seam in ('first', 'contiguous', 'compacted', 'gap', 'empty'), "
-        "    exists (select 1 from damage as d where d.topic = s.topic "
-        "        and d.partition = s.partition and d.first_offset < s.base_offset) "
-        "from segments as s join files as f using (file_id) where s.state = 'live'"
-    ):
+    for row in side.query(_LIVE_SEGMENTS):
+        path, topic, partition, base, active, compacted, size = row[:7]
+        digest, file_id, undecoded_bytes, self_contained, after_loss = row[7:]
         path, topic, partition = from_name(path), from_name(topic), int(partition)
         ref = SegmentRef(
-            path, topic, partition, int(base), size, active, False, gaps, topic == INTERNAL_TOPIC
+            path,
+            topic,
+            partition,
+            base=int(base),
+            size=size,
+            active=active,
+            deleted=False,
+            gaps_allowed=compacted,
+            internal=topic == INTERNAL_TOPIC,
+            later_formats=True,
         )
         # Older releases named a segment by its number, and not by its base offset.
-        numbered = numbered_segment(path)
-        undecoded, regular, after_loss = more
-        ref = replace(ref, later_formats=True)
-        if numbered:
+        if numbered := numbered_segment(path):
             ref = replace(ref, number=numbered[1], estimated=bool(after_loss))
-        segments[topic, partition].append(_Segment(path, content, file_id, undecoded, regular, ref))
+        segments[topic, partition].append(
+            _Segment(path, digest, file_id, undecoded_bytes, self_contained, ref)
+        )
     return segments
 
 
@@ -118,11 +137,12 @@ def _compare_partition(
     """Compare the records in the segments ``a`` and ``b`` of one partition."""
     name = f"{topic}/{partition}"
     from_files = all(side.directory is not None for side in pair.sides)
-    sufficient = {"all", "internal"} if topic == INTERNAL_TOPIC else {"all"}
+    add_fingerprints = _fingerprint_file if from_files else _fingerprint_rows
+    sufficient_modes = {"all", "internal"} if topic == INTERNAL_TOPIC else {"all"}
     for side in pair.sides:
-        if side.directory is None and side.records not in sufficient:
-            pair.note(
-                f"the records of {name}: {side.label} was built with --records {side.records}"
+        if side.directory is None and side.records_mode not in sufficient_modes:
+            pair.note_not_compared(
+                f"the records of {name}: {side.label} was built with --records {side.records_mode}"
             )
             return
     with tempfile.TemporaryFile() as file_a, tempfile.TemporaryFile() as file_b:
@@ -130,28 +150,31 @@ def _compare_partition(
         for side, segments, into in zip(pair.sides, (a, b), fingerprints, strict=True):
             try:
                 for segment in segments:
-                    (_read_file if from_files else _read_rows)(pair, side, segment, into)
+                    add_fingerprints(pair, side, segment, into)
             except _UnknownOffsetsError:
                 reason = f"after a loss in {side.label}, their offsets are unknown"
-                pair.note(f"the records of {name}: {reason}")
+                pair.note_not_compared(f"the records of {name}: {reason}")
                 return
         outcome = compare(*fingerprints)
     if outcome.unproven.count:
-        pair.note(
+        pair.note_not_compared(
             f"the payloads of {counted(outcome.unproven.count, 'record')} of {name} "
-            f"({_format_ranges(outcome.unproven, 3)}): a database does not have these records "
-            "in full; name the log directory, or build with a larger --payload-bytes"
+            f"({_format_ranges(outcome.unproven, max_ranges=3)}): a database does not have "
+            "these records in full; name the log directory, "
+            "or build with a larger --payload-bytes"
         )
     yield from _describe_outcome(topic, partition, outcome)
 
 
-def _read_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
+def _fingerprint_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
     """Add the fingerprints of a segment's records to ``into``, from the segment file."""
     assert side.directory is not None
     entry = side.directory.get(segment.path)
-    ((changed_at,),) = side.rows("select ctime_ns from files where file_id = ?", segment.file_id)
+    ((changed_at,),) = side.query("select ctime_ns from files where file_id = ?", segment.file_id)
     if entry is None or entry.ctime_ns != from_number(changed_at):
-        pair.note(f"later writes: {segment.path} changed in {side.label} while it was read")
+        pair.note_not_compared(
+            f"later writes: {segment.path} changed in {side.label} while it was read"
+        )
 
     def add_batch(batch: RecordBatch) -> None:
         if len(batch):
@@ -178,14 +201,14 @@ def _read_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
         )
 
 
-def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
+def _fingerprint_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
     """Add the fingerprints of a segment's records to ``into``, from the database."""
-    has_schema_2 = any(each.schema == 2 for each in pair.sides)
+    has_schema_2 = any(each.schema_version == 2 for each in pair.sides)
     excluded = {"payload", *_LOCATION_COLUMNS, *(_NOT_IN_SCHEMA_2 if has_schema_2 else ())}
     fields = ", ".join(name for name in schema_objects()["records"].columns if name not in excluded)
     # ?1 is the payload length that both databases store, and ?2 is true if one has schema 2.
     # A build drops an incomplete character, of up to three bytes, from a shortened payload.
-    rows = side.rows(
+    rows = side.query(
         "select record_offset, payload_bytes > ?1 or ?2, "
         "    coalesce(transaction_marker, control_type) is not null, "
         "    coalesce(substr(cast(payload as blob), 1, "
@@ -196,8 +219,10 @@ def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
         segment.file_id,
     )
     sql = "select count(*) from _record_rows where file_id = ? and record_offset is null"
-    if segment.ref.number is not None and next(iter(side.rows(sql, segment.file_id)))[0]:
-        raise _UnknownOffsetsError
+    if segment.ref.number is not None:  # a segment of an older release
+        ((records_without_offset,),) = side.query(sql, segment.file_id)
+        if records_without_offset:
+            raise _UnknownOffsetsError
     # The arguments of ``Fingerprints.add``: offset, fingerprint, partial and marker.
     fingerprints = (
         (from_number(row[0]), hash(repr(row)), bool(row[1]), bool(row[2])) for row in rows
@@ -218,10 +243,13 @@ def _describe_outcome(topic: str, partition: int, outcome: Outcome) -> Iterator[
             key |= {"first_offset": offsets.ranges[0][0], "last_offset": offsets.last}
             values = {
                 "records": offsets.count,
-                "data_records": offsets.data,
+                "data_records": offsets.data_records,
                 "ranges": offsets.ranges,
             }
-            amounts = {"record": offsets.data, "transaction marker": offsets.count - offsets.data}
+            amounts = {
+                "record": offsets.data_records,
+                "transaction marker": offsets.count - offsets.data_records,
+            }
             what = template.format(
                 " and ".join(counted(n, noun) for noun, n in amounts.items() if n)
             )

@@ -77,7 +77,9 @@ class Comparison:
     @property
     def result(self) -> Literal["equal", "different", "undetermined"]:
         """``equal`` only if everything was compared."""
-        return "different" if self.changes else "undetermined" if self.not_compared else "equal"
+        if self.changes:
+            return "different"
+        return "undetermined" if self.not_compared else "equal"
 
     def as_json(self) -> dict[str, Any]:
         """Return the whole comparison as a JSON object."""
@@ -86,16 +88,19 @@ class Comparison:
     def _format_totals(self) -> str:
         """Summarize the changes, as in "3 records lost, 1 topic gained"."""
         counts: Counter[tuple[str, str]] = Counter()
-        for item in self.changes:
-            a, b = item.a, item.b
-            what = (
-                "changed" if a is not None and b is not None else "lost" if b is None else "gained"
-            )
-            if item.subject == "records":
-                counts["record", what] += (a or b or {})["records"]
-            elif item.subject in _NOUNS_IN_TOTALS:
-                counts[_NOUNS_IN_TOTALS[item.subject], what] += 1
-        return ", ".join(f"{counted(count, noun)} {what}" for (noun, what), count in counts.items())
+        for change in self.changes:
+            a, b = change.a, change.b
+            if b is None:
+                verb = "lost"
+            elif a is None:
+                verb = "gained"
+            else:
+                verb = "changed"
+            if change.subject == "records":
+                counts["record", verb] += (a or b or {})["records"]
+            elif change.subject in _NOUNS_IN_TOTALS:
+                counts[_NOUNS_IN_TOTALS[change.subject], verb] += 1
+        return ", ".join(f"{counted(count, noun)} {verb}" for (noun, verb), count in counts.items())
 
     def page(self, *, everything: bool = False) -> Iterator[str]:
         """Yield the comparison as lines that are safe to print. ``everything`` lifts the limits."""

@@ -41,15 +41,18 @@ class Side:
     def __init__(
         self, label: str, name: str, database: apsw.Connection, directory: LogDirectory | None
     ) -> None:
-        self.label, self.name, self.database, self.directory = label, name, database, directory
+        self.label = label
+        self.name = name
+        self.database = database
+        self.directory = directory
         self.judgement = stored_judgement(database)
         self.coverage = coverage_of(database)
         # For partial evidence, the first finding says which kind it is.
         details = {item.code: item.detail for item in self.judgement.findings[:1]}
         self.reports = details.get(REPORTS)
         self.topic = str(details[ONE_TOPIC]["topic"]) if ONE_TOPIC in details else None
-        self.schema, self.records, self.payload_bytes = next(
-            self.rows("select schema_version, records, payload_bytes from build")
+        self.schema_version, self.records_mode, self.payload_bytes = next(
+            self.query("select schema_version, records, payload_bytes from build")
         )
         self.unknown_paths = {
             item.path: item.message
@@ -58,14 +61,14 @@ class Side:
         }
         for item in self.judgement.findings:
             if item.code == INCREMENTAL:
-                within = cast("list[str]", item.detail["within"])
+                incomplete_folders = cast("list[str]", item.detail["within"])
                 self.unknown_paths |= dict.fromkeys(
-                    within, "the incremental archive leaves files out"
+                    incomplete_folders, "the incremental archive leaves files out"
                 )
-        for (path,) in self.rows("select path from files where type = 'symlink'"):
+        for (path,) in self.query("select path from files where type = 'symlink'"):
             self.unknown_paths[from_name(path)] = "is a symbolic link, which is not followed"
 
-    def rows(self, sql: str, *values: Any) -> Iterator[Any]:
+    def query(self, sql: str, *values: Any) -> Iterator[Any]:
         """Run a query."""
         return iter(self.database.execute(sql, values))
 
@@ -75,36 +78,38 @@ class Side:
 
 
 def _schema_version(side: Side) -> int:
-    return int(side.schema)
+    return int(side.schema_version)
 
 
 class Pair:
     """Both sides, and the notes on what could not be compared."""
 
     def __init__(self, a: Side, b: Side) -> None:
-        self.a, self.b = self.sides = a, b
+        self.a = a
+        self.b = b
+        self.sides = (a, b)
         # An ordered set.
         self.notes: dict[str, None] = {}
         self._unknown_paths = {*a.unknown_paths, *b.unknown_paths}
         for side in self.sides:
             if side.reports is not None:
-                self.note(
+                self.note_not_compared(
                     "records, topic settings, transactions, findings and files: "
                     f"{side.label} consists of JSON reports"
                 )
             if side.topic is not None:
-                self.note(
+                self.note_not_compared(
                     f"everything outside {side.topic}/: {side.label} is the folder of this topic"
                 )
             if side.judgement.in_use:
-                self.note(
+                self.note_not_compared(
                     f"later writes: a broker was using {side.label}, so its files can be from "
                     "different moments"
                 )
             for path, reason in side.unknown_paths.items():
-                self.note(f"the content of {path} in {side.label}: {reason}")
-        if not self.decoded_alike:
-            self.note(
+                self.note_not_compared(f"the content of {path} in {side.label}: {reason}")
+        if not self.are_rows_comparable:
+            self.note_not_compared(
                 "records, topics, groups, transactions and findings: another release wrote these "
                 "files, and the release that built "
                 f"{min(self.sides, key=_schema_version).label} decoded less of them; "
@@ -112,13 +117,13 @@ class Pair:
             )
 
     @property
-    def decoded_alike(self) -> bool:
+    def are_rows_comparable(self) -> bool:
         """Would equal files give equal rows? Each schema version up to 8 decodes more."""
         newer = max(self.sides, key=_schema_version)
-        same = min(self.a.schema, 8) == min(self.b.schema, 8)
-        return same or Release.of(newer.judgement.findings).age == "current"
+        same_decoders = min(self.a.schema_version, 8) == min(self.b.schema_version, 8)
+        return same_decoders or Release.of(newer.judgement.findings).age == "current"
 
-    def note(self, text: str) -> None:
+    def note_not_compared(self, text: str) -> None:
         """Record what could not be compared, and why."""
         self.notes[text] = None
 
@@ -131,8 +136,8 @@ class Pair:
         """Would both sides list this path if it existed?"""
         parts = path.split("/")
         parents = ("/".join(parts[:end]) for end in range(len(parts)))
-        within = all(side.topic in {None, parts[0]} for side in self.sides)
-        return within and self._unknown_paths.isdisjoint(parents)
+        is_in_scope = all(side.topic in {None, parts[0]} for side in self.sides)
+        return is_in_scope and self._unknown_paths.isdisjoint(parents)
 
     def can_read(self, path: str) -> bool:
         """Do both sides know the content of this file, or the entries of this directory?"""
@@ -159,9 +164,14 @@ def open_pair(first: str, second: str, as_of: int) -> Iterator[Pair]:
             if source.kind == "database":
                 judge(source, topic=True)  # refuses a database of the wrong directory
                 side = Side(
-                    label, source.name, stack.enter_context(read_connection(source.name)), None
+                    label,
+                    source.name,
+                    stack.enter_context(read_connection(source.name)),
+                    directory=None,
                 )
-                options = replace(options, records=side.records, payload_bytes=side.payload_bytes)
+                options = replace(
+                    options, records=side.records_mode, payload_bytes=side.payload_bytes
+                )
                 sides[label] = side
         for label in sorted(opened_sources.keys() - sides.keys()):
             source = opened_sources[label]

@@ -36,71 +36,104 @@ _ACCESS_LISTS: Final = ("read_acl", "write_acl")
 _TRANSACTION_COLUMNS: Final = "state producer producer_epoch revision staged_records staged_offsets"
 #: These findings depend on when a copy was read, or concern an ignored file.
 _IGNORED_CODES: Final = codes_with(Trait.TRANSIENT, Trait.BY_CLOCK, Trait.NOT_COMPARED)
-_EFFECTS: Final = ("refuses", "data_missing", "repairs", "unknown", "recovers", "ignores")
+_EFFECTS_WORST_FIRST: Final = (
+    "refuses",
+    "data_missing",
+    "repairs",
+    "unknown",
+    "recovers",
+    "ignores",
+)
 
 Table = dict[tuple[Any, ...], dict[str, Any]]
 #: Builds the message for a change from its key and the values of A and B.
 Describer = Callable[[Values, Values | None, Values | None], str]
 
 
-def changes(pair: Pair, record_changes: Sequence[Change]) -> Iterator[Change]:
+def find_changes(pair: Pair, record_changes: Sequence[Change]) -> Iterator[Change]:
     """Yield all differences except those of records and files.
 
     A partition that already has one of ``record_changes`` is not reported again.
     """
     if all(side.has_table("partitions") and _lists_all_topics(side) for side in pair.sides):
         yield from _compare_topics(pair)
-        reported = {(item.key["topic"], item.key["partition"]) for item in record_changes}
-        logs = _compare_table(
-            pair,
-            "partition",
-            "partitions",
-            "topic partition",
-            "log_start log_end",
-            _describe_partition,
-        )
-        yield from (
-            item
-            for item in logs
-            if tuple(item.key.values()) not in reported and pair.can_read_tree(item.key["topic"])
-        )
+        yield from _compare_partitions(pair, record_changes)
     else:
-        pair.note("topics and partitions: the reports do not include an inventory")
+        pair.note_not_compared("topics and partitions: the reports do not include an inventory")
     if all(side.has_table("damage") for side in pair.sides):
-        key = "topic partition first_offset last_offset kind"
-        damage_changes = _compare_table(pair, "damage", "damage", key, "records", _describe_damage)
-        yield from (item for item in damage_changes if pair.can_read_tree(item.key["topic"]))
-    if all(side.has_table("consumer_groups") for side in pair.sides) and pair.can_read_tree(
-        layout.INTERNAL_TOPIC
-    ):
-        for side in pair.sides:
-            later = "later_consumer_records"
-            if side.has_table(later) and any(side.rows(f"select 1 from {later} limit 1")):
-                pair.note(f"the groups and offsets that a later release wrote in {side.label}")
-        values = "state epoch topic partition_count"
-        yield from _compare_table(
-            pair, "group", "consumer_groups", "group_name", values, _describe_group
-        )
-        key = "group_name topic partition"
-        yield from _compare_table(
-            pair, "offset", "committed_offsets", key, "committed_offset", _describe_offset
-        )
+        yield from _compare_damage(pair)
+    both_have_groups = all(side.has_table("consumer_groups") for side in pair.sides)
+    if both_have_groups and pair.can_read_tree(layout.INTERNAL_TOPIC):
+        yield from _compare_groups(pair)
     else:
-        pair.note(f"groups and committed offsets: not all of {layout.INTERNAL_TOPIC} is known")
+        pair.note_not_compared(
+            f"groups and committed offsets: not all of {layout.INTERNAL_TOPIC} is known"
+        )
     if pair.both_complete:
         if pair.can_read(layout.JOURNAL):
-            key = "transactional_id"
             yield from _compare_table(
                 pair,
-                "transaction",
-                "transactions",
-                key,
-                _TRANSACTION_COLUMNS,
-                _describe_transaction,
+                subject="transaction",
+                table="transactions",
+                key="transactional_id",
+                values=_TRANSACTION_COLUMNS,
+                describe=_describe_transaction,
             )
         yield from _compare_verdicts(pair)
     if all(side.reports is None for side in pair.sides):
         yield from _compare_findings(pair)
+
+
+def _compare_partitions(pair: Pair, record_changes: Sequence[Change]) -> Iterator[Change]:
+    reported = {(change.key["topic"], change.key["partition"]) for change in record_changes}
+    for change in _compare_table(
+        pair,
+        subject="partition",
+        table="partitions",
+        key="topic partition",
+        values="log_start log_end",
+        describe=_describe_partition,
+    ):
+        topic, partition = change.key["topic"], change.key["partition"]
+        if (topic, partition) not in reported and pair.can_read_tree(topic):
+            yield change
+
+
+def _compare_damage(pair: Pair) -> Iterator[Change]:
+    changes = _compare_table(
+        pair,
+        subject="damage",
+        table="damage",
+        key="topic partition first_offset last_offset kind",
+        values="records",
+        describe=_describe_damage,
+    )
+    return (change for change in changes if pair.can_read_tree(change.key["topic"]))
+
+
+def _compare_groups(pair: Pair) -> Iterator[Change]:
+    for side in pair.sides:
+        table = "later_consumer_records"
+        if side.has_table(table) and any(side.query(f"select 1 from {table} limit 1")):
+            pair.note_not_compared(
+                f"the groups and offsets that a later release wrote in {side.label}"
+            )
+    yield from _compare_table(
+        pair,
+        subject="group",
+        table="consumer_groups",
+        key="group_name",
+        values="state epoch topic partition_count",
+        describe=_describe_group,
+    )
+    yield from _compare_table(
+        pair,
+        subject="offset",
+        table="committed_offsets",
+        key="group_name topic partition",
+        values="committed_offset",
+        describe=_describe_offset,
+    )
 
 
 def _lists_all_topics(side: Side) -> bool:
@@ -112,15 +145,21 @@ def _lists_all_topics(side: Side) -> bool:
 
 def _read_table(side: Side, table: str, key: str, values: str) -> Table:
     """Read the columns ``values`` of a table, indexed by the columns ``key``."""
-    columns, width = [*key.split(), *values.split()], len(key.split())
+    columns = [*key.split(), *values.split()]
+    key_length = len(key.split())
     rows = {}
-    for row in side.rows(f"select {', '.join(columns)} from {table}"):
-        decoded = [
-            None if value is None else from_name(value) if kind_of(name) in TEXTS else int(value)
-            for name, value in zip(columns, row, strict=True)
-        ]
-        rows[tuple(decoded[:width])] = dict(zip(columns[width:], decoded[width:], strict=True))
+    for row in side.query(f"select {', '.join(columns)} from {table}"):
+        decoded = [_decode_value(name, value) for name, value in zip(columns, row, strict=True)]
+        rows[tuple(decoded[:key_length])] = dict(
+            zip(columns[key_length:], decoded[key_length:], strict=True)
+        )
     return rows
+
+
+def _decode_value(column: str, value: Any) -> str | int | None:
+    if value is None:
+        return None
+    return from_name(value) if kind_of(column) in TEXTS else int(value)
 
 
 def _compare_table(
@@ -145,11 +184,9 @@ def _describe_values(a: Values, b: Values) -> str:
     """Describe the values that differ, as in "epoch goes back from 3 to 2"."""
     parts = []
     for name in (name for name in a if a[name] != b[name]):
-        is_counter = name.endswith(("epoch", "revision", "log_end")) and None not in (
-            a[name],
-            b[name],
-        )
-        verb = "goes back" if is_counter and b[name] < a[name] else "changes"
+        is_counter = name.endswith(("epoch", "revision", "log_end"))
+        both_known = a[name] is not None and b[name] is not None
+        verb = "goes back" if is_counter and both_known and b[name] < a[name] else "changes"
         parts.append(f"{name} {verb} from {_format_value(a[name])} to {_format_value(b[name])}")
     return ", ".join(parts)
 
@@ -170,19 +207,21 @@ def _describe_change(name: str, a: Values | None, b: Values | None) -> str:
 
 
 def _compare_topics(pair: Pair) -> Iterator[Change]:
-    unknown = "select 1 from topics where state = 'unknown'"
+    unknown_topics_sql = "select 1 from topics where state = 'unknown'"
     without_manifest = [
-        side for side in pair.sides if side.coverage is None and any(side.rows(unknown))
+        side for side in pair.sides if side.coverage is None and any(side.query(unknown_topics_sql))
     ]
     for side in without_manifest:
-        pair.note(f"topic settings: {side.label} has no readable manifest")
+        pair.note_not_compared(f"topic settings: {side.label} has no readable manifest")
     has_settings = pair.both_complete and not without_manifest and pair.can_read(layout.MANIFEST)
-    # Without comparable settings, the string is empty, and only the topic names are compared.
-    columns = _TOPIC_COLUMNS * has_settings
-    digest = f"select content from files where path = '{layout.MANIFEST}'"
-    if has_settings and list(pair.a.rows(digest)) != list(pair.b.rows(digest)):
-        if older := [side.label for side in pair.sides if side.schema < 9]:
-            pair.note(f"the access lists of topics: an earlier release built {older[0]}")
+    # Without comparable settings, only the topic names are compared.
+    columns = _TOPIC_COLUMNS if has_settings else ""
+    digest_sql = f"select content from files where path = '{layout.MANIFEST}'"
+    if has_settings and list(pair.a.query(digest_sql)) != list(pair.b.query(digest_sql)):
+        if older := [side.label for side in pair.sides if side.schema_version < 9]:
+            pair.note_not_compared(
+                f"the access lists of topics: an earlier release built {older[0]}"
+            )
         else:
             columns += f" {' '.join(_ACCESS_LISTS)} min_in_sync_replicas"
     first, second = (_read_table(side, "topics", "topic", columns) for side in pair.sides)
@@ -241,8 +280,9 @@ def _describe_transaction(key: Values, a: Values | None, b: Values | None) -> st
     text = _describe_change(f"transactional id {key['transactional_id']}", a, b)
     if a and b:
         return text
-    only = a or b or {}
-    return f"{text} ({only['state']}, {counted(only['staged_records'], 'staged record')})"
+    transaction = a or b or {}
+    staged = counted(transaction["staged_records"], "staged record")
+    return f"{text} ({transaction['state']}, {staged})"
 
 
 # -- findings ------------------------------------------------------------------------------
@@ -255,11 +295,11 @@ def _compare_verdicts(pair: Pair) -> Iterator[Change]:
 
 
 def _compare_findings(pair: Pair) -> Iterator[Change]:
-    if pair.a.schema != pair.b.schema:
-        pair.note("findings: different releases made them, with different checks")
+    if pair.a.schema_version != pair.b.schema_version:
+        pair.note_not_compared("findings: different releases made them, with different checks")
         return
     if not pair.both_complete and pair.a.topic != pair.b.topic:
-        pair.note("findings: most checks need the whole log directory")
+        pair.note_not_compared("findings: most checks need the whole log directory")
         return
     first, second = (
         {
@@ -272,7 +312,9 @@ def _compare_findings(pair: Pair) -> Iterator[Change]:
     one_sided = [(first[key], "A") for key in first if key not in second]
     one_sided += [(second[key], "B") for key in second if key not in first]
     # The sort is stable, so the first cause of a verdict comes before its consequences.
-    for item, label in sorted(one_sided, key=lambda each: _EFFECTS.index(each[0].effect)):
+    for item, label in sorted(
+        one_sided, key=lambda each: _EFFECTS_WORST_FIRST.index(each[0].effect)
+    ):
         yield _finding_to_change(item, label)
 
 

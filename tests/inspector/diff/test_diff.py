@@ -40,11 +40,11 @@ def diff(a, b):
     return compare(str(a), str(b), AS_OF)
 
 
-def messages(found, *subjects):
-    return [item.message for item in found.changes if item.subject in subjects]
+def list_messages(comparison, *subjects):
+    return [item.message for item in comparison.changes if item.subject in subjects]
 
 
-def built(log_dir, path, **options):
+def build_database(log_dir, path, **options):
     inspect_db.build(log_dir, path, as_of=AS_OF, **options)
     return path
 
@@ -65,11 +65,11 @@ def test_every_fixture_equals_its_copy(name, tmp_path):
     other = fixtures.materialise(help_.FIXTURES[name], tmp_path)
     for path in other.rglob("*"):
         os.utime(path, (1, 1), follow_symlinks=False)
-    found = diff(help_.log_dir(name), other)
+    comparison = diff(help_.log_dir(name), other)
     if name == "unreadable-segments" and os.geteuid() != 0:
-        assert found.result == "undetermined"
+        assert comparison.result == "undetermined"
     else:
-        assert (found.result, found.changes, found.not_compared) == ("equal", (), ())
+        assert (comparison.result, comparison.changes, comparison.not_compared) == ("equal", (), ())
 
 
 @pytest.mark.slow
@@ -121,9 +121,9 @@ def test_one_changed_payload_byte_is_found(copy, capsys, private):  # noqa: F811
     offset = change_last_payload_byte(copy / CLOSED)
     before = tree(copy)
     code, out, _ = run_inspector(capsys, "diff", help_.log_dir(HEALTHY), copy, "--json")
-    found = json.loads(out)
-    assert (code, found["result"], found["not_compared"]) == (3, "different", [])
-    records, file = found["changes"]
+    comparison = json.loads(out)
+    assert (code, comparison["result"], comparison["not_compared"]) == (3, "different", [])
+    records, file = comparison["changes"]
     assert (
         records["a"]
         == records["b"]
@@ -138,18 +138,18 @@ def test_a_database_says_which_payloads_it_lacks(copy, tmp_path):
     healthy = help_.log_dir(HEALTHY)
     offset = change_last_payload_byte(copy / CLOSED)
     for size in (0, 10):
-        found = diff(built(healthy, tmp_path / "a.db", payload_bytes=size), copy)
-        assert [item.subject for item in found.changes] == ["file"]
-        assert "the payloads of" in found.not_compared[0]
-    found = diff(built(healthy, tmp_path / "a.db", records="none"), copy)
-    assert found.not_compared == ("the records of orders/0: A was built with --records none",)
-    whole = built(healthy, tmp_path / "a.db", payload_bytes=9999)
-    for other in (copy, built(copy, tmp_path / "b.db", payload_bytes=5000)):
-        found = diff(whole, other)
-        assert messages(found, "records") == [
+        comparison = diff(build_database(healthy, tmp_path / "a.db", payload_bytes=size), copy)
+        assert [item.subject for item in comparison.changes] == ["file"]
+        assert "the payloads of" in comparison.not_compared[0]
+    comparison = diff(build_database(healthy, tmp_path / "a.db", records="none"), copy)
+    assert comparison.not_compared == ("the records of orders/0: A was built with --records none",)
+    whole = build_database(healthy, tmp_path / "a.db", payload_bytes=9999)
+    for other in (copy, build_database(copy, tmp_path / "b.db", payload_bytes=5000)):
+        comparison = diff(whole, other)
+        assert list_messages(comparison, "records") == [
             f"orders/0 gets other content in 1 record: offset {offset}"
         ]
-        assert not found.not_compared
+        assert not comparison.not_compared
 
 
 @pytest.mark.slow
@@ -164,8 +164,8 @@ def test_digests_prove_that_archives_and_databases_are_equal(tmp_path, capsys, p
 def test_a_database_of_an_earlier_release(schema):
     old = released_databases.stored(schema, released_databases.DAMAGED)
     assert diff(old, help_.log_dir(released_databases.DAMAGED)).result == "equal"
-    found = diff(old, help_.log_dir(HEALTHY))
-    assert messages(found, "records") == ["orders/0 gains 4 records: offsets 223 to 226"]
+    comparison = diff(old, help_.log_dir(HEALTHY))
+    assert list_messages(comparison, "records") == ["orders/0 gains 4 records: offsets 223 to 226"]
 
 
 def test_a_restore_that_brings_back_a_topic_and_undoes_a_truncation(tmp_path):
@@ -185,24 +185,28 @@ def test_a_restore_that_brings_back_a_topic_and_undoes_a_truncation(tmp_path):
     now = write("now", [(replace(kept, lifecycle_epoch=2, policy=closed), 0)])
     (now / "kept" / layout.LIFECYCLE_EPOCH).write_text("2\n")
     backup = write("backup", [(gone, 2), (kept, 30)])
-    assert messages(diff(now, backup), "topic", "records") == [
+    assert list_messages(diff(now, backup), "topic", "records") == [
         "topic gone appears",
         "topic kept: lifecycle_epoch goes back from 2 to 1, auth_policy changes from acl to open, "
         "read_acl changes from [ann] to [] (a truncation is undone)",
         "gone/0 gains 2 records: offsets 0 to 1",
         "kept/0 gains 30 records: offsets 0 to 29",
     ]
-    stored = diff(built(now, tmp_path / "now.db"), backup)
-    assert "read_acl changes from [ann] to []" in messages(stored, "topic")[1]
+    stored = diff(build_database(now, tmp_path / "now.db"), backup)
+    assert "read_acl changes from [ann] to []" in list_messages(stored, "topic")[1]
 
 
 @pytest.mark.slow
 def test_an_older_journal_shows_in_the_transactions(copy):
     (copy / layout.JOURNAL).unlink()
     known = help_.rows(help_.built(HEALTHY), "select transactional_id from transactions")
-    found = [it for it in diff(help_.log_dir(HEALTHY), copy).changes if it.subject == "transaction"]
+    comparison = [
+        it for it in diff(help_.log_dir(HEALTHY), copy).changes if it.subject == "transaction"
+    ]
     assert known
-    assert [(it.key["transactional_id"], it.b) for it in found] == [(n, None) for (n,) in known]
+    assert [(it.key["transactional_id"], it.b) for it in comparison] == [
+        (n, None) for (n,) in known
+    ]
 
 
 @pytest.mark.slow
@@ -210,9 +214,9 @@ def test_a_repeated_record_is_not_lost(copy):
     _, last = growing_logs.frames(copy / CLOSED)[-1]
     extra = copy / "orders" / layout.segment_log(0, last.offset)
     extra.write_bytes(record.encode_frame(last))
-    assert not messages(diff(copy, help_.log_dir(HEALTHY)), "records")
+    assert not list_messages(diff(copy, help_.log_dir(HEALTHY)), "records")
     extra.write_bytes(record.encode_frame(msgspec.structs.replace(last, payload=b"other")))
-    assert messages(diff(copy, help_.log_dir(HEALTHY)), "records") == [
+    assert list_messages(diff(copy, help_.log_dir(HEALTHY)), "records") == [
         f"orders/0 gets other content in 1 record: offset {last.offset}"
     ]
 
@@ -235,9 +239,9 @@ def test_parts_of_a_directory_are_never_equal_to_it(tmp_path, capsys):
             code, out, _ = run_inspector(capsys, "diff", part, other)
             assert (code, out.split(":")[0]) == (6, "UNDETERMINED"), out
     line = "group billing goes back from 444 to 109 on payments/0"
-    assert line in messages(diff(inventory, older), "offset")
-    found = diff(healthy / "orders", help_.log_dir("damaged-missing-segment"))
-    assert messages(found, "records") == [
+    assert line in list_messages(diff(inventory, older), "offset")
+    comparison = diff(healthy / "orders", help_.log_dir("damaged-missing-segment"))
+    assert list_messages(comparison, "records") == [
         "orders/0 loses 160 records and 5 transaction markers: offsets 336 to 500"
     ]
 
@@ -248,12 +252,12 @@ def test_other_files_count_and_links_are_not_followed(copy, tmp_path):
     (copy / "notes\x1b").write_text("one")
     (other / "notes\x1b").write_text("two")
     assert "  notes\\x1b has the same size, but other content" in diff(copy, other).page()
-    assert diff(built(copy, tmp_path / "a.db"), other).result == "undetermined"
-    assert diff(built(copy, tmp_path / "a.db", hashes=True), copy).result == "equal"
+    assert diff(build_database(copy, tmp_path / "a.db"), other).result == "undetermined"
+    assert diff(build_database(copy, tmp_path / "a.db", hashes=True), copy).result == "equal"
     shutil.rmtree(copy / "orders")
     (copy / "orders").symlink_to(other / "orders")
     assert diff(copy, copy).result == "undetermined"
-    assert not messages(diff(copy, other), "records", "topic")
+    assert not list_messages(diff(copy, other), "records", "topic")
 
 
 @pytest.mark.slow
@@ -267,8 +271,12 @@ def test_what_cannot_be_read_is_neither_equal_nor_lost(path, open_directory):  #
     (b / path).chmod(0)
 
     def check():
-        found = diff(a, b)
-        return [*(it.message for it in found.changes), found.result, found.not_compared[0]]
+        comparison = diff(a, b)
+        return [
+            *(it.message for it in comparison.changes),
+            comparison.result,
+            comparison.not_compared[0],
+        ]
 
     try:
         reason = f"the content of {path} in B: cannot be read: Permission denied"
@@ -294,13 +302,13 @@ def test_windows_give_what_sets_give(seed, tmp_path, monkeypatch):
                 ]
                 into.add(*zip(*chunk, strict=True))
                 sides[-1].update(chunk)
-        found = fingerprints.compare(*prints)
+        comparison = fingerprints.compare(*prints)
     a, b = ({offset for offset, _ in side} for side in sides)
     different = {offset for offset, _ in sides[0] ^ sides[1]} & a & b
     for offsets, expected in (
-        (found.only_a, a - b),
-        (found.only_b, b - a),
-        (found.different, different),
+        (comparison.only_a, a - b),
+        (comparison.only_b, b - a),
+        (comparison.different, different),
     ):
         firsts = sorted(at for at in expected if at - 1 not in expected)
         lasts = sorted(at for at in expected if at + 1 not in expected)
@@ -312,9 +320,9 @@ def test_windows_give_what_sets_give(seed, tmp_path, monkeypatch):
 def test_offsets_that_are_unknown_after_a_loss_are_not_named(tmp_path):
     a, b = (older_storage.unpack_log_dir("v010-clean", tmp_path / name) for name in "ab")
     (b / "clicks/partition_0_segment_12.log").unlink()
-    assert messages(diff(a, b), "records") == ["clicks/0 loses 10 records: offsets 120 to 129"]
+    assert list_messages(diff(a, b), "records") == ["clicks/0 loses 10 records: offsets 120 to 129"]
     for logs in (a, b):
         (logs / "clicks/partition_0_segment_3.log").unlink()
-    found = diff(a, b)
-    assert (found.result, messages(found, "records")) == ("different", [])
-    assert any("offsets are unknown" in text for text in found.not_compared)
+    comparison = diff(a, b)
+    assert (comparison.result, list_messages(comparison, "records")) == ("different", [])
+    assert any("offsets are unknown" in text for text in comparison.not_compared)

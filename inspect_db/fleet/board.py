@@ -42,7 +42,7 @@ _DAY: Final = 86_400 * timestamps.SECOND
 class Task:
     """A request to check the absolute path ``source``, and to export it if ``folder`` is set.
 
-    ``force`` is as for an export. ``given`` names the user's options that apply only to a build.
+    ``force`` lets an empty or partly unreadable source replace an earlier export.
     """
 
     source: str
@@ -70,7 +70,7 @@ class Line:
     exported_rows: int | None = None
 
 
-def unreadable(task: Task, reason: str) -> Line:
+def make_unreadable_line(task: Task, reason: str) -> Line:
     """Return the line for a source that could not be checked."""
     export_note = "; an earlier export of it may remain" if task.folder else ""
     return Line(task.source, "unreadable", reason + export_note)
@@ -97,12 +97,12 @@ def examine(task: Task) -> Line:
     except NotReplaced as error:
         return Line(task.source, "unreadable", str(error))
     except Failure as error:
-        return unreadable(task, str(error))
+        return make_unreadable_line(task, str(error))
     except OSError as error:
         name = f"{error.filename}: " if error.filename else ""
-        return unreadable(task, f"{name}{error.strerror or error}")
+        return make_unreadable_line(task, f"{name}{error.strerror or error}")
     except Exception as error:  # a bug in one source's task must not lose the other results
-        return unreadable(task, f"{type(error).__name__}: {error}")
+        return make_unreadable_line(task, f"{type(error).__name__}: {error}")
 
 
 def _build_line(
@@ -110,23 +110,7 @@ def _build_line(
 ) -> Line:
     """Build the line from the verdict, and list the reasons to doubt it."""
     cause = judgement.first_cause
-    doubts = []
-    # ``changed`` is the finding that a backup differs from its checksums, if there is one.
-    # ``signs`` are the findings that point to lost data.
-    changed, signs = changed_backup(judgement.findings), signs_of_loss(judgement.findings)
-    if cause is None and judgement.data_may_be_missing and signs != [changed]:
-        first = [f": {sign.code} in {sign.path}" for sign in signs if sign is not changed][:1]
-        doubts.append("data may be missing" + "".join(first).removesuffix(" in "))
-    if changed:
-        doubts.append(f"the backup has changed: {changed.code} in {changed.path}")
-    if cause is None and judgement.holds_nothing:
-        doubts.append("empty: no manifest and no topics")
-    if exported and exported.unread:
-        doubts.append(f"the export is incomplete: {exported.unread}")
-    if judgement.in_use:
-        doubts.append("a broker was using it")
-    if built_at and (days := (task.options.as_of - timestamps.parse(built_at)) // _DAY) > 0:
-        doubts.append(f"judged {counted(days, 'day')} ago")
+    doubts = _list_doubts(task, judgement, built_at, exported)
     reasons = [f"{cause.code} in {cause.path or 'the log directory'}"] if cause else []
     if (age := Release.of(judgement.findings).age) != "current":
         reasons.append(f"{'an older' if age == 'older' else 'a later'} release wrote it")
@@ -135,13 +119,39 @@ def _build_line(
         notes.append(
             f"note: a database is used as it was built, without {' and '.join(task.given)}"
         )
+    is_unconfirmed = doubts and judgement.verdict == "starts_clean"
     return Line(
-        task.source,
-        "unconfirmed" if doubts and judgement.verdict == "starts_clean" else judgement.verdict,
-        "; ".join([*reasons, *doubts, *notes]),
-        judgement.verdict,
-        finding_json(cause) if cause else None,
-        judgement.in_use,
-        built_at,
-        sum(exported.rows.values()) if exported else None,
+        source=task.source,
+        status="unconfirmed" if is_unconfirmed else judgement.verdict,
+        reason="; ".join([*reasons, *doubts, *notes]),
+        verdict=judgement.verdict,
+        first_cause=finding_json(cause) if cause else None,
+        in_use=judgement.in_use,
+        built_at=built_at,
+        exported_rows=sum(exported.rows.values()) if exported else None,
     )
+
+
+def _list_doubts(
+    task: Task, judgement: Judgement, built_at: str | None, exported: Exported | None
+) -> list[str]:
+    """List the reasons not to rely on the verdict alone."""
+    doubts = []
+    has_cause = judgement.first_cause is not None
+    backup_change = changed_backup(judgement.findings)
+    loss_findings = signs_of_loss(judgement.findings)
+    if not has_cause and judgement.data_may_be_missing and loss_findings != [backup_change]:
+        loss = next((finding for finding in loss_findings if finding is not backup_change), None)
+        detail = f": {loss.code} in {loss.path}".removesuffix(" in ") if loss else ""
+        doubts.append(f"data may be missing{detail}")
+    if backup_change:
+        doubts.append(f"the backup has changed: {backup_change.code} in {backup_change.path}")
+    if not has_cause and judgement.holds_nothing:
+        doubts.append("empty: no manifest and no topics")
+    if exported and exported.unread:
+        doubts.append(f"the export is incomplete: {exported.unread}")
+    if judgement.in_use:
+        doubts.append("a broker was using it")
+    if built_at and (days := (task.options.as_of - timestamps.parse(built_at)) // _DAY) > 0:
+        doubts.append(f"judged {counted(days, 'day')} ago")
+    return doubts

@@ -16,12 +16,12 @@ from typing import Any, Final
 import distributed
 
 from inspect_db.failure import Failure
-from inspect_db.fleet.board import Line, Task, unreadable
-from inspect_db.fleet.processes import attempt, end_idle
+from inspect_db.fleet.board import Line, Task, make_unreadable_line
+from inspect_db.fleet.processes import end_idle_children, examine_in_child
 
 #: Seconds to wait for the scheduler, and for a worker while the scheduler has none.
-CONNECT: Final = 10
-WITHOUT_WORKERS: Final = 60
+CONNECT_SECONDS: Final = 10
+WITHOUT_WORKERS_SECONDS: Final = 60
 
 
 def on_cluster(tasks: Sequence[Task], address: str, timeout: float) -> Generator[Line, None, None]:
@@ -30,19 +30,20 @@ def on_cluster(tasks: Sequence[Task], address: str, timeout: float) -> Generator
     Raises :class:`Failure` before the first line if the scheduler cannot be reached.
     """
     logging.getLogger("distributed").setLevel(logging.CRITICAL)  # the lines report all failures
-    # Each task runs ``attempt``, which checks one source in a child process of the worker.
     connect: Any = distributed.Client
     try:
-        client = connect(address, timeout=CONNECT, set_as_default=False)
+        client = connect(address, timeout=CONNECT_SECONDS, set_as_default=False)
     except (OSError, ValueError, RuntimeError, TypeError) as error:
         raise Failure(f"no Dask scheduler answers at {address}: {error}") from None
     try:
         completed: SimpleQueue[Any] = SimpleQueue()
-        pending = {client.submit(attempt, task, timeout, pure=False): task for task in tasks}
+        pending = {
+            client.submit(examine_in_child, task, timeout, pure=False): task for task in tasks
+        }
         for future in pending:
             future.add_done_callback(completed.put)
         worker_last_seen = time.monotonic()
-        while pending and time.monotonic() - worker_last_seen < WITHOUT_WORKERS:
+        while pending and time.monotonic() - worker_last_seen < WITHOUT_WORKERS_SECONDS:
             try:
                 future = completed.get(timeout=1)
             except Empty:
@@ -56,15 +57,19 @@ def on_cluster(tasks: Sequence[Task], address: str, timeout: float) -> Generator
                 future.add_done_callback(completed.put)
                 continue
             except Exception as error:
-                line = unreadable(pending[future], f"Dask failed: {type(error).__name__}: {error}")
+                line = make_unreadable_line(
+                    pending[future], f"Dask failed: {type(error).__name__}: {error}"
+                )
             del pending[future]
             future.release()
             worker_last_seen = time.monotonic()
             yield line
         for task in pending.values():
-            yield unreadable(task, f"the scheduler had no worker for {WITHOUT_WORKERS} s")
+            yield make_unreadable_line(
+                task, f"the scheduler had no worker for {WITHOUT_WORKERS_SECONDS} s"
+            )
         with suppress(Exception):  # the results are complete
-            client.run(end_idle, on_error="ignore", callback_timeout=CONNECT)
+            client.run(end_idle_children, on_error="ignore", callback_timeout=CONNECT_SECONDS)
     finally:
         client.close()
 

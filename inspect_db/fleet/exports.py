@@ -36,7 +36,7 @@ from inspect_db.db.database import read_connection
 from inspect_db.failure import Failure
 from inspect_db.load import BuildOptions, build
 from inspect_db.sources.extract import private_folder
-from inspect_db.sql.gaps import gaps_of, summary
+from inspect_db.sql.gaps import find_gaps, summarise_gaps
 
 #: This subdirectory identifies an export directory.
 _MARKER_DIRECTORY: Final = "exports"
@@ -64,7 +64,7 @@ class Exported:
 
 
 def export(
-    named: str | sources.Source,
+    path_or_source: str | sources.Source,
     folder: str,
     options: BuildOptions,
     broker: str | None = None,
@@ -80,7 +80,7 @@ def export(
     from inspect_db.fleet import tables
 
     with ExitStack() as stack:
-        source = stack.enter_context(sources.open_source(named))
+        source = stack.enter_context(sources.open_source(path_or_source))
         if source.kind != "reports":
             require_outside(folder, source.within or source.name)
         prepare(folder)
@@ -98,16 +98,23 @@ def export(
         stack.callback(shutil.rmtree, staging, ignore_errors=True)
         with read_connection(database) as connection:
             # A gap is data that the database lacks, for example because a file was unreadable.
-            gaps = gaps_of(connection)
+            gaps = find_gaps(connection)
             table_summaries = tables.write(
                 connection, name, gaps, lambda table: os.path.join(staging, table)
             )
-        unread = summary([gap for gap in gaps if gap.unread])
-        empty = "the source is empty (no manifest and no topics)" if judgement.holds_nothing else ""
-        _publish(folder, staging, key, "" if force else unread or empty)
+        unreadable_reason = summarise_gaps([gap for gap in gaps if gap.unread])
+        empty_reason = (
+            "the source is empty (no manifest and no topics)" if judgement.holds_nothing else ""
+        )
+        _publish(
+            folder,
+            staging,
+            key,
+            reason_to_keep_old="" if force else unreadable_reason or empty_reason,
+        )
     rows = {table: count for table, _, count in table_summaries}
     lacking = {table: lacks for table, lacks, _ in table_summaries if lacks}
-    return Exported(name, judgement, rows, lacking, unread)
+    return Exported(name, judgement, rows, lacking, unreadable_reason)
 
 
 def require_outside(folder: str, log_dir: str) -> None:
@@ -140,7 +147,7 @@ def _is_export_directory(folder: str) -> bool:
 
 
 @contextmanager
-def published(folder: str) -> Iterator[list[str]]:
+def lock_for_reading(folder: str) -> Iterator[list[str]]:
     """Yield the names of the exported tables, and block publishing until the caller is done.
 
     An interrupted publication is completed first.
@@ -160,11 +167,11 @@ def published(folder: str) -> Iterator[list[str]]:
             _move_ready(folder)
 
 
-def _publish(folder: str, staging: str, key: str, objection: str) -> None:
+def _publish(folder: str, staging: str, key: str, reason_to_keep_old: str) -> None:
     """Sync the files in ``staging``, and move them into place as the export ``key``.
 
-    If ``objection`` is not empty, raise :class:`NotReplaced` instead of replacing an export with
-    data.
+    If ``reason_to_keep_old`` is not empty, raise :class:`NotReplaced` instead of replacing an
+    export with data.
     """
     from inspect_db.fleet.tables import has_rows
 
@@ -174,10 +181,10 @@ def _publish(folder: str, staging: str, key: str, objection: str) -> None:
     sync_folder(staging)
     with _lock_exports(folder, fcntl.LOCK_EX):
         _move_ready(folder)
-        earlier = (os.path.join(folder, table, f"{key}.parquet") for table in _DATA_TABLES)
-        if objection and any(map(has_rows, earlier)):
+        old_files = (os.path.join(folder, table, f"{key}.parquet") for table in _DATA_TABLES)
+        if reason_to_keep_old and any(map(has_rows, old_files)):
             raise NotReplaced(
-                f"the earlier export remains, because {objection}; --force replaces it"
+                f"the earlier export remains, because {reason_to_keep_old}; --force replaces it"
             )
         os.rename(staging, os.path.join(folder, _READY + key))
         sync_folder(folder)

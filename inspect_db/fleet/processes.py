@@ -3,7 +3,8 @@
 A crash or a hung disk then affects only the status line of that one source.
 
 A child is used again for the next task, because starting Python takes longer than most verdicts.
-The parent needs no thread. On a cluster, each thread of a Dask worker calls :func:`attempt`.
+The parent needs no thread. On a cluster, each thread of a Dask worker calls
+:func:`examine_in_child`.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ from cursus.host.processes import (
     wait_for_messages,
 )
 from inspect_db.compat import copies
-from inspect_db.fleet.board import Line, Task, examine, unreadable
+from inspect_db.fleet.board import Line, Task, examine, make_unreadable_line
 
 #: Seconds that a child has to remove its temporary files.
-_GRACE: Final = 5
+_GRACE_SECONDS: Final = 5
 
-_idle: Final[list[Child]] = []
+_idle_children: Final[list[Child]] = []
 
 
 def run_locally(
@@ -53,21 +54,21 @@ def run_locally(
     try:
         yield from _distribute_tasks(tasks, jobs, timeout, examine_here)
     finally:
-        end_idle()
+        end_idle_children()
 
 
-def attempt(task: Task, timeout: float) -> Line:
+def examine_in_child(task: Task, timeout: float) -> Line:
     """Run one task in a child process. Every failure becomes a line."""
-    (line,) = _distribute_tasks([task], 1, timeout, unreadable)
+    (line,) = _distribute_tasks([task], 1, timeout, make_unreadable_line)
     return line
 
 
 def _distribute_tasks(
-    tasks: Sequence[Task], jobs: int, timeout: float, without_child: Callable[[Task, str], Line]
+    tasks: Sequence[Task], jobs: int, timeout: float, on_start_failure: Callable[[Task, str], Line]
 ) -> Generator[Line, None, None]:
     """Distribute the tasks over up to ``jobs`` children, and yield their lines.
 
-    ``without_child`` produces the line of a task for which no child can be started.
+    ``on_start_failure`` produces the line of a task for which no child can be started.
     """
     waiting = deque(tasks)
     busy: dict[Child, tuple[Task, float]] = {}
@@ -81,11 +82,11 @@ def _distribute_tasks(
             except OSError as error:
                 if not busy:
                     problem = f"no process could be started: {error.strerror}"
-                    yield without_child(waiting.popleft(), problem)
+                    yield on_start_failure(waiting.popleft(), problem)
                     continue
             yield from _collect_lines(busy, timeout)
     finally:
-        end_children(busy, _GRACE)  # after Ctrl-C
+        end_children(busy, _GRACE_SECONDS)  # after Ctrl-C
 
 
 def _collect_lines(busy: dict[Child, tuple[Task, float]], timeout: float) -> list[Line]:
@@ -95,31 +96,33 @@ def _collect_lines(busy: dict[Child, tuple[Task, float]], timeout: float) -> lis
     for child in wait_for_messages(busy, min(seconds_left, 3600)):  # poll() cannot wait for a month
         try:
             lines.append(child.receive())
-            _idle.append(child)
+            _idle_children.append(child)
         except EOFError as exit_reason:
-            lines.append(unreadable(busy[child][0], f"the process that read it {exit_reason}"))
+            lines.append(
+                make_unreadable_line(busy[child][0], f"the process that read it {exit_reason}")
+            )
         del busy[child]
     now = time.monotonic()
-    if late := [child for child, (_, deadline) in busy.items() if deadline <= now]:
-        end_children(late, _GRACE)
+    if timed_out := [child for child, (_, deadline) in busy.items() if deadline <= now]:
+        end_children(timed_out, _GRACE_SECONDS)
         reason = f"no answer within {timeout:g} s; --timeout sets this limit"
-        lines += [unreadable(busy.pop(child)[0], reason) for child in late]
+        lines += [make_unreadable_line(busy.pop(child)[0], reason) for child in timed_out]
     return lines
 
 
-def end_idle() -> None:
+def end_idle_children() -> None:
     """Terminate the children that are waiting for a task."""
     children = []
     with suppress(IndexError):  # another thread can take the last one
         while True:
-            children.append(_idle.pop())
-    end_children(children, _GRACE)
+            children.append(_idle_children.pop())
+    end_children(children, _GRACE_SECONDS)
 
 
 def _take_child() -> Child:
     """Return an idle child that is still alive, or start a new one."""
     with suppress(IndexError):
-        while wait_for_messages([child := _idle.pop()], 0):  # it has ended meanwhile
+        while wait_for_messages([child := _idle_children.pop()], 0):  # it has ended meanwhile
             child.end()
         return child
     return start_child(__name__, "serve")
@@ -140,7 +143,7 @@ def serve() -> None:
 
     collect_rarely()
     signal.signal(signal.SIGTERM, terminate)
-    parent = connect_to_parent(_GRACE)
+    parent = connect_to_parent(_GRACE_SECONDS)
     with suppress(EOFError, BrokenPipeError):
         while True:
             parent.send(_examine_and_clean_up(parent.receive()))

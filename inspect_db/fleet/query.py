@@ -23,7 +23,7 @@ import duckdb
 
 from cursus.console.terminal import counted
 from inspect_db.failure import Failure
-from inspect_db.fleet.exports import published
+from inspect_db.fleet.exports import lock_for_reading
 from inspect_db.sources.extract import private_folder
 
 #: Values of other types, such as times and lists, are printed as DuckDB writes them.
@@ -46,7 +46,7 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
     """Run ``sql``. The rows can be read until the block ends. Raises :class:`Failure`."""
     folder = os.path.realpath(folder)
     with (
-        published(folder) as tables,
+        lock_for_reading(folder) as tables,
         private_folder() as temp_directory,
         _glob_safe_path(folder) as folder,
     ):
@@ -57,7 +57,7 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
         }
         # Each view opens the files of all brokers, so only those that the query names are made.
         words = set(re.findall(r"\w+", sql.lower()))
-        mentioned = [table for table in tables if table in words]
+        mentioned_tables = [table for table in tables if table in words]
         try:
             # Raises ``UnicodeEncodeError`` unless both are valid UTF-8.
             (temp_directory + sql).encode()
@@ -66,19 +66,19 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
                 connection.execute("set allowed_directories = ?", [[folder, glob.escape(folder)]])
                 connection.execute("set enable_external_access = false")
                 connection.execute("set lock_configuration = true")
-                for table in {"exports", *(mentioned or tables)}:
+                for table in {"exports", *(mentioned_tables or tables)}:
                     connection.read_parquet(
                         _table_glob(folder, table),
                         union_by_name=True,  # a later release can add columns
                         hive_partitioning=False,
                     ).create_view(table)
                 notes = [
-                    *_report_lost_files(connection, folder, mentioned),
-                    *_report_incomplete_tables(connection, mentioned),
+                    *_report_lost_files(connection, folder, mentioned_tables),
+                    *_report_incomplete_tables(connection, mentioned_tables),
                 ]
                 relation = _prepare_query(connection, sql)
-                used = words | {column.lower() for column in relation.columns}
-                notes += _report_missing_columns(connection, folder, mentioned, used)
+                used_names = words | {column.lower() for column in relation.columns}
+                notes += _report_missing_columns(connection, folder, mentioned_tables, used_names)
                 yield QueryResult(relation.columns, _iter_rows(relation), notes)
         except UnicodeEncodeError:
             raise Failure("DuckDB needs the query and the path of TMPDIR in UTF-8") from None
@@ -141,7 +141,7 @@ def _report_lost_files(
 
     A view reads whatever files exist, so a lost file would otherwise go unnoticed.
     """
-    listed = connection.execute(
+    listing = connection.execute(
         "select parse_filename(filename), broker, table_name, row_count from read_parquet("
         "?, filename = true, union_by_name = true, hive_partitioning = false) order by broker",
         [_table_glob(folder, "exports")],
@@ -149,36 +149,35 @@ def _report_lost_files(
     # Every export has a file in `build`, so that directory shows what `exports` itself has lost.
     for table in sorted({"build" if table == "exports" else table for table in tables}):
         sql = "select parse_filename(file_name), num_rows from parquet_file_metadata(?)"
-        rows = dict(connection.execute(sql, [_table_glob(folder, table)]).fetchall())
-        brokers = [
-            broker
-            for file, broker, name, count in listed
-            if name == table and rows.pop(file, 0) != count
-        ]
+        unlisted = dict(connection.execute(sql, [_table_glob(folder, table)]).fetchall())
+        brokers = []
+        for file, broker, name, count in listing:
+            if name == table and unlisted.pop(file, 0) != count:
+                brokers.append(broker)
         if brokers:
             yield (
                 f"the table {table} has a missing or changed file for "
                 f"{counted(len(brokers), 'broker')} ({_list_first_names(brokers)}); "
                 "repeat the export"
             )
-        with_table = {broker for _, broker, name, _ in listed if name == table}
-        earlier = sorted({broker for _, broker, _, _ in listed} - with_table)
-        if earlier:
+        with_table = {broker for _, broker, name, _ in listing if name == table}
+        outdated = sorted({broker for _, broker, _, _ in listing} - with_table)
+        if outdated:
             yield (
-                f"the table {table} has no rows for {counted(len(earlier), 'broker')} that an "
-                f"earlier release exported ({_list_first_names(earlier)}); repeat the export"
+                f"the table {table} has no rows for {counted(len(outdated), 'broker')} that an "
+                f"earlier release exported ({_list_first_names(outdated)}); repeat the export"
             )
-        if rows:
+        if unlisted:
             yield (
-                f"the table exports does not list {counted(len(rows), 'file')} of the table "
-                f"{table} ({_list_first_names(sorted(rows))}), so missing data can go unnoticed"
+                f"the table exports does not list {counted(len(unlisted), 'file')} of the table "
+                f"{table} ({_list_first_names(sorted(unlisted))}), so missing data can go unnoticed"
             )
 
 
 def _report_missing_columns(
-    connection: duckdb.DuckDBPyConnection, folder: str, tables: list[str], used: set[str]
+    connection: duckdb.DuckDBPyConnection, folder: str, tables: list[str], used_names: set[str]
 ) -> Iterator[str]:
-    """Yield a note for each table in which older exports lack one of the columns ``used``.
+    """Yield a note for each table in which older exports lack one of the columns ``used_names``.
 
     A view returns null for such a column, although null has a meaning of its own.
     """
@@ -194,14 +193,14 @@ def _report_missing_columns(
             "select parse_filename(file_name), list(name) from parquet_schema(?) group by 1",
             [_table_glob(folder, table)],
         ).fetchall()
-        wanted = used.intersection(connection.view(table).columns)
-        lacking = {brokers.get(file, file): wanted - {*names} for file, names in present}
-        if earlier := sorted(broker for broker, columns in lacking.items() if columns):
-            columns = sorted(set().union(*lacking.values()))
+        wanted = used_names.intersection(connection.view(table).columns)
+        missing_by_broker = {brokers.get(file, file): wanted - {*names} for file, names in present}
+        if outdated := sorted(broker for broker, columns in missing_by_broker.items() if columns):
+            columns = sorted(set().union(*missing_by_broker.values()))
             yield (
                 f"the table {table} has null in {', '.join(columns)} for "
-                f"{counted(len(earlier), 'broker')} that an earlier release exported "
-                f"({_list_first_names(earlier)}); repeat the export"
+                f"{counted(len(outdated), 'broker')} that an earlier release exported "
+                f"({_list_first_names(outdated)}); repeat the export"
             )
 
 

@@ -5,9 +5,9 @@ The types come from the schema and never from the rows, so the files of all brok
 Parquet text must be UTF-8, but a name can contain any bytes. Such a byte is written as ``\\xff``,
 and the column ``NAME_raw`` then has the exact name. In all other rows, that column is null.
 
-``kind(name)`` says which values a column holds; ``wide`` numbers do not fit a 64-bit type. A
-database of partial evidence has a *coverage*, which lists what is known. A *gap* is data that the
-database lacks. ``lacks`` is the text that tells users of both.
+Columns of the kind ``wide`` do not fit a 64-bit type. A database of partial evidence has a
+*coverage*, which lists what is known. A *gap* is data that the database lacks. The column
+``exports.lacks`` tells users of both.
 """
 
 from __future__ import annotations
@@ -27,19 +27,18 @@ from cursus.console.terminal import counted
 from inspect_db.schema import SchemaObject, empty_database, schema_objects
 from inspect_db.schema.columns import TEXTS, kind
 from inspect_db.schema.coverage import coverage_of, missing_evidence_message
-from inspect_db.sql.gaps import Gap, summary
+from inspect_db.sql.gaps import Gap, summarise_gaps
 
 #: The table that lists the exported tables of each broker, and what they lack.
 EXPORTS: Final = "exports"
 #: Rows are written when they take this much memory.
 GROUP_BYTES: Final = 48 << 20
-_SLICE_ROWS: Final = 2000
-_EARLIER: Final = "by an earlier release"
-_RAW: Final = "_raw"
+_MAX_BATCH_ROWS: Final = 2000
+_RAW_SUFFIX: Final = "_raw"
 _WIDE: Final = pa.decimal128(38, 0)
 
 
-def exported() -> dict[str, SchemaObject]:
+def list_exported_tables() -> dict[str, SchemaObject]:
     """Return the tables and views to export. ``committed_records`` would double the size."""
     return {name: value for name, value in schema_objects().items() if name != "committed_records"}
 
@@ -59,12 +58,12 @@ def schemas() -> dict[str, Any]:
     """Return the Arrow schema of each exported table. The first column is ``broker``."""
     by_table = {}
     with empty_database() as connection:
-        for table, schema_object in exported().items():
+        for table, schema_object in list_exported_tables().items():
             sql = "select name, type from pragma_table_xinfo(?)"
             declared = {name: str(type_) for name, type_ in connection.execute(sql, (table,))}
             fields = [(name, _arrow_type(name, declared[name])) for name in schema_object.columns]
             raw = [
-                (name + _RAW, pa.binary())
+                (name + _RAW_SUFFIX, pa.binary())
                 for name in schema_object.columns
                 if kind(name) == "name" and declared[name] != "TEXT"
             ]
@@ -80,34 +79,42 @@ def write(
     coverage = coverage_of(connection)
     build_options: Any = connection.execute("select records, payload_bytes from build").fetchone()
     records_option, payload_bytes = build_options
-    slice_rows = max(1, min(_SLICE_ROWS, GROUP_BYTES // (payload_bytes + 1)))
+    batch_rows = max(1, min(_MAX_BATCH_ROWS, GROUP_BYTES // (payload_bytes + 1)))
     listing = []
-    for table, schema_object in exported().items():
+    for table, schema_object in list_exported_tables().items():
         columns = list(schema_object.columns)
-        lacks = []
+        omissions = []
         if table in {"records", "staged_records"} and records_option != "all":
-            lacks.append(f"rows, because of --records {records_option}")
+            omissions.append(f"rows, because of --records {records_option}")
         if coverage and (unknown := coverage.unknown.get(table, frozenset()) & {*columns}):
-            lacks.append(f"{', '.join(sorted(unknown))}: built from {coverage.evidence}")
+            omissions.append(f"{', '.join(sorted(unknown))}: built from {coverage.evidence}")
         elif coverage:
-            lacks.append(f"all that is not in {coverage.evidence}")
+            omissions.append(f"all that is not in {coverage.evidence}")
         overflows: Counter[str] = Counter()
         names = ", ".join(f'"{name}"' for name in columns)
         try:
             rows = connection.execute(f"select {names} from {table}")
-            batches = _convert_rows(table, broker, columns, rows, slice_rows, overflows)
+            batches = _convert_rows(table, broker, columns, rows, batch_rows, overflows)
             count = _write_file(path_of(table), schemas()[table], batches)
         except apsw.SQLError as error:  # a view can fail after its first rows
             if missing_evidence_message(error) is None:
                 raise
             count = _write_file(path_of(table), schemas()[table], ())
-            lacks = [f"all rows: built {f'from {coverage.evidence}' if coverage else _EARLIER}"]
-        if gap_summary := summary([gap for gap in gaps if table in gap.tables]):
-            lacks.append(gap_summary)
-        lacks += [f"{counted(n, 'number')} too large for {name}" for name, n in overflows.items()]
-        listing.append((table, "; ".join(lacks) or None, count))
+            origin = f"from {coverage.evidence}" if coverage else "by an earlier release"
+            omissions = [f"all rows: built {origin}"]
+        if gap_summary := summarise_gaps([gap for gap in gaps if table in gap.tables]):
+            omissions.append(gap_summary)
+        omissions += [
+            f"{counted(n, 'number')} too large for {name}" for name, n in overflows.items()
+        ]
+        listing.append((table, "; ".join(omissions) or None, count))
     listing_batches = _convert_rows(
-        EXPORTS, broker, schemas()[EXPORTS].names[1:], iter(listing), 100, Counter()
+        EXPORTS,
+        broker,
+        schemas()[EXPORTS].names[1:],
+        iter(listing),
+        batch_rows=100,
+        overflows=Counter(),
     )
     _write_file(path_of(EXPORTS), schemas()[EXPORTS], listing_batches)
     return listing
@@ -131,7 +138,8 @@ def _write_file(path: str, schema: Any, batches: Iterable[Any]) -> int:
     with open(path, "wb") as file, pq.ParquetWriter(file, schema, compression="zstd") as writer:
         for batch in batches:
             buffered.append(batch)
-            count, size = count + batch.num_rows, size + batch.nbytes
+            count += batch.num_rows
+            size += batch.nbytes
             if size >= GROUP_BYTES:
                 writer.write_table(pa.Table.from_batches(buffered))
                 buffered, size = [], 0
@@ -145,12 +153,12 @@ def _convert_rows(
     broker: str,
     columns: Sequence[str],
     rows: Iterator[Any],
-    slice_rows: int,
+    batch_rows: int,
     overflows: Counter[str],
 ) -> Iterator[Any]:
     """Convert rows to Arrow batches. ``overflows`` counts the numbers too large for each column."""
     schema = schemas()[table]
-    while part := list(islice(rows, slice_rows)):
+    while part := list(islice(rows, batch_rows)):
         tick()
         arrays = {"broker": pa.repeat(pa.scalar(broker, pa.string()), len(part))}
         for name, values in zip(columns, zip(*part, strict=True), strict=True):
@@ -159,7 +167,7 @@ def _convert_rows(
                 arrays[name] = _convert_column(values, type_)
             except (pa.ArrowException, TypeError, OverflowError):
                 if type_ == pa.string():
-                    arrays[name], arrays[name + _RAW] = _convert_names(values)
+                    arrays[name], arrays[name + _RAW_SUFFIX] = _convert_names(values)
                 else:
                     arrays[name] = _convert_numbers(values, type_)
                     if lost := arrays[name].null_count - values.count(None):
@@ -194,9 +202,12 @@ def _convert_numbers(values: Sequence[int | str | None], type_: Any) -> Any:
 
     The name of a stray file can contain a number of any size.
     """
-    low, end = {pa.int64(): (-(2**63), 2**63), pa.uint64(): (0, 2**64)}.get(
-        type_, (1 - 10**38, 10**38)
-    )
+    if type_ == pa.int64():
+        low, end = -(2**63), 2**63
+    elif type_ == pa.uint64():
+        low, end = 0, 2**64
+    else:  # a decimal of 38 digits
+        low, end = 1 - 10**38, 10**38
     return pa.array(
         [int(value) if value is not None and low <= int(value) < end else None for value in values],
         type_,

@@ -32,13 +32,13 @@ def _made_outside_the_private_folder():
     help_.built(HEALTHY)
 
 
-def asked(capsys, folder, sql):
+def query_exports(capsys, folder, sql):
     code, out, err = run_inspector(capsys, "fleet", "query", folder, "--sql", sql, "--json")
     assert code == 0, err
     return [tuple(row.values()) for row in json.loads(out)]
 
 
-def comparable(value):
+def to_comparable(value):
     """SQLite has large numbers as text, and a name as text or bytes."""
     if value is None or value is pd.NA:
         return None
@@ -49,12 +49,12 @@ def comparable(value):
     return value if isinstance(value, bytes) else int(value)
 
 
-def exact(columns, values):
+def restore_exact_values(columns, values):
     """``values`` has a list for each column of an export."""
     raw = [values.get(f"{name}_raw", [None] * len(values[name])) for name in columns]
     return [
         [
-            comparable(own if isinstance(own, bytes) else it)
+            to_comparable(own if isinstance(own, bytes) else it)
             for it, own in zip(values[name], each, strict=True)
         ]
         for name, each in zip(columns, raw, strict=True)
@@ -79,12 +79,14 @@ def test_duckdb_and_pandas_read_the_values_of_sqlite(name, tmp_path, capsys):
             columns = list(described.columns)
             names = ", ".join(f'"{column}"' for column in columns)
             rows = stored.execute(f"select {names} from {table}").fetchall()
-            expected = [[comparable(row[at]) for row in rows] for at in range(len(columns))]
+            expected = [[to_comparable(row[at]) for row in rows] for at in range(len(columns))]
             frame = pd.read_parquet(folder / table, dtype_backend="pyarrow")
-            assert exact(columns, {it: frame[it].tolist() for it in frame}) == expected, table
+            assert (
+                restore_exact_values(columns, {it: frame[it].tolist() for it in frame}) == expected
+            ), table
             rows = duck.execute(f"select * from '{folder}/{table}/*.parquet'").fetchall()
             values = {it: [row[at] for row in rows] for at, it in enumerate(frame)}
-            assert exact(columns, values) == expected, table
+            assert restore_exact_values(columns, values) == expected, table
             assert set(values["broker"]) <= {"007"}
 
 
@@ -103,15 +105,17 @@ def test_extreme_numbers_and_names_are_exact(tmp_path, capsys, monkeypatch):
     )
     (log / "t" / f"partition_{10**30}.hwm").touch()
     assert run_inspector(capsys, "export", log, "-o", folder)[0] == 0
-    assert asked(capsys, folder, "select sequence, producer, hex(producer_raw) from records") == [
+    assert query_exports(
+        capsys, folder, "select sequence, producer, hex(producer_raw) from records"
+    ) == [
         (2**53 + 1, "\\xff", "FF"),
         (2**63, "\\xff", None),
         (2**64 - 1, "a\0", None),
     ]
-    assert asked(capsys, folder, "select sum(sequence) from records") == [(sum(numbers),)]
-    assert asked(capsys, folder, "select lacks from exports where table_name = 'files'") == [
-        ("1 number too large for partition",)
-    ]
+    assert query_exports(capsys, folder, "select sum(sequence) from records") == [(sum(numbers),)]
+    assert query_exports(
+        capsys, folder, "select lacks from exports where table_name = 'files'"
+    ) == [("1 number too large for partition",)]
 
 
 @pytest.mark.slow
@@ -128,7 +132,7 @@ def test_a_second_export_replaces_the_first_and_all_files_fit(tmp_path, capsys, 
     assert (
         "note: " in run_inspector(capsys, "export", inventory, "-o", folder, "--broker", "a/b")[2]
     )
-    assert asked(capsys, folder, "select broker, verdict from build order by 1") == [
+    assert query_exports(capsys, folder, "select broker, verdict from build order by 1") == [
         ("a-b", "starts_clean"),
         ("a/b", "undetermined"),
     ]
@@ -163,7 +167,7 @@ def test_an_interrupted_export_leaves_the_old_tables_or_the_new(
         assert run_inspector(capsys, "export", database, *words)[0] == 130
     sql = "select verdict, (select count(*) from damage), (select count(*) from records) from build"
     source = database if verdict == "refuses" else help_.built(HEALTHY)
-    assert asked(capsys, tmp_path / "exports", sql) == help_.rows(source, sql)
+    assert query_exports(capsys, tmp_path / "exports", sql) == help_.rows(source, sql)
 
 
 def test_only_a_folder_of_exports_is_written(tmp_path, capsys):
@@ -185,7 +189,7 @@ def test_a_folder_can_have_any_name_and_a_query_can_pivot(name, tmp_path, capsys
     run_inspector(capsys, "export", help_.built(HEALTHY), "-o", tmp_path / "exports")
     folder = (tmp_path / "exports").rename(tmp_path / name)
     sql = "pivot (select verdict, 'é;' as a from build) on verdict using count(*); -- ;"
-    assert asked(capsys, folder, sql) == [("é;", 1)]
+    assert query_exports(capsys, folder, sql) == [("é;", 1)]
 
 
 @pytest.mark.slow
@@ -206,7 +210,7 @@ def test_a_query_only_reads_the_exports(tmp_path, capsys):
         assert (code, err.count("\n"), reason in err) == (1, 1, True)
     names = ("autoinstall_known_extensions", "autoload_known_extensions", "enable_external_access")
     sql = f"select distinct value from duckdb_settings() where name in {names}"
-    assert asked(capsys, folder, sql) == [("false",)]
+    assert query_exports(capsys, folder, sql) == [("false",)]
 
 
 @pytest.mark.parametrize(

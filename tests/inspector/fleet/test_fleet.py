@@ -35,7 +35,7 @@ STATUSES = {
 
 
 @pytest.fixture(scope="module")
-def many(tmp_path_factory, pytestconfig):
+def status_by_source(tmp_path_factory, pytestconfig):
     """The expected status of many sources, which all have the name log_dir."""
     place, found = tmp_path_factory.mktemp("fleet"), {}
     for at in range(100 if pytestconfig.getoption("--full-size") else 16):
@@ -50,25 +50,25 @@ def many(tmp_path_factory, pytestconfig):
     return found
 
 
-def lines_of(capsys, *words):
+def run_fleet(capsys, *words):
     code, out, _ = run_inspector(capsys, "fleet", *words, "--json", "--as-of", MOMENT)
     return code, json.loads(out)
 
 
 @pytest.mark.slow
-def test_one_worker_and_two_say_what_verdict_says(many, capsys):
-    code, lines = lines_of(capsys, "verdict", *many, "--jobs", 1)
-    assert (code, lines) == lines_of(capsys, "verdict", *reversed(many), "--jobs", 2)
-    assert (code, {it["source"]: it["status"] for it in lines}) == (1, many)
+def test_one_worker_and_two_say_what_verdict_says(status_by_source, capsys):
+    code, lines = run_fleet(capsys, "verdict", *status_by_source, "--jobs", 1)
+    assert (code, lines) == run_fleet(capsys, "verdict", *reversed(status_by_source), "--jobs", 2)
+    assert (code, {it["source"]: it["status"] for it in lines}) == (1, status_by_source)
     order = ["unreadable", "refuses", "starts_with_damage", "unconfirmed", "starts_clean"]
-    assert [it["status"] for it in lines] == sorted(many.values(), key=order.index)
+    assert [it["status"] for it in lines] == sorted(status_by_source.values(), key=order.index)
     for line in lines:
         _, out, _ = run_inspector(capsys, "verdict", line["source"], "--json", "--as-of", MOMENT)
         assert line["verdict"] == (json.loads(out)["verdict"] if out else None)
 
 
 @pytest.mark.slow
-def test_a_cluster_that_loses_a_worker_gives_the_same_lines(many, capsys, tmp_path):
+def test_a_cluster_that_loses_a_worker_gives_the_same_lines(status_by_source, capsys, tmp_path):
     import dask
     import psutil
     from distributed import LocalCluster, SchedulerPlugin
@@ -79,11 +79,11 @@ def test_a_cluster_that_loses_a_worker_gives_the_same_lines(many, capsys, tmp_pa
 
         def transition(self, key, start, finish, *_, **__):
             self.finished += (start, finish) == ("processing", "memory")
-            if self.finished == len(many) // 2 and self.process:
+            if self.finished == len(status_by_source) // 2 and self.process:
                 os.kill(self.process, signal.SIGKILL)
                 self.process = None
 
-    expected = lines_of(capsys, "verdict", *many, "--jobs", 1)
+    expected = run_fleet(capsys, "verdict", *status_by_source, "--jobs", 1)
     with (
         dask.config.set({"temporary-directory": str(tmp_path)}),
         LocalCluster(
@@ -103,15 +103,15 @@ def test_a_cluster_that_loses_a_worker_gives_the_same_lines(many, capsys, tmp_pa
         killer = Killer(cluster.workers[0].pid)
         cluster.scheduler.add_plugin(killer)
         there = ("--scheduler", cluster.scheduler_address)
-        assert lines_of(capsys, "verdict", *many, *there) == expected
+        assert run_fleet(capsys, "verdict", *status_by_source, *there) == expected
         assert killer.process is None
-        few = list(many)[:2]
-        assert lines_of(capsys, "export", *few, "-o", tmp_path / "out", *there)[0] == 5
+        few = list(status_by_source)[:2]
+        assert run_fleet(capsys, "export", *few, "-o", tmp_path / "out", *there)[0] == 5
     assert len(list((tmp_path / "out" / "records").iterdir())) == 2
 
 
 def test_a_scheduler_that_does_not_answer_is_one_error(capsys, monkeypatch):
-    monkeypatch.setattr("inspect_db.fleet.cluster.CONNECT", 0.2)
+    monkeypatch.setattr("inspect_db.fleet.cluster.CONNECT_SECONDS", 0.2)
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"tcp://127.0.0.1:{unused.getsockname()[1]}"
@@ -121,9 +121,9 @@ def test_a_scheduler_that_does_not_answer_is_one_error(capsys, monkeypatch):
 
 
 @pytest.mark.slow
-def test_exports_of_sources_with_the_same_name_stay_apart(many, capsys, tmp_path):
-    few = dict(list(many.items())[:9])
-    code, lines = lines_of(capsys, "export", *few, "-o", tmp_path, "--jobs", 2)
+def test_exports_of_sources_with_the_same_name_stay_apart(status_by_source, capsys, tmp_path):
+    few = dict(list(status_by_source.items())[:9])
+    code, lines = run_fleet(capsys, "export", *few, "-o", tmp_path, "--jobs", 2)
     assert (code, {it["source"]: it["status"] for it in lines}) == (1, few)
     sql = "select broker, verdict from build"
     rows = json.loads(run_inspector(capsys, "fleet", "query", tmp_path, "--sql", sql, "--json")[1])
@@ -134,22 +134,25 @@ def test_exports_of_sources_with_the_same_name_stay_apart(many, capsys, tmp_path
 
 @pytest.mark.slow
 def test_a_process_that_dies_or_hangs_costs_one_line(monkeypatch):
-    monkeypatch.setattr(processes, "_GRACE", 0.5)
+    monkeypatch.setattr(processes, "_GRACE_SECONDS", 0.5)
     task = board.Task(str(help_.log_dir("written-by-244212b")), OPTIONS)
 
     def stopped_child():
-        assert processes.attempt(task, 300).status == "starts_clean"
-        (child,) = processes._idle
+        assert processes.examine_in_child(task, 300).status == "starts_clean"
+        (child,) = processes._idle_children
         os.kill(child.pid, signal.SIGSTOP)
         os.waitid(os.P_PID, child.pid, os.WSTOPPED)
         return child.pid
 
     hung = stopped_child()
-    assert processes.attempt(task, 0.1).reason.startswith("no answer within 0.1 s")
+    assert processes.examine_in_child(task, 0.1).reason.startswith("no answer within 0.1 s")
     with pytest.raises(ProcessLookupError):
         os.kill(hung, 0)
     threading.Timer(0.5, os.kill, (stopped_child(), signal.SIGKILL)).start()
-    assert processes.attempt(task, 300).reason == "the process that read it was killed by signal 9"
+    assert (
+        processes.examine_in_child(task, 300).reason
+        == "the process that read it was killed by signal 9"
+    )
     with closing(processes.run_locally([task], 1, 300)) as lines:
         assert [line.status for line in lines] == ["starts_clean"]
 

@@ -26,12 +26,12 @@ def log(tmp_path):
     return fixtures.materialise(help_.FIXTURES[HEALTHY], tmp_path)
 
 
-def lacking(folder):
+def read_omissions(folder):
     rows = pq.read_table(folder / "exports").to_pylist()
     return {row["table_name"]: row["lacks"] for row in rows if row["lacks"]}
 
 
-def content(folder):
+def read_all_files(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
@@ -39,17 +39,17 @@ def query(capsys, folder, table):
     return run_inspector(capsys, "fleet", "query", folder, "--sql", f"select count(*) from {table}")
 
 
-def flip(path):
+def flip_byte(path):
     data = bytearray(path.read_bytes())
     data[1] ^= 0xFF
     path.write_bytes(data)
 
 
-def tear(path):
+def tear_tail(path):
     os.truncate(path, path.stat().st_size - 3)
 
 
-def link(path):
+def replace_with_link(path):
     path.symlink_to(path.rename(path.parents[1] / "moved"))
 
 
@@ -58,12 +58,12 @@ def link(path):
 @pytest.mark.parametrize(
     ("harm", "path", "table", "whole"),
     [
-        (flip, CLOSED, "records", "transactions"),
-        (tear, ACTIVE, "records", "consumer_groups"),
+        (flip_byte, CLOSED, "records", "transactions"),
+        (tear_tail, ACTIVE, "records", "consumer_groups"),
         (os.remove, CLOSED, "records", "consumer_groups"),
         (shutil.rmtree, "orders", "records", "consumer_groups"),
         (shutil.rmtree, OFFSETS, "committed_offsets", "build"),
-        (flip, JOURNAL, "transactions", "records"),
+        (flip_byte, JOURNAL, "transactions", "records"),
     ],
 )
 def test_damage_is_exported_with_a_note(harm, path, table, whole, log, tmp_path, capsys):
@@ -71,8 +71,8 @@ def test_damage_is_exported_with_a_note(harm, path, table, whole, log, tmp_path,
     harm(log / path)
     code, _, err = run_inspector(capsys, "export", log, "-o", folder)
     assert (code, "note: data is missing" in err) == (0, True)
-    assert table in lacking(folder)
-    assert whole not in lacking(folder)
+    assert table in read_omissions(folder)
+    assert whole not in read_omissions(folder)
     assert f"the table {table} is incomplete for 1 broker" in query(capsys, folder, table)[2]
 
 
@@ -96,8 +96,8 @@ def test_unreadable_files_do_not_replace_an_export(pattern, table, open_director
     for path in open_directory.rglob("*"):
         path.chmod(0o777)
     assert run_inspector(capsys, "export", log, "-o", folder, "--broker", "n")[0] == 0
-    assert lacking(folder) == {}
-    before, closed = content(folder), list(log.glob(pattern))
+    assert read_omissions(folder) == {}
+    before, closed = read_all_files(folder), list(log.glob(pattern))
     for path in closed:
         path.chmod(0)
     try:
@@ -108,12 +108,12 @@ def test_unreadable_files_do_not_replace_an_export(pattern, table, open_director
     words = ("export", database, "-o", folder, "--broker", "n")
     code, _, err = run_inspector(capsys, *words)
     if table is None:
-        assert (code, lacking(folder)) == (0, {})
+        assert (code, read_omissions(folder)) == (0, {})
         return
     assert (code, "Permission denied" in err, "--force" in err) == (1, True, True)
-    assert content(folder) == before
+    assert read_all_files(folder) == before
     assert run_inspector(capsys, *words, "--force")[0] == 1
-    assert "Permission denied" in lacking(folder)[table]
+    assert "Permission denied" in read_omissions(folder)[table]
 
 
 @pytest.mark.slow
@@ -122,25 +122,25 @@ def test_unreadable_files_do_not_replace_an_export(pattern, table, open_director
 def test_a_link_is_unreadable(path, log, tmp_path, capsys):
     folder, first = tmp_path / "out", tmp_path / "first"
     run_inspector(capsys, "export", log, "-o", folder)
-    before = content(folder)
-    link(log / path)
+    before = read_all_files(folder)
+    replace_with_link(log / path)
     assert run_inspector(capsys, "export", log, "-o", folder)[0] == 1
-    assert content(folder) == before
+    assert read_all_files(folder) == before
     assert run_inspector(capsys, "export", log, "-o", first)[0] == 1
-    assert "symbolic link" in lacking(first)["records"]
+    assert "symbolic link" in read_omissions(first)["records"]
 
 
 @pytest.mark.slow
 def test_an_empty_directory_replaces_data_only_on_purpose(log, tmp_path, capsys):
     folder = tmp_path / "out"
     run_inspector(capsys, "export", log, "-o", folder)
-    before = content(folder)
+    before = read_all_files(folder)
     shutil.rmtree(log)
     log.mkdir()
     for words in (["export"], ["fleet", "export"]):
         code, out, err = run_inspector(capsys, *words, log, "-o", folder)
         assert (code, "is empty" in out + err, "--force" in out + err) == (1, True, True)
-        assert content(folder) == before
+        assert read_all_files(folder) == before
     assert run_inspector(capsys, "fleet", "export", log, "-o", folder, "--force")[0] == 6
     assert pq.read_table(folder / "records").num_rows == 0
     code, _, err = run_inspector(capsys, "export", log, "-o", folder)
@@ -188,7 +188,7 @@ def test_diff_says_which_copies_are_empty(log, tmp_path, capsys):
 def test_an_older_format_is_no_gap_but_its_damage_is(name, tmp_path, capsys):
     logs, folder = older_storage.unpack_log_dir(name, tmp_path), tmp_path / "exports"
     assert run_inspector(capsys, "export", logs, "-o", folder)[0] == 0
-    assert lacking(folder) == {}
-    flip(max(logs.glob("[!_]*/*.log"), key=lambda path: len(path.read_bytes().rstrip(b"\0"))))
+    assert read_omissions(folder) == {}
+    flip_byte(max(logs.glob("[!_]*/*.log"), key=lambda path: len(path.read_bytes().rstrip(b"\0"))))
     run_inspector(capsys, "export", logs, "-o", folder)
-    assert "records" in lacking(folder)
+    assert "records" in read_omissions(folder)

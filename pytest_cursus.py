@@ -65,10 +65,12 @@ def pytest_configure(config: pytest.Config) -> None:
     if roots := _find_roots(config):
         _require_cases()
         from inspect_db.failure import Failure
-        from inspect_db.fixtures.case import folders
+        from inspect_db.fixtures.case import find_case_folders
 
         try:
-            cases = {folder.resolve(): folder for root in roots for folder in folders(root)}
+            cases = {
+                folder.resolve(): folder for root in roots for folder in find_case_folders(root)
+            }
         except Failure as error:
             raise pytest.UsageError(f"Cursus cases: {error}") from None
         _FOLDERS[config] = cases

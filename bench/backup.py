@@ -21,7 +21,7 @@ from typing import Final
 from bench.bad_day import _served
 from bench.harness import Benchmark, Figures, Goal, Scale, seconds
 from bench.index_data import Shape, make
-from cursus.backup.sources import source_of
+from cursus.backup.sources import open_source
 
 _PAYLOAD: Final = 4000
 #: ``cp`` fails if the broker renames a checkpoint meanwhile, but it copies everything else.
@@ -93,7 +93,7 @@ def _beside_a_cut(log_dir: Path, publish: Callable[[], float]) -> tuple[float, f
     """Return the longest publish while the broker takes and lists a cut, and without a cut."""
 
     def cut() -> None:
-        with source_of(str(log_dir)) as source:
+        with open_source(str(log_dir)) as source:
             assert source.running
 
     def longest(work: Callable[[], None]) -> float:

@@ -52,7 +52,7 @@ def write(log_dir: Path, size: int) -> None:
 
 def damages(log_dir: Path) -> dict[str, Damage]:
     """The six kinds of damage."""
-    index = offset_index.valid_prefix((log_dir / LOG).with_suffix(".index").read_bytes())
+    index = offset_index.decode_valid_prefix((log_dir / LOG).with_suffix(".index").read_bytes())
     middle = index.positions[len(index.positions) // 2]
     commits = max((log_dir / layout.INTERNAL_TOPIC).glob("*.log"), key=os.path.getsize)
     data = commits.read_bytes()
@@ -98,7 +98,7 @@ def reduce_damage(scale: Scale) -> Figures:
 def _drafting(name: str, log_dir: Path, into: Path) -> Callable[[], None]:
     def work() -> None:
         with judgement.open_and_check(str(log_dir), as_of=AS_OF) as (evidence, plan):
-            fixtures.draft(name, into, plan, evidence, reduce_for=30, redact=True)
+            fixtures.draft(name, into, plan, evidence, reduce_seconds=30, redact=True)
 
     return work
 

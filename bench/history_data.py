@@ -119,7 +119,7 @@ class History:
                     offsets[moved] += 1 + int(chance() * 500)
                     items[moved] = _ITEM % (moved, offsets[moved])
                     moment = _START + self._revision * _INTERVAL + int(chance() * timestamps.SECOND)
-                    time = timestamps.canonical(moment).encode()
+                    time = timestamps.format_rfc3339(moment).encode()
                     payload = _SNAPSHOT % (name.encode(), self._revision, b",".join(items), time)
                     self._log_of[group].add(self._keys[group], payload)
                 for log, (segment, index) in zip(self._logs, files, strict=True):

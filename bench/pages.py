@@ -21,7 +21,7 @@ from typing import Final
 from bench.harness import Benchmark, Figures, Goal, Scale
 from inspect_db import fixtures, load
 from inspect_db.datasette.server import instance
-from inspect_db.schema import script
+from inspect_db.schema import read_sql_script
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 FIXTURE: Final = "shop-killed"
@@ -216,7 +216,7 @@ def make(folder: Path, records: int) -> tuple[Path, Path]:
         if statement.strip():
             used = {name: value for name, value in names.items() if f":{name}" in statement}
             connection.execute(statement, used)
-    connection.executescript(script("load", "totals.sql"))
+    connection.executescript(read_sql_script("load", "totals.sql"))
     connection.executescript("pragma analysis_limit = 1000; analyze; pragma journal_mode = delete")
     connection.close()
     return index, log_dir

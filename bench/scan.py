@@ -152,7 +152,7 @@ def one_segment(scale: Scale) -> Figures:
 
 
 def _prefix(evidence: LogDirectory, name: str) -> IndexPrefix:
-    return offset_index.valid_prefix(evidence.read(f"{TOPIC}/{name}", MAX_INDEX_BYTES))
+    return offset_index.decode_valid_prefix(evidence.read(f"{TOPIC}/{name}", MAX_INDEX_BYTES))
 
 
 def _check(found: SegmentScan, count: int) -> None:

@@ -12,7 +12,7 @@ from bench.yardstick import Echo
 from cursus.broker.machine import this_machine
 from cursus.broker.runtime import Runtime
 from cursus.server import gc_tuning
-from cursus.server.network.socket_server import Serving, storage_settings
+from cursus.server.network.socket_server import SocketServer, build_storage_settings
 from cursus.settings.load import load
 from cursus.storage.disk.durable import Durable, Operation
 
@@ -32,15 +32,15 @@ async def serve(port: int, added: float, log_dir: str, owner: Connection) -> Non
     options |= {"consumer_session_timeout_ms": 600_000}  # the clients send no heartbeats
     config = load({key: str(value) for key, value in options.items()}).config
     machine = this_machine(Durable(observer)) if added else this_machine()
-    runtime = await Runtime.start(log_dir, storage_settings(config), machine)
+    runtime = await Runtime.start(log_dir, build_storage_settings(config), machine)
     assert runtime.storage is not None
     gc_tuning.freeze_startup_objects()
-    serving = await Serving.open(config, runtime.storage, loop)
+    serving = await SocketServer.open(config, runtime.storage, loop)
     serving.accept()
     await _until_closed(owner, fsyncs)
     await serving.close()
     await runtime.close()
-    serving.release()
+    serving.stop_threads()
 
 
 async def echo(port: int, owner: Connection) -> None:

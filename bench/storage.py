@@ -31,7 +31,7 @@ from cursus.formats.record import Record, encode_frame
 from cursus.replay.startup import plan
 from cursus.storage.disk.durable import Durable, Operation
 from cursus.wire.batch import Batch, BatchHead, encode_batch
-from cursus.wire.columnar.stored_frames import frames_of_batch
+from cursus.wire.columnar.stored_frames import convert_batch_to_frames
 from cursus.wire.record import WireRecord
 
 TOPIC: Final = "orders"
@@ -243,7 +243,7 @@ def batches(scale: Scale, *, from_clients: bool = False) -> Figures:
     async def together(storage: Storage) -> None:
         async def caller(partition: int) -> None:
             for _ in range(each):
-                batch = frames_of_batch(sent[partition]) if from_clients else records
+                batch = convert_batch_to_frames(sent[partition]) if from_clients else records
                 await storage.publish(TOPIC, partition, batch).durable()
 
         await asyncio.gather(*map(caller, range(8)))

@@ -16,9 +16,13 @@ from typing import Any, Final
 
 from bench import yardstick
 from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, ratio
-from cursus.formats.segment.frames import frames_in
+from cursus.formats.segment.frames import find_complete_frames
 from cursus.wire.batch import Batch, BatchHead, encode_batch
-from cursus.wire.columnar.stored_frames import batch_of_columns, columns_of_frames, frames_of_batch
+from cursus.wire.columnar.stored_frames import (
+    convert_batch_to_frames,
+    decode_frames_to_columns,
+    encode_columns_as_batch,
+)
 from cursus.wire.command import CommandPayload
 from cursus.wire.compression import Compression
 from cursus.wire.connection import ClientConnection, Request, ServerConnection
@@ -68,16 +72,18 @@ def batch(scale: Scale, even: bool) -> Figures:
     """Convert a publish request to stored records, and stored records to a fetch response."""
     payload = encode_batch(Batch(BatchHead(TOPIC), _records(even)))
     sent = b"".join(encode_frame(Kind.REQUEST, Command.PUBLISH, Status.NONE, 1, payload))
-    stored = frames_of_batch(payload).frames.data.tobytes()
+    stored = convert_batch_to_frames(payload).frames.data.tobytes()
     head = BatchHead(TOPIC)
     room = memoryview(bytearray(len(payload)))
 
     def arrives() -> None:
         _, data = decode_frame(sent, Compression.NONE)
-        frames_of_batch(data).frames.number(7)
+        convert_batch_to_frames(data).frames.assign_offsets(7)
 
     def leaves() -> None:
-        data = batch_of_columns(head, [columns_of_frames(frames_in(stored))])
+        data = encode_columns_as_batch(
+            head, [decode_frames_to_columns(find_complete_frames(stored))]
+        )
         encode_frame(Kind.RESPONSE, Command.CONSUME, Status.OK, 1, data)
 
     spent = in_turns(

@@ -110,7 +110,7 @@ class FileKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Name:
+class ParsedName:
     """A classified path, with the numbers in its name.
 
     ``base`` is the base offset of a segment, and ``number`` the log size of a compaction marker.
@@ -251,7 +251,7 @@ def is_topic_name(name: str) -> bool:
     return _TOPIC_NAME.fullmatch(name) is not None and name not in {".", ".."}
 
 
-def classify(parts: tuple[str, ...], *, directory: bool) -> Name:
+def classify(parts: tuple[str, ...], *, directory: bool) -> ParsedName:
     """Classify a path. ``parts`` are its components, relative to ``log_dir``."""
     name = _classify_current_release(parts, directory=directory)
     if name.kind is FileKind.UNKNOWN:
@@ -260,7 +260,7 @@ def classify(parts: tuple[str, ...], *, directory: bool) -> Name:
     return name
 
 
-def _classify_current_release(parts: tuple[str, ...], *, directory: bool) -> Name:
+def _classify_current_release(parts: tuple[str, ...], *, directory: bool) -> ParsedName:
     if len(parts) == 1:
         return _classify_in_log_dir(parts[0], directory=directory)
     topic = parts[0]
@@ -270,50 +270,50 @@ def _classify_current_release(parts: tuple[str, ...], *, directory: bool) -> Nam
         # cluster.
         name = classify(("topic", *parts[1:]), directory=directory)
         if name.kind is FileKind.UNKNOWN:
-            return Name(FileKind.RAFT_FILE)
+            return ParsedName(FileKind.RAFT_FILE)
         return replace(name, topic=RAFT)
     if is_topic_name(topic):
         if len(parts) == 2:
             return _classify_in_topic(topic, parts[1], directory=directory)
         if len(parts) == 3:
             return _classify_in_partition_directory(topic, parts[1], parts[2])
-    return Name(FileKind.UNKNOWN)
+    return ParsedName(FileKind.UNKNOWN)
 
 
-def _classify_in_log_dir(name: str, *, directory: bool) -> Name:
+def _classify_in_log_dir(name: str, *, directory: bool) -> ParsedName:
     if name == RAFT:
-        return Name(FileKind.RAFT_DIRECTORY, topic=RAFT)
+        return ParsedName(FileKind.RAFT_DIRECTORY, topic=RAFT)
     if name in _IN_LOG_DIR:
-        return Name(_IN_LOG_DIR[name])
+        return ParsedName(_IN_LOG_DIR[name])
     for pattern, kind in _IN_LOG_DIR_PATTERNS:
         if pattern.fullmatch(name) and not directory:
-            return Name(kind)
+            return ParsedName(kind)
     if directory and is_topic_name(name):
-        return Name(FileKind.TOPIC_DIRECTORY, topic=name)
-    return Name(FileKind.UNKNOWN)
+        return ParsedName(FileKind.TOPIC_DIRECTORY, topic=name)
+    return ParsedName(FileKind.UNKNOWN)
 
 
-def _classify_in_topic(topic: str, name: str, *, directory: bool) -> Name:
+def _classify_in_topic(topic: str, name: str, *, directory: bool) -> ParsedName:
     if directory and (match := _PARTITION_DIRECTORY.fullmatch(name)):
-        return Name(FileKind.AGGREGATE_DIRECTORY, topic, int(match[1]))
+        return ParsedName(FileKind.AGGREGATE_DIRECTORY, topic, int(match[1]))
     for pattern, kind in _IN_TOPIC:
         match = pattern.fullmatch(name)
         if match:
             numbers = [int(group) for group in match.groups()]
-            if kind is FileKind.NONCANONICAL_LOG and (numbered := numbered_segment(name)):
+            if kind is FileKind.NONCANONICAL_LOG and (numbered := parse_numbered_segment(name)):
                 partition, _segment_number = numbered
                 numbers = [partition]
-            return Name(kind, topic, *numbers)
-    return Name(FileKind.UNKNOWN, topic)
+            return ParsedName(kind, topic, *numbers)
+    return ParsedName(FileKind.UNKNOWN, topic)
 
 
-def _classify_in_partition_directory(topic: str, directory: str, name: str) -> Name:
+def _classify_in_partition_directory(topic: str, directory: str, name: str) -> ParsedName:
     match = _PARTITION_DIRECTORY.fullmatch(directory)
     if match:
         for suffix, kind in _IN_PARTITION_DIRECTORY:
             if name == f"{directory}_{suffix}":
-                return Name(kind, topic, int(match[1]))
-    return Name(FileKind.UNKNOWN, topic)
+                return ParsedName(kind, topic, int(match[1]))
+    return ParsedName(FileKind.UNKNOWN, topic)
 
 
 _LENIENT_MARKER: Final = re.compile(
@@ -345,7 +345,7 @@ def corrected_marker(name: str) -> str | None:
     return compaction_marker(segment_log(partition, base), size)
 
 
-def marked_log(name: str) -> str | None:
+def log_of_marker(name: str) -> str | None:
     """Return the log to which a compaction marker belongs, or ``None`` for any other name."""
     log_name, dot, _ = name.rpartition(".compacted-")
     return log_name if dot else None
@@ -356,7 +356,7 @@ def is_deleted_name(name: str) -> bool:
     return name.endswith(".deleted")
 
 
-def persisted_partition(name: str) -> str | None:
+def parse_log_partition(name: str) -> str | None:
     """Return the partition in the name of a segment log, or ``None`` for any other name.
 
     Like a broker, this function also accepts a sign, leading zeros and any base offset
@@ -370,7 +370,7 @@ _NUMBERED_LOG: Final = re.compile(rf"partition_{_N}_segment_(0|[1-9][0-9]{{0,17}
 _EARLIEST_LOG: Final = re.compile(rf"partition_{_N}_[0-9]{{5}}\.log")
 
 
-def numbered_segment(path: str) -> tuple[int, int] | None:
+def parse_numbered_segment(path: str) -> tuple[int, int] | None:
     """Return the partition and the number in the name of a log from before 20 January 2026.
 
     The number counts segments from 0. It is not an offset. For any other name, the result is
@@ -395,14 +395,15 @@ def is_earliest_log(path: str) -> bool:
 
 
 def numbered_log(partition: int, number: int) -> str:
-    """Return the name that :func:`numbered_segment` parses."""
+    """Return the name that :func:`parse_numbered_segment` parses."""
     return f"partition_{partition}_segment_{number}.log"
 
 
-def marker_size(name: str, log_name: str) -> int | None:
+def parse_marker_size(name: str, log_name: str) -> int | None:
     """Return the log size in the name of a compaction marker for ``log_name``.
 
-    The log can also be a ``.log.deleted`` file. Returns ``None`` if ``name`` is not such a marker.
+    The log can also be a ``.log.deleted`` file. Returns ``None`` if ``name`` is not such
+    a marker.
     """
     prefix = f"{log_name}.compacted-"
     digits = name.removeprefix(prefix) if name.startswith(prefix) else ""
@@ -422,7 +423,7 @@ _IGNORED_DIRECTORY: Final = re.compile(
 )
 
 
-def is_litter(name: str, *, directory: bool) -> bool:
+def is_ignored_name(name: str, *, directory: bool) -> bool:
     """Check whether a name is an unrelated file that the system creates, like ``lost+found``.
 
     Some of these names are also valid topic names.
@@ -432,14 +433,14 @@ def is_litter(name: str, *, directory: bool) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in IGNORED_FILES)
 
 
-def is_litter_path(path: str, *, directory: bool) -> bool:
-    """Like :func:`is_litter`, for a path relative to ``log_dir``.
+def is_ignored_path(path: str, *, directory: bool) -> bool:
+    """Like :func:`is_ignored_name`, for a path relative to ``log_dir``.
 
     A directory counts only at the top level, because such directories belong to the root of a
     volume.
     """
     parent, _, name = path.rpartition("/")
-    return not (directory and parent) and is_litter(name, directory=directory)
+    return not (directory and parent) and is_ignored_name(name, directory=directory)
 
 
 #: Paths below ``log_dir`` that only later releases create. A directory ends with a slash.
@@ -476,17 +477,17 @@ _LATER_IN_TOPIC: Final = (
 LATER_KINDS: Final = frozenset(kind for _, kind in (*_LATER_IN_LOG_DIR, *_LATER_IN_TOPIC))
 
 
-def _classify_later_release(path: str) -> Name | None:
+def _classify_later_release(path: str) -> ParsedName | None:
     """Classify a path that only later releases of upstream Cursus create, or return ``None``."""
     for pattern, kind in _LATER_IN_LOG_DIR:
         if pattern.fullmatch(path):
-            return Name(kind)
+            return ParsedName(kind)
     topic, _, inside = path.partition("/")
     if not is_topic_name(topic):
         return None
     for pattern, kind in _LATER_IN_TOPIC:
         if match := pattern.fullmatch(inside):
-            return Name(kind, topic, int(match[1]))
+            return ParsedName(kind, topic, int(match[1]))
     return None
 
 
@@ -500,7 +501,7 @@ def is_later_name(path: str, *, directory: bool) -> bool:
     return classify(tuple(path.split("/")), directory=False).kind in LATER_KINDS
 
 
-def absolute(path: str) -> str:
+def to_absolute_path(path: str) -> str:
     """Convert ``path`` to an absolute path without ``.``, ``..`` and repeated slashes.
 
     Symbolic links are not resolved. Raises ``OSError`` if the working directory no longer exists.
@@ -509,7 +510,7 @@ def absolute(path: str) -> str:
     return normalized[1:] if normalized.startswith("//") else normalized
 
 
-def name_order(name: str) -> bytes:
+def name_sort_key(name: str) -> bytes:
     """Return the sort key of a name. Brokers sort names by their bytes."""
     return name.encode("utf-8", "surrogatepass")
 
@@ -537,22 +538,22 @@ def compaction_marker(log_name: str, size: int) -> str:
     return f"{log_name}.compacted-{size}"
 
 
-def deleted(name: str) -> str:
+def deleted_file_name(name: str) -> str:
     """Return the name that retention gives to a log or index before it deletes the file."""
     return f"{name}.deleted"
 
 
-def compacting(name: str) -> str:
+def compacting_file_name(name: str) -> str:
     """Return the name of the temporary file to which a compaction writes."""
     return f"{name}.compacting"
 
 
-def hwm(partition: int) -> str:
+def hwm_file_name(partition: int) -> str:
     """Return the name of a high-watermark checkpoint inside its topic directory."""
     return f"partition_{partition}.hwm"
 
 
-def producers(partition: int) -> str:
+def producers_file_name(partition: int) -> str:
     """Return the name of a producer checkpoint inside its topic directory."""
     return f"partition_{partition}.producers"
 
@@ -562,7 +563,7 @@ def partition_lock(partition: int) -> str:
     return f"partition_{partition}.lock"
 
 
-def temporary(name: str) -> str:
+def temporary_file_name(name: str) -> str:
     """Return the name of the temporary file that is renamed to ``name``."""
     return f"{name}.tmp"
 

@@ -16,7 +16,7 @@ from typing import Final, Self
 
 from cursus.host.processes import describe_exit
 from cursus.server.child_launcher import PrivateChild, describe_start_error, encode_start_request
-from cursus.settings.load import load_exactly
+from cursus.settings.load import load_without_corrections
 from cursus.settings.table import Config, ConfigError
 
 __all__ = ["Broker", "BrokerFailure"]
@@ -157,7 +157,7 @@ def _check_settings(settings: Mapping[str, object]) -> Config:
         if key in settings:
             raise BrokerFailure(f"{key} cannot be set: a test's broker has its own")
     try:
-        return load_exactly(settings)
+        return load_without_corrections(settings)
     except ConfigError as error:
         raise BrokerFailure(str(error)) from None
 

@@ -43,7 +43,7 @@ from inspect_db.schema import (
 )
 from inspect_db.sql import parameters
 from inspect_db.sql.lexer import tokens_of
-from inspect_db.sql.python_values import for_statement, to_builtin
+from inspect_db.sql.python_values import convert_for_statement, to_builtin
 
 _NO_ZONE: Final = (
     "a time without a zone was compared as text with a space after the date, but stored times have "
@@ -70,7 +70,7 @@ class AnyValue(TypeDecorator[Any]):
 
     def process_bind_param(self, value: Any, dialect: sa.Dialect) -> Any:
         """Give a time or a value of NumPy its stored form, also on the caller's own engine."""
-        return for_statement("of a condition", value)
+        return convert_for_statement("of a condition", value)
 
     def process_literal_param(self, value: Any, dialect: sa.Dialect) -> str:
         """Write a value as an SQL literal."""
@@ -187,13 +187,15 @@ def _prepare_statement(
         named_sql = _name_placeholders(sql)
         values = {str(number): item for number, item in enumerate(bound, 1)}
     if times := {key: item for key, item in values.items() if _is_time(item)}:
-        kinds_by_parameter = parameters.compared_with(named_sql, values)
+        kinds_by_parameter = parameters.find_compared_kinds(named_sql, values)
         values |= {
             key: _time_for_comparison(item, kinds_by_parameter.get(key, set()))
             for key, item in times.items()
         }
-    values = {key: for_statement(key, value) for key, value in values.items()}
-    statement, values = parameters.prepared(cursor.connection, named_sql, values, typed=False)
+    values = {key: convert_for_statement(key, value) for key, value in values.items()}
+    statement, values = parameters.resolve_and_adapt(
+        cursor.connection, named_sql, values, entered_as_text=False
+    )
     for note in statement.notes:
         warnings.warn(note, stacklevel=2)
     if statement.sql != named_sql or isinstance(bound, Mapping):

@@ -11,11 +11,11 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from cursus.console.display import safe_bytes, safe_text
-from cursus.console.terminal import counted
-from inspect_db.check.judgement import Judgement, stored_judgement
-from inspect_db.sql.catalogue import query_or_table
+from cursus.console.terminal import format_quantity
+from inspect_db.check.judgement import Judgement, read_judgement
+from inspect_db.sql.catalogue import get_query_or_table
 from inspect_db.sql.lexer import column_keys
-from inspect_db.sql.python_values import for_query, for_statement
+from inspect_db.sql.python_values import convert_for_query, convert_for_statement
 from inspect_db.sql.session import QueryResult, open_for_queries, run_query
 from inspect_db.values import SqlValue
 
@@ -47,14 +47,15 @@ class Answer:
         short.maxtuple = 12
         short.maxstring = 40
         return (
-            f"<Answer with {counted(len(self.rows), 'row')}: columns={short.repr(self.columns)}, "
+            f"<Answer with {format_quantity(len(self.rows), 'row')}: "
+            f"columns={short.repr(self.columns)}, "
             f"rows={short.repr(self.rows)}, notes={self.notes!r}>"
         )
 
     def _repr_html_(self) -> str:
         """The table that Jupyter shows."""
         shown = self.rows[:_ROWS_IN_NOTEBOOK]
-        count = counted(len(self.rows), "row")
+        count = format_quantity(len(self.rows), "row")
         if len(shown) < len(self.rows):
             count = f"The first {len(shown)} of {count}"
         notes = "".join(
@@ -100,22 +101,22 @@ class Database:
 
     def query(self, name: str, /, **parameters: object) -> Answer:
         """Run a named query with parameters, or read a table with values of its columns."""
-        converted = {key: for_query(key, value) for key, value in parameters.items()}
+        converted = {key: convert_for_query(key, value) for key, value in parameters.items()}
         values = {key: value for key, value in converted.items() if value is not None}
-        return _fetch_result(run_query(self._connection, query_or_table(name), values))
+        return _fetch_result(run_query(self._connection, get_query_or_table(name), values))
 
     def sql(self, statement: str, /, **values: Any) -> Answer:
         """Run one SQL statement. ``values`` contains the values of its ``:parameters``.
 
         Integers above 2**63-1, times, and values of NumPy and pandas get their stored form.
         """
-        stored = {key: for_statement(key, value) for key, value in values.items()}
-        return _fetch_result(run_query(self._connection, statement, stored, typed=False))
+        stored = {key: convert_for_statement(key, value) for key, value in values.items()}
+        return _fetch_result(run_query(self._connection, statement, stored, entered_as_text=False))
 
     @property
     def judgement(self) -> Judgement:
         """The verdict with its steps, findings and actions."""
-        return stored_judgement(self._connection)
+        return read_judgement(self._connection)
 
     def close(self) -> None:
         """Close the database."""

@@ -37,7 +37,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="cursus-") as folder:
         where = Path(folder)
-        moment = timestamps.canonical(build([given.case], where)[given.case])
+        moment = timestamps.format_rfc3339(build([given.case], where)[given.case])
         database = f"{given.case}.db"
         program = [sys.executable, "-m", "inspect_db"]
         command = [*program, "build", given.case, "-o", database, "--as-of", moment]

@@ -142,7 +142,7 @@ class Archive:
         if not os.path.lexists(self.path):
             self._disk.make_directory(self.path)
         attributes.set_mode(self.path, _PRIVATE)
-        attributes.give(self.path)
+        attributes.set_owner(self.path)
         trees.sync_folders(self._disk, os.path.dirname(self.path))
         if self._resumed and self._guard.is_armed:
             self._guard.sync()
@@ -168,7 +168,7 @@ class Archive:
         the archive, and nobody can write it.
         """
         if not self.is_complete:
-            attributes.give(self.path)
+            attributes.set_owner(self.path)
             trees.make_folders(self._disk, self.path, trees.folders_of(self.entries), attributes)
         for name in trees.files_of(self.missing):
             if not (rename and self._try_rename(name)):
@@ -266,7 +266,7 @@ def move_by_copy(
     trees.require_space(os.path.dirname(target), needed, "the archive", freed)
     if dry_run:
         return []
-    attributes = Attributes(disk, Account.of(origin_status))
+    attributes = Attributes(disk, Account.from_stat(origin_status))
     archive.begin(attributes, rename=False)
     archive.fill(attributes, lambda _: None, rename=False, read_only=False)
     archive.remove_originals()

@@ -23,7 +23,7 @@ from cursus import layout
 from cursus.backup.channel import OpenFile
 from cursus.evidence.fs.hashing import digest_of_hole, zeros
 from cursus.findings import Finding
-from cursus.formats.segment.offset_index import without_entries_from
+from cursus.formats.segment.offset_index import clear_entries_from
 from cursus.host.attributes import Attributes, restrict_mode
 from cursus.host.threads import FileThreads
 from cursus.layout import FileKind
@@ -101,7 +101,7 @@ def read_chunks(
         data = file.pread(length, start)
         if len(data) < length:
             raise OSError(errno.EIO, "the file has become shorter")
-        yield start, data if log_size is None else without_entries_from(data, log_size)
+        yield start, data if log_size is None else clear_entries_from(data, log_size)
         start += length
 
 
@@ -126,7 +126,7 @@ def set_copy_attributes(
 ) -> None:
     """Give the copy of a file or directory its time, owner and mode. Raises ``OSError``."""
     attributes.set_time(descriptor, mtime_ns)
-    attributes.give(descriptor)
+    attributes.set_owner(descriptor)
     attributes.set_mode(descriptor, restrict_mode(mode, original, os.fstat(descriptor).st_gid))
 
 

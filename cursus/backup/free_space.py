@@ -24,14 +24,14 @@ class Reserve:
 
     def __init__(self, log_dir: str, parent: str, reported_bytes: int | None) -> None:
         self._log_dir, self._parent = log_dir, parent
-        space = DiskSpace.at(log_dir)
+        space = DiskSpace.measure(log_dir)
         self._assumed = reported_bytes is None
         self._minimum = space.reserve() if reported_bytes is None else reported_bytes
         # The free space that must remain: the reserve, and a margin of at most 5 % of the disk.
         self._limit = self._minimum + min(_MARGIN, space.total // 20)
         # If the assumed minimum is not free even now, the broker has another setting or cannot
         # write anyway. The assumption must then not prevent the backup.
-        self._already_below = self._assumed and not space.holds(self._minimum)
+        self._already_below = self._assumed and not space.has_space_for(self._minimum)
         self.warning: str | None = None
         if self._already_below and shares_free_space(parent, log_dir):
             self.warning = (
@@ -44,8 +44,10 @@ class Reserve:
         """Raise :class:`BackupError` unless the copy may grow by ``needed`` bytes."""
         if self._already_below:
             return
-        space = DiskSpace.at(self._log_dir)
-        if not space.holds(needed + self._limit) and shares_free_space(self._parent, self._log_dir):
+        space = DiskSpace.measure(self._log_dir)
+        if not space.has_space_for(needed + self._limit) and shares_free_space(
+            self._parent, self._log_dir
+        ):
             needs = f"the backup needs {format_mib(needed)}, " if needed else ""
             assumption = " with the default settings" if self._assumed else ""
             raise BackupError(

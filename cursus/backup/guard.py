@@ -91,7 +91,7 @@ class Guard:
 
     def rewrite(self, record: ReplaceRecord, attributes: Attributes[str]) -> None:
         """Atomically replace the arguments that an armed guard stores."""
-        temporary = layout.temporary(layout.GUARD_RECORD)
+        temporary = layout.temporary_file_name(layout.GUARD_RECORD)
         trees.discard(self._disk, os.path.join(self.path, temporary))
         self._write(temporary, replace_record.encode(record), attributes)
         self._disk.rename(
@@ -102,7 +102,7 @@ class Guard:
     def _write(self, name: str, data: bytes, attributes: Attributes[str]) -> None:
         path = os.path.join(self.path, name)
         with self._disk.create(path) as file:
-            attributes.give(path)
+            attributes.set_owner(path)
             file.append(data)
             file.fsync()
 

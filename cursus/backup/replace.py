@@ -43,7 +43,7 @@ from cursus.backup.trees import Listing, ReplaceError
 from cursus.console import progress
 from cursus.console.shell import quote
 from cursus.evidence import ownership, parallel_scan, recovery_report
-from cursus.evidence.checksums import changed_backup, first_mismatch
+from cursus.evidence.checksums import find_backup_change, find_first_mismatch
 from cursus.evidence.detect import recognise
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
@@ -97,7 +97,7 @@ def replacement(
         advice = (
             "Free up space on that disk"
             if error.errno in room.DISK_FULL_ERRNOS
-            else access.advice_for(error)
+            else access.permission_advice(error)
         )
         text = f"{error.filename or log_dir}: {reason(error)}"
         raise ReplaceError(f"{text}. {advice}" if advice else text) from error
@@ -153,7 +153,10 @@ class Replacement:
         #: The account that owns the broker's files, unless it is root.
         self.owner = self._find_owner()
         #: These set owner, mode and time of the new and the old files, and collect warnings.
-        self.placed, self.archived = Attributes(disk, self.owner), Attributes(disk, self.owner)
+        self.new_attributes, self.archive_attributes = (
+            Attributes(disk, self.owner),
+            Attributes(disk, self.owner),
+        )
         archive_parent = (
             paths.archive if os.path.isdir(paths.archive) else os.path.dirname(paths.archive)
         )
@@ -192,7 +195,9 @@ class Replacement:
             raise ReplaceError(f"{paths.log_dir} is an unfinished archive of {stored.log_dir}")
         if self.archive_only or (stored is not None and not _can_resume(stored, paths, stage)):
             command = (
-                stored.command(paths.log_dir, self.config_file) if stored else "the same command"
+                stored.format_command(paths.log_dir, self.config_file)
+                if stored
+                else "the same command"
             )
             raise ReplaceError(
                 f"an earlier replacement of {paths.log_dir} is unfinished. "
@@ -212,12 +217,12 @@ class Replacement:
         if not_a_log_dir := recognise(source).mistake:
             raise ReplaceError(not_a_log_dir)
         self._lock_directory(source, shared=True)
-        with LogDirectory.at(source, held=True) as directory:
-            if unfinished := guard.interrupted_replace(directory):
-                raise ReplaceError(f"{source}: {guard.refusal(unfinished)}")
-            if mismatch := first_mismatch(directory):
+        with LogDirectory.at(source, holds_lock=True) as directory:
+            if unfinished := guard.find_interrupted_replace(directory):
+                raise ReplaceError(f"{source}: {guard.format_refusal(unfinished)}")
+            if mismatch := find_first_mismatch(directory):
                 advice = f"If a broker has run on it, delete {layout.CHECKSUM_LIST} there"
-                if changed_backup([mismatch]):
+                if find_backup_change([mismatch]):
                     advice = "No broker has run on it, so its data may be wrong. Use another backup"
                 raise ReplaceError(
                     f"{source} differs from its checksum list: "
@@ -239,8 +244,8 @@ class Replacement:
     def _list_source(self, directory: LogDirectory, plan: Plan) -> None:
         """List the files to copy and to leave out. Refuse a source that cannot be copied."""
         source = directory.log_dir
-        owners = ownership.ownership(directory, plan)
-        for path, problem in ownership.unreadable(directory, owners):
+        owners = ownership.classify_ownership(directory, plan)
+        for path, problem in ownership.find_unreadable(directory, owners):
             raise ReplaceError(f"{source}/{path} {problem}")
         for entry in directory.entries:
             path = entry.path
@@ -259,10 +264,10 @@ class Replacement:
     def _read_log_dir(self, delete_later_release: bool) -> None:
         """Check that the log directory can be replaced safely, and list the files to archive."""
         log_dir = self.paths.log_dir
-        with LogDirectory.at(log_dir, held=True) as directory:
+        with LogDirectory.at(log_dir, holds_lock=True) as directory:
             self.old = parallel_scan.plan(directory)
-            owners = ownership.ownership(directory, self.old)
-            dangers = [*ownership.dangers(directory, owners)]
+            owners = ownership.classify_ownership(directory, self.old)
+            dangers = [*ownership.list_reasons_not_to_empty(directory, owners)]
             source = self.paths.source
             has_data = not self.old.holds_nothing
             outdated = (
@@ -271,10 +276,10 @@ class Replacement:
         if (
             later_release_signs := ownership.later_formats(self.old, owners)
         ) and not delete_later_release:
-            dangers.append(ownership.later_danger(later_release_signs))
+            dangers.append(ownership.explain_later_release(later_release_signs))
         if dangers:
             raise ReplaceError(f"{log_dir} cannot be replaced safely: {'; '.join(dangers)}")
-        self.ignored_files = owners.litter
+        self.ignored_files = owners.ignored
         try:
             self._examine_archive(owners.ours)
         except ArchiveTakenError as error:
@@ -349,7 +354,7 @@ class Replacement:
         log_dir = self.paths.log_dir
         current = access.Account.current()
         is_root = current.uid == 0
-        if not is_root and (broker := access.broker_account(log_dir)).uid != current.uid:
+        if not is_root and (broker := access.guess_broker_account(log_dir)).uid != current.uid:
             raise ReplaceError(
                 f"{log_dir} belongs to account {broker.name}, which could not write the new files. "
                 "Run the command as that account or as root"
@@ -370,7 +375,7 @@ class Replacement:
         # An empty volume does not reveal the broker's account, but the source may.
         if is_root and self.old is not None and self.old.holds_nothing:
             statuses += self.source_entries.values()
-        return access.owner_of(self.paths.log_dir, statuses)
+        return access.find_log_owner(self.paths.log_dir, statuses)
 
     def _check_free_space(self, archive_parent: str) -> None:
         """Refuse unless the archive and the new files fit, counting the space that is freed."""
@@ -444,13 +449,16 @@ class Replacement:
         if self.stage != "beginning":
             self._guard.sync()
             if self._guard.read_record() != self.paths:
-                self._guard.rewrite(self.paths, self.placed)
+                self._guard.rewrite(self.paths, self.new_attributes)
         if archive is not None:
-            archive.begin(self.archived, rename=self._archives_by_rename)
+            archive.begin(self.archive_attributes, rename=self._archives_by_rename)
             if self._archives_by_rename:
                 self._arm_guard(archive)
             archive.fill(
-                self.archived, report_bytes, rename=self._archives_by_rename, read_only=True
+                self.archive_attributes,
+                report_bytes,
+                rename=self._archives_by_rename,
+                read_only=True,
             )
             if self.archive_only:
                 return
@@ -473,13 +481,13 @@ class Replacement:
                 self._locks.enter_context(lock_log_directory(log_dir))
             except StorageLockedError:
                 raise _in_use_error(log_dir) from None
-        if (owner := self.placed.owner) is not None and os.lstat(path).st_uid != owner.uid:
-            self.placed.give(path)
+        if (owner := self.new_attributes.owner) is not None and os.lstat(path).st_uid != owner.uid:
+            self.new_attributes.set_owner(path)
             self._disk.sync_file(path)
 
     def _arm_guard(self, archive: Archive) -> None:
         if self.stage == "beginning":
-            self._guard.arm(self.paths, self.placed, archive.entries)
+            self._guard.arm(self.paths, self.new_attributes, archive.entries)
             self.stage = "archiving"
 
     def _copy_source(self, report_bytes: trees.ReportBytes) -> None:
@@ -487,10 +495,10 @@ class Replacement:
         disk = self._disk
         copying = self._guard.copying_path
         folders = trees.folders_of(self.source_entries)
-        trees.make_folders(disk, self._guard.path, [layout.GUARD_COPYING], self.placed)
+        trees.make_folders(disk, self._guard.path, [layout.GUARD_COPYING], self.new_attributes)
         for name in os.listdir(copying):
             trees.discard(disk, os.path.join(copying, name))
-        trees.make_folders(disk, copying, folders, self.placed)
+        trees.make_folders(disk, copying, folders, self.new_attributes)
 
         stop = Event()
 
@@ -503,7 +511,12 @@ class Replacement:
             original = f"{self.paths.source}/{path}"
             target = os.path.join(copying, path)
             trees.copy_file(
-                disk, original, self.source_entries[path], target, self.placed, report_or_stop
+                disk,
+                original,
+                self.source_entries[path],
+                target,
+                self.new_attributes,
+                report_or_stop,
             )
 
         size = trees.disk_usage(self.source_entries.values())
@@ -519,7 +532,7 @@ class Replacement:
         """
         log_dir = self.paths.log_dir
         new = trees.list_tree(self._guard.new_path)
-        trees.make_folders(self._disk, log_dir, trees.folders_of(new), self.placed)
+        trees.make_folders(self._disk, log_dir, trees.folders_of(new), self.new_attributes)
         for path in trees.files_of(new):
             copy, target = os.path.join(self._guard.new_path, path), os.path.join(log_dir, path)
             if os.path.lexists(target) and not trees.has_same_bytes(copy, new[path], target):
@@ -561,7 +574,7 @@ def _resolve_paths(log_dir: str, source: str | None, archive: str) -> ReplaceRec
     resolved = {
         flag: os.path.realpath(path) for flag, path in arguments.items() if path is not None
     }
-    if problem := ownership.forbidden_place(resolved["--log-dir"]):
+    if problem := ownership.explain_protected_path(resolved["--log-dir"]):
         raise ReplaceError(problem)
     if not os.path.isdir(resolved["--log-dir"]):
         raise ReplaceError(f"{log_dir} is not a directory. Create it for the broker's account")

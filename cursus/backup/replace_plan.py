@@ -24,17 +24,22 @@ from cursus import layout
 from cursus.backup import retention_forecast, trees
 from cursus.backup.replace import Replacement
 from cursus.console.shell import quote
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.evidence import recovery_report
 from cursus.evidence.fs.files import open_file
-from cursus.formats.metadata.access_risks import Risk, find_risks, policies_by_topic, risk_warnings
+from cursus.formats.metadata.access_risks import (
+    Risk,
+    find_risks,
+    format_risk_warnings,
+    policies_by_topic,
+)
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.host import access, mounts
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.finding_limits import listed
-from cursus.replay.losses import signs_of_loss
+from cursus.replay.finding_limits import format_names
+from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.plan import Plan
-from cursus.replay.record_counts import find_foreign_folders, readable_records
+from cursus.replay.record_counts import count_readable_records, find_foreign_folders
 from cursus.settings.table import DEFAULTS
 from cursus.user_files import DOCUMENT_BYTES
 
@@ -98,13 +103,13 @@ def describe_access_risks(replacement: Replacement) -> Iterator[str]:
         reported_topics = {item.topic for item in reported_risks}
         open_topics = _find_unverified_open_topics(replacement.old, replacement.new)
         if names := [name for name in open_topics if name not in reported_topics]:
-            headline = f"OPEN TO EVERYONE: {listed(names)}, as {source} says."
+            headline = f"OPEN TO EVERYONE: {format_names(names)}, as {source} says."
             yield f"{headline} Nothing shows the earlier settings."
     risk_by_topic = {
         (item.topic, item.kind): item
         for item in (*reported_risks, *_find_access_risks(replacement.old, replacement.new))
     }
-    yield from (f"{text}." for text in risk_warnings(risk_by_topic.values()))
+    yield from (f"{text}." for text in format_risk_warnings(risk_by_topic.values()))
     yield from (f"CHECK WHO HAS ACCESS: {text}." for text in settings_from_backup_warnings)
 
 
@@ -147,7 +152,7 @@ def describe_steps(replacement: Replacement, *, executing: bool = False) -> Iter
         )
         yield f"{paths.archive} already has identical copies of all old files.{rest}"
     elif archive is not None and not executing:
-        files = counted(len(trees.files_of(archive.entries)), "file")
+        files = format_quantity(len(trees.files_of(archive.entries)), "file")
         verb = "copy" if replacement.archive_only else "move"
         yield f"The command will {verb} {files} from {paths.log_dir} to {paths.archive}."
     if replacement.archive_only:
@@ -157,10 +162,10 @@ def describe_steps(replacement: Replacement, *, executing: bool = False) -> Iter
     elif not executing:
         yield f"The command will copy {paths.source} into {paths.log_dir}."
     if replacement.ignored_files:
-        names = listed(replacement.ignored_files)
+        names = format_names(replacement.ignored_files)
         yield f"The command will leave these unrelated files in place: {names}."
     if replacement.left_out:
-        names = listed(replacement.left_out)
+        names = format_names(replacement.left_out)
         yield f"The command will skip these files, which no broker reads: {names}."
 
 
@@ -172,7 +177,7 @@ def describe_consequences(
         recovery = _read_recovery(replacement.paths.source)
         yield from _describe_differences(replacement.old, replacement.new, recovery)
     if (new := replacement.new) is not None:
-        if new.verdict == "starts_with_damage" or signs_of_loss(new.findings):
+        if new.verdict == "starts_with_damage" or find_signs_of_loss(new.findings):
             verdict = f"inspect-db verdict {quote(new.log_dir)}"
             yield f"Data is missing in {new.log_dir}. See `{verdict}`."
         yield from _describe_retention(new, replacement, now_ns, executing=executing)
@@ -193,7 +198,7 @@ def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str
         yield f"Nothing is left to do: {paths.log_dir} already {state}."
     elif replacement.archive_only:
         yield f"Done. The archive is complete, and {paths.log_dir} is unchanged."
-    elif corrections or replacement.placed.inaccessible:
+    elif corrections or replacement.new_attributes.inaccessible:
         yield "Done. The old files are in the archive."
     else:
         yield "Done. Start the broker."
@@ -208,7 +213,7 @@ def describe_directory_fix(replacement: Replacement) -> Iterator[str]:
 
     The directory keeps its owner, which is root on a new volume.
     """
-    account = replacement.placed.owner
+    account = replacement.new_attributes.owner
     if replacement.archive_only or account is None:
         return
     if warning := access.directory_warning(replacement.paths.log_dir, account):
@@ -223,7 +228,11 @@ def _describe_owner_fix(replacement: Replacement) -> Iterator[str]:
     On a volume that a group shares, the owner of the old files need not be the broker.
     """
     log_dir = replacement.paths.log_dir
-    if replacement.archive_only or replacement.owner is None or replacement.placed.inaccessible:
+    if (
+        replacement.archive_only
+        or replacement.owner is None
+        or replacement.new_attributes.inaccessible
+    ):
         return
     try:
         lock = os.lstat(os.path.join(log_dir, layout.LOG_DIR_LOCK))
@@ -231,12 +240,14 @@ def _describe_owner_fix(replacement: Replacement) -> Iterator[str]:
     except OSError:
         return
     # If other accounts can write the lock file, the owner that root has set may not be the broker.
-    owner_is_guessed = replacement.placed.owner is not None and lock.st_mode & _WRITABLE_BY_OTHERS
+    owner_is_guessed = (
+        replacement.new_attributes.owner is not None and lock.st_mode & _WRITABLE_BY_OTHERS
+    )
     owner_differs = manifest.st_uid != replacement.owner.uid
     only_owner_can_write = not manifest.st_mode & _WRITABLE_BY_OTHERS
     if only_owner_can_write and (owner_is_guessed or owner_differs):
         yield (
-            f"Only the account {access.Account.of(manifest).name} can use the new files. "
+            f"Only the account {access.Account.from_stat(manifest).name} can use the new files. "
             "If the broker has that account, start it. Otherwise, first run as root:"
         )
         yield f"  chown -R -h BROKER_ACCOUNT {quote(log_dir)}"
@@ -251,7 +262,7 @@ def _count_records(plan: Plan | None) -> Counter[str]:
         keys.setdefault(topic, []).append((topic, partition))
     keys.pop(layout.INTERNAL_TOPIC, None)
     return Counter(
-        {topic: readable_records(plan, topic_keys) for topic, topic_keys in keys.items()}
+        {topic: count_readable_records(plan, topic_keys) for topic, topic_keys in keys.items()}
     )
 
 
@@ -307,7 +318,7 @@ def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> I
     yield from _describe_policy_changes(old, new)
     groups = new.consumers.groups if new else {}
     if gone := sorted(old.consumers.groups.keys() - groups.keys()):
-        yield f"Groups that will no longer exist: {listed(gone)}."
+        yield f"Groups that will no longer exist: {format_names(gone)}."
     changed = sorted(
         name
         for name, group in old.consumers.groups.items()
@@ -315,9 +326,11 @@ def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> I
     )
     lost_nothing = recovery.has_everything_of(old.log_dir)
     if changed and recovery.needs_offsets:
-        yield f"You will restore the consumer offsets of these groups later: {listed(changed)}."
+        yield (
+            f"You will restore the consumer offsets of these groups later: {format_names(changed)}."
+        )
     elif changed and not lost_nothing:
-        yield f"Groups whose consumer offsets will change or be removed: {listed(changed)}."
+        yield f"Groups whose consumer offsets will change or be removed: {format_names(changed)}."
     if new is not None and before and not lost_nothing:
         yield f"Any data that is not in {new.log_dir} will remain only in the archive."
 
@@ -337,9 +350,9 @@ def _describe_policy_changes(old: Plan, new: Plan | None) -> Iterator[str]:
     # These topics already have a warning of their own.
     widened = {risk.topic for risk in _find_access_risks(old, new) if risk.kind == "wider_access"}
     if names := sorted(access_changes - widened):
-        yield f"Topics whose ACCESS CHANGES: {listed(names)}."
+        yield f"Topics whose ACCESS CHANGES: {format_names(names)}."
     if other_changes:
-        yield f"Topics whose policy will change: {listed(other_changes)}."
+        yield f"Topics whose policy will change: {format_names(other_changes)}."
 
 
 def _describe_retention(
@@ -350,14 +363,18 @@ def _describe_retention(
     expiring = retention_forecast.count_expiring(new, replacement.source_entries, config, now_ns)
     # Round up to whole seconds.
     seconds = -(-retention_forecast.first_pass_ms(config) // 1000)
-    span = counted(seconds, "second") if seconds % 60 else counted(seconds // 60, "minute")
+    span = (
+        format_quantity(seconds, "second")
+        if seconds % 60
+        else format_quantity(seconds // 60, "minute")
+    )
     assumed = "this configuration" if replacement.config else "default settings (see --config)"
     if not expiring:
         # A real run mentions this only if it rests on assumed settings.
         if not (executing and replacement.config):
             yield f"Retention deletes nothing within {span} of the start, with {assumed}."
         return
-    records = counted(expiring.total(), "record")
+    records = format_quantity(expiring.total(), "record")
     yield f"RETENTION DELETES {records} within {span} of the start, with {assumed}:"
     yield from _format_table(
         [(f"{name}: {count:,}", count) for name, count in expiring.most_common()]
@@ -369,4 +386,7 @@ def _format_table(rows: Sequence[tuple[str, int]]) -> Iterator[str]:
     """Yield the first few of the (line, lost records), and summarise the others."""
     yield from (f"  {line}" for line, _ in rows[:_MAX_TOPIC_LINES])
     if rest := [lost_records for _, lost_records in rows[_MAX_TOPIC_LINES:]]:
-        yield f"  and {counted(sum(rest), 'record')} of {counted(len(rest), 'other topic')}"
+        yield (
+            f"  and {format_quantity(sum(rest), 'record')} of "
+            f"{format_quantity(len(rest), 'other topic')}"
+        )

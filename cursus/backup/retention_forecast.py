@@ -13,7 +13,7 @@ from cursus.backup.trees import Listing
 from cursus.replay import retention_rules
 from cursus.replay.openings import Write
 from cursus.replay.plan import Plan
-from cursus.replay.record_counts import count_in_oldest_segments, readable_records
+from cursus.replay.record_counts import count_in_oldest_segments, count_readable_records
 from cursus.replay.retention_rules import Segment
 from cursus.settings.table import SETTINGS, Config
 from cursus.storage.log_settings import LogSettings, topic_settings
@@ -56,11 +56,11 @@ def count_expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> C
         ]
         active = segments[-1]
         # If the active segment is rolled first, it can expire too.
-        if retention_rules.has_to_close(settings, active.size, pass_ns - active.began_ns):
+        if retention_rules.is_roll_due(settings, active.size, pass_ns - active.began_ns):
             segments.append(Segment(0, pass_ns))
         expired_segments = retention_rules.count_expired(settings, topic, segments, pass_ns)
         if expired_segments == len(scans):
-            counts[topic] += readable_records(plan, [key])
+            counts[topic] += count_readable_records(plan, [key])
         else:
             counts[topic] += count_in_oldest_segments(partition, expired_segments)
     # Unary plus drops the topics whose count is 0.

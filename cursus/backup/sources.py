@@ -1,6 +1,6 @@
 """Supply a backup with a *cut*: the files of a log directory as they were at one instant.
 
-``staging`` calls :func:`source_of`. If a broker is running, the broker makes the cut, and passes
+``staging`` calls :func:`open_source`. If a broker is running, the broker makes the cut, and passes
 open files through ``channel``. Otherwise, the files are read directly under the directory's lock.
 
 Both classes implement ``copy_files.Source``: ``take`` returns the next open file, ``confirm``
@@ -25,7 +25,7 @@ from cursus import layout
 from cursus.backup import channel
 from cursus.backup.channel import CutEntry, CutFailed, CutIntact, CutRequest, CutStarted, OpenFile
 from cursus.backup.copy_files import BackupError, Source, SourceFile
-from cursus.evidence.checksums import changed_backup, first_mismatch
+from cursus.evidence.checksums import find_backup_change, find_first_mismatch
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.findings import Finding
 from cursus.host import access
@@ -45,7 +45,7 @@ _NO_CUT: Final = (
 
 
 @contextmanager
-def source_of(log_dir: str) -> Iterator[Source]:
+def open_source(log_dir: str) -> Iterator[Source]:
     """Yield a cut of ``log_dir``. Raises :class:`BackupError`, ``CutLostError`` and ``OSError``.
 
     If no broker is running, none can start until the block ends. If the directory cannot be locked,
@@ -85,7 +85,7 @@ def _open_lock_file(log_dir: str) -> OpenFile | None:
             return None
         raise
     with suppress(OSError):  # the broker could not open a lock file of root
-        Attributes[int](DirectChanges(), access.owner_of(log_dir)).give(lock.descriptor)
+        Attributes[int](DirectChanges(), access.find_log_owner(log_dir)).set_owner(lock.descriptor)
     return lock
 
 
@@ -144,11 +144,11 @@ def _open_below(log_dir: str, path: str) -> OpenFile:
 def _find_mismatch(log_dir: str) -> Finding | None:
     """Return the first difference between an unused backup and its checksum list."""
     try:
-        with LogDirectory.at(log_dir, held=True) as directory:
-            mismatch = first_mismatch(directory)
+        with LogDirectory.at(log_dir, holds_lock=True) as directory:
+            mismatch = find_first_mismatch(directory)
     except LogDirectoryError as error:
         raise BackupError(str(error)) from error
-    return mismatch and changed_backup([mismatch])
+    return mismatch and find_backup_change([mismatch])
 
 
 class _StoppedBrokerSource:
@@ -162,7 +162,7 @@ class _StoppedBrokerSource:
         opener = partial(_open_below, log_dir)
         # Nothing removes files, so the cut need not keep any open.
         self._cut = Cut(real_file_system(), log_dir, descriptors=0, running=False, opener=opener)
-        listing = self._cut.listing()
+        listing = self._cut.list_entries()
         self.size = sum(status.size for status in listing.values() if status.type == "file")
         self.non_files: Mapping[str, FileStatus] = {
             path: status for path, status in listing.items() if status.type != "file"

@@ -30,12 +30,12 @@ from typing import Final
 from cursus import layout
 from cursus.backup.copy_files import BackupError, Copier, Progress, Source, set_copy_attributes
 from cursus.backup.free_space import Reserve
-from cursus.backup.sources import is_unused_backup, source_of
+from cursus.backup.sources import is_unused_backup, open_source
 from cursus.backup.trees import Listing, space_for_copies
 from cursus.evidence.detect import recognise
 from cursus.evidence.fs.identity import is_inside
 from cursus.formats.recovery import checksum_list
-from cursus.host.access import Account, advice_for
+from cursus.host.access import Account, permission_advice
 from cursus.host.attributes import Attributes, DirectChanges
 from cursus.host.mounts import archive_warning
 from cursus.storage.disk.cut import CutLostError
@@ -86,7 +86,7 @@ def back_up(log_dir: str, target: str, progress: Progress = lambda _done, _all: 
                 last_error = error
     except OSError as error:
         text = f"{error.filename or target}: {reason(error)}"
-        advice = advice_for(error)
+        advice = permission_advice(error)
         raise BackupError(f"{text}. {advice}" if advice else text) from error
     raise BackupError(
         f"the directory changed too much during {_MAX_ATTEMPTS} attempts: {last_error}"
@@ -133,7 +133,9 @@ def _list_entries(log_dir: str) -> Listing:
             with suppress(OSError):  # a broker may run
                 entries[path] = os.lstat(path)
         if parent == log_dir:
-            folders[:] = (name for name in folders if not layout.is_litter(name, directory=True))
+            folders[:] = (
+                name for name in folders if not layout.is_ignored_name(name, directory=True)
+            )
     return entries
 
 
@@ -191,7 +193,7 @@ def _try_backup(log_dir: str, staging_dir: str, target: str, progress: Progress)
     """Make one attempt at the backup. Raises ``CutLostError`` if it must start again."""
     copy_dir, manifest = os.path.join(staging_dir, "copy"), os.path.join(staging_dir, "manifest")
     os.mkdir(copy_dir, DIRECTORY_MODE)
-    with source_of(log_dir) as source:
+    with open_source(log_dir) as source:
         reserve = None
         if not is_unused_backup(log_dir):
             reserve = Reserve(log_dir, os.path.dirname(target), source.min_free_bytes)
@@ -242,8 +244,8 @@ def _list_warnings(log_dir: str, target: str, source: Source, reserve: Reserve |
 def _find_owner(log_dir: str) -> Account:
     """Return the owner of the data, who will own the backup. ``log_dir`` may belong to root."""
     with suppress(FileNotFoundError):
-        return Account.of(os.lstat(os.path.join(log_dir, layout.MANIFEST)))
-    return Account.of(os.stat(log_dir))
+        return Account.from_stat(os.lstat(os.path.join(log_dir, layout.MANIFEST)))
+    return Account.from_stat(os.stat(log_dir))
 
 
 def _write_checksum_list(

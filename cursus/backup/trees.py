@@ -57,7 +57,7 @@ def list_tree(root: str, keep: Callable[[str], bool] = lambda _: True, below: st
         status = os.lstat(os.path.join(root, path))
         if path == layout.GUARD:
             continue
-        if not keep(path) and layout.is_litter_path(path, directory=is_folder(status)):
+        if not keep(path) and layout.is_ignored_path(path, directory=is_folder(status)):
             continue
         children = list_tree(root, keep, path) if is_folder(status) else {}
         has_only_skipped_files = (
@@ -120,7 +120,7 @@ def _round_to_blocks(size: int) -> int:
 
 def require_space(folder: str, needed: int, purpose: str, freed_bytes: int = 0) -> None:
     """Raise :class:`ReplaceError` unless ``needed`` bytes fit, counting ``freed_bytes``."""
-    if needed and not (space := DiskSpace.at(folder)).holds(needed - freed_bytes):
+    if needed and not (space := DiskSpace.measure(folder)).has_space_for(needed - freed_bytes):
         raise ReplaceError(
             f"{purpose} needs {needed:,} bytes, but the disk of {folder} has only "
             f"{max(space.free + freed_bytes, 0):,} bytes available. Free up space first"
@@ -166,7 +166,7 @@ def has_same_bytes(path: str, listed_status: os.stat_result, other: str) -> bool
         while True:
             # Skip the holes that both have. The original's name decides whether that is safe,
             # because a copy has a temporary one.
-            position = min(original.copied_from(position), copy.reported_from(position))
+            position = min(original.skip_hole_for_copy(position), copy.skip_reported_hole(position))
             if position >= original.size:
                 break
             data = original.pread(_CHUNK_BYTES, position)
@@ -194,7 +194,7 @@ def copy_file(
         disk.create(target) as copy,
     ):
         position = 0
-        while (position := original.copied_from(position)) < original.size:
+        while (position := original.skip_hole_for_copy(position)) < original.size:
             with _errors_with_path(path):
                 data = original.pread(_CHUNK_BYTES, position)
             if not data:
@@ -209,7 +209,7 @@ def copy_file(
         if copy.size < original.size:
             copy.truncate(original.size)
         attributes.set_time(target, listed_status.st_mtime_ns)
-        attributes.give(target)
+        attributes.set_owner(target)
         copy.fsync()
     if not has_same_bytes(path, listed_status, target):
         raise ReplaceError(f"{target} differs from {path} after it was copied. Check both disks")
@@ -227,7 +227,7 @@ def make_folders(disk: Durable, root: str, paths: list[str], attributes: Attribu
         elif not is_folder(os.lstat(folder)):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), folder)
         attributes.set_mode(folder, stat.S_IMODE(os.lstat(folder).st_mode) | stat.S_IRWXU)
-        attributes.give(folder)
+        attributes.set_owner(folder)
     sync_folders(disk, root, paths)
 
 

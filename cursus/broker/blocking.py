@@ -477,7 +477,9 @@ class BlockingAggregates:
     def _ensure_loaded(self) -> PartitionAggregates:
         """Return the current aggregates, after building their table if necessary."""
         if not self._resolve(self._inner).is_ready:
-            self._engine_lock.write(lambda: self._loop.run(self._resolve(self._inner).ready()))
+            self._engine_lock.write(
+                lambda: self._loop.run(self._resolve(self._inner).ensure_loaded())
+            )
         return self._resolve(self._inner)
 
     @read_only

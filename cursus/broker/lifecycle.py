@@ -125,7 +125,7 @@ class Lifecycle:
         self.growth_warning: str | None = None
         #: Returns the number of members of a group. A topic cannot be deleted while its groups have
         #: members.
-        self.members: Callable[[str], int] = lambda _: 0
+        self.count_members: Callable[[str], int] = lambda _: 0
         self._loop = loop
         self._executor = executor
         self._topics = topics
@@ -191,7 +191,7 @@ class Lifecycle:
 
         Source: docs/spec/consumer-metadata.md, section 7.5.
         """
-        groups = self._groups.references(topic)
+        groups = self._groups.find_groups_using(topic)
         if groups:
             raise StoreError(
                 "topic_lifecycle_cleanup_pending",
@@ -212,7 +212,9 @@ class Lifecycle:
         """Does the directory or a group of a deleted topic still exist?"""
         if name in self._topics.definitions:
             return False
-        return name in self.manifest.leftover or bool(self._groups.references(name))
+        return name in self.manifest.leftover_directories or bool(
+            self._groups.find_groups_using(name)
+        )
 
     async def _delete(self, name: str) -> bool:
         """Run the step of :meth:`delete_topic`, or continue an incomplete deletion."""
@@ -232,7 +234,7 @@ class Lifecycle:
                 except (OSError, StoreError):
                     may_remove_directory = False  # files in the directory may still be open
             # If only groups are left, a directory with this name does not belong to the topic.
-            directory_removed = name not in self.manifest.leftover
+            directory_removed = name not in self.manifest.leftover_directories
             if may_remove_directory and not directory_removed:
                 directory_removed = await self._run_file_job(
                     partial(self.manifest.remove_leftover, name)
@@ -248,7 +250,7 @@ class Lifecycle:
         )
 
     async def _truncate(self, name: str, expected_revision: int) -> TopicDefinition:
-        if name not in self.manifest.pending:
+        if name not in self.manifest.truncating_topics:
             self._topics.definition(name)  # raises topic_not_found
         async with self._exclusive_use(name) as groups:
             await self._run_file_job(
@@ -260,9 +262,9 @@ class Lifecycle:
         """Remove the records of the topic. The topic cannot be used until this succeeds."""
         try:
             await self._topics.close(name)
-            await self._run_file_job(partial(self.manifest.empty_pending, name))
+            await self._run_file_job(partial(self.manifest.empty_truncating_topic, name))
             await self._remove_references(name, groups)
-            definition = await self._run_file_job(partial(self.manifest.seal_pending, name))
+            definition = await self._run_file_job(partial(self.manifest.finish_truncation, name))
         except (OSError, StoreError, FormatError) as error:
             if isinstance(error, StoreError) and error.code == "topic_lifecycle_pending":
                 refusal = error
@@ -277,7 +279,7 @@ class Lifecycle:
     def _keep_marked(self, name: str, refusal: StoreError) -> None:
         """Keep the topic and its groups marked. A repeated request continues the work."""
         self._topics.mark(name, refusal)
-        for group in self._groups.references(name):
+        for group in self._groups.find_groups_using(name):
             self._groups.mark(group, name, refusal)
 
     @asynccontextmanager
@@ -290,10 +292,10 @@ class Lifecycle:
         The block receives the names of the groups.
         """
         self.refuse_if_referenced(name)
-        groups = self._groups.references(name)
+        groups = self._groups.find_groups_using(name)
         refusal = lifecycle_in_progress_error(name)
         self._groups.require_writable(groups)
-        if name not in self.manifest.pending:
+        if name not in self.manifest.truncating_topics:
             self._topics.mark(name, refusal)
             for group in groups:
                 self._groups.mark(group, name, refusal)
@@ -317,8 +319,8 @@ class Lifecycle:
 
     def refuse_if_referenced(self, topic: str) -> None:
         """Raise an error if a group member or an unfinished transaction uses the topic."""
-        for group in self._groups.references(topic):
-            count = self.members(group)
+        for group in self._groups.find_groups_using(topic):
+            count = self.count_members(group)
             if count:
                 text = f'consumer group "{group}" has {count} active member(s)'
                 raise StoreError("group_has_active_members", text, path=topic, group=group)
@@ -329,7 +331,9 @@ class Lifecycle:
                 f'transaction "{blocking_ids[0]}" is unfinished and refers to topic "{topic}"',
                 path=topic,
             )
-        self._refuse_if_committing("topic_referenced", topic, self._groups.may_refer(topic))
+        self._refuse_if_committing(
+            "topic_referenced", topic, self._groups.find_groups_matching(topic)
+        )
 
     def _refuse_if_committing(self, code: str, path: str, groups: set[str]) -> None:
         """Raise an error if a decided commit has an offset for one of ``groups``.

@@ -65,7 +65,7 @@ def this_machine(files: FileSystem | None = None) -> Machine:
         lock_partition=lock_partition,
         # A broker accepts a symbolic link as its directory (docs/spec/manifest.md, section 3.2),
         # but ``LogDirectory`` does not.
-        evidence=lambda log_dir: LogDirectory.at(os.path.realpath(log_dir), held=True),
+        evidence=lambda log_dir: LogDirectory.at(os.path.realpath(log_dir), holds_lock=True),
         now_ns=time.time_ns,
         compact=compact_in_a_child if files is None else compact_copies,
     )

@@ -45,7 +45,7 @@ from cursus.host.room import DISK_FULL_ERRNOS
 from cursus.replay import startup
 from cursus.replay.checks.consumer_state import Snapshots
 from cursus.replay.plan import Plan
-from cursus.replay.scan import Scanned, scan
+from cursus.replay.scan import ScannedSegment, scan
 from cursus.replay.survey.survey import Survey, survey
 from cursus.storage.disk.executor import Executor, ThreadExecutor, run_job
 from cursus.storage.disk.locks import HeldLock
@@ -160,9 +160,9 @@ def _check_directory(
     with machine.evidence(log_dir) as evidence:
         listing = survey(evidence)
         scans = _report_progress(listing, scan(evidence, listing.segments), progress)
-        # ``outline`` keeps only summaries of finished transactions.
+        # ``summarize_finished`` keeps only summaries of finished transactions.
         plan = startup.judge(
-            evidence, listing, scans, settings.startup, machine.moment(), outline=True
+            evidence, listing, scans, settings.startup, machine.moment(), summarize_finished=True
         )
     blocker = plan.first_refusal
     if blocker is None and plan.verdict == "undetermined":
@@ -172,8 +172,8 @@ def _check_directory(
 
 
 def _report_progress(
-    listing: Survey, scans: Iterator[Scanned], progress: ProgressCallback
-) -> Iterator[Scanned]:
+    listing: Survey, scans: Iterator[ScannedSegment], progress: ProgressCallback
+) -> Iterator[ScannedSegment]:
     """Yield ``scans`` one by one, and report the progress before each scan."""
     total_size = sum(files.ref.size for files in listing.segments)
     topics = set[str]()
@@ -272,8 +272,8 @@ class Runtime:
             groups={},
             epochs={},
             deleted={},
-            floors={},
-            historical={},
+            next_epochs={},
+            unversioned_offsets={},
             others=(),
             snapshots=Snapshots(),
         )

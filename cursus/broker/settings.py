@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from cursus.compatibility import old_fields
 from cursus.replay.startup_config import StartupConfig
-from cursus.settings.table import DEFAULTS, corrected
+from cursus.settings.table import DEFAULTS, correct_setting
 from cursus.storage.log_settings import LogSettings
 from cursus.storage.metadata.manifest_store import TopicLimits
 
@@ -29,7 +29,7 @@ class UpkeepSettings:
         The default replaces any value of 0 or less.
         """
         known = {item.name for item in fields(cls)} & set(settings)
-        return cls(**{name: corrected(name, settings[name]) for name in known})
+        return cls(**{name: correct_setting(name, settings[name]) for name in known})
 
 
 @old_fields(background="upkeep")
@@ -70,7 +70,7 @@ class Settings:
             startup=StartupConfig.from_settings(settings),
             topic_defaults=topic_defaults,
             upkeep=UpkeepSettings.from_settings(settings),
-            transaction_max_open_bytes=corrected(limit_name, settings.get(limit_name, 0)),
+            transaction_max_open_bytes=correct_setting(limit_name, settings.get(limit_name, 0)),
         )
 
     @property

@@ -118,7 +118,7 @@ class StartupRepairer:
         In that case, its directory needs no sync.
         """
         path = self._path(change.path)
-        exists = self._require_unchanged(change.path, change.judged)
+        exists = self._require_unchanged(change.path, change.checked_stamp)
         if exists:
             self._make_writable(path)
         with self._files.open(path) if exists else self._files.create(path) as file:
@@ -134,20 +134,20 @@ class StartupRepairer:
         return exists
 
     def _replace(self, change: Replace) -> None:
-        self._require_unchanged(change.path, change.judged)
+        self._require_unchanged(change.path, change.checked_stamp)
         temporary = self._path(change.temporary)
         write_new(self._files, temporary, change.data)
         self._files.rename(temporary, self._path(change.path))
         self._sizes_after_change[change.path] = len(change.data)
 
     def _replace_journal(self, change: ReplaceJournal) -> None:
-        self._require_unchanged(change.path, change.judged)
+        self._require_unchanged(change.path, change.checked_stamp)
         path, temporary = self._path(change.path), self._path(change.temporary)
         if self._checked_journal is None:
             self._checked_journal = self._files.open_read(path)
         with self._files.create(temporary) as file:
             # ``change.copy`` yields the entries of the new journal, and reads from the old file.
-            for _, frame in change.copy.frames(self._checked_journal.pread):
+            for _, frame in change.copy.encode_frames(self._checked_journal.pread):
                 file.append(frame)
             file.fsync()
         self._files.rename(temporary, path)

@@ -78,7 +78,9 @@ def _read_active_logs(
     for key, log in state.logs.items():
         if log.size and log.topic in settings:
             with suppress(OSError):  # the regular check reports it
-                segment = read_segment(machine.files, f"{log_dir}/{log.active}", machine.now_ns())
+                segment = read_segment(
+                    machine.files, f"{log_dir}/{log.active_path}", machine.now_ns()
+                )
                 active_logs[key] = ActiveLog(log.topic, settings[log.topic], segment)
     return active_logs
 
@@ -333,7 +335,7 @@ class Storage:
         """
 
         def begin() -> list[asyncio.Future[None] | None]:
-            cut.excluded_directories = self.lifecycle.manifest.leftover
+            cut.excluded_directories = self.lifecycle.manifest.leftover_directories
             self._cuts.begin(cut)
             running = [partition.log.running_job() for partition in self.topics.used]
             return [*running, self.transactions.journal.running_job()]

@@ -24,7 +24,7 @@ from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.changes.storage_state import LogState
-from cursus.replay.checks.aggregates import FoundEvents
+from cursus.replay.checks.aggregates import ScannedEvents
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.storage.disk.loop_affinity import require_owner
 from cursus.storage.errors import StoreError
@@ -47,7 +47,7 @@ class Topics:
         log_states: Mapping[Key, LogState],
         visibility: Mapping[Key, Visibility],
         monotonic_clock: MonotonicClock,
-        events: Mapping[Key, FoundEvents | None],
+        events: Mapping[Key, ScannedEvents | None],
     ) -> None:
         #: Partitions whose checkpoints must be written. A timer writes these checkpoints.
         self.dirty_partitions: dict[Partition, None] = {}

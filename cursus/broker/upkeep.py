@@ -33,13 +33,13 @@ from cursus.broker.partition.partition import Key
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.replay.retention_rules import (
     HISTORY_ADVICE,
     ActiveLog,
     describe_overdue,
-    has_to_close,
+    is_roll_due,
     roll_check_ms,
 )
 from cursus.storage.errors import StoreError
@@ -230,7 +230,7 @@ class Upkeep:
         to_roll = []
         for key, log in logs.items():
             created_ns, size = log.segment.born_ns, log.segment.size
-            if created_ns is not None and has_to_close(log.settings, size, now_ns - created_ns):
+            if created_ns is not None and is_roll_due(log.settings, size, now_ns - created_ns):
                 to_roll.append(key)
         self._tasks.append(self._loop.create_task(self._roll_all(to_roll)))
 
@@ -252,7 +252,7 @@ class Upkeep:
             "`log_retention_check_interval_ms: 86400000` and "
             "`log_compaction_check_interval_ms: 86400000` in its configuration file. Keep this "
             "list of topics, because the next start may not repeat it",
-            counted(len(texts), "topic"),
+            format_quantity(len(texts), "topic"),
             self._settings.log_retention_check_interval_ms / 1000,
             self._settings.log_compaction_check_interval_ms / 1000,
         )
@@ -374,8 +374,8 @@ class Upkeep:
             first,
             end - 1,
             *key,
-            counted(len(result.removed), "segment"),
-            counted(result.removed_bytes, "byte"),
+            format_quantity(len(result.removed), "segment"),
+            format_quantity(result.removed_bytes, "byte"),
             " and ".join(result.limits),
             groups or "none",
         )
@@ -385,7 +385,7 @@ class Upkeep:
         groups = self._storage.groups
         behind = {}
         topic, _ = key
-        for name in sorted(groups.may_refer(topic)):
+        for name in sorted(groups.find_groups_matching(topic)):
             if groups.get(name) is not None:
                 committed = groups.committed(name, *key) or 0
                 start = min(max(committed, first), end)

@@ -159,19 +159,21 @@ def read(
 
 def _history_to_json(history: History) -> dict[str, object]:
     """Return a history as JSON. Bytes become text, or Base64 if they are not UTF-8."""
-    from cursus.formats.recovery.jsonl import data
+    from cursus.formats.recovery.jsonl import to_json_data
 
     latest = history.snapshot
-    snapshot = None if latest is None else {"version": latest.version, "value": data(latest.value)}
+    snapshot = (
+        None if latest is None else {"version": latest.version, "value": to_json_data(latest.value)}
+    )
     events = [
         {
             "version": event.aggregate_version,
             "partition": event.partition,
             "offset": event.offset,
-            "event_type": data(event.event_type.encode("utf-8", "surrogateescape")),
+            "event_type": to_json_data(event.event_type.encode("utf-8", "surrogateescape")),
             "schema_version": event.schema_version,
-            "metadata": data(event.metadata),
-            "value": data(event.value),
+            "metadata": to_json_data(event.metadata),
+            "value": to_json_data(event.value),
         }
         for event in history.events
     ]

@@ -17,7 +17,7 @@ from cursus.cli.output import print_message
 from cursus.cli.signals import exit_code
 from cursus.console.display import safe_text
 from cursus.console.shell import quote
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 
 _EXIT_FAILED: Final = 1
 _EXIT_FILES_LEFT_OUT: Final = 3
@@ -71,7 +71,9 @@ def backup(log_dir: str, output: str) -> None:
         print_message(f"warning: {warning}")
     broker = "a running" if result.running else "a stopped"
     click.echo(
-        safe_text(f"Copied {counted(result.files, 'file')} of {broker} broker to {result.path}")
+        safe_text(
+            f"Copied {format_quantity(result.files, 'file')} of {broker} broker to {result.path}"
+        )
     )
     click.echo(safe_text(_validation_hint(result.path)))
     if result.left_out:

@@ -55,10 +55,12 @@ def _fetch_names(client_method: str, prefix: str) -> list[str]:
         import asyncio
         import logging
 
-        from cursus.cli.target import resolve
+        from cursus.cli.target import resolve_target
 
         logging.disable()
-        target = resolve(options={}, profile=None, timeout=_TIMEOUT_SECONDS, environment=os.environ)
+        target = resolve_target(
+            options={}, profile=None, timeout=_TIMEOUT_SECONDS, environment=os.environ
+        )
 
         async def fetch() -> list[str]:
             async with target.create_client() as client:

@@ -85,19 +85,19 @@ def _parse_template(template: str) -> tuple[list[tuple[bytes, str]], bytes]:
 
 
 def _encode_json_line(record: Record) -> bytes:
-    from cursus.formats.recovery.jsonl import RecordLine, data, encode
+    from cursus.formats.recovery.jsonl import RecordLine, encode, to_json_data
 
     return encode(
         RecordLine(
-            data(record.value),
+            to_json_data(record.value),
             record.topic,
             record.partition,
             record.offset,
-            data(record.key),
-            data(record.event_type.encode("utf-8", "surrogateescape")),
+            to_json_data(record.key),
+            to_json_data(record.event_type.encode("utf-8", "surrogateescape")),
             record.schema_version,
             record.aggregate_version,
-            data(record.metadata),
+            to_json_data(record.metadata),
         )
     )
 

@@ -24,7 +24,7 @@ from cursus.cli.target import (
     run_with_client,
     target_options,
 )
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
 if TYPE_CHECKING:
@@ -170,7 +170,7 @@ def reset(
                 print_message("nothing was changed; run the command again with --execute")
             elif unmoved:
                 total = len(saved_offsets)
-                print_message(f"moved {total - len(unmoved)} of {counted(total, 'group')}")
+                print_message(f"moved {total - len(unmoved)} of {format_quantity(total, 'group')}")
         return EXIT_REFUSED if unmoved else 0
 
     run_with_client(target, work)

@@ -125,7 +125,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     import shutil
 
     from cursus.console.display import safe_text
-    from cursus.console.terminal import display_width, padded
+    from cursus.console.terminal import display_width, pad_to_width
 
     lines = [[safe_text(cell) for cell in line] for line in lines]
     widths = [max(map(display_width, column)) for column in zip(*lines, strict=True)]
@@ -134,7 +134,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
         lines = [list(field) for field in zip(*lines, strict=True)]
         widths = [max(map(display_width, column)) for column in zip(*lines, strict=True)]
     for line in lines:
-        cells = (padded(cell, width) for cell, width in zip(line, widths, strict=True))
+        cells = (pad_to_width(cell, width) for cell, width in zip(line, widths, strict=True))
         click.echo(_GAP.join(cells).rstrip())
 
 

@@ -92,7 +92,7 @@ def _parse_json_lines(
 ) -> Iterator[InputRecord | None]:
     from cursus.client import Extras
     from cursus.formats.record import MAX_RECORD_BYTES
-    from cursus.formats.recovery.jsonl import raw, read
+    from cursus.formats.recovery.jsonl import from_json_data, read
 
     for file in files:
         for line in read(source.read_lines(file, _JSON_GROWTH * MAX_RECORD_BYTES)):
@@ -102,13 +102,13 @@ def _parse_json_lines(
             extras = None
             if line.event_type or line.schema_version or line.aggregate_version or line.metadata:
                 extras = Extras(
-                    raw(line.event_type).decode("utf-8", "surrogateescape"),
+                    from_json_data(line.event_type).decode("utf-8", "surrogateescape"),
                     line.schema_version,
                     line.aggregate_version,
-                    raw(line.metadata),
+                    from_json_data(line.metadata),
                 )
-            record_key = raw(line.key) if key is None else key
-            yield raw(line.value), record_key, line.topic, line.partition, extras
+            record_key = from_json_data(line.key) if key is None else key
+            yield from_json_data(line.value), record_key, line.topic, line.partition, extras
 
 
 @click.command(cls=Command)

@@ -106,7 +106,10 @@ def replace(
         _print_lines(["Nothing was changed. To do this, add --execute."])
     # These warnings are about the owners and modes of the archived and the installed files.
     paths = job.paths
-    for warning in (*job.archived.warnings(paths.archive), *job.placed.warnings(paths.log_dir)):
+    for warning in (
+        *job.archive_attributes.warnings(paths.archive),
+        *job.new_attributes.warnings(paths.log_dir),
+    ):
         print_message(f"warning: {warning}")
 
 
@@ -154,6 +157,6 @@ def _print_how_to_continue(started_job: Replacement | None) -> None:
             "No data is lost, but no broker starts until this command has finished the job:"
         )
         paths = started_job.paths
-        click.echo(f"  {paths.command(paths.log_dir, started_job.config_file)}", err=True)
+        click.echo(f"  {paths.format_command(paths.log_dir, started_job.config_file)}", err=True)
     else:
         print_message("No data is lost. Run the command again to finish the job.")

@@ -22,7 +22,7 @@ from cursus.cli.output import json_option, print_message, print_result
 from cursus.cli.signals import cancel_on_signals
 from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
 from cursus.console.shell import quote
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.system import sync_to_disk
 
 if TYPE_CHECKING:
@@ -117,9 +117,9 @@ def restore(
                 print_message(f"error: {reason}")
             print_message("nothing was changed")
             return EXIT_REFUSED
-        if plan.positions or plan.dated or plan.unproven:
+        if plan.positions or plan.dated_positions or plan.unproven_positions:
             _require_writable(offsets_file)
-        for text in access_risks.risk_warnings(plan.risks):
+        for text in access_risks.format_risk_warnings(plan.risks):
             print_message(text)
         if not (as_json and execute):
             print_result(_plan_to_json(plan) if as_json else _build_topic_rows(plan), as_json)
@@ -185,8 +185,10 @@ async def _try_execute(client: Client, plan: Plan) -> bool:
     partitions = [item for topic in plan.topics for item in topic.partitions]
     # ``log`` is the saved log, and ``end`` the number of its records that the broker already has.
     totals = {
-        "sending": sum(item.log.records - item.end for item in partitions),
-        "comparing": sum(item.log.records for item in partitions if item.end < item.log.records),
+        "sending": sum(item.log.record_count - item.end for item in partitions),
+        "comparing": sum(
+            item.log.record_count for item in partitions if item.end < item.log.record_count
+        ),
         "snapshots": sum(item.snapshots.count for item in partitions),
     }
     try:
@@ -210,14 +212,14 @@ def _build_topic_rows(plan: Plan) -> list[dict[str, Any]]:
 
     return [
         {
-            "topic": topic.wanted.name,
-            "partitions": topic.wanted.partitions,
-            "records": sum(item.log.records for item in topic.partitions),
+            "topic": topic.planned.name,
+            "partitions": topic.planned.partitions,
+            "records": sum(item.log.record_count for item in topic.partitions),
             "on_broker": sum(item.end for item in topic.partitions),
             "snapshots": sum(item.snapshots.count for item in topic.partitions),
-            "groups": sum(topic_matches(item.topic, topic.wanted.name) for item in plan.groups),
+            "groups": sum(topic_matches(item.topic, topic.planned.name) for item in plan.groups),
         }
-        for topic in sorted(plan.topics, key=lambda topic: topic.wanted.name)
+        for topic in sorted(plan.topics, key=lambda topic: topic.planned.name)
     ]
 
 
@@ -235,7 +237,7 @@ def _plan_to_json(plan: Plan) -> dict[str, Any]:
 def _list_notes(plan: Plan) -> Iterator[str]:
     """Yield the plan's notes, and what the restore cannot carry over."""
     yield from (f"note: {text}" for text in plan.notes)
-    for group, reason in plan.unknown.items():
+    for group, reason in plan.unreliable_groups.items():
         yield f"note: no consumer offsets were salvaged for group {group}: {reason}"
     yield (
         "note: records get new offsets, and their retention begins again; "
@@ -263,7 +265,7 @@ def _write_positions(
     """Replace an offsets file atomically. It keeps the offsets of topics that this run skipped."""
     from cursus.formats.recovery.positions import Positions, decode, encode
 
-    names = {topic.wanted.name for topic in plan.topics}
+    names = {topic.planned.name for topic in plan.topics}
     earlier = (
         read_file(str(offsets_file), decode)
         if offsets_file.exists()
@@ -290,10 +292,14 @@ def _write_positions(
 
 def _write_offset_files(plan: Plan, offsets_file: Path) -> None:
     """Write the files with the new consumer offsets, and say how to use them."""
-    from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK, warn_of_new_records
+    from cursus.formats.recovery.positions import (
+        UNPROVEN_NAME,
+        UNPROVEN_RISK,
+        format_new_records_warning,
+    )
 
     if plan.positions:
-        _write_positions(plan, offsets_file, plan.positions, plan.unknown)
+        _write_positions(plan, offsets_file, plan.positions, plan.unreliable_groups)
         print_message(
             "no offsets were committed, so groups would reread all records; check with the team "
             "that runs the consumers, and restore the consumer offsets before any of them starts: "
@@ -303,31 +309,31 @@ def _write_offset_files(plan: Plan, offsets_file: Path) -> None:
         print_message(
             "no positions.json was written, because no reliable consumer offsets were salvaged"
         )
-    if plan.dated:
-        dated_file = offsets_file.with_name(plan.dated_name)
-        _write_positions(plan, dated_file, plan.dated, groups_without_offsets={})
+    if plan.dated_positions:
+        dated_file = offsets_file.with_name(plan.dated_file_name)
+        _write_positions(plan, dated_file, plan.dated_positions, groups_without_offsets={})
         print_message(
             f"{dated_file} has older offsets for the groups whose exact offsets are unknown; "
             "it does not show whether such a group was deleted later"
         )
-    topics_with_offsets = {item.topic for item in (*(plan.positions or ()), *plan.dated)}
+    topics_with_offsets = {item.topic for item in (*(plan.positions or ()), *plan.dated_positions)}
     # In ``outrun_topics``, a committed offset was beyond the end of the old log.
     if beyond_end := sorted(topics_with_offsets.intersection(plan.outrun_topics)):
-        print_message(f"warning: {warn_of_new_records(beyond_end)}")
-    if plan.unproven:
+        print_message(f"warning: {format_new_records_warning(beyond_end)}")
+    if plan.unproven_positions:
         unproven_file = offsets_file.with_name(UNPROVEN_NAME)
-        _write_positions(plan, unproven_file, plan.unproven, groups_without_offsets={})
+        _write_positions(plan, unproven_file, plan.unproven_positions, groups_without_offsets={})
         print_message(f"{unproven_file} has the last readable commits, but {UNPROVEN_RISK}")
 
 
 def _print_summary(plan: Plan) -> None:
     rows = _build_topic_rows(plan)
     counts = (
-        f"{counted(len(rows), 'topic')}, {counted(len(plan.groups), 'group')}, "
-        f"{counted(sum(row['records'] for row in rows), 'record')} and "
-        f"{counted(sum(row['snapshots'] for row in rows), 'snapshot')}"
+        f"{format_quantity(len(rows), 'topic')}, {format_quantity(len(plan.groups), 'group')}, "
+        f"{format_quantity(sum(row['records'] for row in rows), 'record')} and "
+        f"{format_quantity(sum(row['snapshots'] for row in rows), 'snapshot')}"
     )
-    if plan.whole:
+    if plan.is_complete:
         print_message(f"complete: restored and compared {counts}")
     else:
         print_message(

@@ -13,7 +13,7 @@ from cursus.cli import option_types
 from cursus.cli.help_layout import Command, options_under
 from cursus.server import logs, process
 from cursus.server.network import tls
-from cursus.settings.load import Loaded, load
+from cursus.settings.load import LoadedConfig, load
 from cursus.settings.table import SETTINGS, ConfigError
 
 #: The options under each heading of the help, in order. Any others are listed under "Options".
@@ -95,8 +95,8 @@ def serve(file: str | None, **options: str | None) -> None:
         process.log.critical("Failed to load config: %s", error)
         sys.exit(1)
 
-    def reload_config() -> Loaded:
-        tls.require_regular(os.path.expanduser(file or os.environ.get("CONFIG_PATH", "")))
+    def reload_config() -> LoadedConfig:
+        tls.require_regular_files(os.path.expanduser(file or os.environ.get("CONFIG_PATH", "")))
         return load(arguments, os.environ, file)
 
     sys.exit(process.run(loaded, certificate, reload_config))

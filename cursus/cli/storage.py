@@ -40,7 +40,7 @@ from cursus.evidence.inventory_json import (
     problems_document,
 )
 from cursus.findings import FormatError
-from cursus.formats.json.canonical import Writable, pretty
+from cursus.formats.json.canonical import Writable, encode_pretty
 from cursus.host.mounts import archive_warning
 from cursus.replay import startup
 from cursus.replay.interfaces import UnreadableError
@@ -231,9 +231,9 @@ def _take_inventory_at(log_dir: str, *, holding_lock: bool = False) -> Inventory
 
     ``orphan archive`` takes the inventory twice. The second time, it holds the broker's lock.
     """
-    with LogDirectory.at(log_dir, held=holding_lock) as evidence:
-        if unfinished := guard.interrupted_replace(evidence):
-            raise ArchiveError("log_dir_being_replaced", guard.refusal(unfinished))
+    with LogDirectory.at(log_dir, holds_lock=holding_lock) as evidence:
+        if unfinished := guard.find_interrupted_replace(evidence):
+            raise ArchiveError("log_dir_being_replaced", guard.format_refusal(unfinished))
         return take_inventory(evidence)
 
 
@@ -275,7 +275,9 @@ def _orphan_archive(arguments: Arguments) -> int:
             arguments.values["topic"],
             dry_run=dry_run,
             take_inventory=_take_inventory_at,
-            take_held=lambda log_dir: _take_inventory_at(log_dir, holding_lock=True),
+            take_inventory_under_lock=lambda log_dir: _take_inventory_at(
+                log_dir, holding_lock=True
+            ),
             result=result,
             copy=_move_by_copy if by_copy else None,
         )
@@ -336,7 +338,7 @@ COMMANDS: Final[Mapping[tuple[str, str], Command]] = {
 
 
 def _print_json(document: Mapping[str, Writable]) -> None:
-    _write_stdout(pretty(document))
+    _write_stdout(encode_pretty(document))
 
 
 def _write_stdout(data: bytes) -> None:

@@ -113,7 +113,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         timeout = arguments.pop("timeout")
         profile = arguments.pop("profile")
         options = {name: arguments.pop(name) for name in _SETTING_NAMES}
-        return command(target=resolve(options, profile, timeout, os.environ), **arguments)
+        return command(target=resolve_target(options, profile, timeout, os.environ), **arguments)
 
     connection_option = options_under(CONNECTION_HEADING)
     for option in reversed(
@@ -151,7 +151,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return with_target
 
 
-def resolve(
+def resolve_target(
     options: Mapping[str, Any],
     profile: str | None,
     timeout: float,
@@ -208,16 +208,16 @@ def _read_profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any
     path = os.path.expanduser(environment.get("CURSUS_CONFIG") or "~/.config/cursus/profiles.yaml")
     settings: dict[str, str | bool] = {}
     try:
-        profiles = document.read(path).members("profiles by name")
+        profiles = document.read(path).as_mapping("profiles by name")
         if name not in profiles:
             raise ConfigError(f"there is no profile {name!r}; the file has {list(profiles)}")
         with values.error_context(f"profile {name!r}"):
-            if profiles[name].null:
+            if profiles[name].is_null:
                 raise ConfigError("it is empty; indent its settings")
-            for key, node in profiles[name].members("settings").items():
+            for key, node in profiles[name].as_mapping("settings").items():
                 if key not in _SETTING_NAMES:
                     # A key without a value may be a part of a token, as in {token: ab,cd}.
-                    what = "a key without a value" if node.null else repr(key)
+                    what = "a key without a value" if node.is_null else repr(key)
                     raise ConfigError(f"{what} is not one of {', '.join(_SETTING_NAMES)}")
                 with values.error_context(key):
                     if text := node.text():

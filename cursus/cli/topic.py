@@ -110,7 +110,7 @@ async def _warn_of_access(client: Client, expected: Expectations) -> None:
     for name in expected.policies:
         with suppress(NotFound, PermissionDenied):
             current_policies[name] = (await client.describe(name)).definition.policy
-    for text in access_risks.risk_warnings(
+    for text in access_risks.format_risk_warnings(
         access_risks.find_risks(expected.policies, {"the broker": current_policies})
     ):
         print_message(text)

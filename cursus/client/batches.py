@@ -288,7 +288,7 @@ class FetchedPage:
         )
         self.ends_in_transaction = bool(columns.transactional_id.length[-1])
         if presence_bits & CONTROL_TYPE:
-            columns = columns.rows(~columns.control_type.present)
+            columns = columns.rows(~columns.control_type.is_nonempty)
         self._make_records = partial(
             _records_from_columns, columns, presence_bits, topic, partition
         )
@@ -353,7 +353,7 @@ def _bytes_values(column: TextColumn) -> Iterable[bytes]:
 
 def _interned_values(column: TextColumn, convert: Callable[[bytes], object]) -> Iterable[object]:
     """Convert a field that usually has few different values. Equal values share one object."""
-    distinct, codes = column.distinct()
+    distinct, codes = column.factorize()
     names = list(map(convert, distinct))
     return repeat(names[0]) if len(names) == 1 else map(names.__getitem__, codes.tolist())
 

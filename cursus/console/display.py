@@ -82,7 +82,7 @@ def _escape(character: str) -> str:
     return f"\\U{code:08x}"
 
 
-def unescaped(text: str) -> str:
+def unescape_text(text: str) -> str:
     """The inverse of :func:`safe_text`. A backslash that begins no escape remains a backslash."""
     return _ESCAPE.sub(_unescape, text)
 

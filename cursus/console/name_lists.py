@@ -13,7 +13,7 @@ from cursus.console.display import shorten
 MAX_NAMES: Final = 5
 
 
-def listed(names: Collection[str], notes: Mapping[str, str] = MappingProxyType({})) -> str:
+def format_names(names: Collection[str], notes: Mapping[str, str] = MappingProxyType({})) -> str:
     """Format names for a message, for example ``"a", "b" and 3 more``.
 
     ``notes`` contains text to add after some names.

@@ -1,9 +1,9 @@
 """Track the progress of a long command, for the progress bar in ``progress_line``.
 
 Code that can take long wraps its work in a :func:`stage`: a named activity with an expected number
-of bytes. The file reader ``EvidenceFile`` calls :func:`count` for every read, also in a forked
-child, so nobody has to pass a callback. There is no timer thread, so a long loop that reads no
-files must call :func:`tick`. Nothing is counted or shown unless the program has called
+of bytes. The file reader ``EvidenceFile`` calls :func:`count_bytes` for every read, also in a
+forked child, so nobody has to pass a callback. There is no timer thread, so a long loop that reads
+no files must call :func:`tick`. Nothing is counted or shown unless the program has called
 :func:`watch`.
 """
 
@@ -70,7 +70,7 @@ def watch(report: Callable[[Stage | None], None]) -> None:
     os.register_at_fork(before=_meter.before_fork, after_in_child=_meter.after_fork_in_child)
 
 
-def count(size: int) -> None:
+def count_bytes(size: int) -> None:
     """Count bytes that were read."""
     if _meter is not None:
         _meter.counters[_meter.counter_index] += size

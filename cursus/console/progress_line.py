@@ -85,7 +85,7 @@ def show_on_terminal(delay: float = DELAY) -> None:
     import logging
 
     def before_warning(_: logging.LogRecord) -> bool:
-        make_room()
+        hide_progress_line()
         return True
 
     if logging.lastResort is not None:
@@ -94,7 +94,7 @@ def show_on_terminal(delay: float = DELAY) -> None:
     progress.watch(_line.draw)
 
 
-def make_room() -> None:
+def hide_progress_line() -> None:
     """Hide the line briefly, so that the caller can print a message."""
     _line.show_from(time.monotonic() + DELAY)
     _line.erase()

@@ -31,7 +31,7 @@ _COMMAND_IN_MESSAGE: Final = re.compile(
 )
 
 
-def unbroken_words(text: str) -> list[str]:
+def split_keeping_commands(text: str) -> list[str]:
     """Split a message at its spaces for wrapping, but keep each command in one piece."""
     words = [""]
 

@@ -7,7 +7,7 @@ import unicodedata
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from cursus.console.shell import unbroken_words
+from cursus.console.shell import split_keeping_commands
 
 #: The columns and rows of a small terminal.
 _COLUMNS: Final = 80
@@ -32,13 +32,13 @@ def display_width(text: str) -> int:
     return width
 
 
-def padded(text: str, width: int, *, right: bool = False) -> str:
+def pad_to_width(text: str, width: int, *, right: bool = False) -> str:
     """Pad ``text`` with spaces to ``width`` columns. With ``right``, align it to the right."""
     space = " " * (width - display_width(text))
     return space + text if right else text + space
 
 
-def shortened(text: str, width: int) -> str:
+def shorten_to_width(text: str, width: int) -> str:
     """Shorten ``text`` to ``width`` columns. An ellipsis replaces the middle."""
     if display_width(text) <= width:
         return text
@@ -48,7 +48,7 @@ def shortened(text: str, width: int) -> str:
     return short
 
 
-def wrapped(line: str, width: int) -> Iterator[str]:
+def wrap_line(line: str, width: int) -> Iterator[str]:
     """Wrap ``line`` at ``width`` columns. Continuation lines are indented by two more spaces.
 
     Words and commands are never broken, so that they can be copied. A line with a very long one can
@@ -59,7 +59,7 @@ def wrapped(line: str, width: int) -> Iterator[str]:
         return
     text = line.lstrip(" ")
     indent = " " * (len(line) - len(text))
-    first, *words = unbroken_words(text)
+    first, *words = split_keeping_commands(text)
     piece = indent + first
     for word in words:
         if display_width(piece) + 1 + display_width(word) > width:
@@ -74,14 +74,14 @@ def fits_one_screen(lines: Iterable[str]) -> bool:
     """Does a small terminal show all wrapped lines, and the prompt after them?"""
     rows = 0
     for line in lines:
-        pieces = [line] if isinstance(line, Command) else wrapped(line, _COLUMNS)
+        pieces = [line] if isinstance(line, Command) else wrap_line(line, _COLUMNS)
         for piece in pieces:
             # The terminal breaks a command, and a word that is too long, at its edge.
             rows += max(1, math.ceil(display_width(piece) / _COLUMNS))
     return rows < _ROWS
 
 
-def counted(number: int, noun: str, plural: str = "") -> str:
+def format_quantity(number: int, noun: str, plural: str = "") -> str:
     """Return a number with its noun, for example ``1 byte`` or ``2 bytes``.
 
     ``plural`` is needed only if the plural is not the noun with an added "s".
@@ -91,6 +91,6 @@ def counted(number: int, noun: str, plural: str = "") -> str:
     return f"{number:,} {noun}"
 
 
-def spanned(noun: str, first: int, last: int) -> str:
+def format_range(noun: str, first: int, last: int) -> str:
     """Return a range with its noun, for example ``offset 3`` or ``offsets 3 to 7``."""
     return f"{noun} {first}" if first == last else f"{noun}s {first} to {last}"

@@ -27,7 +27,7 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay import startup
 from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.interfaces import Evidence, SegmentRef, SegmentScan, Visit
-from cursus.replay.losses import signs_of_loss
+from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.plan import Plan
 from cursus.replay.verdict_text import HEADLINES, format_location
 
@@ -131,7 +131,7 @@ def _find_startup_problem(plan: Plan) -> tuple[str, str] | None:
         code, text = _as_problem(plan.first_cause) or (plan.verdict, "see `inspect-db verdict`")
         _, explanation = HEADLINES[plan.verdict]
         return code, f"{explanation.rstrip('.')}: {text}"
-    return _as_problem(next(iter(signs_of_loss(plan.findings)), None))
+    return _as_problem(next(iter(find_signs_of_loss(plan.findings)), None))
 
 
 def _find_inventory_problem(inventory: Inventory) -> tuple[str, str] | None:

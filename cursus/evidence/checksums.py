@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Final, cast
 
 from cursus import layout
-from cursus.evidence.fs.hashing import digests
+from cursus.evidence.fs.hashing import hash_files
 from cursus.findings import Finding, finding
 from cursus.formats.recovery import checksum_list
 from cursus.layout import FileClass
@@ -30,7 +30,7 @@ _MAX_LISTED_PATHS: Final = 1000
 _WITHOUT_DATA: Final = {FileClass.LOCK, FileClass.FOREIGN}
 
 
-def first_mismatch(evidence: Evidence) -> Finding | None:
+def find_first_mismatch(evidence: Evidence) -> Finding | None:
     """Return the first difference from the list, or ``None`` if there is no difference or no list.
 
     Names are compared first, and then the content of the newest files. So if a broker has run on
@@ -55,7 +55,7 @@ def _summarize(evidence: Evidence, mismatches: Iterator[Finding]) -> Finding | N
     return replace(first, detail={"changed": paths if len(paths) <= _MAX_LISTED_PATHS else None})
 
 
-def changed_backup(findings: Iterable[Finding]) -> Finding | None:
+def find_backup_change(findings: Iterable[Finding]) -> Finding | None:
     """Return the checksum finding of a modified backup on which no broker has run, if any."""
     return next(
         (item for item in findings if item.code == _CODE and "changed" in item.detail), None
@@ -64,7 +64,7 @@ def changed_backup(findings: Iterable[Finding]) -> Finding | None:
 
 def has_changed(findings: Iterable[Finding], path: str) -> bool:
     """Return whether a modified backup may differ from its list at or below ``path``."""
-    if (item := changed_backup(findings)) is None:
+    if (item := find_backup_change(findings)) is None:
         return False
     paths = cast("Iterable[str] | None", item.detail["changed"])
     return paths is None or any(f"{changed_path}/".startswith(f"{path}/") for changed_path in paths)
@@ -76,7 +76,7 @@ def is_verified(evidence: Evidence, path: str) -> bool:
         return False
     mismatches = [item for item in evidence.walk_findings if item.code == _CODE]
     return not mismatches or (
-        changed_backup(mismatches) is not None and not has_changed(mismatches, path)
+        find_backup_change(mismatches) is not None and not has_changed(mismatches, path)
     )
 
 
@@ -116,7 +116,7 @@ def _find_mismatches(evidence: Evidence) -> Generator[Finding]:
         if with_data and entry.path not in expected_digests:
             yield _report_mismatch(entry.path, "this file is not in the checksum list")
     newest_first = sorted(mtimes, key=lambda path: -mtimes[path])
-    with closing(digests(evidence, newest_first)) as file_digests:
+    with closing(hash_files(evidence, newest_first)) as file_digests:
         for path, digest in file_digests:
             if isinstance(digest, Exception):
                 yield _report_unreadable(path, digest)

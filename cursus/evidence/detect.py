@@ -17,7 +17,7 @@ from typing import Final, Literal
 
 from cursus import layout
 from cursus.evidence.directory import LogDirectoryError
-from cursus.evidence.fs.files import DIRECTORY_FLAGS, entries_at, open_untouched
+from cursus.evidence.fs.files import DIRECTORY_FLAGS, entries_at, open_preserving_atime
 from cursus.layout import FileKind
 
 #: The search for a log directory ends after this number of directories, nearest first.
@@ -98,7 +98,7 @@ def recognise(path: str) -> Folder:
     """Classify a directory on disk. No link is followed, and no file is opened."""
     if not path.strip() or _list_directory(path) is None:
         return Folder(path, "unreadable")
-    folder = recognise_tree(layout.absolute(path), _list_directory)
+    folder = recognise_tree(layout.to_absolute_path(path), _list_directory)
     if folder.kind in {"topic", "other", "empty"}:
         parent = folder.path
         for _ in range(2):  # a broker creates directories at two levels
@@ -191,7 +191,7 @@ def _has_topic_files(entries: Mapping[str, bool]) -> bool:
     # The snapshot file of later releases can also be in a directory below the topic.
     ambiguous = {FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG, FileKind.AGGREGATE_SNAPSHOTS_V2}
     return any(
-        layout.persisted_partition(name) is not None
+        layout.parse_log_partition(name) is not None
         or layout.classify(("topic", name), directory=False).kind not in ambiguous
         for name in entries
         if name.startswith(("partition", layout.LIFECYCLE_EPOCH))
@@ -201,13 +201,15 @@ def _has_topic_files(entries: Mapping[str, bool]) -> bool:
 def _relevant_names(entries: Mapping[str, bool]) -> tuple[str, ...]:
     """Return the sorted names, except ignored ones such as ``lost+found``."""
     return tuple(
-        name for name in sorted(entries) if not layout.is_litter(name, directory=entries[name])
+        name
+        for name in sorted(entries)
+        if not layout.is_ignored_name(name, directory=entries[name])
     )
 
 
 def _list_directory(path: str) -> dict[str, bool] | None:
     try:
-        fd = open_untouched(layout.absolute(path), DIRECTORY_FLAGS)
+        fd = open_preserving_atime(layout.to_absolute_path(path), DIRECTORY_FLAGS)
         try:
             return entries_at(fd)
         finally:

@@ -26,17 +26,17 @@ from operator import attrgetter
 from typing import Final, NamedTuple, Self
 
 from cursus import layout
-from cursus.evidence.checksums import first_mismatch
+from cursus.evidence.checksums import find_first_mismatch
 from cursus.evidence.fs.entry_findings import (
-    findings_of_names,
     report_concurrent_change,
-    unreadable,
+    report_unreadable,
+    report_unusual_entries,
 )
 from cursus.evidence.fs.files import (
     DIRECTORY_FLAGS,
     FILE_FLAGS,
     EvidenceFile,
-    open_untouched,
+    open_preserving_atime,
     status_of,
 )
 from cursus.evidence.fs.listing import Listing, take_listing
@@ -44,7 +44,7 @@ from cursus.evidence.fs.location import Location
 from cursus.evidence.fs.lock_probe import is_in_use, is_path_in_use
 from cursus.evidence.fs.read_buffer import OnBytes, OnHole
 from cursus.evidence.scan.small_segments import SmallSegments
-from cursus.evidence.scan.vectorized import DEFAULT, scan_segment
+from cursus.evidence.scan.vectorized import DEFAULT_TUNING, scan_segment
 from cursus.findings import Finding
 from cursus.formats.segment import offset_index
 from cursus.formats.segment.offset_index import IndexPrefix
@@ -111,16 +111,16 @@ class LogDirectory:
     """
 
     def __init__(
-        self, log_dir: str | Location, fd: int, *, walk: bool = True, held: bool = False
+        self, log_dir: str | Location, fd: int, *, walk: bool = True, holds_lock: bool = False
     ) -> None:
         self.location = Location(log_dir, log_dir) if isinstance(log_dir, str) else log_dir
         self.log_dir = self.location.name
         self._fd = fd
-        self._caller_holds_lock = held
+        self._caller_holds_lock = holds_lock
         self._listing = Listing(children={"": []})
         self._cached_directory: _OpenDirectory | None = None
         # Files below this size are scanned in groups.
-        self._small_segments = SmallSegments(DEFAULT.plain_below)
+        self._small_segments = SmallSegments(DEFAULT_TUNING.min_vectorized_bytes)
         self.in_use: bool | None = None
         self.entries: Sequence[Entry] = ()
         if walk:
@@ -138,7 +138,7 @@ class LogDirectory:
         self.entries = _sort_by_path_bytes(listing.entries.values())
         for path, children in listing.children.items():
             listing.children[path] = _sort_by_path_bytes(children)
-        listing.findings += findings_of_names(
+        listing.findings += report_unusual_entries(
             {entry.path: entry for entry in self.entries}, self.in_use
         )
 
@@ -148,7 +148,7 @@ class LogDirectory:
         return is_path_in_use(os.path.dirname(self.location.path))
 
     @classmethod
-    def at(cls, log_dir: str | Location, *, walk: bool = True, held: bool = False) -> Self:
+    def at(cls, log_dir: str | Location, *, walk: bool = True, holds_lock: bool = False) -> Self:
         """Open and walk ``log_dir``. Raises :class:`LogDirectoryError`.
 
         Without ``walk``, nothing is listed, because the caller knows the paths.
@@ -158,7 +158,7 @@ class LogDirectory:
         if not path.strip():
             raise LogDirectoryError("log_dir_blank", "the log directory is not given")
         try:
-            path = layout.absolute(path)
+            path = layout.to_absolute_path(path)
             status = status_of(path)
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error)
@@ -171,9 +171,14 @@ class LogDirectory:
                 os.path.realpath(path) if is_link else "",
             )
         try:
-            fd = open_untouched(path, DIRECTORY_FLAGS)
+            fd = open_preserving_atime(path, DIRECTORY_FLAGS)
             try:
-                return cls(path if isinstance(log_dir, str) else log_dir, fd, walk=walk, held=held)
+                return cls(
+                    path if isinstance(log_dir, str) else log_dir,
+                    fd,
+                    walk=walk,
+                    holds_lock=holds_lock,
+                )
             except BaseException:
                 os.close(fd)
                 raise
@@ -189,11 +194,13 @@ class LogDirectory:
             os.close(self._fd)
             self._fd = -1
 
-    def handles(self) -> dict[str, str]:
+    def export_handles(self) -> dict[str, str]:
         """Return paths through which other processes can open the held files."""
         return {path: f"/proc/{os.getpid()}/fd/{fd}" for path, fd in self._listing.held_fds.items()}
 
-    def know(self, entries: Iterable[Entry], handles: Mapping[str, str] | None = None) -> None:
+    def add_entries(
+        self, entries: Iterable[Entry], handles: Mapping[str, str] | None = None
+    ) -> None:
         """Add entries from another walk, so that a replaced file is detected.
 
         ``handles`` comes from the process that made the walk. It is used because a broker may have
@@ -204,7 +211,7 @@ class LogDirectory:
             handle = (handles or {}).get(entry.path)
             if handle is not None:
                 with suppress(OSError):  # if this fails, the file is opened by its path
-                    fd = open_untouched(handle, os.O_RDONLY | os.O_CLOEXEC)
+                    fd = open_preserving_atime(handle, os.O_RDONLY | os.O_CLOEXEC)
                     self._listing.held_fds[entry.path] = fd
 
     def is_held(self, path: str) -> bool:
@@ -257,7 +264,7 @@ class LogDirectory:
             del parts[0]  # the root already is the directory of the topic
         for part in parts:
             try:
-                inner = open_untouched(part, DIRECTORY_FLAGS, fd)
+                inner = open_preserving_atime(part, DIRECTORY_FLAGS, fd)
             finally:
                 if fd != self._fd:
                     os.close(fd)
@@ -277,7 +284,7 @@ class LogDirectory:
     def _checksum_findings(self) -> tuple[Finding, ...]:
         # The holder of the lock is a broker, and the list of a backup never matters for its
         # startup.
-        mismatch = None if self._caller_holds_lock else first_mismatch(self)
+        mismatch = None if self._caller_holds_lock else find_first_mismatch(self)
         return () if mismatch is None else (mismatch,)
 
     def get(self, path: str) -> Entry | None:
@@ -312,13 +319,13 @@ class LogDirectory:
                 status = status_of(name, dir_fd=directory)
                 if not stat.S_ISREG(status.st_mode):
                     raise OSError(errno.EINVAL, "not a regular file")
-            fd = open_untouched(name, FILE_FLAGS, directory)
+            fd = open_preserving_atime(name, FILE_FLAGS, directory)
         except FileNotFoundError as error:
             if entry is not None and self.in_use is not False:
                 raise _changed_error(path, "removed") from None
-            raise UnreadableError(str(error), unreadable(path, error, kind)) from None
+            raise UnreadableError(str(error), report_unreadable(path, error, kind)) from None
         except OSError as error:
-            raise UnreadableError(str(error), unreadable(path, error, kind)) from None
+            raise UnreadableError(str(error), report_unreadable(path, error, kind)) from None
         opened_status = os.fstat(fd)
         if entry is not None and entry.type == "file":
             expected_inode, may_be_replaced = (entry.dev, entry.ino), self._may_be_replaced(kind)
@@ -356,7 +363,7 @@ class LogDirectory:
                     position += len(data)
             except OSError as error:
                 raise UnreadableError(
-                    str(error), unreadable(path, error, self._kind_of(path))
+                    str(error), report_unreadable(path, error, self._kind_of(path))
                 ) from None
         return self._without_new_index_entries(path, b"".join(parts))
 
@@ -374,7 +381,7 @@ class LogDirectory:
         held_fd = self._listing.held_fds.get(log.path) if log is not None else None
         if log is None or held_fd is None or os.fstat(held_fd).st_size <= log.size:
             return data
-        return offset_index.without_entries_from(data, log.size)
+        return offset_index.clear_entries_from(data, log.size)
 
     def prefetch(self, segments: Iterable[Entry]) -> None:
         """Announce which segments of a topic are scanned next, in this order.

@@ -55,7 +55,7 @@ from cursus.replay.interfaces import (
 )
 from cursus.replay.rows.snapshot_runs import ConsumerBatch, Run
 from cursus.replay.survey.partition_files import segment_ref
-from cursus.replay.survey.topics import unreadable_entries
+from cursus.replay.survey.topics import find_unreadable_entries
 
 #: The messages for each code of the catalogue. Some codes have more than one message
 #: (docs/spec/manifest.md, section 8.4).
@@ -209,7 +209,7 @@ def take_inventory(
     If the caller already has the scan results, ``scan`` is a function that returns them. Without
     ``with_records``, the inventory lists no consumer records, but it still has their problems.
     """
-    unreadable = unreadable_entries(evidence)
+    unreadable = find_unreadable_entries(evidence)
     if message := unreadable.get(layout.MANIFEST):
         raise InventoryError("manifest_unreadable", f"{layout.MANIFEST}: {message}")
     definitions = _read_manifest(evidence)
@@ -271,7 +271,7 @@ class _Collector:
     def list_problems(self) -> tuple[Problem, ...]:
         ordered = sorted(
             self._problems,
-            key=lambda item: (os.fsencode(item.path), layout.name_order(item.message)),
+            key=lambda item: (os.fsencode(item.path), layout.name_sort_key(item.message)),
         )
         return tuple(item for item in ordered for _ in range(self._problems[item]))
 
@@ -331,7 +331,7 @@ class _Collector:
         """Map the name of each log to its possible compaction markers, sorted by marker name."""
         markers: _Markers = {}
         for entry in self.evidence.children(topic):
-            log_name = layout.marked_log(entry.path)
+            log_name = layout.log_of_marker(entry.path)
             if log_name is not None:
                 markers.setdefault(log_name, []).append(entry)
         return markers
@@ -347,7 +347,7 @@ class _Collector:
         scans = [self._scan_segment(entry, markers, active=entry is live[-1]) for entry in live]
         deleted_scans = [self._scan_segment(entry, markers, active=False) for entry in deleted]
         start, end = self._check_boundaries(scans)
-        path = layout.topic_file(topic, layout.hwm(partition))
+        path = layout.topic_file(topic, layout.hwm_file_name(partition))
         hwm = self._read_hwm(path)
         if hwm is not None and scans and hwm > end:
             self.add_problem(path, "hwm_checkpoint_ahead_of_log")
@@ -393,7 +393,7 @@ class _Collector:
             if layout.is_misspelt_marker(entry.path):
                 self.add_problem(entry.path, "compaction_marker_invalid", _MARKER_WRONG_CONTENT)
                 return False
-            if layout.marker_size(entry.path, log.path) != log.size:
+            if layout.parse_marker_size(entry.path, log.path) != log.size:
                 continue
             if entry.type != "file":
                 self.add_problem(log.path, "compaction_marker_invalid", _MARKER_NOT_A_FILE)

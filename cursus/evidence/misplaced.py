@@ -39,7 +39,7 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
     """Is this a topic directory, log, manifest or journal that was renamed or compressed?"""
     directory, _, name = entry.path.rpartition("/")
     if entry.type == "directory":
-        topic = topic_in(evidence, entry.path)
+        topic = read_topic_name(evidence, entry.path)
         return topic is not None and layout.is_topic_name(topic) and evidence.get(topic) is None
     if entry.type != "file":
         return False
@@ -93,7 +93,7 @@ def _is_missing_or_empty(evidence: Evidence, path: str) -> bool:
     return entry is None or (entry.type == "file" and not entry.size)
 
 
-def topic_in(evidence: Evidence, directory: str) -> str | None:
+def read_topic_name(evidence: Evidence, directory: str) -> str | None:
     """Return the topic of the first readable record in the logs of a directory."""
     for entry in evidence.children(directory):
         kind = layout.classify(("topic", os.path.basename(entry.path)), directory=False).kind

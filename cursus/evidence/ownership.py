@@ -63,11 +63,11 @@ class Ownership:
 
     ours: set[str] = field(default_factory=set)
     later: list[str] = field(default_factory=list)
-    litter: list[str] = field(default_factory=list)
+    ignored: list[str] = field(default_factory=list)
     foreign: dict[str, str] = field(default_factory=dict)
 
 
-def ownership(evidence: Evidence, plan: Plan) -> Ownership:
+def classify_ownership(evidence: Evidence, plan: Plan) -> Ownership:
     """Classify all entries, except the in-progress marker of ``cursus replace``.
 
     ``plan`` is the result of the startup check of ``evidence``.
@@ -75,7 +75,7 @@ def ownership(evidence: Evidence, plan: Plan) -> Ownership:
     owners = Ownership()
     device = os.lstat(evidence.log_dir).st_dev
     # Include the names that could be read from a damaged manifest.
-    declared_topics = {*plan.manifest.by_name, *plan.manifest.names_as_evidence}
+    declared_topics = {*plan.manifest.by_name, *plan.manifest.names_in_rejected_manifest}
     numbered_segments = _find_numbered_segments(plan)
 
     def visit(entry: Entry, before_rename: Entry) -> None:
@@ -97,7 +97,7 @@ def ownership(evidence: Evidence, plan: Plan) -> Ownership:
         elif (_is_ignored(entry) and not ours) or _has_only_ignored_files(
             evidence, entry, declared_topics
         ):
-            owners.litter.append(entry.path)
+            owners.ignored.append(entry.path)
         elif not (ours or renamed):
             owners.foreign[entry.path] = _UNRECOGNISED
         elif is_directory and entry.dev != device:
@@ -242,13 +242,13 @@ def _is_valid(evidence: Evidence, entry: Entry) -> bool:
 
 
 def _is_ignored(entry: Entry) -> bool:
-    return layout.is_litter_path(entry.path, directory=entry.type == "directory")
+    return layout.is_ignored_path(entry.path, directory=entry.type == "directory")
 
 
 # -- the reasons not to empty a directory ------------------------------------------------
 
 
-def forbidden_place(path: str) -> str | None:
+def explain_protected_path(path: str) -> str | None:
     """Return why this resolved path, such as ``/``, must never be emptied, or ``None``."""
     homes = {os.path.realpath(user.pw_dir) for user in pwd.getpwall()}
     homes.add(os.path.realpath(os.path.expanduser("~")))
@@ -269,7 +269,7 @@ def later_formats(plan: Plan, owners: Ownership) -> Sequence[str]:
     return plan.release.formats if plan.release.age == "later" else owners.later
 
 
-def later_danger(formats: Sequence[str]) -> str:
+def explain_later_release(formats: Sequence[str]) -> str:
     """Return the reason not to empty a directory that has :func:`later_formats`."""
     return (
         f"a later release of Cursus wrote this directory ({', '.join(formats[:3])}). This is "
@@ -278,18 +278,18 @@ def later_danger(formats: Sequence[str]) -> str:
     )
 
 
-def dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
+def list_reasons_not_to_empty(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     """Yield each reason why the entries of this directory forbid emptying it."""
     # An unfinished ``cursus replace`` is reason enough.
-    if unfinished := guard.interrupted_replace(evidence):
-        yield guard.refusal(unfinished)
+    if unfinished := guard.find_interrupted_replace(evidence):
+        yield guard.format_refusal(unfinished)
         return
     folder = detect.recognise(evidence.log_dir)
     # A new volume may have snapshots of log directories among its ignored files.
     # ``mistake`` explains why this is not a log directory.
     if folder.mistake and (owners.foreign or folder.kind in {"inside", "topic"}):
         yield folder.mistake
-    obstacles = owners.foreign | dict(unreadable(evidence, owners))
+    obstacles = owners.foreign | dict(find_unreadable(evidence, owners))
     obstacles |= dict.fromkeys(
         _read_only_directories(evidence, owners), "is not writable, so it would remain"
     )
@@ -302,14 +302,14 @@ def dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
         yield f"and {len(obstacles) - _MAX_LISTED_PATHS:,} more of this kind"
 
 
-def unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str, str]]:
+def find_unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str, str]]:
     """Yield the path and error message of each entry that cannot be read.
 
     An unreadable directory can hide foreign files, and an unreadable file cannot be archived.
     """
     for item in evidence.walk_findings:
         is_unreadable = item.code in {"file_unreadable", "file_changed_while_reading"}
-        if is_unreadable and item.path.partition("/")[0] not in owners.litter:
+        if is_unreadable and item.path.partition("/")[0] not in owners.ignored:
             yield item.path, item.message
     for entry in evidence.entries:
         if entry.type == "file" and entry.path in owners.ours:

@@ -23,7 +23,7 @@ from cursus.host.processes import Channel, Child, fork_child, usable_processes
 from cursus.replay import startup
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
-from cursus.replay.scan import Scanned, scan
+from cursus.replay.scan import ScannedSegment, scan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import survey
@@ -38,14 +38,14 @@ _PARENT: Final = 0
 def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0) -> Plan:
     """Return the same plan as :func:`cursus.replay.startup.plan`, using several cores."""
     surveyed = survey(evidence)
-    with scanning(evidence, list(surveyed.segments), usable_processes()) as scans:
+    with scan_in_processes(evidence, list(surveyed.segments), usable_processes()) as scans:
         return startup.judge(evidence, surveyed, scans, config, as_of)
 
 
 @contextmanager
-def scanning(
+def scan_in_processes(
     evidence: Evidence, segments: Sequence[SegmentFiles], processes: int
-) -> Iterator[Iterator[Scanned]]:
+) -> Iterator[Iterator[ScannedSegment]]:
     """Yield the scans of ``segments`` in order. No child outlives the ``with`` block."""
     owners = _assign_processes(segments, processes)
     with ExitStack() as children:
@@ -81,12 +81,12 @@ def _assign_processes(segments: Sequence[SegmentFiles], processes: int) -> list[
 
 def _scan_in_child(
     evidence: Evidence, share: Sequence[SegmentFiles], children: ExitStack
-) -> Iterator[Scanned]:
+) -> Iterator[ScannedSegment]:
     """Start a child that scans ``share``, and return its results."""
 
     def work(parent: Channel) -> None:
         for scanned in scan(evidence, share):
-            parent.send(Scanned(scanned.report, list(scanned.rows)))
+            parent.send(ScannedSegment(scanned.report, list(scanned.rows)))
 
     try:
         return _receive_scans(evidence, share, fork_child(work, children))
@@ -96,11 +96,11 @@ def _scan_in_child(
 
 def _receive_scans(
     evidence: Evidence, share: Sequence[SegmentFiles], child: Child
-) -> Iterator[Scanned]:
+) -> Iterator[ScannedSegment]:
     """Yield the child's results. If the child exits early, scan the rest of its share here."""
     for received_count in range(len(share)):
         try:
-            scanned: Scanned = child.receive()
+            scanned: ScannedSegment = child.receive()
         except EOFError:
             # If the child has ended because of an error, the same error is now raised here.
             yield from scan(evidence, share[received_count:])

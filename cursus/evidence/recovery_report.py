@@ -43,7 +43,7 @@ def report_path(new_dir: str) -> str:
     return f"{new_dir}-report.json"
 
 
-def state_of(evidence: Evidence) -> str:
+def digest_directory_state(evidence: Evidence) -> str:
     """Return a digest of the names, sizes and times of the files that a broker cannot rebuild."""
     files = (entry for entry in evidence.entries if entry.type == "file" and entry.size)
     data = [
@@ -61,7 +61,7 @@ def is_outdated(new_dir: str, evidence: Evidence) -> bool:
     """
     with suppress(*_REPORT_ERRORS):
         path, state = _read_report(new_dir)["source_state"]
-        return bool(path == evidence.log_dir and state != state_of(evidence))
+        return bool(path == evidence.log_dir and state != digest_directory_state(evidence))
     return False
 
 

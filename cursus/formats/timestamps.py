@@ -111,7 +111,7 @@ def _day_number(year: int, month: int, day: int) -> int:
     return day_of_year - _DAYS_IN_YEAR_0
 
 
-def canonical(nanoseconds: int) -> str:
+def format_rfc3339(nanoseconds: int) -> str:
     """Format a time as an RFC 3339 timestamp in UTC, without trailing zeros in the fraction.
 
     Raises ``ValueError`` outside the years 0 to 9999.
@@ -122,7 +122,7 @@ def canonical(nanoseconds: int) -> str:
 
 
 def is_writable(nanoseconds: int) -> bool:
-    """Can :func:`canonical` write the timestamp? The year in UTC must be between 0 and 9999."""
+    """Can :func:`format_rfc3339` write the timestamp? The UTC year must be between 0 and 9999."""
     return (
         -_DAYS_IN_YEAR_0 * _SECONDS_PER_DAY * SECOND
         <= nanoseconds

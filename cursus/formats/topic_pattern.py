@@ -30,7 +30,7 @@ def topic_matches(pattern: str, topic: str) -> bool:
     return len(patterns) == len(lines) and all(map(_matches_line, patterns, lines))
 
 
-def group_reads(patterns: str, topic: str) -> bool:
+def is_subscribed_to(patterns: str, topic: str) -> bool:
     """Check whether a group that is registered for ``patterns`` consumes ``topic``.
 
     Later upstream releases register several patterns, separated by commas.

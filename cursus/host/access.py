@@ -23,7 +23,7 @@ if UNIX:
 
 #: What a broker needs of a file that it appends to, and of a directory, as flags of ``os.access``.
 WRITE: Final = os.R_OK | os.W_OK
-WRITE_IN: Final = WRITE | os.X_OK
+WRITE_IN_DIRECTORY: Final = WRITE | os.X_OK
 #: Files whose owner suggests the broker's account, the best hint first. "" is the directory itself.
 _OWNER_HINTS: Final = (layout.LOG_DIR_LOCK, layout.GUARD, layout.MANIFEST, "")
 _ROOT_UID: Final = 0
@@ -42,7 +42,7 @@ class Account:
         return cls(os.geteuid(), os.getegid())
 
     @classmethod
-    def of(cls, status: os.stat_result) -> Account:
+    def from_stat(cls, status: os.stat_result) -> Account:
         """The owner of a file."""
         return cls(status.st_uid, status.st_gid)
 
@@ -53,7 +53,7 @@ class Account:
             return pwd.getpwuid(self.uid).pw_name
         return str(self.uid)
 
-    def may(self, path: str, needed: int) -> bool:
+    def has_access(self, path: str, needed: int) -> bool:
         """Check whether the account has the access ``needed`` (flags of ``os.access``) to a path.
 
         The result is true if the file has vanished. For the account of this process, the kernel
@@ -102,7 +102,7 @@ def _stat_owner_hints(log_dir: str) -> Iterator[tuple[str, os.stat_result]]:
             yield (path := os.path.join(log_dir, name)), os.lstat(path)
 
 
-def owner_of(log_dir: str, other_files: Iterable[os.stat_result] = ()) -> Account | None:
+def find_log_owner(log_dir: str, other_files: Iterable[os.stat_result] = ()) -> Account | None:
     """Return the account that owns the broker's files, or ``None`` if only root does.
 
     ``other_files`` are the last resort. Root is skipped, because a volume or a restored file can
@@ -115,26 +115,26 @@ def owner_of(log_dir: str, other_files: Iterable[os.stat_result] = ()) -> Accoun
     with suppress(OSError):
         if os.lstat(log_dir).st_uid != _ROOT_UID:
             directory_owner = owners[-1]
-            writers = (owner for owner in owners if owner.may(log_dir, WRITE_IN))
+            writers = (owner for owner in owners if owner.has_access(log_dir, WRITE_IN_DIRECTORY))
             return next(writers, directory_owner)
     return next(chain(owners, _non_root_owners(other_files)), None)
 
 
 def _non_root_owners(files: Iterable[os.stat_result]) -> Iterator[Account]:
-    return (Account.of(status) for status in files if status.st_uid != _ROOT_UID)
+    return (Account.from_stat(status) for status in files if status.st_uid != _ROOT_UID)
 
 
-def broker_account(log_dir: str, other_files: Iterable[os.stat_result] = ()) -> Account:
+def guess_broker_account(log_dir: str, other_files: Iterable[os.stat_result] = ()) -> Account:
     """Return the account that a broker on ``log_dir`` probably runs as.
 
     That is the account of this process, if it is not root and can write the broker's lock file.
-    Otherwise, :func:`owner_of` decides.
+    Otherwise, :func:`find_log_owner` decides.
     """
     current = Account.current()
     best_hint = next((path for path, _ in _stat_owner_hints(log_dir)), None)
-    if current.uid != _ROOT_UID and best_hint is not None and current.may(best_hint, WRITE):
+    if current.uid != _ROOT_UID and best_hint is not None and current.has_access(best_hint, WRITE):
         return current
-    return owner_of(log_dir, other_files) or current
+    return find_log_owner(log_dir, other_files) or current
 
 
 def may_be_broker(uid: int, log_dir: str) -> bool:
@@ -152,7 +152,7 @@ def directory_warning(log_dir: str, account: Account) -> tuple[str, str] | None:
     The warning is needed because a broker with writable files starts there, and fails only later.
     """
     log_dir = os.path.realpath(log_dir)
-    if account.may(log_dir, WRITE_IN) or os.statvfs(log_dir).f_flag & os.ST_RDONLY:
+    if account.has_access(log_dir, WRITE_IN_DIRECTORY) or os.statvfs(log_dir).f_flag & os.ST_RDONLY:
         return None  # no owner can write to a read-only file system
     status = os.stat(log_dir)
     commands = []
@@ -168,7 +168,7 @@ def directory_warning(log_dir: str, account: Account) -> tuple[str, str] | None:
     return text, " && ".join(commands)
 
 
-def advice_for(error: OSError) -> str | None:
+def permission_advice(error: OSError) -> str | None:
     """Return advice for a permission error of a user who is not root, or else ``None``."""
     denied = isinstance(error, PermissionError) and os.geteuid() != _ROOT_UID
     return "Run the command as the broker's account or as root" if denied else None

@@ -72,7 +72,7 @@ class Attributes(Generic[File_contra]):
         #: has a newer time than its original.
         self.inaccessible = self.too_permissive = self.time_not_kept = False
 
-    def give(self, file: File_contra) -> None:
+    def set_owner(self, file: File_contra) -> None:
         """Make the account the owner of a file or directory."""
         owner = self.owner
         before = _stat_file(file)
@@ -87,13 +87,13 @@ class Attributes(Generic[File_contra]):
         if not is_root_or_owner and granted & 0o6 != 0o6:
             self.inaccessible = True
 
-    def give_tree(self: Attributes[str], root: str) -> None:
+    def set_tree_owner(self: Attributes[str], root: str) -> None:
         """Make the account the owner of a directory and of everything in it."""
         if self.owner is None:
             return
         for folder, _, names in os.walk(root, topdown=False):
             for path in (*(os.path.join(folder, name) for name in names), folder):
-                self.give(path)
+                self.set_owner(path)
 
     def set_mode(self, file: File_contra, mode: int) -> None:
         """Set the permission bits."""

@@ -73,7 +73,7 @@ def is_mount_point(path: str) -> bool:
     return mount.point == path if mount else os.path.ismount(path)
 
 
-def volatile(path: str) -> Volatile | None:
+def find_volatile_storage(path: str) -> Volatile | None:
     """Return the kind of volatile storage that holds ``path``, or ``None`` if it is persistent.
 
     The path need not exist yet.
@@ -88,15 +88,15 @@ def volatile(path: str) -> Volatile | None:
     return "in the container's own layer" if mount.point == "/" and is_layer else None
 
 
-def ends_before(path: str, log_dir: str) -> Volatile | None:
-    """Like :func:`volatile`, but return ``None`` unless ``log_dir`` outlasts ``path``."""
-    storage = volatile(path)
-    return None if volatile(log_dir) in {storage, "in memory"} else storage
+def find_shorter_lived_storage(path: str, log_dir: str) -> Volatile | None:
+    """Like :func:`find_volatile_storage`, but only if ``log_dir`` outlasts ``path``."""
+    storage = find_volatile_storage(path)
+    return None if find_volatile_storage(log_dir) in {storage, "in memory"} else storage
 
 
 def archive_warning(archive: str, log_dir: str, files: str = "archived files") -> str | None:
     """Return a warning, without a full stop, if an archive is less persistent than ``log_dir``."""
-    storage = ends_before(archive, log_dir)
+    storage = find_shorter_lived_storage(archive, log_dir)
     if storage is None:
         return None
     event = (

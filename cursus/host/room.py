@@ -39,12 +39,12 @@ class DiskSpace:
     total: int
 
     @classmethod
-    def at(cls, path: str) -> DiskSpace:
+    def measure(cls, path: str) -> DiskSpace:
         """Measure the disk that holds ``path``, which need not exist yet."""
         status = os.statvfs(nearest_existing(path))
         return cls(status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize)
 
-    def holds(self, needed: int) -> bool:
+    def has_space_for(self, needed: int) -> bool:
         """Check whether ``needed`` more bytes fit. The result is true if the size is unknown."""
         return not self.total or needed <= self.free
 
@@ -67,7 +67,7 @@ def shares_free_space(path: str, other: str) -> bool:
     """
     path, other = nearest_existing(path), nearest_existing(other)
     # A broker may write or delete between two readings.
-    before, at_path, after = (DiskSpace.at(each).free for each in (other, path, other))
+    before, at_path, after = (DiskSpace.measure(each).free for each in (other, path, other))
     least, most = sorted((before, after))
     # On one device, they share it unless ``path`` has more. On two, the readings must agree.
     if os.stat(path).st_dev == os.stat(other).st_dev:

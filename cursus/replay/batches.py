@@ -85,15 +85,17 @@ class Batch:
             self.reachable,
             len(self),
             consumer_records,
-            transactions=tuple(replay_rows.transaction_rows_of(records)),
-            producers=replay_rows.producer_runs_of(records),
-            aggregates=replay_rows.aggregate_events_of(records) if aggregates else NO_EVENTS,
+            transactions=tuple(replay_rows.transaction_rows_from_records(records)),
+            producers=replay_rows.producer_runs_from_records(records),
+            aggregates=replay_rows.aggregate_events_from_records(records)
+            if aggregates
+            else NO_EVENTS,
         )
 
     def _summarise_consumer_records(self) -> snapshot_runs.ConsumerBatch:
         """Summarise the records of a segment of ``__consumer_offsets``."""
         records = self._records
-        return snapshot_runs.reduce(
+        return snapshot_runs.compress_batch(
             positions=[item.position for item in records],
             lengths=[item.length for item in records],
             log_offsets=[item.record.offset for item in records],
@@ -140,7 +142,7 @@ class ColumnBatch:
         if self.segment.deleted:
             return RowBatch(self.segment, self.reachable, len(self), consumer_records)
         if not self.reachable:
-            marker_count = int(self._columns.transaction_marker.present.sum())
+            marker_count = int(self._columns.transaction_marker.is_nonempty.sum())
             return RowBatch(
                 self.segment,
                 self.reachable,
@@ -148,8 +150,8 @@ class ColumnBatch:
                 consumer_records,
                 unreachable_markers=marker_count,
             )
-        columns = self._columns.by_offset() if self.older else self._columns
-        remaining, completed = completed_transactions.split(columns)
+        columns = self._columns.sort_by_offset() if self.older else self._columns
+        remaining, completed = completed_transactions.split_off_settled(columns)
         return RowBatch(
             self.segment,
             self.reachable,

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, cast
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Finding
 from cursus.replay.interfaces import SegmentScan
 
@@ -71,7 +71,10 @@ def _find_origin(scan: SegmentScan) -> str | None:
 def _describe_directory(first: Finding, origin: str, scans: Sequence[SegmentScan]) -> Finding:
     """Turn the ``first`` finding about a copied directory into one about all of ``scans``."""
     directory = scans[0].segment.topic
-    text = f'the directory has {counted(len(scans), "segment")} with records of topic "{origin}"'
+    text = (
+        f"the directory has {format_quantity(len(scans), 'segment')} "
+        f'with records of topic "{origin}"'
+    )
     records = sum(scan.record_count for scan in scans)
     detail = {"topic": directory, "found_topic": origin, "records": records}
     return replace(first, path=directory, position=None, length=None, message=text, detail=detail)

@@ -20,7 +20,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.console.display import shorten
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, Lost, finding
 from cursus.formats import timestamps
 from cursus.formats.metadata.journal import Transaction
@@ -32,9 +32,9 @@ from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.checks.transactions import JournalReplay
-from cursus.replay.finding_limits import listed
+from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
-from cursus.replay.losses import keeps_head
+from cursus.replay.losses import never_loses_log_start
 from cursus.replay.verdicts import startup_step_of_log
 
 
@@ -43,7 +43,7 @@ def check_log_start(log: CheckedLog, definition: TopicDefinition | None) -> Find
     if not log.segments or log.log_start == 0 or definition is None:
         return None
     # Retention may have removed the first segments.
-    if not keeps_head(definition, internal=log.internal):
+    if not never_loses_log_start(definition, internal=log.internal):
         return None
     return finding(
         "log_head_missing",
@@ -76,7 +76,7 @@ def highest_epochs(
     return highest
 
 
-def journal_behind_logs(
+def report_journal_behind_logs(
     journal: JournalReplay, indexes: Iterable[TransactionIndex]
 ) -> Iterator[Finding]:
     """Report transactions that are in the logs but not in the journal.
@@ -88,17 +88,17 @@ def journal_behind_logs(
     committed_epochs = highest_epochs(all_indexes, committed=True)
     # Expiry also empties a journal, but never while a transaction lacks a marker.
     was_wiped = not journal.transactions and any(
-        key not in index.markers for index in all_indexes for key in index.open
+        key not in index.markers for index in all_indexes for key in index.data_records
     )
     if not journal.present or was_wiped:
         if committed_epochs:
             text = "there is no transaction journal, but the logs hold"
             if journal.present:
                 text = "the journal is empty, but the logs hold an unfinished transaction and"
-            text += f" commit markers of {listed(sorted(committed_epochs))}"
+            text += f" commit markers of {format_names(sorted(committed_epochs))}"
             yield finding("journal_missing_with_markers", layout.JOURNAL, message=text)
         return
-    for name in sorted(set(epochs_in_logs) & set(journal.transactions), key=layout.name_order):
+    for name in sorted(set(epochs_in_logs) & set(journal.transactions), key=layout.name_sort_key):
         epoch = journal.transactions[name].epoch
         if epochs_in_logs[name] > epoch:
             yield finding(
@@ -138,7 +138,7 @@ class CommittedTransactionCheck:
 
         ``reported_gaps`` contains the partitions whose gaps have already been reported.
         """
-        for name in sorted(journal.transactions, key=layout.name_order):
+        for name in sorted(journal.transactions, key=layout.name_sort_key):
             transaction = journal.transactions[name]
             if transaction.state != "committed" or transaction.expired:
                 continue
@@ -173,7 +173,10 @@ class CommittedTransactionCheck:
             where = f"{topic}/{partition}"
             if missing:
                 numbers = ", ".join(str(record.sequence) for record in missing[:5])
-                text = f"{where} lacks {counted(len(missing), 'record')} of it (sequence {numbers})"
+                text = (
+                    f"{where} lacks {format_quantity(len(missing), 'record')} "
+                    f"of it (sequence {numbers})"
+                )
                 yield key, text
             elif not index.is_committed((staged[0].transactional_id, transaction.epoch)):
                 yield key, f"{where} lacks its commit marker"
@@ -206,11 +209,13 @@ def report_lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> It
     cases stay valid.
     """
     epochs = consumers.highest_epochs if journal.commits else {}
-    for name in sorted(journal.commits, key=layout.name_order):
+    for name in sorted(journal.commits, key=layout.name_sort_key):
         commits, group = journal.commits[name], consumers.groups.get(name)
         # ``__consumer_offsets`` has no record at all of this registration of the group.
         registration_is_lost = commits.epoch > epochs.get(name, 0)
-        if not registration_is_lost and (group is None or not commits.apply_to(name, consumers)):
+        if not registration_is_lost and (
+            group is None or not commits.are_valid_for(name, consumers)
+        ):
             continue  # it has been deleted since
         stored = {} if registration_is_lost or group is None else group.offsets
         for (topic, partition), offset in sorted(commits.offsets.items()):
@@ -255,10 +260,12 @@ def report_future_times(
     latest = 0
     for noun, times_of_kind in (("transaction", transaction_times), ("segment", segment_times)):
         if future_times := [timestamp for timestamp in times_of_kind if timestamp > limit]:
-            counts.append(counted(len(future_times), noun))
+            counts.append(format_quantity(len(future_times), noun))
             latest = max([latest, *future_times])
     if not as_of or not latest:
         return
-    until = timestamps.canonical(latest) if timestamps.is_writable(latest) else "the year 10000"
+    until = (
+        timestamps.format_rfc3339(latest) if timestamps.is_writable(latest) else "the year 10000"
+    )
     text = f"{' and '.join(counts)} cannot expire yet: times are in the future, up to {until}"
     yield finding("time_in_future", "", message=text)

@@ -10,14 +10,14 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from cursus.console.name_lists import listed as listed
+from cursus.console.name_lists import format_names as format_names
 
 #: Maximum number of findings with the same code and path. One additional finding contains the
 #: number of findings that were not reported.
 MAX_FINDINGS: Final = 1000
 
 
-class Limit:
+class FindingLimit:
     """Counts findings by code and path.
 
     For each code and path, at most :data:`MAX_FINDINGS` findings are reported.

@@ -45,14 +45,14 @@ class IndexCheck:
         self.active = active
         self.step = step
         self.prefix: offset_index.IndexPrefix | None = None
-        self.entries = 0
-        self.found: list[Finding] = []
+        self.entry_count = 0
+        self.findings: list[Finding] = []
 
     def add(
         self, code: str, position: int, message: str, length: int = offset_index.ENTRY_BYTES
     ) -> None:
         """Add a finding about the bytes at ``position`` in the index."""
-        self.found.append(
+        self.findings.append(
             finding(
                 code,
                 self.file.path,
@@ -77,16 +77,16 @@ class IndexCheck:
             if match is not None:
                 self._report_mismatches(self.prefix, match)
                 usable -= match.mismatch_count
-            self.found.sort(key=lambda item: item.position or 0)
+            self.findings.sort(key=lambda item: item.position or 0)
             self._add_usable_count(max(usable, 0))
-        return self.found
+        return self.findings
 
     def _add_usable_count(self, usable: int) -> None:
         """Add the number of usable entries to the first finding."""
-        for number, item in enumerate(self.found):
-            text = "" if number else f". {usable:,} of {self.entries:,} entries can be used"
-            detail = {**item.detail, "entries": self.entries, "usable": usable}
-            self.found[number] = replace(item, message=item.message + text, detail=detail)
+        for number, item in enumerate(self.findings):
+            text = "" if number else f". {usable:,} of {self.entry_count:,} entries can be used"
+            detail = {**item.detail, "entries": self.entry_count, "usable": usable}
+            self.findings[number] = replace(item, message=item.message + text, detail=detail)
 
     def _check_beyond_log(
         self, positions: Sequence[int], entries_within_log: int, log_bytes: int
@@ -143,7 +143,7 @@ def load_index(
     check = IndexCheck(file, active=active, step=step)
     if file.type != "file":
         if active:
-            check.found.append(
+            check.findings.append(
                 finding(
                     "not_regular_file",
                     file.path,
@@ -163,24 +163,26 @@ def load_index(
             # This slower read finds the position of a problem, and reports disk errors. It also
             # omits the entries that a running broker has added since the log was listed.
             data = evidence.read(file.path, MAX_INDEX_BYTES)
-            prefix = offset_index.valid_prefix(data[:MAX_INDEX_BYTES])
+            prefix = offset_index.decode_valid_prefix(data[:MAX_INDEX_BYTES])
     except UnreadableError as error:
-        check.found.append(error.finding)
+        check.findings.append(error.finding)
         return check
     check.prefix = prefix
-    check.entries = len(prefix.offsets)
+    check.entry_count = len(prefix.offsets)
     # Each is the position of a problem: an entry out of order, or bytes after the last entry.
-    if prefix.not_increasing is not None or prefix.stray is not None:
+    if prefix.disorder_position is not None or prefix.stray_byte_position is not None:
         # Count all entries up to the last byte that is not zero, rounding up.
-        check.entries = ceil(len(data.rstrip(b"\0")) / offset_index.ENTRY_BYTES)
-    if prefix.not_increasing is not None:
+        check.entry_count = ceil(len(data.rstrip(b"\0")) / offset_index.ENTRY_BYTES)
+    if prefix.disorder_position is not None:
         check.add(
             "index_entry_not_increasing",
-            prefix.not_increasing,
+            prefix.disorder_position,
             "the offsets do not ascend here, so this entry and all later ones are ignored",
         )
-    if prefix.stray is not None:
-        check.add("index_stray_entry", prefix.stray, "there are bytes after the last entry")
+    if prefix.stray_byte_position is not None:
+        check.add(
+            "index_stray_entry", prefix.stray_byte_position, "there are bytes after the last entry"
+        )
     extra_bytes = size % offset_index.ENTRY_BYTES
     if extra_bytes:
         text = f"its size of {size:,} bytes is not a multiple of {offset_index.ENTRY_BYTES}"
@@ -206,8 +208,10 @@ def _read_if_intact(source: ByteSource) -> offset_index.IndexPrefix | None:
             return None
     except OSError:
         return None
-    prefix = offset_index.valid_prefix(b"".join(parts))
-    return prefix if prefix.not_increasing is None and prefix.stray is None else None
+    prefix = offset_index.decode_valid_prefix(b"".join(parts))
+    return (
+        prefix if prefix.disorder_position is None and prefix.stray_byte_position is None else None
+    )
 
 
 def _has_only_zeros(source: ByteSource, position: int, size: int) -> bool:

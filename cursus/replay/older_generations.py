@@ -23,7 +23,7 @@ from cursus import layout
 from cursus.findings import Finding, FormatError, finding
 from cursus.formats.consumer_offsets import records as consumer_metadata
 from cursus.formats.consumer_offsets.keys import SNAPSHOT
-from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
+from cursus.formats.consumer_offsets.records import ConsumerRecord, quote_name
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.segment.older_records import OlderLayout
 from cursus.replay.checks.segments import CheckedLog
@@ -158,21 +158,21 @@ def report_lost_logs(
     """Report logs that are lost or truncated, as an older manifest or unversioned commits prove."""
     topics_with_logs = {topic for topic, _ in logs}
     # Each topic that must have existed, with the proof.
-    missing_topics = dict.fromkeys(manifest.names_as_evidence, "the manifest declares it")
+    missing_topics = dict.fromkeys(manifest.names_in_rejected_manifest, "the manifest declares it")
     # Where a deletion removed the files, a commit may be from an earlier topic of the same name.
     deletions_kept_files = all(_DELETIONS in GENERATIONS[name].never_stored for name in generations)
     reliable_commits = committed if deletions_kept_files else {}
     for (group, topic, partition), offset in sorted(reliable_commits.items()):
         log = logs.get((topic, partition))
-        subject = f"group {quoted(group)} has committed"
+        subject = f"group {quote_name(group)} has committed"
         if topic not in topics_with_logs and offset:
             missing_topics.setdefault(topic, f"{subject} offsets for it")
-        elif offset and (log is None or (log.is_whole and offset > log.log_end)):
+        elif offset and (log is None or (log.has_full_history and offset > log.log_end)):
             text = f"{subject} offset {offset} in partition {partition}, which has no such record"
             yield _report_loss(topic, text, partition=partition)
     for topic, proof in sorted(missing_topics.items()):
         if topic not in topics_with_logs and layout.is_topic_name(topic):
-            yield _report_loss(topic, f"topic {quoted(topic)} has no logs, but {proof}")
+            yield _report_loss(topic, f"topic {quote_name(topic)} has no logs, but {proof}")
 
 
 def _report_loss(topic: str, text: str, partition: int | None = None) -> Finding:

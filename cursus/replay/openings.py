@@ -44,7 +44,7 @@ class Write:
     """
 
     path: str
-    judged: Stamp | None
+    checked_stamp: Stamp | None
     keeps: int
     data: bytes
     size: int
@@ -70,7 +70,7 @@ class Replace:
     """
 
     path: str
-    judged: Stamp | None
+    checked_stamp: Stamp | None
     data: bytes
     temporary: str
     leftover: Stamp | None = None
@@ -85,7 +85,7 @@ class ReplaceJournal:
     """
 
     path: str
-    judged: Stamp | None
+    checked_stamp: Stamp | None
     copy: JournalCopy
     temporary: str
     size: int
@@ -98,7 +98,7 @@ class Rename:
 
     path: str
     source: str
-    judged: Stamp | None
+    checked_stamp: Stamp | None
     data: bytes
 
 
@@ -107,7 +107,7 @@ class Remove:
     """Remove a file."""
 
     path: str
-    judged: Stamp | None
+    checked_stamp: Stamp | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +132,7 @@ class Sync:
     """
 
     path: str
-    judged: Stamp | None
+    checked_stamp: Stamp | None
 
 
 Change = Write | Replace | ReplaceJournal | Rename | Remove | MakeDirectory | RemoveDirectory | Sync
@@ -174,7 +174,7 @@ class Opening:
     changes: tuple[Change, ...]
 
 
-def opening(
+def make_opening(
     step: Step, kind: str, path: str, position: int | None, message: str, changes: Iterable[Change]
 ) -> Opening:
     """Create an opening, and calculate its action from ``changes``."""

@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Final
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import STEP_NAMES, Finding, Step, finding
 from cursus.replay.plan import Plan
 from cursus.replay.verdicts import JOURNAL_STEP, StepOutcome
@@ -28,7 +28,7 @@ INCREMENTAL: Final = "incremental_archive"
 _NEED_MANIFEST: Final = {"topic_storage_without_definition", "group_topic_missing"}
 
 
-def not_reached(findings: Sequence[Finding]) -> tuple[StepOutcome, ...]:
+def group_into_unreached_steps(findings: Sequence[Finding]) -> tuple[StepOutcome, ...]:
     """Group findings by startup step, and give every step the outcome ``not_reached``."""
     steps: tuple[Step, ...] = (1, 2, 3, 4, 5)
     return tuple(
@@ -74,7 +74,8 @@ def restrict_to_incremental(plan: Plan, omitted: Sequence[str]) -> Plan:
     """
     example = next(filter(layout.is_log_name, omitted), omitted[0])
     text = (
-        f"this incremental archive lists {counted(len(omitted), 'file')} that it does not contain, "
+        f"this incremental archive lists {format_quantity(len(omitted), 'file')} "
+        "that it does not contain, "
         f"such as {example}"
     )
     directories = sorted({path.partition("/")[0] for path in omitted})
@@ -96,7 +97,7 @@ def restrict_to_incremental(plan: Plan, omitted: Sequence[str]) -> Plan:
 
 def _make_undetermined(plan: Plan, valid_findings: Sequence[Finding]) -> Plan:
     """Return the plan with only these findings, and without a verdict or planned changes."""
-    steps = not_reached(valid_findings)
+    steps = group_into_unreached_steps(valid_findings)
     findings = [item for step in steps for item in step.findings]
     findings += (item for item in valid_findings if item.step is None)
     return replace(

@@ -22,7 +22,7 @@ from cursus.replay.interfaces import SegmentScan
 from cursus.replay.plan import Partition, Plan
 
 
-def readable_records(plan: Plan, keys: Iterable[PartitionKey]) -> int:
+def count_readable_records(plan: Plan, keys: Iterable[PartitionKey]) -> int:
     """Count the records of these partitions, also after damage, and those of decided commits.
 
     Markers and the records of aborted transactions do not count. A repeated offset counts once.
@@ -68,7 +68,7 @@ def count_in_oldest_segments(partition: Partition, segments: int) -> int:
     end = max((scan.expected_next for scan in scans), default=0)
     aborted = [
         records
-        for key, records in index.open.items()
+        for key, records in index.data_records.items()
         if records.first_offset < end
         and key in index.markers
         and index.markers[key].kind == "abort"

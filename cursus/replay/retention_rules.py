@@ -18,7 +18,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats import timestamps
 from cursus.settings.logs import COMPACT, DELETE, LogSettings
 
@@ -59,7 +59,7 @@ def roll_check_ms(settings: LogSettings) -> int:
     return max(min(settings.log_segment_roll_ms, _ROLL_CHECK_MS), 0)
 
 
-def has_to_close(settings: LogSettings, size: int, age_ns: int) -> bool:
+def is_roll_due(settings: LogSettings, size: int, age_ns: int) -> bool:
     """Must a new segment begin, if the active one has ``size`` bytes and began ``age_ns`` ago?"""
     return size > 0 and 0 < settings.log_segment_roll_ms * _MS <= age_ns
 
@@ -142,7 +142,7 @@ def _is_long_overdue(log: ActiveLog, now_ns: int) -> bool:
     if log.segment.written_ns <= 0:  # a copy without times, such as a regression case
         return False
     grace_ns = (log.settings.log_segment_roll_ms + roll_check_ms(log.settings)) * _MS
-    return has_to_close(log.settings, log.segment.size, now_ns - log.segment.began_ns - grace_ns)
+    return is_roll_due(log.settings, log.segment.size, now_ns - log.segment.began_ns - grace_ns)
 
 
 def _predict_removals(
@@ -169,7 +169,7 @@ def _predict_removals(
         elif began_before_retention_time and timestamps.is_writable(
             due := timestamps.from_unix_ns(due_ns)
         ):
-            minute = timestamps.canonical(due)[:16].replace("T", " ")
+            minute = timestamps.format_rfc3339(due)[:16].replace("T", " ")
             yield due_ns, f"Retention deletes its records from {minute} UTC."
         elif max_bytes > 0:
             yield (
@@ -183,4 +183,4 @@ def _predict_removals(
 def _describe_age(age_ns: int) -> str:
     fitting = ((unit, size) for unit, size in _UNITS if age_ns >= 2 * size)
     unit, size = next(fitting, ("second", 1000 * _MS))
-    return counted(age_ns // size, unit)
+    return format_quantity(age_ns // size, unit)

@@ -29,7 +29,7 @@ from cursus.replay.verdicts import startup_step_of_log
 
 
 @dataclass(frozen=True, slots=True)
-class Compared:
+class VerifiedIndex:
     """The number and the digest of index entries that match their log."""
 
     entries: int
@@ -45,18 +45,18 @@ class SegmentReport:
 
     scan: SegmentScan
     index: tuple[Finding, ...] = ()
-    compared: Compared | None = None
+    compared: VerifiedIndex | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Scanned:
+class ScannedSegment:
     """The report about a segment, and the rows of its batches in file order."""
 
     report: SegmentReport
     rows: Iterable[RowBatch]
 
 
-def scan(evidence: Evidence, segments: Iterable[SegmentFiles]) -> Iterator[Scanned]:
+def scan(evidence: Evidence, segments: Iterable[SegmentFiles]) -> Iterator[ScannedSegment]:
     """Scan each of ``segments`` once, in this order."""
     for _, group in groupby(segments, key=lambda item: item.ref.topic):
         files = list(group)
@@ -66,7 +66,7 @@ def scan(evidence: Evidence, segments: Iterable[SegmentFiles]) -> Iterator[Scann
             yield _scan_to_rows(evidence, item)
 
 
-def _scan_to_rows(evidence: Evidence, files: SegmentFiles) -> Scanned:
+def _scan_to_rows(evidence: Evidence, files: SegmentFiles) -> ScannedSegment:
     rows: list[RowBatch] = []
 
     def keep(batch: RecordBatch) -> None:
@@ -74,7 +74,7 @@ def _scan_to_rows(evidence: Evidence, files: SegmentFiles) -> Scanned:
         if not summary.is_empty:
             rows.append(_drop_unneeded_runs(summary))
 
-    return Scanned(scan_segment(evidence, files, keep), rows)
+    return ScannedSegment(scan_segment(evidence, files, keep), rows)
 
 
 def _drop_unneeded_runs(batch: RowBatch) -> RowBatch:
@@ -126,11 +126,11 @@ def scan_segment(
 
 def _summarise_match(
     match: IndexMatch | None, prefix: offset_index.IndexPrefix | None
-) -> Compared | None:
+) -> VerifiedIndex | None:
     """Return the number and digest of the entries of a valid index."""
     if match is None or prefix is None:
         return None
-    return Compared(match.passed, digest_of_entries(prefix, match.passed))
+    return VerifiedIndex(match.passed, digest_of_entries(prefix, match.passed))
 
 
 def digest_of_entries(prefix: offset_index.IndexPrefix, count: int) -> str:

@@ -48,7 +48,7 @@ from cursus.findings import STEP_NAMES, Finding, Lost, Step, finding
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS
 from cursus.replay import copied_folders, older_generations, release
 from cursus.replay.batches import Batch
-from cursus.replay.changes.commit import Written
+from cursus.replay.changes.commit import LogContents
 from cursus.replay.changes.planner import Planner
 from cursus.replay.changes.storage_state import (
     JournalState,
@@ -58,27 +58,30 @@ from cursus.replay.changes.storage_state import (
     StorageState,
 )
 from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex
-from cursus.replay.checks.checkpoints import HwmCheckpoint, explain_torn_tail, judge_hwm
+from cursus.replay.checks.checkpoints import HwmCheckpoint, check_hwm, explain_torn_tail
 from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.checks.later_groups import LaterReplay
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
-from cursus.replay.checks.segments import CheckedLog, judge_partition
-from cursus.replay.checks.transaction_index_builder import TransactionIndexBuilder, named_epochs
+from cursus.replay.checks.segments import CheckedLog, check_partition
+from cursus.replay.checks.transaction_index_builder import (
+    TransactionIndexBuilder,
+    list_journal_epochs,
+)
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.checks.transactions import JournalReplay, replay_journal
 from cursus.replay.cross_checks import (
     CommittedTransactionCheck,
     check_log_start,
-    journal_behind_logs,
     report_future_times,
+    report_journal_behind_logs,
     report_lost_commits,
 )
-from cursus.replay.finding_limits import describe_wrong_type, listed
+from cursus.replay.finding_limits import describe_wrong_type, format_names
 from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.openings import Opening
 from cursus.replay.plan import Partition, Plan
 from cursus.replay.rows.records import ScannedRecord
-from cursus.replay.scan import Scanned, SegmentReport, scan
+from cursus.replay.scan import ScannedSegment, SegmentReport, scan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey.manifest import ManifestReplay
 from cursus.replay.survey.partition_files import SurveyedPartition
@@ -106,11 +109,11 @@ def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0
 def judge(
     evidence: Evidence,
     survey: Survey,
-    scans: Iterable[Scanned],
+    scans: Iterable[ScannedSegment],
     config: StartupConfig | None = None,
     as_of: int = 0,
     *,
-    outline: bool = False,
+    summarize_finished: bool = False,
 ) -> Plan:
     """Check all five steps with existing scans.
 
@@ -119,7 +122,7 @@ def judge(
     same.
     """
     check = _StartupCheck(evidence, survey, iter(scans), config or StartupConfig(), as_of)
-    return check.run(summarize_finished=outline)
+    return check.run(summarize_finished=summarize_finished)
 
 
 @dataclass(slots=True)
@@ -143,7 +146,7 @@ class _StartupCheck:
         self,
         evidence: Evidence,
         survey: Survey,
-        scans: Iterator[Scanned],
+        scans: Iterator[ScannedSegment],
         config: StartupConfig,
         as_of: int,
     ) -> None:
@@ -257,7 +260,7 @@ class _StartupCheck:
         )
         if surveyed.live:
             state = producers.finish(self.evidence, log, openable=openable)
-            hwm = judge_hwm(self.evidence, log, openable=openable)
+            hwm = check_hwm(self.evidence, log, openable=openable)
         else:
             state, hwm = ProducerState.for_unopened_log(log), HwmCheckpoint.for_unopened_log(log)
         findings, hwm = explain_torn_tail(log, hwm)
@@ -272,7 +275,7 @@ class _StartupCheck:
     ) -> CheckedLog:
         """Check the segments of a partition against each other and against their topic."""
         topic = self.survey.topics.topics[surveyed.topic]
-        log = judge_partition(surveyed, reports)
+        log = check_partition(surveyed, reports)
         missing_head = check_log_start(log, topic.definition)
         if missing_head is not None:
             log = replace(log, findings=(*log.findings, missing_head))
@@ -311,8 +314,8 @@ class _StartupCheck:
         }
         # If a later format stops this broker, replay the groups by the later release's rules.
         blocking = filter(may_stop_startup, chain(*self.findings.values()))
-        replay.refused |= any(map(release.later_format, blocking))
-        replay.adopt(older_generations.read_migrated_groups(self.evidence, manifest))
+        replay.uses_later_rules |= any(map(release.later_format, blocking))
+        replay.add_migrated_records(older_generations.read_migrated_groups(self.evidence, manifest))
         result = replay.finish(
             declared=manifest.partitions,
             bounds=bounds,
@@ -323,7 +326,7 @@ class _StartupCheck:
 
     def _finish_transaction_indexes(self, journal: JournalReplay) -> None:
         """Complete the transaction indexes, now that the journal says which epochs matter."""
-        journal_epochs = named_epochs(journal)
+        journal_epochs = list_journal_epochs(journal)
         for key, collected in self.partition_data.items():
             self.index_builders.pop(key).finish(journal_epochs, collected.log.next_offset)
 
@@ -373,7 +376,7 @@ class _StartupCheck:
                 planner.finish_truncations(decided, groups_known=groups_known), JOURNAL_STEP
             )
         written = {
-            key: Written(collected.transactions, collected.producers.from_log)
+            key: LogContents(collected.transactions, collected.producers.from_log)
             for key, collected in self.partition_data.items()
             if collected.openable
         }
@@ -387,7 +390,7 @@ class _StartupCheck:
         ]
         if journal.complete and not journal.broker_running and not journal.later_versions:
             self._add_findings(
-                journal_behind_logs(
+                report_journal_behind_logs(
                     journal, (collected.transactions for collected in live_partitions)
                 ),
                 JOURNAL_STEP,
@@ -407,7 +410,9 @@ class _StartupCheck:
         complete_logs = {
             key: collected.transactions
             for key, collected in self.partition_data.items()
-            if collected.openable and collected.log.is_whole and not collected.surveyed.internal
+            if collected.openable
+            and collected.log.has_full_history
+            and not collected.surveyed.internal
         }
         gaps = {
             key: collected.log.gap
@@ -417,7 +422,9 @@ class _StartupCheck:
         comparison = CommittedTransactionCheck(complete_logs, groups)
         self._add_findings(comparison.report_missing_data(journal, gaps), JOURNAL_STEP)
         for key, names in comparison.transactions_in_gaps.items():
-            self._extend_message(gaps[key], f"records of committed transactions: {listed(names)}")
+            self._extend_message(
+                gaps[key], f"records of committed transactions: {format_names(names)}"
+            )
 
     def _extend_message(self, target: Finding, missing: str) -> None:
         """Add a description of the missing data to a finding."""
@@ -476,7 +483,7 @@ class _StartupCheck:
         self._add_findings(producers.findings, CHECKPOINTS_STEP)
         if log.gap is not None and producers.in_gap:
             self._extend_message(
-                log.gap, f"the last records of producers: {listed(producers.in_gap)}"
+                log.gap, f"the last records of producers: {format_names(producers.in_gap)}"
             )
         if collected.surveyed.live:
             aggregates = collected.aggregates.finish(
@@ -545,7 +552,9 @@ class _StartupCheck:
             versioned_groups=any(row.decoded for row in consumers.others),
         ):
             self._add_findings(
-                older_generations.report_lost_logs(older, manifest, logs, consumers.historical),
+                older_generations.report_lost_logs(
+                    older, manifest, logs, consumers.unversioned_offsets
+                ),
                 TOPICS_STEP,
             )
             self._adapt_findings(partial(release.with_older_advice, older))
@@ -640,12 +649,12 @@ def _plan_all_changes(
     # The repairs of the logs must come before the changes that are already planned.
     planned, planner.openings = planner.openings, []
     for collected in partition_data.values():
-        planner.log(collected.log)
+        planner.repair_log(collected.log)
     planner.openings += planned
     for key in sorted(planner.storage.logs):
         partition = partitions.get(key)
         if key in partition_data and partition_data[key].openable:
-            planner.remove_stale_markers(key, partition_data[key].surveyed.files.markers)
+            planner.remove_stale_markers(key, partition_data[key].surveyed.listing.markers)
         planner.create_missing_index(key)
         planner.update_hwm(key, partition.hwm if partition is not None else None)
         if partition is not None:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from cursus.settings.table import DEFAULTS, SETTINGS, Config, corrected
+from cursus.settings.table import DEFAULTS, SETTINGS, Config, correct_setting
 
 DEFAULT_EXPIRATION_MS: Final = DEFAULTS.transactional_id_expiration_ms
 DEFAULT_INDEX_BYTES: Final = DEFAULTS.log_index_size_bytes
@@ -44,7 +44,7 @@ class StartupConfig:
         for name, key in _KEYS.items():
             value = settings.get(key, settings.get(SETTINGS[key].json_key))
             # Ignore a value that the broker would replace as invalid.
-            if type(value) is int and corrected(key, value) == value:
+            if type(value) is int and correct_setting(key, value) == value:
                 values[name] = value
         return cls(**values)
 

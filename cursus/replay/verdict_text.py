@@ -20,17 +20,17 @@ from typing import Final, Protocol
 
 from cursus.catalogue import FINDINGS
 from cursus.console.display import safe_text
-from cursus.console.terminal import counted, spanned
+from cursus.console.terminal import format_quantity, format_range
 from cursus.findings import STEP_NAMES, Finding, Lost
 from cursus.formats import timestamps
 from cursus.replay import partial
-from cursus.replay.losses import SIGN_CODES, signs_of_loss
+from cursus.replay.losses import SIGN_CODES, find_signs_of_loss
 from cursus.replay.openings import Action
-from cursus.replay.release import Release, is_of_format
+from cursus.replay.release import Release, is_only_about_format
 from cursus.replay.verdicts import StepOutcome, Verdict, may_stop_startup
 
 #: Maximum length of a message, in characters. Names from the log directory can be very long.
-MESSAGE: Final = 400
+MAX_MESSAGE_LENGTH: Final = 400
 #: Maximum number of findings with the same code that are shown without ``--all``.
 _MAX_SHOWN_PER_CODE: Final = 3
 #: Maximum number of lines of :func:`summarize_findings`, unless more kinds of findings prevent
@@ -75,7 +75,7 @@ _OUTCOMES: Final[Mapping[str, str]] = {
 _SEVERITIES: Final = ("error", "warning", "info")
 
 
-class Judged(Protocol):
+class CheckResult(Protocol):
     """The result of a startup check, from a plan or from a database."""
 
     @property
@@ -102,7 +102,7 @@ class Judged(Protocol):
 
 
 def headline(
-    verdict: str, findings: Sequence[Finding], *, may_lack: bool = False
+    verdict: str, findings: Sequence[Finding], *, may_lack_data: bool = False
 ) -> tuple[str, str]:
     """Return the verdict in capitals, and the sentence that explains it.
 
@@ -111,7 +111,7 @@ def headline(
     """
     if any(item.code in _PARTIAL_INPUT_CODES for item in findings):
         return PARTIAL
-    doubtful = verdict == "starts_clean" and (may_lack or signs_of_loss(findings))
+    doubtful = verdict == "starts_clean" and (may_lack_data or find_signs_of_loss(findings))
     return DOUBTFUL if doubtful else HEADLINES[verdict]
 
 
@@ -121,22 +121,22 @@ def format_location(item: Finding, *, length: bool = True) -> str:
     if item.position is not None:
         where += f" at byte {item.position}"
     if length and item.position is not None and item.length:
-        where += f", {counted(item.length, 'byte')}"
+        where += f", {format_quantity(item.length, 'byte')}"
     return where
 
 
-def lost_text(lost: Lost | None) -> str:
+def describe_lost_data(lost: Lost | None) -> str:
     """Describe the lost data. The result is empty if the loss is unknown."""
     if lost is None:
         return ""
     first, last = lost.first_offset, lost.last_offset
     parts = []
     if lost.records:
-        parts.append(counted(lost.records, "record"))
+        parts.append(format_quantity(lost.records, "record"))
     elif lost.bytes is not None and last is None:
-        parts.append(counted(lost.bytes, "byte"))
+        parts.append(format_quantity(lost.bytes, "byte"))
     if first is not None and last is not None and first <= last:
-        parts.append(spanned("offset", first, last))
+        parts.append(format_range("offset", first, last))
     elif first is not None:
         parts.append(f"from offset {first} on")
     return ", ".join(parts)
@@ -145,28 +145,28 @@ def lost_text(lost: Lost | None) -> str:
 # -- the report -------------------------------------------------------------------------
 
 
-def page(result: Judged, *, everything: bool = False) -> Iterator[str]:
+def format_report(result: CheckResult, *, everything: bool = False) -> Iterator[str]:
     """Yield the lines of the whole report."""
     yield from format_opening(result)
     yield from format_details(result, everything=everything)
 
 
-def format_opening(result: Judged, *, may_lack: bool = False) -> Iterator[str]:
+def format_opening(result: CheckResult, *, may_lack_data: bool = False) -> Iterator[str]:
     """Return the first lines of the report: the headline and the directory."""
     if notice := Release.of(result.findings).notice:
         yield safe_text(notice)
         yield ""
-    yield format_headline(result, may_lack=may_lack)
+    yield format_headline(result, may_lack_data=may_lack_data)
     yield ""
     yield f"  {safe_text(result.log_dir)}"
     # The time of the check, rounded down to a whole second.
     second = result.as_of - result.as_of % timestamps.SECOND
-    yield f"  checked as of {timestamps.canonical(second)}; {_describe_use(result.in_use)}"
+    yield f"  checked as of {timestamps.format_rfc3339(second)}; {_describe_use(result.in_use)}"
 
 
-def format_headline(result: Judged, *, may_lack: bool = False) -> str:
+def format_headline(result: CheckResult, *, may_lack_data: bool = False) -> str:
     """Return the headline with its sentence."""
-    chosen = headline(result.verdict, result.findings, may_lack=may_lack)
+    chosen = headline(result.verdict, result.findings, may_lack_data=may_lack_data)
     if result.verdict == "starts_clean" and result.holds_nothing and chosen != DOUBTFUL:
         chosen = EMPTY
     title, sentence = chosen
@@ -175,14 +175,14 @@ def format_headline(result: Judged, *, may_lack: bool = False) -> str:
     return f"{title}: {sentence}"
 
 
-def summarize_findings(result: Judged) -> Iterator[str]:
+def summarize_findings(result: CheckResult) -> Iterator[str]:
     """Return one line for each kind of error and warning. The first cause is first.
 
     Every kind that prevents startup is listed, because the reader must solve all of them.
     """
     release, cause = Release.of(result.findings), result.first_cause
     yield from _format_never_stored(release)
-    signs = signs_of_loss(result.findings)
+    signs = find_signs_of_loss(result.findings)
     # Nothing else can show that a payload in a backup has changed.
     checksum_code = "backup_checksum_mismatch"
     items = [
@@ -209,12 +209,12 @@ def summarize_findings(result: Judged) -> Iterator[str]:
             f"{format_location(group[0], length=False)}"
         )
     if len(groups) > shown:
-        yield f"  … and {counted(sum(map(len, groups[shown:])), 'more finding')}"
+        yield f"  … and {format_quantity(sum(map(len, groups[shown:])), 'more finding')}"
 
 
 def _is_damage_in_older_storage(item: Finding) -> bool:
     """Would the older release that wrote the directory also see a problem here?"""
-    return "older_release" in item.detail and not is_of_format(item)
+    return "older_release" in item.detail and not is_only_about_format(item)
 
 
 def _format_never_stored(release: Release) -> Iterator[str]:
@@ -224,10 +224,10 @@ def _format_never_stored(release: Release) -> Iterator[str]:
         yield from (f"  {text}" for text in release.never_stored)
 
 
-def format_details(result: Judged, *, everything: bool = False) -> Iterator[str]:
+def format_details(result: CheckResult, *, everything: bool = False) -> Iterator[str]:
     """Return the first cause, the steps, the other findings and the actions."""
     release = Release.of(result.findings)
-    signs = signs_of_loss(result.findings) if result.verdict == "starts_clean" else []
+    signs = find_signs_of_loss(result.findings) if result.verdict == "starts_clean" else []
     cause = result.first_cause or min(signs, key=_severity_rank, default=None)
     if cause is not None:
         yield ""
@@ -268,9 +268,9 @@ def _format_cause(item: Finding, label: str) -> Iterator[str]:
     title = STEP_TITLES[item.step] if item.step else ""
     yield f"{label}, step {item.step} ({title}): {item.code}"
     yield f"  {format_location(item, length=False)}"
-    yield f"  {_as_sentence(safe_text(item.message, MESSAGE))}"
-    lost = lost_text(item.lost)
-    if lost and not is_of_format(item):
+    yield f"  {_as_sentence(safe_text(item.message, MAX_MESSAGE_LENGTH))}"
+    lost = describe_lost_data(item.lost)
+    if lost and not is_only_about_format(item):
         label_of_loss = "At risk" if may_stop_startup(item) else "Lost"
         markers = " (including any transaction markers)" if item.lost and item.lost.records else ""
         yield f"  {label_of_loss}: {lost}{markers}"
@@ -286,7 +286,7 @@ def _format_step(step: StepOutcome) -> str:
     for severity, noun in zip(_SEVERITIES, ("error", "warning", "note"), strict=True):
         number = sum(1 for item in step.findings if item.severity == severity)
         if number:
-            counts.append(counted(number, noun))
+            counts.append(format_quantity(number, noun))
     line = f"  {step.step}  {STEP_TITLES[step.step]:<21}{_OUTCOMES[step.outcome]:<13}"
     return (line + ", ".join(counts)).rstrip()
 
@@ -317,9 +317,9 @@ def _format_findings(
         for item in shown:
             text = format_location(item, length=False)
             if item.message != FINDINGS[item.code].meaning:
-                text += f": {safe_text(item.message, MESSAGE)}"
-            lost = lost_text(item.lost)
-            if lost and not is_of_format(item) and (everything or item.severity != "info"):
+                text += f": {safe_text(item.message, MAX_MESSAGE_LENGTH)}"
+            lost = describe_lost_data(item.lost)
+            if lost and not is_only_about_format(item) and (everything or item.severity != "info"):
                 text += f"; {lost}"
             yield f"    {text}"
         if len(group) > len(shown):
@@ -365,7 +365,7 @@ def _format_actions(actions: Sequence[Action], everything: bool) -> Iterator[str
             where = safe_text(action.path)
             if action.position is not None:
                 where += f" at byte {action.position}"
-            text = f"{where}: {safe_text(action.message, MESSAGE)}"
+            text = f"{where}: {safe_text(action.message, MAX_MESSAGE_LENGTH)}"
             yield f"    {text}" if len(group) > 1 else f"  {words}: {text}"
         if len(group) > len(shown):
             yield f"    … and {len(group) - len(shown):,} more (--all shows them)"

@@ -14,7 +14,7 @@ from typing import Final
 
 from cursus.client import BrokerFailed, Client, InvalidRequest, NotFound
 from cursus.client.network.requests import LazyConnection, run_pipelined
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.formats.topic_pattern import is_pattern
 from cursus.restore import records
@@ -38,8 +38,8 @@ async def execute(client: Client, plan: Plan, progress: Progress = no_progress) 
         for connection in connections:
             stack.push_async_callback(connection.close)
         for topic in plan.topics:
-            async with temporary_access(client, topic.wanted):
-                for group in [item for item in plan.groups if item.topic == topic.wanted.name]:
+            async with temporary_access(client, topic.planned):
+                for group in [item for item in plan.groups if item.topic == topic.planned.name]:
                     await _register_group(client, plan, group)
                 await _restore_topic(client, connections, plan, topic, progress)
     for group in [item for item in plan.groups if is_pattern(item.topic)]:
@@ -70,10 +70,12 @@ async def _register_group(client: Client, plan: Plan, group: SavedGroup) -> None
             return  # it has fewer partitions, which the plan has reported
         plan.left_out.append(f"group {group.group} on {group.topic}: {error.message}")
         plan.groups.remove(group)
-        plan.whole = False
+        plan.is_complete = False
         # Drop the group from all three lists of committed offsets.
-        plan.dated = [item for item in plan.dated if item.group != group.group]
-        plan.unproven = [item for item in plan.unproven if item.group != group.group]
+        plan.dated_positions = [item for item in plan.dated_positions if item.group != group.group]
+        plan.unproven_positions = [
+            item for item in plan.unproven_positions if item.group != group.group
+        ]
         if plan.positions is not None:
             plan.positions = [item for item in plan.positions if item.group != group.group]
 
@@ -91,13 +93,13 @@ async def _restore_topic(
     async def send_records(connection: LazyConnection, partition: PartitionPlan) -> None:
         log, on_broker = partition.log, partition.on_broker
         assert on_broker is not None
-        if on_broker.end < log.records:
+        if on_broker.end < log.record_count:
             sent_digests = await records.send(client, connection, log, on_broker, progress)
             if await records.matches_digests(client, connection, log, sent_digests, progress):
                 on_broker.verified_count = on_broker.end
             else:
                 on_broker = partition.on_broker = await records.compare(
-                    client, log, topic.wanted, no_progress
+                    client, log, topic.planned, no_progress
                 )
         partition.end = on_broker.end
 
@@ -116,10 +118,10 @@ async def _restore_topic(
         if partition.on_broker
     )
     if removed:
-        plan.whole = False
+        plan.is_complete = False
         plan.notes.append(
-            f"{topic.wanted.name}: retention or compaction has already removed "
-            f"{counted(removed, 'restored record')}"
+            f"{topic.planned.name}: retention or compaction has already removed "
+            f"{format_quantity(removed, 'restored record')}"
         )
 
 
@@ -140,14 +142,14 @@ async def _for_each_partition(
 
 async def _verify_topic(client: Client, topic: TopicPlan) -> None:
     """Compare the settings and the counts once more, after all changes."""
-    name = topic.wanted.name
+    name = topic.planned.name
     description = await client.describe(name)
-    if settings_of(description.definition) != settings_of(topic.wanted):
+    if settings_of(description.definition) != settings_of(topic.planned):
         raise RestoreError(f"{name} does not have the planned settings on the broker")
-    counts = {partition.log.partition: partition.log.records for partition in topic.partitions}
+    counts = {partition.log.partition: partition.log.record_count for partition in topic.partitions}
     for partition in description.partitions:
         if partition.hwm != (count := counts.get(partition.id, 0)):
             raise RestoreError(
                 f"{name} partition {partition.id} ends at offset {partition.hwm}, "
-                f"but the salvage has {counted(count, 'record')}"
+                f"but the salvage has {format_quantity(count, 'record')}"
             )

@@ -24,14 +24,14 @@ from typing import Any, Final
 from cursus import layout
 from cursus.client import Client, Description, GroupStatus, InvalidRequest
 from cursus.client.client import encode_command
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.metadata import access_risks
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.expectations import Expectations
-from cursus.formats.recovery.positions import LastRecord, Position, dated_name
+from cursus.formats.recovery.positions import LastRecord, Position, format_dated_file_name
 from cursus.formats.recovery.salvage_report import Report, SavedGroup
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 from cursus.restore import records
@@ -66,7 +66,7 @@ class PartitionPlan:
 class TopicPlan:
     """The definition that a topic should get, and the one that it has on the broker now."""
 
-    wanted: TopicDefinition
+    planned: TopicDefinition
     existing: TopicDefinition | None
     partitions: list[PartitionPlan] = field(default_factory=list)
 
@@ -84,20 +84,20 @@ class Plan:
     topics: list[TopicPlan] = field(default_factory=list)
     groups: list[SavedGroup] = field(default_factory=list)
     positions: list[Position] | None = None
-    unknown: dict[str, str] = field(default_factory=dict)
+    unreliable_groups: dict[str, str] = field(default_factory=dict)
     #: Offsets of the ``unreliable_groups`` from a backup, and the name of the file for them.
-    dated: list[Position] = field(default_factory=list)
-    dated_name: str = ""
+    dated_positions: list[Position] = field(default_factory=list)
+    dated_file_name: str = ""
     #: The last readable offsets of the ``unreliable_groups``. They may skip records.
-    unproven: list[Position] = field(default_factory=list)
+    unproven_positions: list[Position] = field(default_factory=list)
     #: Topics with a committed offset beyond the log end. It may skip records written after a loss.
     outrun_topics: tuple[str, ...] = ()
     notes: list[str] = field(default_factory=list)
     #: The ``notes`` about records or settings that are missing from the salvage.
-    lacks: set[str] = field(default_factory=set)
+    missing_data_notes: set[str] = field(default_factory=set)
     left_out: list[str] = field(default_factory=list)
     #: Is the salvage complete, unchanged, and restored with all its topics?
-    whole: bool = False
+    is_complete: bool = False
     #: The topics that may allow more access after the restore than before.
     risks: tuple[access_risks.Risk, ...] = ()
 
@@ -106,9 +106,9 @@ class Plan:
         """The last record of each partition. They identify this restore in ``positions.json``."""
         logs = (item.log for topic in self.topics for item in topic.partitions)
         return [
-            LastRecord(log.topic, log.partition, log.records - 1, log.last_digest)
+            LastRecord(log.topic, log.partition, log.record_count - 1, log.last_digest)
             for log in logs
-            if log.records
+            if log.record_count
         ]
 
 
@@ -143,7 +143,7 @@ async def plan(
     result = planner.result
     result.risks = planner.find_risks()
     is_from_later_release = salvage.report is not None and salvage.report.later_release
-    result.whole = salvage.whole and not (
+    result.is_complete = salvage.is_complete and not (
         only or planner.has_edited_files or result.left_out or is_from_later_release
     )
     return result
@@ -171,7 +171,9 @@ def _salvage_notes(salvage: Salvage) -> Iterator[str]:
     # These are matters that the old release kept no record of.
     yield from report.unknown
     if deleted := sum(item.from_deleted for item in report.partitions):
-        yield f"the salvage includes {counted(deleted, 'record')} that retention had removed"
+        yield (
+            f"the salvage includes {format_quantity(deleted, 'record')} that retention had removed"
+        )
     yield from _loss_notes(report)
     if report.only_topic:
         yield f"the salvage holds only the topic {report.only_topic}"
@@ -196,7 +198,7 @@ class _Planner:
         self._client, self._progress = client, progress
         report = salvage.report
         self.result = Plan(salvage, notes=[*_salvage_notes(salvage), *salvage.notes])
-        self.result.lacks.update(_loss_notes(report) if report else ())
+        self.result.missing_data_notes.update(_loss_notes(report) if report else ())
         #: Does a file differ from what the salvage wrote?
         self.has_edited_files = False
         self._saved_definitions = (
@@ -230,11 +232,15 @@ class _Planner:
         # group are not.
         if report and (report.offsets_replayed or report.exact_groups):
             self.result.positions = []
-            self.result.unknown = {item.group: item.doubt for item in report.groups if item.doubt}
+            self.result.unreliable_groups = {
+                item.group: item.doubt for item in report.groups if item.doubt
+            }
         dated = report.dated_positions if report else None
-        self.result.dated_name = dated_name(dated.date) if dated else ""
+        self.result.dated_file_name = format_dated_file_name(dated.date) if dated else ""
         self.result.outrun_topics = report.outrun_topics if report else ()
-        self._exact_offsets = _offsets_by_partition(report.with_positions if report else ())
+        self._exact_offsets = _offsets_by_partition(
+            report.groups_with_exact_offsets if report else ()
+        )
         self._dated_offsets = _offsets_by_partition(dated.groups if dated else ())
         self._unproven_offsets = _offsets_by_partition(report.unproven_positions if report else ())
 
@@ -284,7 +290,8 @@ class _Planner:
                     and self._expected_settings[name]["partitions"] != saved.partitions
                 ):
                     raise RestoreError(
-                        f"{name} must have {counted(saved.partitions, 'partition')}, or the broker "
+                        f"{name} must have {format_quantity(saved.partitions, 'partition')}, "
+                        "or the broker "
                         "would look for its aggregates in the wrong ones"
                     )
             settings |= self._expected_settings[name]
@@ -314,7 +321,7 @@ class _Planner:
 
     def _note_missing(self, text: str) -> None:
         self.result.notes.append(text)
-        self.result.lacks.add(text)
+        self.result.missing_data_notes.add(text)
 
     def _fallback_settings(self, name: str, existing: TopicDefinition | None) -> dict[str, Any]:
         """Return settings for a topic that neither the salvage nor ``--expect`` defines."""
@@ -333,7 +340,7 @@ class _Planner:
         has_events = any(log.begins_with_event() for log in logs)
         event_sourcing_text = ", event sourcing" if has_events else ""
         self._note_missing(
-            f"{note_prefix}, so it gets {counted(count, 'partition')}"
+            f"{note_prefix}, so it gets {format_quantity(count, 'partition')}"
             f"{event_sourcing_text}, default retention and access for everyone; "
             "--expect gives other settings"
         )
@@ -341,7 +348,7 @@ class _Planner:
 
     def _note_settings(self, topic: TopicPlan) -> None:
         """Add notes about changes to an existing topic, and about temporary access to it."""
-        wanted, principal = topic.wanted, self._client.address.principal
+        wanted, principal = topic.planned, self._client.address.principal
         if topic.existing and (
             changes := _describe_changes(settings_of(topic.existing), settings_of(wanted))
         ):
@@ -357,7 +364,8 @@ class _Planner:
         if not 0 <= log.partition < wanted.partitions:
             raise RestoreError(
                 f"the salvage has {log}, but the topic would have "
-                f"{counted(wanted.partitions, 'partition')}; pass the right number with --expect"
+                f"{format_quantity(wanted.partitions, 'partition')}; "
+                "pass the right number with --expect"
             )
         saved = self._saved_definitions.get(log.topic)
         has_events = log.snapshot_file.path.exists() or (saved is not None and saved.event_sourcing)
@@ -413,12 +421,12 @@ class _Planner:
             An open topic does not count, because an interrupted restore may have created it.
             """
             keeps_broker_settings = (
-                item.wanted == item.existing and not self._saved_definitions.get(item.wanted.name)
+                item.planned == item.existing and not self._saved_definitions.get(item.planned.name)
             )
-            return keeps_broker_settings and item.wanted.policy.auth_policy != "open"
+            return keeps_broker_settings and item.planned.policy.auth_policy != "open"
 
         wanted = access_risks.policies_by_topic(
-            item.wanted for item in topics if not was_protected_by_hand(item)
+            item.planned for item in topics if not was_protected_by_hand(item)
         )
         other_sources = {
             "the broker": access_risks.policies_by_topic(
@@ -427,7 +435,7 @@ class _Planner:
             access_risks.EXPECTATIONS: self._policies,
         }
         return (
-            report.risks(wanted, other_sources)
+            report.find_access_risks(wanted, other_sources)
             if report
             else access_risks.find_risks(wanted, other_sources, self._logs)
         )
@@ -437,7 +445,7 @@ class _Planner:
     async def add_groups(self, *, all_topics: bool) -> None:
         """Plan the groups and their new offsets. ``all_topics`` means that no topic is excluded."""
         result = self.result
-        counts = {topic.wanted.name: topic.wanted.partitions for topic in result.topics}
+        counts = {topic.planned.name: topic.planned.partitions for topic in result.topics}
         existing = set(await self._client.groups())
         for name, group in self._groups.items():
             partition_counts = [
@@ -455,8 +463,8 @@ class _Planner:
                 result.left_out.append(f"group {name} on {group.topic}, because {reason}")
             else:
                 self._add_group(group, on_broker, partition_counts)
-        result.dated = self._translate_offsets(self._dated_offsets)
-        result.unproven = self._translate_offsets(self._unproven_offsets)
+        result.dated_positions = self._translate_offsets(self._dated_offsets)
+        result.unproven_positions = self._translate_offsets(self._unproven_offsets)
         if result.positions is not None:
             result.positions = self._translate_offsets(self._exact_offsets)
 
@@ -473,7 +481,7 @@ class _Planner:
             count = max(partition_counts, default=1)
         if group.partitions not in {0, count}:
             notes.append(
-                f"group {name} read {counted(group.partitions, 'partition')} of "
+                f"group {name} read {format_quantity(group.partitions, 'partition')} of "
                 f"{group.topic}, and will read {count}"
             )
         if on_broker is not None and on_broker.members:
@@ -534,12 +542,15 @@ def _describe_left_out(log: SavedLog, snapshots: Snapshots) -> Iterator[str]:
     """Describe the events and snapshots of a partition that cannot be sent."""
     for key, (count, version) in islice(log.held_back.items(), _MAX_LISTED):
         name = key.decode("utf-8", "surrogateescape")
-        yield f"{log}: {counted(count, 'event')} of {name}, because version {version} is missing"
+        yield (
+            f"{log}: {format_quantity(count, 'event')} of {name}, "
+            f"because version {version} is missing"
+        )
     if rest := [count for count, _ in islice(log.held_back.values(), _MAX_LISTED, None)]:
-        aggregates = counted(len(rest), "more aggregate")
-        yield f"{log}: {counted(sum(rest), 'event')} of {aggregates} with a missing version"
+        aggregates = format_quantity(len(rest), "more aggregate")
+        yield f"{log}: {format_quantity(sum(rest), 'event')} of {aggregates} with a missing version"
     for reason, count in snapshots.left_out.items():
-        yield f"{log}: {counted(count, 'snapshot')}, because {reason}"
+        yield f"{log}: {format_quantity(count, 'snapshot')}, because {reason}"
 
 
 def _is_sendable(group: SavedGroup) -> bool:

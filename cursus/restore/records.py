@@ -30,7 +30,7 @@ from cursus.client.batches import Numbering, encode_columns
 from cursus.client.client import LazyConnection
 from cursus.client.errors import encoding_error
 from cursus.client.network import responses
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.restore import columns
@@ -110,8 +110,8 @@ async def compare(
 
 def check_length(log: SavedLog, end: int) -> None:
     """Raise :class:`RestoreError` if a log that ends at ``end`` is longer than the saved one."""
-    if end > log.records:
-        saved = counted(log.records, "record")
+    if end > log.record_count:
+        saved = format_quantity(log.record_count, "record")
         raise _other_records_error(
             log, f"its log ends at offset {end}, but the salvage has {saved}"
         )
@@ -191,7 +191,7 @@ async def matches_digests(
     next_offset = 0
     request = {"topic": log.topic, "partition": log.partition, "group": name, "member": name}
     request["isolation"] = "read_uncommitted"
-    while next_offset < log.records:
+    while next_offset < log.record_count:
         try:
             data = await client.ask(
                 Command.CONSUME, request | {"offset": next_offset}, shared=connection
@@ -212,7 +212,7 @@ async def matches_digests(
         fetched_digests.add(columns.fields_from_page(page))
         next_offset += count
         progress("comparing", count)
-    return next_offset == log.records and fetched_digests.result() == expected.result()
+    return next_offset == log.record_count and fetched_digests.result() == expected.result()
 
 
 async def _store_batch(

@@ -28,11 +28,11 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 from cursus.formats.recovery import jsonl, salvage_report
 from cursus.formats.recovery.event_order import EventOrder
-from cursus.formats.recovery.jsonl import RecordLine, raw
+from cursus.formats.recovery.jsonl import RecordLine, from_json_data
 from cursus.formats.recovery.salvage_report import Report, Salvaged
 from cursus.user_files import read_limited
 
@@ -110,7 +110,7 @@ class Block(NamedTuple):
         try:
             return list(map(str.encode, column))
         except TypeError:  # some values are in Base64
-            return list(map(raw, column))
+            return list(map(from_json_data, column))
 
     @property
     def offsets(self) -> list[int | None]:
@@ -181,7 +181,9 @@ class LinesFile:
         try:
             if self.path.is_file():
                 decode_fast = (
-                    jsonl.plain_decoder(*self._topic_partition) if self.is_unedited else None
+                    jsonl.make_text_only_decoder(*self._topic_partition)
+                    if self.is_unedited
+                    else None
                 )
                 with self.path.open("rb") as file:
                     while text := _read_block(file):
@@ -217,7 +219,7 @@ class LinesFile:
 
     def _decode_unedited(self, text: bytes) -> Block | None:
         """Decode an unedited block. Return ``None`` if the line-by-line reader must take over."""
-        lines = jsonl.as_written(text)
+        lines = jsonl.decode_if_canonical(text)
         if not lines:
             return None
         if set(map(attrgetter("topic", "partition"), lines)) != {self._topic_partition}:
@@ -238,7 +240,7 @@ class LinesFile:
     def _compare_with_report(self, count: int, sha256: str) -> None:
         """Set ``change`` if the count or the checksum differs from the report."""
         if self.count is not None and count != self.count:
-            state = f"has {counted(count, 'line')}" if self.path.exists() else "is missing"
+            state = f"has {format_quantity(count, 'line')}" if self.path.exists() else "is missing"
             self.change = f"{self.path} {state}, but the salvage wrote {self.count:,}"
         elif self._sha256 not in {None, sha256}:
             self.change = f"{self.path} has changed since the salvage wrote it"
@@ -285,12 +287,12 @@ def _read_lines(path: Path) -> Iterator[tuple[int, RecordLine]]:
 
 def _decode_content(line: RecordLine) -> Content:
     content = Content(
-        raw(line.value),
-        raw(line.key),
-        raw(line.event_type),
+        from_json_data(line.value),
+        from_json_data(line.key),
+        from_json_data(line.event_type),
         line.schema_version,
         line.aggregate_version,
-        raw(line.metadata),
+        from_json_data(line.metadata),
     )
     _require_sizes(
         max(map(len, (content.key, content.event_type, content.metadata))), len(content.value)
@@ -322,7 +324,7 @@ class SavedLog:
     #: Does the topic use event sourcing? The planner sets this before the scan.
     is_event_sourced: bool = False
     #: The number of records to send.
-    records: int = 0
+    record_count: int = 0
     #: The digest of the last of them.
     last_digest: str = ""
     #: The new offset for each old committed offset.
@@ -368,7 +370,7 @@ class SavedLog:
         # The checksum has revealed an edit, so scan again with all checks.
         if seemed_unedited and not self.file.is_unedited:
             return await self.scan(committed, no_progress)
-        self.records = count
+        self.record_count = count
         self.held_back = order.held_back
         self.new_offsets.update(dict.fromkeys(untranslated, count))
         if self.report_entry is not None and not self.report_entry.complete:
@@ -403,13 +405,13 @@ class Salvage:
     """A directory that ``inspect-db salvage`` wrote. Raises :class:`RestoreError`.
 
     ``report`` is ``None`` if the directory has no report. ``notes`` list the files that are not
-    sent. ``whole`` is true if the report shows that nothing of the old broker is missing.
+    sent. ``is_complete`` is true if the report shows that nothing of the old broker is missing.
     """
 
     def __init__(self, directory: str | Path) -> None:
         self.directory = Path(directory)
         self.notes: list[str] = []
-        self.whole = False
+        self.is_complete = False
         try:
             self.report = self._read_report()
             files = [
@@ -456,7 +458,7 @@ class Salvage:
         return None
 
     def _logs_from_report(self, report: Report, files: list[Path]) -> list[SavedLog]:
-        """Return the partitions that the report lists, and set ``whole``."""
+        """Return the partitions that the report lists, and set ``is_complete``."""
         logs = []
         for item in report.partitions:
             if Path(item.file).name != item.file or "\0" in item.file:
@@ -472,7 +474,7 @@ class Salvage:
             self.notes.append(f"not sent: {path}, because the salvage did not write this file")
         counts = Counter(log.topic for log in logs)
         declared = {item.topic: item.definition for item in report.topics}
-        self.whole = (
+        self.is_complete = (
             report.complete
             and report.has_all_positions
             and not (report.only_topic or self.notes)

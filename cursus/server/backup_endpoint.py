@@ -148,7 +148,7 @@ def _refuse(connection: socket.socket, problem: str, *, retryable: bool = False)
 
 def _send_files(cut: Cut, connection: socket.socket, storage: Storage) -> None:
     """Send the listing of the cut, then pass files on request until the command disconnects."""
-    listing = cut.listing()
+    listing = cut.list_entries()
     non_files = {path: status for path, status in listing.items() if status.type != "file"}
     size = sum(status.size for status in listing.values() if status.type == "file")
     channel.send(connection, CutStarted(size, len(non_files), storage.space.reserve()))
@@ -162,7 +162,7 @@ def _send_files(cut: Cut, connection: socket.socket, storage: Storage) -> None:
             return
         # The request names the files that the command has finished reading. ``copied`` raises an
         # error if they did not stay intact, and ``take`` asks for the next file.
-        cut.copied([os.fsdecode(path) for path in request.copied])
+        cut.confirm_copied([os.fsdecode(path) for path in request.copied])
         entry = cut.take() if request.take else None
         if entry is None:
             channel.send(connection, CutIntact())

@@ -43,7 +43,7 @@ from cursus.server.monitoring.readiness import describe_refusal
 from cursus.server.network import listener
 from cursus.server.network.tls import Certificate
 from cursus.server.process import CONFIGURATION_LINE, FatalError, Process
-from cursus.settings.load import Loaded, load_exactly
+from cursus.settings.load import LoadedConfig, load_without_corrections
 from cursus.settings.table import Config, ConfigError, User
 from cursus.storage.disk import log_once
 
@@ -91,7 +91,7 @@ def serve() -> None:
     http_middleware = partial(_require_token_prefix, request["token"])
     with _exit_afterwards(parent):
         process = Process(
-            Loaded(config, sources={}), Certificate(config), http_middleware=http_middleware
+            LoadedConfig(config, sources={}), Certificate(config), http_middleware=http_middleware
         )
         gc_tuning.run(_run(process, parent, _describe_briefly), for_throughput=True)
 
@@ -104,7 +104,7 @@ def serve_test() -> None:
     end_with_parent(request["parent"], grace=0.1)
     client_port, health_port, metrics_port = request["ports"]
     config = replace(
-        load_exactly(request["settings"]),
+        load_without_corrections(request["settings"]),
         log_dir=request["log_dir"],
         host=_HOST,
         broker_port=client_port,
@@ -115,7 +115,7 @@ def serve_test() -> None:
     # The whole configuration would fill the screen of a failed test.
     logging.getLogger("cursus").addFilter(lambda line: line.msg != CONFIGURATION_LINE)
     with _exit_afterwards(parent):
-        process = Process(Loaded(config, sources={}), Certificate(config))
+        process = Process(LoadedConfig(config, sources={}), Certificate(config))
         gc_tuning.run(_run(process, parent, describe_refusal))
 
 

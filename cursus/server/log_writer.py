@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Final
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 
 #: Bytes that may wait for the reader.
 _MAX_BACKLOG_BYTES: Final = 1 << 20
@@ -109,7 +109,9 @@ class _Writer:
                 self._changed.notify_all()
 
     def _report_dropped_lines(self) -> None:
-        text = f"dropped {counted(self._dropped_lines, 'log line')} while stderr was not read"
+        text = (
+            f"dropped {format_quantity(self._dropped_lines, 'log line')} while stderr was not read"
+        )
         notice = logging.LogRecord(
             "cursus", logging.WARNING, pathname="", lineno=0, msg=text, args=(), exc_info=None
         )

@@ -35,12 +35,12 @@ from starlette.types import ASGIApp
 
 from cursus import __version__
 from cursus.broker.runtime import Progress, Runtime
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.evidence.directory import LogDirectoryError
 from cursus.host.access import Account, directory_warning
-from cursus.replay.losses import signs_of_loss
+from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.plan import Plan
-from cursus.replay.verdict_text import headline, page
+from cursus.replay.verdict_text import format_report, headline
 from cursus.server import gc_tuning, logs
 from cursus.server.backup_endpoint import BackupEndpoint
 from cursus.server.monitoring import health, metrics
@@ -48,10 +48,14 @@ from cursus.server.monitoring.http import HttpServer
 from cursus.server.monitoring.readiness import Phase, Readiness
 from cursus.server.network import listener
 from cursus.server.network.connections import Clients
-from cursus.server.network.socket_server import Serving, fit_to_descriptor_limit, storage_settings
+from cursus.server.network.socket_server import (
+    SocketServer,
+    build_storage_settings,
+    fit_to_descriptor_limit,
+)
 from cursus.server.network.tls import Certificate
 from cursus.server.reload import Reloader
-from cursus.settings.load import Loaded, shown
+from cursus.settings.load import LoadedConfig, to_redacted_json
 from cursus.storage.errors import StoreError
 
 log = logging.getLogger("cursus")
@@ -75,9 +79,9 @@ class Process:
 
     def __init__(
         self,
-        loaded: Loaded,
+        loaded: LoadedConfig,
         certificate: Certificate,
-        reload_config: Callable[[], Loaded] | None = None,
+        reload_config: Callable[[], LoadedConfig] | None = None,
         http_middleware: Callable[[ASGIApp], ASGIApp] = lambda pages: pages,
     ) -> None:
         self._http_middleware = http_middleware
@@ -93,7 +97,7 @@ class Process:
         self._metrics_server: HttpServer | None = None
         self._startup: asyncio.Task[Runtime] | None = None
         self._runtime: Runtime | None = None
-        self._client_server: Serving | None = None
+        self._client_server: SocketServer | None = None
         #: Passes a consistent set of the directory's files to ``cursus backup``.
         self._backup_endpoint: BackupEndpoint | None = None
 
@@ -129,7 +133,7 @@ class Process:
 
     def _log_configuration(self) -> None:
         log.info("Cursus %s, process %d", __version__, os.getpid())
-        log.info(CONFIGURATION_LINE, json.dumps(shown(self.config), indent=2))
+        log.info(CONFIGURATION_LINE, json.dumps(to_redacted_json(self.config), indent=2))
         for key, source in self._loaded.sources.items():
             if source != "default":
                 log.info("%s comes from %s", key, source)
@@ -155,7 +159,7 @@ class Process:
         startup = self._startup = loop.create_task(
             Runtime.start(
                 self.config.log_dir,
-                storage_settings(self.config),
+                build_storage_settings(self.config),
                 locked=lambda: _set_threadsafe(loop, locked),
                 progress=_ProgressLogger(started).report,
             )
@@ -200,7 +204,7 @@ class Process:
         self.readiness.phase = Phase.DIAGNOSTICS
         log.error("the broker does not start on %s", self.config.log_dir)
         if runtime.plan.first_cause is not None:
-            log.error("%s", "\n".join(page(runtime.plan)))
+            log.error("%s", "\n".join(format_report(runtime.plan)))
         diagnostics = runtime.diagnostics
         log.error(
             "step %d %s: %s: %s",
@@ -245,7 +249,7 @@ class Process:
         assert storage is not None
         self._backup_endpoint = BackupEndpoint(storage, loop)
         try:
-            serving = self._client_server = await Serving.open(self.config, storage, loop)
+            serving = self._client_server = await SocketServer.open(self.config, storage, loop)
         except OSError as error:
             raise self._bind_error("client listener", self.config.broker_port, error) from error
         await self._serve_metrics(runtime)
@@ -288,7 +292,7 @@ class Process:
                 await self._runtime.close()
         finally:
             if self._client_server is not None:
-                self._client_server.release()
+                self._client_server.stop_threads()
             if self._health_server is not None:
                 await self._health_server.stop()
 
@@ -298,16 +302,16 @@ def _log_check_summary(plan: Plan, started: float) -> None:
     verdict_phrase = headline(plan.verdict, plan.findings)[0]
     log.info(
         "checked %s and %s in %.1f s: %s",
-        counted(len(plan.topics.topics), "topic"),
-        counted(records, "record"),
+        format_quantity(len(plan.topics.topics), "topic"),
+        format_quantity(records, "record"),
         time.monotonic() - started,
         verdict_phrase.lower(),
     )
 
 
 def _log_report_if_damaged(plan: Plan) -> None:
-    if plan.verdict == "starts_with_damage" or signs_of_loss(plan.findings):
-        log.warning("%s", "\n".join(page(plan)))
+    if plan.verdict == "starts_with_damage" or find_signs_of_loss(plan.findings):
+        log.warning("%s", "\n".join(format_report(plan)))
 
 
 class _ProgressLogger:
@@ -324,8 +328,8 @@ class _ProgressLogger:
             log.info(
                 "checking for %.0f s: %s and %s read, %d %% of the bytes",
                 now - self._started,
-                counted(progress.topics, "topic"),
-                counted(progress.records, "record"),
+                format_quantity(progress.topics, "topic"),
+                format_quantity(progress.records, "record"),
                 100 * progress.size // max(progress.whole_size, 1),
             )
 
@@ -340,7 +344,9 @@ async def _wait_for_first(*tasks: asyncio.Future[Any]) -> None:
 
 
 def run(
-    loaded: Loaded, certificate: Certificate, reload_config: Callable[[], Loaded] | None = None
+    loaded: LoadedConfig,
+    certificate: Certificate,
+    reload_config: Callable[[], LoadedConfig] | None = None,
 ) -> int:
     """Run a broker until a signal stops it. Return the exit status."""
     logs.set_up(loaded.config.log_level, loaded.config.log_format)

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.server import logs
 from cursus.server.network.connections import Clients
 from cursus.server.network.tls import Certificate
-from cursus.settings.load import Loaded
+from cursus.settings.load import LoadedConfig
 from cursus.settings.table import SETTINGS, Config, ConfigError
 
 log = logging.getLogger("cursus.server.reload")
@@ -23,7 +23,7 @@ class Reloader:
     """Applies new settings. ``config`` contains the settings that are in effect."""
 
     def __init__(
-        self, config: Config, certificate: Certificate, load: Callable[[], Loaded] | None
+        self, config: Config, certificate: Certificate, load: Callable[[], LoadedConfig] | None
     ) -> None:
         self.config = config
         self._certificate = certificate
@@ -67,6 +67,6 @@ class Reloader:
             closed = clients.disconnect(security.replace_users(self.config.sasl_users))
             log.info(
                 "the broker now has %s; it closed %s with an outdated login",
-                counted(len(self.config.sasl_users), "user"),
-                counted(closed, "connection"),
+                format_quantity(len(self.config.sasl_users), "user"),
+                format_quantity(closed, "connection"),
             )

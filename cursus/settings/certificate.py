@@ -11,7 +11,7 @@ from collections.abc import Callable
 from cursus.settings.table import Config, ConfigError
 
 
-def context(config: Config, pass_phrase: Callable[[], bytes] = bytes) -> ssl.SSLContext:
+def load_tls_context(config: Config, pass_phrase: Callable[[], bytes] = bytes) -> ssl.SSLContext:
     """Create a context from the configured files. Raises :class:`ConfigError`.
 
     ``pass_phrase`` is called if the key is encrypted. If its result is empty, the cause of the

@@ -35,13 +35,13 @@ _TEXT_TAGS: Final = {
 class Node:
     """A value in a document.
 
-    ``is_null`` marks an empty value, ``null`` and ``~``. ``is_anchored`` marks a value that a YAML
-    alias refers to.
+    ``is_null`` marks an empty value, ``null`` and ``~``. ``is_anchored`` marks a value that a
+    YAML alias refers to.
     """
 
     value: str | list[Node] | dict[str, Node]
     quoted: bool = False
-    null: bool = False
+    is_null: bool = False
     is_anchored: bool = False
 
     def raw_text(self) -> str:
@@ -52,26 +52,26 @@ class Node:
 
     def text(self) -> str:
         """Return the text, which is empty for null."""
-        return "" if self.null else self.raw_text()
+        return "" if self.is_null else self.raw_text()
 
     def as_list(self) -> list[Node]:
         """Return the items of a list, or no items for null."""
-        if self.null:
+        if self.is_null:
             return []
         if not isinstance(self.value, list):
             raise ConfigError("a list is expected, such as [a, b]")
         return self.value
 
-    def members(self, description: str) -> dict[str, Node]:
+    def as_mapping(self, description: str) -> dict[str, Node]:
         """Return the fields of a mapping, or none for null. ``description`` is for the error."""
-        if self.null:
+        if self.is_null:
             return {}
         if not isinstance(self.value, dict):
             raise ConfigError(f"{description} are expected, each written as 'name: value'")
         return self.value
 
 
-NULL: Final = Node("", null=True)
+NULL: Final = Node("", is_null=True)
 
 
 def read(path: str) -> Node:
@@ -233,7 +233,7 @@ def _convert_yaml_node(node: yaml.Node, aliased: set[yaml.Node]) -> Node:
         return Node(
             node.value,
             quoted=bool(node.style),
-            null=node.tag == _TAG + "null",
+            is_null=node.tag == _TAG + "null",
             is_anchored=node in aliased,
         )
     if isinstance(node, yaml.SequenceNode):
@@ -250,7 +250,7 @@ def _convert_yaml_node(node: yaml.Node, aliased: set[yaml.Node]) -> Node:
         child = _convert_yaml_node(value, aliased)
         if key.tag == _TAG + "merge":  # the key ``<<``; earlier sources and own fields win
             for source in child.value if isinstance(child.value, list) else [child]:
-                merged = source.members(f"{_format_position(key)}: values to merge") | merged
+                merged = source.as_mapping(f"{_format_position(key)}: values to merge") | merged
         elif key.value.startswith("\u00a0"):
             raise ConfigError(
                 f"{_format_position(key)}: indent with normal spaces, not no-break spaces"

@@ -74,9 +74,9 @@ def find_settings(
             warnings.append(f"{name} has no effect in this broker")
         elif not unprefixed:
             # The key ``broker`` alone must be a section or empty. This call raises otherwise.
-            node.members(f"{name}: settings by name")
+            node.as_mapping(f"{name}: settings by name")
         elif not (in_anchor or node.is_anchored):  # an anchor takes effect where its alias is
-            if node.value and not node.null:
+            if node.value and not node.is_null:
                 _refuse_if_safety_related(name, unprefixed)
             elif ":" in raw_key or "=" in raw_key:
                 raise ConfigError("a key has no value; write 'name: value', with a space")

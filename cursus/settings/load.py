@@ -25,7 +25,7 @@ from cursus.settings.table import (
     SETTINGS,
     Config,
     ConfigError,
-    corrected,
+    correct_setting,
 )
 from cursus.settings.values import error_context, from_node, from_text, parse_boolean
 
@@ -40,7 +40,7 @@ _SourcedValue = tuple[str, Any, str]
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
+class LoadedConfig:
     """A loaded configuration, with the source of each value and warnings for the log."""
 
     config: Config
@@ -52,7 +52,7 @@ def load(
     options: Mapping[str, str] = MappingProxyType({}),
     environment: Mapping[str, str] = MappingProxyType({}),
     file: str | None = None,
-) -> Loaded:
+) -> LoadedConfig:
     """Load the effective configuration. ``options`` maps setting keys to text.
 
     ``file`` is the path of the configuration file; the default is ``CONFIG_PATH``. Raises
@@ -76,7 +76,7 @@ def load(
     config = _reconcile(Config(**values))
     _validate(config)
     warnings += _warn_of_ineffective_settings(config, sources, environment)
-    return Loaded(config, MappingProxyType(sources), tuple(warnings))
+    return LoadedConfig(config, MappingProxyType(sources), tuple(warnings))
 
 
 def _warn_of_ineffective_settings(
@@ -93,7 +93,7 @@ def _warn_of_ineffective_settings(
         yield "tls_cert_path is set, but without use_tls no connection is encrypted"
 
 
-def load_exactly(settings: Mapping[str, object]) -> Config:
+def load_without_corrections(settings: Mapping[str, object]) -> Config:
     """Load settings that a program gives by their keys, with values as in a file.
 
     Nothing is ignored or corrected, because no person reads a warning. Raises :class:`ConfigError`.
@@ -106,7 +106,7 @@ def load_exactly(settings: Mapping[str, object]) -> Config:
             raise ConfigError(f"{key} is not a setting; {advice}")
         with error_context(key):
             value = from_node(SETTINGS[key], document.from_python(supplied))
-        if value is None or corrected(key, value) != value:
+        if value is None or correct_setting(key, value) != value:
             raise ConfigError(f"{key} cannot be {supplied!r}")
         values[key] = _correct_value(key, value, warnings=[])
     config = _reconcile(Config(**values))
@@ -114,7 +114,7 @@ def load_exactly(settings: Mapping[str, object]) -> Config:
     return config
 
 
-def load_to_predict(file: str, *, strict: bool = False) -> Loaded:
+def load_to_predict(file: str, *, strict: bool = False) -> LoadedConfig:
     """Load a broker's file for a tool that predicts what the broker will do.
 
     Environment variables are ignored, because the tool's environment is not the broker's.
@@ -135,7 +135,7 @@ def load_to_predict(file: str, *, strict: bool = False) -> Loaded:
     except (OSError, ConfigError):
         raise ConfigError(refusal) from None
     warning = f"{refusal}; only its valid settings are used"
-    return Loaded(
+    return LoadedConfig(
         Config(**valid_settings), dict.fromkeys(valid_settings, f"file {file}"), (warning,)
     )
 
@@ -147,7 +147,7 @@ def read_valid_settings(file: str) -> dict[str, Any]:
     """
     settings = {}
     root = document.read(os.path.expanduser(file))
-    for name, member in root.members("settings by name").items():
+    for name, member in root.as_mapping("settings by name").items():
         with suppress(ConfigError):
             for _, key, node in keys.find_settings({name: member}, warnings=[]):
                 with suppress(ConfigError):
@@ -158,7 +158,7 @@ def read_valid_settings(file: str) -> dict[str, Any]:
 
 def _correct_value(key: str, value: Any, warnings: list[str]) -> Any:
     """Return the value with its correction applied and ``~`` expanded, and add any warnings."""
-    effective = corrected(key, value)
+    effective = correct_setting(key, value)
     if effective != value:
         # A size limit of 0 means no limit, so that correction changes only the spelling.
         if key in SAFETY_SETTINGS and key != "log_retention_bytes":
@@ -217,7 +217,7 @@ def _from_options(options: Mapping[str, str]) -> Iterator[_SourcedValue]:
 def _from_file(path: str, warnings: list[str]) -> Iterator[_SourcedValue]:
     try:
         with error_context(path):
-            members = document.read(os.path.expanduser(path)).members("settings by name")
+            members = document.read(os.path.expanduser(path)).as_mapping("settings by name")
     except FileNotFoundError:
         raise ConfigError(f"configured file {path} does not exist") from None
     except OSError as error:
@@ -268,7 +268,7 @@ def _refuse_cluster(text: str) -> None:
 # -- log output ----------------------------------------------------------------------------
 
 
-def shown(config: Config) -> dict[str, Any]:
+def to_redacted_json(config: Config) -> dict[str, Any]:
     """Return the configuration by JSON key, without secrets."""
     by_json_key: dict[str, Any] = {}
     for key, setting in SETTINGS.items():

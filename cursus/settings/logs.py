@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 from cursus.compatibility import old_fields
 from cursus.formats.metadata.manifest import TopicDefinition
-from cursus.settings.table import DEFAULTS, SETTINGS, corrected, parse_cleanup_policy
+from cursus.settings.table import DEFAULTS, SETTINGS, correct_setting, parse_cleanup_policy
 
 DELETE: Final = "delete"
 COMPACT: Final = "compact"
@@ -58,7 +58,7 @@ class LogSettings:
     def corrected(self) -> Self:
         """Replace invalid values as the table of settings says, and return the result."""
         names_in_table = {item.name for item in fields(self)} & set(SETTINGS)
-        values = {name: corrected(name, getattr(self, name)) for name in names_in_table}
+        values = {name: correct_setting(name, getattr(self, name)) for name in names_in_table}
         if self.channel_buffer_size <= 0:
             values["channel_buffer_size"] = 100_000
         return replace(self, **values)
@@ -115,4 +115,4 @@ def cleanup_policy(text: str) -> str:
 
     Any other value means ``delete``.
     """
-    return corrected("log_cleanup_policy", text)
+    return correct_setting("log_cleanup_policy", text)

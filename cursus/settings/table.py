@@ -482,7 +482,7 @@ SAFETY_SETTINGS: Final = MappingProxyType(
 )
 
 
-def corrected(key: str, value: T) -> T:
+def correct_setting(key: str, value: T) -> T:
     """Return the value of a setting, or its replacement if the value is unusable."""
     setting = SETTINGS[key]
     return value if setting.correct is None else setting.correct(value, setting.default)

@@ -81,7 +81,7 @@ def from_node(setting: Setting, node: Node) -> Any:
         )
     if setting.key == "static_consumer_groups":
         return tuple(_parse_static_group(item) for item in node.as_list())
-    if node.null:
+    if node.is_null:
         # Often a template whose variable was not set.
         if setting.key in SAFETY_SETTINGS or setting.key in {"log_dir", "log_level"}:
             raise ConfigError("the value is missing; give one, or remove the key")
@@ -181,7 +181,7 @@ def _parse_user_text(text: str) -> User:
 
 def _parse_user_node(number: int, node: Node) -> User:
     with error_context(f"entry {number}"):
-        fields = dict(node.members("principal, token and permissions"))
+        fields = dict(node.as_mapping("principal, token and permissions"))
         refuse_misplaced(fields)
         with error_context("principal"):
             principal = check_name(fields.pop("principal", NULL).text())
@@ -189,7 +189,7 @@ def _parse_user_node(number: int, node: Node) -> User:
             token = check_name(fields.pop("token", NULL).text())
         with error_context("permissions"):
             permissions = [item.text() for item in fields.pop("permissions", NULL).as_list()]
-        if any(other.null for other in fields.values()):
+        if any(other.is_null for other in fields.values()):
             # In {token: ab,cd}, YAML ends the token at the comma.
             raise ConfigError("a key has no value; quote a token that contains a comma")
         return _build_user(principal, token, permissions)
@@ -213,7 +213,7 @@ def _build_user(principal: str, token: str, permissions: Sequence[str]) -> User:
 
 
 def _parse_static_group(node: Node) -> StaticGroup:
-    fields = node.members("name, topics and topic_partitions")
+    fields = node.as_mapping("name, topics and topic_partitions")
     refuse_misplaced(fields)
     with error_context("name"):
         group = check_name(fields.get("name", NULL).raw_text())
@@ -221,7 +221,7 @@ def _parse_static_group(node: Node) -> StaticGroup:
         topics = tuple(check_name(item.raw_text()) for item in fields.get("topics", NULL).as_list())
     counts = {}
     with error_context("topic_partitions"):
-        for topic, item in fields.get("topic_partitions", NULL).members("counts").items():
+        for topic, item in fields.get("topic_partitions", NULL).as_mapping("counts").items():
             with error_context(repr(topic)):
                 if (count := _parse_integer(item.text() or "0")) > 0:
                     counts[topic] = count

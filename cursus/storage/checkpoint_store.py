@@ -29,7 +29,7 @@ compatibility.forward(__name__)
 
 def write_hwm(files: FileSystem, log_dir: str, topic: str, partition: int, offset: int) -> None:
     """Write the high watermark to ``partition_<p>.hwm``. Raises ``OSError``."""
-    _replace(files, log_dir, topic, layout.hwm(partition), checkpoints.encode_hwm(offset))
+    _replace(files, log_dir, topic, layout.hwm_file_name(partition), checkpoints.encode_hwm(offset))
 
 
 def write_producers(
@@ -45,9 +45,9 @@ def write_producers(
     """
     sequenced = {name: item for name, item in producers.items() if name and item.sequence}
     data = checkpoints.encode_producers(sequenced)
-    _replace(files, log_dir, topic, layout.producers(partition), data)
+    _replace(files, log_dir, topic, layout.producers_file_name(partition), data)
 
 
 def _replace(files: FileSystem, log_dir: str, topic: str, name: str, content: bytes) -> None:
     path = os.path.join(log_dir, topic, name)
-    files.replace_file(path, layout.temporary(path), content)
+    files.replace_file(path, layout.temporary_file_name(path), content)

@@ -21,8 +21,8 @@ follows::
 
 For a large request, a server gets an :class:`Announced` event before the buffer for the payload is
 allocated. The server calls ``next_event`` again when it has admitted the request. If the payload
-must be decompressed, the server makes this call in another thread. While ``receiver.has_room`` is
-False, the server stops reading from the socket.
+must be decompressed, the server makes this call in another thread. While
+``receiver.has_free_space`` is False, the server stops reading from the socket.
 
 An *offer* lists the protocol versions and compression methods that a client proposes.
 
@@ -213,7 +213,7 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
                 f"an offer of {header.encoded_length} bytes",
                 ENCODED_LENGTH_POSITION,
             )
-        payload = self.receiver.payload()
+        payload = self.receiver.read_payload()
         if payload is None:
             return None
         try:
@@ -246,7 +246,7 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
             ):
                 self._announced = True
                 return Announced(header)
-        data = self.receiver.payload()
+        data = self.receiver.read_payload()
         if data is None:
             return None
         self._announced = False
@@ -358,7 +358,7 @@ class ClientConnection(_Connection[Negotiated | Reply]):
         if header.kind != Kind.NEGOTIATION_RESPONSE:
             message = f"the first frame is a {header.kind.name}"
             raise WireError("negotiation_required", message, KIND_POSITION)
-        payload = self.receiver.payload()
+        payload = self.receiver.read_payload()
         if payload is None:
             return None
         if header.status == Status.ERROR:
@@ -383,7 +383,7 @@ class ClientConnection(_Connection[Negotiated | Reply]):
         if not self._header_checked:
             self._match_request(header)
             self._header_checked = True
-        data = self.receiver.payload()
+        data = self.receiver.read_payload()
         if data is None:
             return None
         self._header_checked = False

@@ -96,7 +96,7 @@ class FrameReceiver:
         """Is there a complete payload that was too large for the small buffer?"""
         return self._large_buffer is not None and self._filled == len(self._large_buffer)
 
-    def payload(self) -> bytes | None:
+    def read_payload(self) -> bytes | None:
         """Return the payload of the current frame, or ``None`` if the payload is not complete.
 
         The current frame is the one whose header :meth:`read_header` has returned. This method
@@ -135,7 +135,7 @@ class FrameReceiver:
         return payload
 
     @property
-    def has_room(self) -> bool:
+    def has_free_space(self) -> bool:
         """Does :meth:`get_buffer` have free space for more bytes?"""
         if self._large_buffer is not None:
             return self._filled < len(self._large_buffer)

@@ -33,7 +33,7 @@ from cursus.replay import startup
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db import sources
-from inspect_db.bootstrap.definitions import expectations_of
+from inspect_db.bootstrap.definitions import derive_expectations
 from inspect_db.bootstrap.steps import (
     Step,
     Target,
@@ -119,7 +119,7 @@ def plan(
             "directory: run this command on the broker's machine"
         )
     resolved = os.path.realpath(log_dir)
-    if reason := ownership.forbidden_place(resolved):
+    if reason := ownership.explain_protected_path(resolved):
         raise Failure(reason)
     expect = None if expect is None else _resolve_outside(resolved, expect)
     backup_dir = _choose_backup_dir(resolved, backup_dir)
@@ -145,7 +145,7 @@ def plan(
             )
 
 
-def obstacles(
+def list_obstacles(
     evidence: Evidence,
     startup_plan: Plan,
     salvage: DirectorySalvage,
@@ -159,16 +159,16 @@ def obstacles(
     no such reason: the recovery steps stop it first, and ``cursus replace`` takes the lock itself.
     """
     resolved = os.path.realpath(evidence.log_dir)
-    owners = ownership.ownership(evidence, startup_plan)
-    if reason := ownership.forbidden_place(resolved):
+    owners = ownership.classify_ownership(evidence, startup_plan)
+    if reason := ownership.explain_protected_path(resolved):
         yield reason
     yield from _check_contents(evidence, owners)
     yield from _check_configured_directory(resolved, settings or {})
-    for backup in (item.copy for item in salvage.named):
+    for backup in (item.backup for item in salvage.backup_comparisons):
         if is_inside(backup.name, resolved):
             yield f"the backup {backup.name} is inside the log directory, so it would be deleted"
     if (later := ownership.later_formats(salvage.plan, owners)) and not delete_later_release:
-        yield ownership.later_danger(later)
+        yield ownership.explain_later_release(later)
 
 
 def _build_plan(
@@ -184,11 +184,11 @@ def _build_plan(
 ) -> BootstrapPlan:
     resolved = os.path.realpath(evidence.log_dir)
     reverted_plan = salvage.plan
-    owners = ownership.ownership(evidence, startup_plan)
+    owners = ownership.classify_ownership(evidence, startup_plan)
     parts = tuple(_list_top_level(evidence, owners))
     dangers = [
         *_check_not_in_use(evidence),
-        *obstacles(
+        *list_obstacles(
             evidence, startup_plan, salvage, settings, delete_later_release=delete_later_release
         ),
     ]
@@ -206,7 +206,7 @@ def _build_plan(
         settings or {},
         has_records=any(topic != layout.INTERNAL_TOPIC for topic, _ in reverted_plan.partitions),
         later_release=bool(later_formats),
-        fill_from=[item.copy.name for item in salvage.named],
+        fill_from=[item.backup.name for item in salvage.backup_comparisons],
         has_consumer_offsets=any(any(group.offsets.values()) for group in groups),
     )
     return BootstrapPlan(
@@ -218,7 +218,7 @@ def _build_plan(
         steps=list_manual_steps(target, safe=not dangers),
         expectations=expectations,
         doubts=tuple(doubts),
-        litter=tuple(owners.litter),
+        litter=tuple(owners.ignored),
         older_release=reverted_plan.release.date or None,
         never_stored=reverted_plan.release.never_stored,
         route=() if dangers else list_script_steps(target),
@@ -234,15 +234,20 @@ def _derive_definitions(
     """Return the topics and groups to create, their access risks, and what to check in them."""
     doubts: list[str] = []
     known_settings = salvage.settings_of_topics
-    expectations = expectations_of(
-        salvage.evidence, doubts, known=known_settings, borrowed_groups=salvage.borrowed_groups
+    expectations = derive_expectations(
+        salvage.evidence,
+        doubts,
+        known_settings=known_settings,
+        groups_from_backups=salvage.groups_from_backups,
     )
     new_policies = expectations.policies
-    old_policies = policies.by_source(salvage.evidence, salvage.plan, salvage.named)
+    old_policies = policies.collect_by_source(
+        salvage.evidence, salvage.plan, salvage.backup_comparisons
+    )
     topics_without_settings = new_policies.keys() - known_settings.keys()
     access = find_risks(new_policies, old_policies, topics_without_settings)
     doubts += _describe_access_risks(access)
-    doubts += salvage.about_borrowed()
+    doubts += salvage.warn_of_backup_settings()
     return expectations, access, doubts
 
 
@@ -299,7 +304,7 @@ def _check_not_in_use(evidence: Evidence) -> Iterator[str]:
 
 def _check_contents(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     """The reasons in the directory itself not to empty it."""
-    yield from ownership.dangers(evidence, owners)
+    yield from ownership.list_reasons_not_to_empty(evidence, owners)
     if not owners.ours and not owners.foreign:
         yield detect.recognise(evidence.log_dir).mistake or "it contains no files of a broker"
 

@@ -16,13 +16,18 @@ from itertools import count
 from typing import Any, Final
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.evidence import recovery_report
 from cursus.formats.recovery import positions
 from cursus.formats.recovery.salvage_report import DatedPositions
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
-from inspect_db.bootstrap.steps import addresses, advise_on_client_access, quote, warn_of_address
+from inspect_db.bootstrap.steps import (
+    advise_on_client_access,
+    format_address_options,
+    quote,
+    warn_of_address,
+)
 from inspect_db.check.assessment import Step
 
 # Nothing in a log directory says how its broker is run.
@@ -54,7 +59,7 @@ class RecoveryPaths:
     new_dir: str
 
     @classmethod
-    def unused(cls, new_dir: str) -> RecoveryPaths:
+    def find_unused(cls, new_dir: str) -> RecoveryPaths:
         """Return the paths for ``new_dir``, or else ``new_dir-2`` and so on, to overwrite nothing.
 
         An unfinished recovery does not use up a name, because the next one removes it.
@@ -63,7 +68,7 @@ class RecoveryPaths:
         return next(
             paths
             for paths in choices
-            if not any(map(os.path.lexists, (*paths.made, paths.archive)))
+            if not any(map(os.path.lexists, (*paths.outputs, paths.archive)))
         )
 
     @property
@@ -82,7 +87,7 @@ class RecoveryPaths:
         return os.path.join(self.salvage, "expected.json")
 
     @property
-    def screen(self) -> str:
+    def text_report(self) -> str:
         """The report as text."""
         return f"{self.new_dir}-report.txt"
 
@@ -92,7 +97,7 @@ class RecoveryPaths:
         return recovery_report.report_path(self.new_dir)
 
     @property
-    def unfinished(self) -> str:
+    def staging_dir(self) -> str:
         """The staging directory, in which everything is built."""
         return f"{self.new_dir}-unfinished"
 
@@ -102,17 +107,17 @@ class RecoveryPaths:
         return f"{self.new_dir}-archive"
 
     @property
-    def made(self) -> tuple[str, ...]:
+    def outputs(self) -> tuple[str, ...]:
         """The outputs of a recovery, in the order in which they appear."""
-        return self.salvage, self.screen, self.report, self.new_dir
+        return self.salvage, self.text_report, self.report, self.new_dir
 
 
-def saved_size(size: int) -> int:
+def estimate_salvage_bytes(size: int) -> int:
     """An estimate of the bytes that the salvage of logs with ``size`` bytes needs."""
     return int(size * _SIZE_FACTOR)
 
 
-def recovery_size(entries: Iterable[Entry]) -> int:
+def estimate_recovery_bytes(entries: Iterable[Entry]) -> int:
     """An estimate of the bytes that the salvage and the new directory need together."""
     data_bytes = 0
     for entry in entries:
@@ -120,7 +125,7 @@ def recovery_size(entries: Iterable[Entry]) -> int:
         is_snapshot = layout.file_class(entry.kind) is FileClass.CLIENT_DATA
         if (is_log or is_snapshot) and entry.topic != layout.INTERNAL_TOPIC:
             data_bytes += entry.size
-    return 2 * saved_size(data_bytes)
+    return 2 * estimate_salvage_bytes(data_bytes)
 
 
 def recover_command(
@@ -153,7 +158,7 @@ def replace_command(
 
 
 @dataclass(frozen=True, slots=True)
-class Offsets:
+class RestorableOffsets:
     """How many records the groups need not reprocess if their offsets are restored.
 
     Some groups get their exact last offsets. Others get older ones, which ``fallback`` describes.
@@ -161,25 +166,29 @@ class Offsets:
     offsets would also count markers and deleted records.
     """
 
-    exact: int = 0
-    earlier: int = 0
-    dated: DatedPositions | None = None
+    spared_by_exact: int = 0
+    spared_by_fallback: int = 0
+    fallback: DatedPositions | None = None
     #: The topics with a log that ends before a committed offset.
-    outrun: Sequence[str] = ()
+    short_topics: Sequence[str] = ()
 
     @property
     def file_name(self) -> str:
         """The name of the file that has all these offsets."""
-        if not (self.earlier and self.dated):
+        if not (self.spared_by_fallback and self.fallback):
             return positions.FILE_NAME
-        return positions.ALL_NAME if self.exact else positions.dated_name(self.dated.date)
+        return (
+            positions.ALL_NAME
+            if self.spared_by_exact
+            else positions.format_dated_file_name(self.fallback.date)
+        )
 
 
 def list_steps(
     log_dir: str,
     paths: RecoveryPaths,
     settings: Mapping[str, Any],
-    offsets: Offsets,
+    offsets: RestorableOffsets,
     *,
     build: Step = BUILT,
     older_release: bool = False,
@@ -194,12 +203,12 @@ def list_steps(
         replace_command(log_dir, paths.new_dir, paths.archive, config),
     )
     offset_steps = []
-    if spared_records := offsets.exact + offsets.earlier:
+    if spared_records := offsets.spared_by_exact + offsets.spared_by_fallback:
         file = os.path.join(paths.salvage, offsets.file_name)
         origin = _describe_origin(offsets)
         offset_steps.append(
             build_offsets_step(
-                file, settings, describe_skipping(spared_records), origin, offsets.outrun
+                file, settings, describe_skipping(spared_records), origin, offsets.short_topics
             )
         )
     return [
@@ -238,7 +247,7 @@ def build_offsets_step(
     """
     notes = f" {origin}{_IF_DELETED}" if origin else ""
     if short_topics:
-        notes += f" {positions.warn_of_new_records(short_topics, _REMOVE_TOPIC)}."
+        notes += f" {positions.format_new_records_warning(short_topics, _REMOVE_TOPIC)}."
     return Step(
         f"{RESTORE_OFFSETS} {ASK_CONSUMER_TEAM}{notes}" + advise_on_connection(settings),
         reset_command(file, settings),
@@ -249,12 +258,15 @@ def build_offsets_step(
 
 def describe_skipping(records: int) -> str:
     """Say what happens if the consumer offsets are not restored."""
-    return f"If you skip this step, consumers reprocess up to {counted(records, 'more record')}."
+    return (
+        "If you skip this step, consumers reprocess up to "
+        f"{format_quantity(records, 'more record')}."
+    )
 
 
-def _describe_origin(offsets: Offsets) -> str:
+def _describe_origin(offsets: RestorableOffsets) -> str:
     """Say where the inexact offsets come from, or return ``""`` if all are exact."""
-    if not (offsets.earlier and (dated := offsets.dated)):
+    if not (offsets.spared_by_fallback and (dated := offsets.fallback)):
         return ""
     # A group that does not continue from its last readable commit gets its offsets from a backup.
     from_backup = any(item.group not in dated.last_readable for item in dated.groups)
@@ -264,14 +276,15 @@ def _describe_origin(offsets: Offsets) -> str:
     if dated.last_readable:
         sources.append("the last readable commits")
     return (
-        f"{'Some' if offsets.exact else 'The'} offsets come from {' and '.join(sources)}, so they "
+        f"{'Some' if offsets.spared_by_exact else 'The'} offsets "
+        f"come from {' and '.join(sources)}, so they "
         "may not be the latest."
     )
 
 
 def reset_command(file: str, settings: Mapping[str, Any]) -> str:
     """Return the command that commits the consumer offsets in ``file``."""
-    broker_options = addresses(settings).broker
+    broker_options = format_address_options(settings).broker
     return f"cursus offset reset{broker_options} --from {quote(file)} --execute"
 
 

@@ -23,7 +23,7 @@ from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.formats.topic_pattern import is_pattern
 from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.survey.survey import survey
-from inspect_db.salvage.policies import UNREADABLE, remaining_policy, written_topics
+from inspect_db.salvage.policies import UNREADABLE, read_raw_manifest_entries, salvage_policy
 
 #: Within one epoch, the record with the highest rank describes a group. A snapshot has rank 0,
 #: because it names only one of the topics that match the pattern of its group.
@@ -38,31 +38,32 @@ class _GroupRecord(NamedTuple):
     partition_count: object
 
 
-def expectations_of(
+def derive_expectations(
     evidence: Evidence,
     doubts: list[str],
     *,
     with_groups: bool = True,
-    known: Mapping[str, TopicDefinition] = MappingProxyType({}),
-    borrowed_groups: Iterable[SavedGroup] = (),
+    known_settings: Mapping[str, TopicDefinition] = MappingProxyType({}),
+    groups_from_backups: Iterable[SavedGroup] = (),
 ) -> Expectations:
     """Return the topics and groups, and append to ``doubts`` what is uncertain.
 
     The topic of the default group is first, because the broker registers that group for the first
-    topic that is created. ``known`` has the settings that a salvage has found, also in backups. All
-    other topics get a doubt. ``borrowed_groups`` are the groups that the salvage takes from
-    backups.
+    topic that is created. ``known_settings`` has the settings that a salvage has found, also in
+    backups. All other topics get a doubt. ``groups_from_backups`` are the groups that the salvage
+    takes from backups.
     """
     by_name = {
         item.group: _make_group(item.group, item.topic, item.partitions or None)
-        for item in borrowed_groups
+        for item in groups_from_backups
     }
     if with_groups:
         by_name |= {item.group: item for item in _list_groups(evidence)}
     groups = tuple(by_name[name] for name in sorted(by_name))
     default_group_topic = next((item.topic for item in groups if item.group == DEFAULT_GROUP), None)
     topics = sorted(
-        _list_topics(evidence, doubts, known), key=lambda item: item.topic != default_group_topic
+        _list_topics(evidence, doubts, known_settings),
+        key=lambda item: item.topic != default_group_topic,
     )
     return Expectations(tuple(topics), groups)
 
@@ -72,7 +73,7 @@ def _list_topics(
 ) -> Iterator[ExpectedTopic]:
     """Yield each topic from the best source: the salvage, a damaged manifest, or the file names."""
     from_file_names = {item.topic: item for item in _list_topics_from_file_names(evidence)}
-    manifest_entries, has_trailing_text = written_topics(evidence)
+    manifest_entries, has_trailing_text = read_raw_manifest_entries(evidence)
     from_damaged_manifest: list[str] = []
     with_default_settings: list[str] = []
     for name in dict.fromkeys([*manifest_entries, *salvaged, *from_file_names]):
@@ -127,7 +128,7 @@ def _guess_from_files(
 
 def _parse_manifest_entry(entry: Mapping[str, Any]) -> ExpectedTopic | None:
     """The topic of a manifest's entry, or ``None`` if the entry is invalid."""
-    values = {**entry, **msgspec.to_builtins(remaining_policy(entry)), "topic": entry["name"]}
+    values = {**entry, **msgspec.to_builtins(salvage_policy(entry)), "topic": entry["name"]}
     fields = ExpectedTopic.__struct_fields__
     try:
         return msgspec.convert(

@@ -65,7 +65,7 @@ class _Commands(NamedTuple):
 
 def _build_commands(target: Target) -> _Commands:
     log_dir = quote(target.log_dir)
-    salvage_path, archive_path, default_expect = new_paths(
+    salvage_path, archive_path, default_expect = find_unused_paths(
         target.log_dir, target.backup_dir, _OUTPUT_SUFFIXES, target.expect
     )
     salvage_dir = quote(salvage_path)
@@ -73,7 +73,7 @@ def _build_commands(target: Target) -> _Commands:
     expect = quote(target.expect or default_expect)
     later_flag = " --delete-later-release" if target.later_release else ""
     backup_options = "".join(f" --fill-from {quote(path)}" for path in target.fill_from)
-    broker, url_options = addresses(target.settings)
+    broker, url_options = format_address_options(target.settings)
     replace = f"cursus replace --log-dir {log_dir} --archive {archive}{later_flag}"
 
     save = []
@@ -182,7 +182,7 @@ class AddressOptions(NamedTuple):
     health_and_metrics: str
 
 
-def addresses(settings: Mapping[str, Any]) -> AddressOptions:
+def format_address_options(settings: Mapping[str, Any]) -> AddressOptions:
     """Return the options with which a client reaches the broker that has these settings."""
     host = str(settings.get("host") or "")
     if host in {"", "0.0.0.0", "::"}:
@@ -246,7 +246,7 @@ def _advise_on_access(target: Target) -> str:
     return text
 
 
-def new_paths(
+def find_unused_paths(
     log_dir: str, folder: str, endings: Sequence[str], taken: str | None = None
 ) -> list[str]:
     """Return an unused path in ``folder`` for each ending, so that no earlier output is changed."""

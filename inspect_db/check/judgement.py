@@ -25,7 +25,7 @@ from cursus.evidence.fs.location import Location
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.replay import partial, release, verdict_text
-from cursus.replay.losses import signs_of_loss
+from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
@@ -35,7 +35,7 @@ from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Ste
 from inspect_db.check.scrub_result import Scrub
 from inspect_db.compat import advice
 from inspect_db.db.database import read_connection
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.failure import Failure
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.values import from_name, from_number_or_none
@@ -87,7 +87,7 @@ class Judgement:
     @classmethod
     def of_reports(cls, name: str, findings: Sequence[Finding], as_of: int) -> Judgement:
         """The result for JSON reports, which never decide whether a broker starts."""
-        steps = partial.not_reached(findings)
+        steps = partial.group_into_unreached_steps(findings)
         ordered = tuple(item for step in steps for item in step.findings)
         return cls(
             log_dir=name,
@@ -112,15 +112,15 @@ class Judgement:
             return True
         if self.assessment is not None and self.assessment.impact:
             return True
-        return self.verdict == "starts_with_damage" or bool(signs_of_loss(self.findings))
+        return self.verdict == "starts_with_damage" or bool(find_signs_of_loss(self.findings))
 
 
 def judge(
-    path: sources.Named | sources.Source,
+    path: sources.UserPaths | sources.Source,
     config: StartupConfig | None = None,
     as_of: int = 0,
     *,
-    topic: bool = False,
+    allow_topic_directory: bool = False,
 ) -> Judgement:
     """The result of the startup check of any evidence, or the result stored in a database.
 
@@ -130,7 +130,7 @@ def judge(
     with sources.open_source(path) as source:
         if source.kind == "database":
             with read_connection(source.name) as connection:
-                stored = stored_judgement(connection)
+                stored = read_judgement(connection)
                 if stored.holds_nothing:
                     _require_stored_log_directory(connection, stored.log_dir)
                 if stored.assessment and advice.has_outdated_steps(connection):
@@ -140,7 +140,9 @@ def judge(
             from inspect_db.sources.report_replay import replay
 
             return Judgement.of_reports(source.name, replay(source.reports).findings, as_of)
-        location = source.files() if topic else source.log_directory()
+        location = (
+            source.require_files() if allow_topic_directory else source.require_whole_directory()
+        )
         with open_and_check(location, config, as_of) as (_, plan):
             return Judgement.of(plan)
 
@@ -159,7 +161,9 @@ def open_and_check(
     try:
         with ExitStack() as stack:
             if isinstance(log_dir, str):
-                log_dir = stack.enter_context(sources.open_source(log_dir)).log_directory()
+                log_dir = stack.enter_context(
+                    sources.open_source(log_dir)
+                ).require_whole_directory()
             yield stack.enter_context(confirm.open_and_check(log_dir, config, as_of))
     except LogDirectoryError as error:
         raise Failure.of(error) from None
@@ -168,7 +172,7 @@ def open_and_check(
 # -- a database ------------------------------------------------------------------------
 
 
-def stored_judgement(connection: Rows) -> Judgement:
+def read_judgement(connection: SqlConnection) -> Judgement:
     """Read the result of the startup check from a database."""
     log_dir, in_use, as_of, verdict, built_at = connection.execute(
         "select log_dir, in_use, as_of, verdict, built_at from build"
@@ -214,11 +218,11 @@ def stored_judgement(connection: Rows) -> Judgement:
         findings=findings,
         holds_nothing=not holds_something,
         built_at=built_at,
-        assessment=stored_assessment(connection),
+        assessment=read_assessment(connection),
     )
 
 
-def stored_assessment(connection: Rows) -> Assessment | None:
+def read_assessment(connection: SqlConnection) -> Assessment | None:
     """Read the assessment. It is ``None`` before schema 6, and for a part of a directory."""
     if not _is_assessed(connection):
         return None
@@ -255,23 +259,23 @@ def stored_assessment(connection: Rows) -> Assessment | None:
     )
 
 
-def stored_headline(connection: Rows, verdict: str) -> tuple[str, str]:
+def read_headline(connection: SqlConnection, verdict: str) -> tuple[str, str]:
     """Return the headline and its sentence for the verdict of a database."""
     codes = ", ".join(f"'{code}'" for code in sorted(verdict_text.HEADLINE_CODES))
     findings = list(_read_findings(connection, f"code in ({codes})"))
     has_affected_records = (
         _is_assessed(connection) and connection.execute("select 1 from impact limit 1").fetchall()
     )
-    return verdict_text.headline(verdict, findings, may_lack=bool(has_affected_records))
+    return verdict_text.headline(verdict, findings, may_lack_data=bool(has_affected_records))
 
 
-def _is_assessed(connection: Rows) -> bool:
+def _is_assessed(connection: SqlConnection) -> bool:
     """Does the database have an assessment? It needs schema 6 and a whole log directory."""
     (version,) = connection.execute("select schema_version from build").fetchone()
     return version >= 6 and coverage_of(connection) is None
 
 
-def stored_release(connection: Rows) -> release.Release:
+def read_release(connection: SqlConnection) -> release.Release:
     """Which release wrote the directory of a database."""
     names_other_release = (
         """instr(detail, '"older_release"') or instr(detail, '"later_release"') """
@@ -280,7 +284,7 @@ def stored_release(connection: Rows) -> release.Release:
     return release.Release.of(list(_read_findings(connection, names_other_release)))
 
 
-def _require_stored_log_directory(connection: Rows, log_dir: str) -> None:
+def _require_stored_log_directory(connection: SqlConnection, log_dir: str) -> None:
     """Reject a database that was not built from a log directory, as earlier releases allowed."""
     # For each directory, the names in it and whether each is a directory.
     tree: dict[str, dict[str, bool]] = {}
@@ -297,7 +301,7 @@ def _parse_changed_files(detail: str) -> tuple[FileOutcome, ...]:
     return tuple(FileOutcome(**outcome) for outcome in json.loads(detail)["files"])
 
 
-def _read_findings(connection: Rows, condition: str = "true") -> Iterator[Finding]:
+def _read_findings(connection: SqlConnection, condition: str = "true") -> Iterator[Finding]:
     """Findings in the order in which a broker would find them, with today's advice."""
     (schema,) = connection.execute("select schema_version from build").fetchone()
     cursor = connection.execute(

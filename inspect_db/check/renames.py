@@ -24,9 +24,9 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
-from cursus.evidence.fs.entry_findings import findings_of_names
+from cursus.evidence.fs.entry_findings import report_unusual_entries
 from cursus.evidence.fs.files import open_file
-from cursus.evidence.misplaced import first_record, topic_in
+from cursus.evidence.misplaced import first_record, read_topic_name
 from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import Finding, FormatError
 from cursus.formats.metadata import checkpoints
@@ -45,10 +45,15 @@ from cursus.replay.interfaces import (
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
-from cursus.replay.suspects import collect_suspects, find_involved_parts, names
+from cursus.replay.suspects import collect_names, collect_suspects, find_involved_parts
 
 #: The command that unpacks a file in place, by its ending.
-UNPACK: Final = {"gz": "gzip -df", "bz2": "bzip2 -df", "xz": "xz -df", "zst": "zstd -qdf --rm"}
+UNPACK_COMMANDS: Final = {
+    "gz": "gzip -df",
+    "bz2": "bzip2 -df",
+    "xz": "xz -df",
+    "zst": "zstd -qdf --rm",
+}
 #: A compressed log is ignored if it unpacks to more than this.
 _MAX_UNPACKED_BYTES: Final = 4 << 30
 _CHUNK: Final = 1 << 20
@@ -64,12 +69,12 @@ _UNRECOGNISED_KINDS: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_
 class Rename:
     """A renamed file or directory. Both paths are relative to the log directory.
 
-    If the file was also compressed, ``compression`` is a key of ``UNPACK``.
+    If the file was also compressed, ``compression`` is a key of ``UNPACK_COMMANDS``.
     """
 
-    found: str
+    current_path: str
     original: str
-    packed: str | None = None
+    compression: str | None = None
 
 
 @contextmanager
@@ -110,7 +115,7 @@ def with_rotated_logs(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str
             renames, unpacked_paths = _unpack_compressed(evidence, candidates, stack)
             if renames:
                 view = _RevertedView(evidence, renames, unpacked_paths)
-                name = os.path.join(evidence.log_dir, renames[0].found)
+                name = os.path.join(evidence.log_dir, renames[0].current_path)
                 views.append((name, view, startup.plan(view, as_of=plan.as_of)))
         yield views
 
@@ -146,7 +151,7 @@ def view_without(evidence: Evidence, gone: Collection[str], renames: Sequence[Re
 
 def view_of_one_folder(evidence: Evidence, rename: Rename) -> Evidence:
     """Return a view that has only one directory, under its original name."""
-    folder = evidence.get(rename.found)
+    folder = evidence.get(rename.current_path)
     entries = [] if folder is None else [folder]
     for entry in entries:  # the list grows with each level
         if entry.type == "directory":
@@ -156,7 +161,7 @@ def view_of_one_folder(evidence: Evidence, rename: Rename) -> Evidence:
 
 def _is_confirmed(rename: Rename, reverted_plan: Plan) -> bool:
     """Does the content fit its old name? Damage in the file does not speak against that."""
-    current_name = layout.classify(tuple(rename.found.split("/")), directory=False)
+    current_name = layout.classify(tuple(rename.current_path.split("/")), directory=False)
     has_valid_name = current_name.kind is FileKind.SEGMENT_LOG
     for fault in select_faults(reverted_plan.findings):
         # With a valid name, a damaged offset is as likely as a rename. So no fault may remain.
@@ -186,12 +191,12 @@ def _contradicts_name(fault: Finding, original: str, reverted_plan: Plan) -> boo
 
 def _find_faulty_names(faults: Sequence[Finding], plan: Plan) -> set[str]:
     """Return the topics and top-level files that the faults involve."""
-    return names(find_involved_parts(faults, plan))
+    return collect_names(find_involved_parts(faults, plan))
 
 
 def _find_topics_with(codes: Collection[str], faults: Sequence[Finding], plan: Plan) -> set[str]:
     """Return the topics that have a fault with one of these codes."""
-    return names(collect_suspects((fault for fault in faults if fault.code in codes), plan))
+    return collect_names(collect_suspects((fault for fault in faults if fault.code in codes), plan))
 
 
 # -- recognising ---------------------------------------------------------------------------
@@ -204,7 +209,7 @@ def _find_candidates(evidence: Evidence, plan: Plan, faults: Sequence[Finding]) 
     misnamed = {item.path for item in faults if item.code == "segment_first_offset_mismatch"}
     # A compacted segment begins late. That is only wrong if the segments after it are gone.
     markers = (item.path for item in evidence.entries if item.kind is FileKind.COMPACTION_MARKER)
-    misnamed -= set(map(layout.marked_log, markers))
+    misnamed -= set(map(layout.log_of_marker, markers))
     yield from _find_renamed_topics(evidence, plan, faults)
     for entry in evidence.entries:
         folder, _, name = entry.path.rpartition("/")
@@ -231,8 +236,8 @@ def _find_renamed_topics(
         # Without a manifest, only the records tell which topics there are.
         undeclared_mismatch = not declared and entry.path in mismatched_topics
         if missing_topics or undeclared_mismatch:
-            is_ignored = layout.is_litter(entry.path.partition("/")[0], directory=True)
-            topic = "" if is_ignored else topic_in(evidence, entry.path) or ""
+            is_ignored = layout.is_ignored_name(entry.path.partition("/")[0], directory=True)
+            topic = "" if is_ignored else read_topic_name(evidence, entry.path) or ""
             differs = layout.is_topic_name(topic) and topic != os.path.basename(entry.path)
             if topic in missing_topics or (undeclared_mismatch and differs):
                 yield Rename(entry.path, topic)
@@ -283,7 +288,7 @@ def _find_renamed_log(
 def _is_empty_log(evidence: Evidence, path: str, original: str) -> bool:
     """Does a checkpoint or a compaction marker prove that this log had no records?"""
     name = layout.classify(tuple(original.split("/")), directory=False)
-    hwm = layout.topic_file(name.topic or "", layout.hwm(name.partition or 0))
+    hwm = layout.topic_file(name.topic or "", layout.hwm_file_name(name.partition or 0))
     if name.kind is not FileKind.SEGMENT_LOG or evidence.get(original) is not None:
         return False
     with suppress(OSError, FormatError), _open_unpacked(evidence, path) as stream:
@@ -320,7 +325,7 @@ def _keep_unambiguous(candidates: Iterable[Rename], evidence: Evidence) -> list[
     claims = Counter(item.original for item in renames)
     renames = [item for item in renames if claims[item.original] == 1]
     while True:  # a dropped rename no longer vacates its path, which can block another one
-        vacated_paths = {item.found for item in renames}
+        vacated_paths = {item.current_path for item in renames}
         free = [item for item in renames if _is_target_free(evidence, item, vacated_paths)]
         if len(free) == len(renames):
             return free
@@ -329,8 +334,8 @@ def _keep_unambiguous(candidates: Iterable[Rename], evidence: Evidence) -> list[
 
 def _is_target_free(evidence: Evidence, rename: Rename, vacated_paths: set[str]) -> bool:
     """Can the rename be reverted without overwriting data?"""
-    if rename.packed:  # unpacking in place also needs the name without the compression suffix
-        needed_paths = {rename.original, os.path.splitext(rename.found)[0]}
+    if rename.compression:  # unpacking in place also needs the name without the compression suffix
+        needed_paths = {rename.original, os.path.splitext(rename.current_path)[0]}
     else:
         needed_paths = {rename.original} - vacated_paths
     targets = map(evidence.get, needed_paths)
@@ -339,7 +344,7 @@ def _is_target_free(evidence: Evidence, rename: Rename, vacated_paths: set[str])
 
 def _compression_of(name: str) -> str | None:
     ending = name.rpartition(".")[2]
-    return ending if ending in UNPACK else None
+    return ending if ending in UNPACK_COMMANDS else None
 
 
 class _SequentialReader(io.RawIOBase):
@@ -366,7 +371,7 @@ def _open_unpacked(evidence: Evidence, path: str) -> Iterator[io.BufferedIOBase]
         try:
             packed = _compression_of(path)
             yield archives.OPENERS[packed](stream) if packed else stream
-        except (EOFError, *archives.DAMAGE) as error:
+        except (EOFError, *archives.DAMAGE_ERRORS) as error:
             raise OSError(str(error)) from None
 
 
@@ -376,10 +381,10 @@ def _unpack_compressed(
     """Return the renames whose files are usable, and the paths of the decompressed copies."""
     unpacked_paths = {}
     for rename in renames:
-        if rename.packed and (path := _unpack(evidence, rename, stack)):
+        if rename.compression and (path := _unpack(evidence, rename, stack)):
             unpacked_paths[rename] = path
     return [
-        rename for rename in renames if not rename.packed or rename in unpacked_paths
+        rename for rename in renames if not rename.compression or rename in unpacked_paths
     ], unpacked_paths
 
 
@@ -387,7 +392,7 @@ def _unpack(evidence: Evidence, rename: Rename, stack: ExitStack) -> str | None:
     """Decompress a file into a private directory. Return its path, or ``None`` if that fails."""
     from inspect_db.sources.extract import private_folder
 
-    with suppress(OSError), _open_unpacked(evidence, rename.found) as stream:
+    with suppress(OSError), _open_unpacked(evidence, rename.current_path) as stream:
         path = os.path.join(stack.enter_context(private_folder()), "unpacked")
         with open(path, "xb") as file:
             while file.tell() <= _MAX_UNPACKED_BYTES and (data := stream.read(_CHUNK)):
@@ -417,7 +422,7 @@ class _RevertedView:
         self._unpacked_paths = {item.original: path for item, path in unpacked_paths.items()}
         # The real path of each entry that the view shows under another path.
         self._real_paths: dict[str, str] = {}
-        originals = {item.found: item.original for item in renames}
+        originals = {item.current_path: item.original for item in renames}
         unchanged, moved = {}, {}
         for entry in evidence.entries if entries is None else entries:
             # Find the renamed path that is this entry or contains it. It is empty if there is none.
@@ -439,7 +444,7 @@ class _RevertedView:
             self._children.setdefault(os.path.dirname(entry.path), []).append(entry)
         self.walk_findings = [
             *(item for item in evidence.walk_findings if item.code == "file_unreadable"),
-            *findings_of_names(self._entries, self.in_use),
+            *report_unusual_entries(self._entries, self.in_use),
         ]
 
     def _move_entry(self, entry: Entry, path: str) -> Entry:

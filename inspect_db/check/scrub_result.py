@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.recovery.salvage_report import Difference, LostKeys, Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
 
@@ -70,7 +70,7 @@ class Scrub:
 
 
 def _describe_more(count: int, noun: str) -> str:
-    return f" (and {counted(count, noun)} like it)" if count else ""
+    return f" (and {format_quantity(count, noun)} like it)" if count else ""
 
 
 def describe_loss(item: LostKeys) -> str:
@@ -78,9 +78,9 @@ def describe_loss(item: LostKeys) -> str:
     parts = []
     if item.keys:
         noun = "values" if item.keys > 1 else "value"
-        parts.append(f"the last {noun} of {counted(item.keys, 'key')}")
+        parts.append(f"the last {noun} of {format_quantity(item.keys, 'key')}")
     if others := item.records - item.keys:
-        parts.append(counted(others, "other record" if item.keys else "record"))
+        parts.append(format_quantity(others, "other record" if item.keys else "record"))
     return f"{' and '.join(parts)} that {item.copy} has"
 
 

@@ -134,14 +134,15 @@ def command(
         )
     except CursusError as error:
         raise Failure(format_error_with_hint(error)) from error
-    # ``found`` has one row for each check that was run.
+    # ``results`` has one row for each check that was run.
     results = [
-        {"check": name, "result": result, "detail": detail} for name, result, detail in checks.found
+        {"check": name, "result": result, "detail": detail}
+        for name, result, detail in checks.results
     ]
     if report is not None:
         Path(report).write_text(json.dumps(results, indent=2) + "\n", "utf-8")
     if as_json:
         write_json(results)
     else:
-        write_rows(["check", "result", "detail"], checks.found, "wide")
-    return checks.status
+        write_rows(["check", "result", "detail"], checks.results, "wide")
+    return checks.exit_code

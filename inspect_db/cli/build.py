@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import (
     as_of_option,
     config_option,
@@ -18,7 +18,7 @@ from inspect_db.cli.output import print_message
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
-    from inspect_db.db.record_reader import Rows
+    from inspect_db.db.record_reader import SqlConnection
     from inspect_db.load import RecordsMode
 
 
@@ -76,7 +76,7 @@ def command(
     Example:
       inspect-db build /var/lib/cursus -o broker.db
     """
-    from inspect_db.check.judgement import stored_headline, stored_release
+    from inspect_db.check.judgement import read_headline, read_release
     from inspect_db.db.database import read_connection
     from inspect_db.load import BuildOptions, build
     from inspect_db.schema.coverage import coverage_of
@@ -93,9 +93,9 @@ def command(
     )
     result = build(log_dir, output, options)
     with read_connection(output) as connection:
-        print_message(": ".join(stored_headline(connection, result.verdict)))
+        print_message(": ".join(read_headline(connection, result.verdict)))
         if result.verdict in {"refuses", "undetermined"}:
-            if other_release_notice := stored_release(connection).notice:
+            if other_release_notice := read_release(connection).notice:
                 print_message(other_release_notice)
             # There is a coverage only if the input was less than a whole log directory.
             if coverage := coverage_of(connection):
@@ -103,15 +103,16 @@ def command(
         breakdown = _describe_records(connection, result.records)
     if rebuild_reason := result.full:
         print_message(f"{output}: rebuilt from scratch, because {rebuild_reason}")
-    records_read = counted(result.records, "record")
+    records_read = format_quantity(result.records, "record")
     bytes_read = f", {result.scanned:,} bytes of logs read" if update else ""
     print_message(
-        f"{output}: {result.verdict}, {records_read}, {counted(result.bytes, 'byte')}{bytes_read}"
+        f"{output}: {result.verdict}, {records_read}, "
+        f"{format_quantity(result.bytes, 'byte')}{bytes_read}"
     )
     if breakdown:
         print_message(breakdown)
     if result.changed:
-        files = counted(len(result.changed), "file")
+        files = format_quantity(len(result.changed), "file")
         examples = ", ".join(result.changed[:3])
         print_message(
             f"warning: {files} changed while being read ({examples}…), "
@@ -119,7 +120,7 @@ def command(
         )
 
 
-def _describe_records(connection: Rows, total: int) -> str | None:
+def _describe_records(connection: SqlConnection, total: int) -> str | None:
     """Say which kinds of records make up ``total``, because other commands count only some."""
     from cursus.layout import INTERNAL_TOPIC
     from cursus.replay.partial import REPORTS
@@ -137,11 +138,11 @@ def _describe_records(connection: Rows, total: int) -> str | None:
             (INTERNAL_TOPIC,),
         ).fetchone(),
     )
-    kinds = [counted(total - markers - internal - deleted, "application record")]
+    kinds = [format_quantity(total - markers - internal - deleted, "application record")]
     if markers:
-        kinds.append(counted(markers, "transaction marker"))
+        kinds.append(format_quantity(markers, "transaction marker"))
     if internal:
-        kinds.append(counted(internal, "internal record"))
+        kinds.append(format_quantity(internal, "internal record"))
     if deleted:
-        kinds.append(f"{counted(deleted, 'record')} in deleted segments")
+        kinds.append(f"{format_quantity(deleted, 'record')} in deleted segments")
     return f"That is {', '.join(kinds[:-1])} and {kinds[-1]}." if len(kinds) > 1 else None

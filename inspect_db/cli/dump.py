@@ -64,7 +64,7 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
                 f"{item.severity}: {item.code}: "
                 f"{verdict_text.format_location(item, length=False)}: "
             )
-            click.echo(text + safe_text(item.message, verdict_text.MESSAGE), err=True)
+            click.echo(text + safe_text(item.message, verdict_text.MAX_MESSAGE_LENGTH), err=True)
         elif jsonl:
             click.echo(strict_json(item.json()))
         else:

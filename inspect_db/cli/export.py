@@ -8,7 +8,7 @@ import click
 from click.core import ParameterSource
 
 from cursus.console.progress import stage
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import print_message
 from inspect_db.failure import Failure
@@ -98,14 +98,17 @@ def command(
             )
         options = BuildOptions(as_of, records, payload_bytes, config=config)
         result = export(opened_source, folder, options, broker, force=force)
-    rows = f"{counted(sum(result.rows.values()), 'row')} in {counted(len(result.rows), 'table')}"
-    startup_check = result.judged
+    rows = (
+        f"{format_quantity(sum(result.rows.values()), 'row')} in "
+        f"{format_quantity(len(result.rows), 'table')}"
+    )
+    startup_check = result.judgement
     state: str = startup_check.verdict
     if state == "starts_clean" and startup_check.holds_nothing:
         state = "empty (no manifest and no topics)"
     print_message(f"{folder}: {result.broker}, {state}, {rows}")
-    if incomplete_tables := result.lacks:
-        tables = counted(len(incomplete_tables), "table")
+    if incomplete_tables := result.omissions:
+        tables = format_quantity(len(incomplete_tables), "table")
         print_message(f"note: data is missing from {tables}; see the table exports")
-    if unreadable_files := result.unread:
+    if unreadable_files := result.unreadable_reason:
         raise Failure(f"the export is incomplete: {unreadable_files}")

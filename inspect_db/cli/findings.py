@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from cursus.console.display import safe_text
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import as_of_option, config_option, evidence_argument, run_startup_check
 from inspect_db.cli.output import (
     Format,
@@ -59,7 +59,7 @@ def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of
         print_lines(line for item in findings for line in _format_finding(item))
     else:
         print_lines(_format_summary(findings))
-    print_message(counted(len(findings), "finding"))
+    print_message(format_quantity(len(findings), "finding"))
 
 
 def _format_summary(findings: Sequence[Finding]) -> Iterator[str]:
@@ -89,4 +89,4 @@ def _format_finding(item: Finding) -> Iterator[str]:
     step = f"step {item.step}" if item.step else "-"
     yield f"{item.severity:<8}{step:<8}{item.effect:<13}{item.code}"
     yield " " * 8 + verdict_text.format_location(item, length=False)
-    yield " " * 8 + safe_text(item.message, verdict_text.MESSAGE)
+    yield " " * 8 + safe_text(item.message, verdict_text.MAX_MESSAGE_LENGTH)

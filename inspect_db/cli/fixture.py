@@ -16,7 +16,7 @@ from click.core import ParameterSource
 from cursus.cli.help_layout import Group
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import PATH, as_of_option, config_option
 from inspect_db.cli.output import print_message, write_json
 
@@ -106,9 +106,9 @@ def new(
             plan,
             evidence,
             config=config,
-            reduce_for=time_limit if reduce else None,
+            reduce_seconds=time_limit if reduce else None,
             redact=redact,
-            tell=print_message,
+            notify=print_message,
         )
     click.echo(safe_text(str(folder)))
     print_message(
@@ -145,7 +145,7 @@ def check(directory: str, as_json: bool, update: bool) -> int:
 
     outcomes = []
     root = Path(directory)
-    for folder in case.folders(root):
+    for folder in case.find_case_folders(root):
         outcome = updating.update_case(folder) if update else runner.check(folder)
         if folder != root.resolve():
             outcome = replace(outcome, name=folder.relative_to(root).as_posix())
@@ -163,7 +163,7 @@ def check(directory: str, as_json: bool, update: bool) -> int:
     else:
         rewritten = f"{updated} updated, " if update else ""
         click.echo(
-            f"{counted(len(outcomes), 'case')}: {len(outcomes) - failed - updated} passed, "
+            f"{format_quantity(len(outcomes), 'case')}: {len(outcomes) - failed - updated} passed, "
             f"{rewritten}{failed} failed"
         )
     return 1 if failed else 0

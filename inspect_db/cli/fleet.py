@@ -19,14 +19,14 @@ import click
 
 from cursus.cli.help_layout import Group
 from cursus.console.display import safe_text
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.cli.export import folder_option, force_option, list_set_flags, payload_option
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import Format, format_options, print_message, write_json, write_rows
 from inspect_db.fleet import require
 
 if TYPE_CHECKING:
-    from inspect_db.fleet.board import Line
+    from inspect_db.fleet.board import StatusLine
 
 
 @click.group("fleet", cls=Group)
@@ -139,7 +139,7 @@ def query(folder: str, sql: str, form: Format) -> None:
     for note in result.notes:
         print_message(f"note: {note}")
     if form == "table":
-        print_message(counted(count, "row"))
+        print_message(format_quantity(count, "row"))
 
 
 @contextmanager
@@ -175,7 +175,7 @@ def _run_tasks(
         raise click.UsageError("--scheduler needs an address, and cannot be used with --jobs")
     if not all(name.strip() for name in paths):
         raise click.UsageError("a SOURCE is empty")
-    user_paths = {layout.absolute(name): name for name in paths}
+    user_paths = {layout.to_absolute_path(name): name for name in paths}
     if export_dir is not None:
         for path in user_paths:
             exports.require_outside(export_dir, path)
@@ -189,11 +189,11 @@ def _run_tasks(
         )
     else:
         require("distributed")
-        from inspect_db.fleet.cluster import on_cluster
+        from inspect_db.fleet.cluster import run_on_cluster
 
-        result_stream = on_cluster(tasks, scheduler, timeout)
+        result_stream = run_on_cluster(tasks, scheduler, timeout)
     with closing(result_stream):
-        results = board.worst_first(_collect_with_progress(result_stream, len(tasks)))
+        results = board.sort_worst_first(_collect_with_progress(result_stream, len(tasks)))
     if as_json:
         write_json([asdict(result) for result in results])
     else:
@@ -202,7 +202,7 @@ def _run_tasks(
     return board.STATUSES[worst_status]
 
 
-def _print_results(results: Sequence[Line], user_paths: dict[str, str]) -> None:
+def _print_results(results: Sequence[StatusLine], user_paths: dict[str, str]) -> None:
     """Print the status of each source under the path that the user typed, and then the totals."""
     width = max(len(result.status) for result in results)
     for result in results:
@@ -211,7 +211,7 @@ def _print_results(results: Sequence[Line], user_paths: dict[str, str]) -> None:
         click.echo(f"{status}  {safe_text(user_paths[result.source])}{reason}")
     counts = Counter(result.status for result in results)
     totals = ", ".join(f"{count:,} {status}" for status, count in counts.items())
-    print_message(f"{counted(len(results), 'source')}: {totals}")
+    print_message(f"{format_quantity(len(results), 'source')}: {totals}")
 
 
 def _colour_status(status: str) -> str:
@@ -223,7 +223,7 @@ def _colour_status(status: str) -> str:
     return click.style(status, "green" if "clean" in status else "yellow")
 
 
-def _collect_with_progress(results: Iterable[Line], total: int) -> Iterable[Line]:
+def _collect_with_progress(results: Iterable[StatusLine], total: int) -> Iterable[StatusLine]:
     """Collect the results. Meanwhile, show a progress bar if stderr is a terminal."""
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         return results

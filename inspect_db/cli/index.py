@@ -89,10 +89,10 @@ def _check_indexes(log_dir: str) -> Iterator[_IndexReport]:
                 # Startup step 2 only labels the findings of this call.
                 index = load_index(evidence, entry, active=False, step=2)
                 assert index is not None
-                findings = findings_by_path[entry.path] or index.found
+                findings = findings_by_path[entry.path] or index.findings
                 ascending_entries = len(index.prefix.offsets) if index.prefix else 0
                 valid = _count_valid_entries(findings, default=ascending_entries)
-                yield _IndexReport(entry.path, index.entries, valid, findings)
+                yield _IndexReport(entry.path, index.entry_count, valid, findings)
 
 
 def _count_valid_entries(findings: list[Finding], *, default: int) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import evidence_argument
 from inspect_db.cli.output import Format, format_options, print_message, write_rows
 
@@ -22,10 +22,10 @@ def command(log_dir: tuple[str, ...], form: Format) -> None:
     Example:
       inspect-db inventory /var/lib/cursus --json
     """
-    from inspect_db.files.inventory import COLUMNS, inventory
+    from inspect_db.files.inventory import COLUMNS, list_files
 
     columns = ("type", "kind", "size", "path") if form == "table" else COLUMNS
-    rows = inventory(log_dir)
+    rows = list_files(log_dir)
     count = write_rows(columns, ([row[name] for name in columns] for row in rows), form)
     if form == "table":
-        print_message(counted(count, "entry", "entries"))
+        print_message(format_quantity(count, "entry", "entries"))

@@ -56,13 +56,13 @@ def command(name: str | None, as_json: bool) -> None:
 
 def list_queries() -> None:
     """Print a line for each query: its question, or its title if the terminal is too narrow."""
-    from inspect_db.sql.catalogue import by_occasion, named_queries
+    from inspect_db.sql.catalogue import group_by_occasion, named_queries
 
     name_width = max(map(len, named_queries()))
     needed_width = name_width + 4 + max(len(query.question) for query in named_queries().values())
     width = terminal_width(sys.stdout)
     questions_fit = not width or width >= needed_width
-    for heading, queries in by_occasion().items():
+    for heading, queries in group_by_occasion().items():
         click.echo(heading)
         for query in queries:
             summary = query.question if questions_fit else query.title

@@ -7,9 +7,9 @@ import os
 import click
 from click.shell_completion import CompletionItem
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parse_parameters
-from inspect_db.cli.output import Format, format_options, print_message, write_reply
+from inspect_db.cli.output import Format, format_options, print_message, write_query_result
 from inspect_db.cli.queries import complete_query_name
 
 
@@ -76,21 +76,21 @@ def command(
         raise click.UsageError("pass either the name of a query or --sql")
     values = parse_parameters(parameter_words)
     from inspect_db.cli.query_source import QuerySource
-    from inspect_db.sql.catalogue import query_or_table
+    from inspect_db.sql.catalogue import get_query_or_table
     from inspect_db.sql.session import AnyQuery, run_each_statement, run_query
 
     machine_readable = form in {"json", "jsonl", "csv"}
     query: AnyQuery = sql or ""
     if name is not None:
-        query = query_or_table(name, deprecated_columns=machine_readable)
+        query = get_query_or_table(name, deprecated_columns=machine_readable)
     with QuerySource(database, evidence, parse_parameters(attached)) as source:
         connection = source.connect(query)
         if form in {"json", "csv"}:
-            write_reply(run_query(connection, query, values), form)
+            write_query_result(run_query(connection, query, values), form)
             return
         for number, result in enumerate(run_each_statement(connection, query, values)):
             if number and not machine_readable:
                 click.echo()
-            count = write_reply(result, form)
+            count = write_query_result(result, form)
             if form == "table":
-                print_message(counted(count, "row"))
+                print_message(format_quantity(count, "row"))

@@ -18,7 +18,7 @@ import click
 from cursus.console.display import safe_text
 from cursus.formats.user_text import read_user_lines
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parse_parameters
-from inspect_db.cli.output import Format, print_lines, print_message, show_list, write_reply
+from inspect_db.cli.output import Format, print_lines, print_message, show_list, write_query_result
 from inspect_db.cli.queries import describe_query, list_queries
 from inspect_db.failure import Failure
 
@@ -145,14 +145,14 @@ class Shell:
     def _run_query(self, query: AnyQuery, values: Mapping[str, str]) -> None:
         from inspect_db.sql.session import run_query
 
-        result = run_query(self._source.connect(query), query, values, typed=False)
-        write_reply(result, self._form, full_table_option=".wide")
+        result = run_query(self._source.connect(query), query, values, entered_as_text=False)
+        write_query_result(result, self._form, full_table_option=".wide")
 
     def _run_named_query(self, name: str, parameter_text: str) -> None:
         from inspect_db.schema import schema_objects
         from inspect_db.sql import catalogue
 
-        query = catalogue.query_or_table(name)
+        query = catalogue.get_query_or_table(name)
         if isinstance(query, catalogue.Table):
             parameter_names = [*schema_objects()[name].columns, "group", "transaction"]
         else:

@@ -91,7 +91,7 @@ def command(
     if as_json:
         write_json(verdict.verdict_json(result))
     else:
-        for line in verdict.page(result, everything=everything):
+        for line in verdict.format_page(result, everything=everything):
             # A command is never wrapped, so that it can be copied.
             if isinstance(line, Command):
                 click.echo(line)

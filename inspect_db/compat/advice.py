@@ -14,7 +14,7 @@ from typing import Final
 
 from cursus.catalogue import FINDINGS
 from cursus.replay import release
-from inspect_db.schema import Rows
+from inspect_db.schema import SqlConnection
 
 _DEFAULT_ADVICE: Final = (
     "Follow the recovery steps that `inspect-db verdict` prints for the whole log directory."
@@ -38,7 +38,7 @@ def current_advice(code: str, stored_advice: str, schema_version: int) -> str:
     return FINDINGS[code].action if code in FINDINGS else _DEFAULT_ADVICE
 
 
-def has_outdated_steps(connection: Rows) -> bool:
+def has_outdated_steps(connection: SqlConnection) -> bool:
     """Return whether the database has the unsafe recovery steps of version 0.3.0.
 
     Those steps empty the directory before they restore anything.

@@ -24,7 +24,7 @@ from typing import Final
 
 import apsw
 
-from inspect_db.schema import script
+from inspect_db.schema import read_sql_script
 from inspect_db.schema.coverage import coverage_of, missing_evidence_message, why_no_staged_records
 from inspect_db.schema.partial import replace_with_failing_view, restrict
 
@@ -36,19 +36,19 @@ def _migrate_from_2(copy: apsw.Connection) -> None:
 
 
 def _migrate_from_4(copy: apsw.Connection) -> None:
-    copy.execute(script("compat", "from_4.sql"))
+    copy.execute(read_sql_script("compat", "from_4.sql"))
 
 
 def _migrate_from_6(copy: apsw.Connection) -> None:
     if "journal_frames" in _read_definitions(copy, "table"):  # partial evidence has no journal
-        copy.execute(script("compat", "from_6.sql"))
+        copy.execute(read_sql_script("compat", "from_6.sql"))
 
 
 def _migrate_from_7(copy: apsw.Connection) -> None:
     copy.execute("drop table if exists orphan_contents")
     tables = _read_definitions(copy, "table")
     if "topics" in tables and "segments" in tables:  # reports may have no logs
-        copy.execute(script("compat", "from_7.sql"))
+        copy.execute(read_sql_script("compat", "from_7.sql"))
 
 
 #: The step that leaves each released schema. Schemas 1 and 3 were never released, and schemas 5
@@ -87,8 +87,8 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
         for name, statement in _read_definitions(current, kind).items():
             if name not in present:
                 copy.execute(statement)
-    copy.execute(script("compat", "columns.sql"))
-    copy.execute(script("load", "totals.sql"))
+    copy.execute(read_sql_script("compat", "columns.sql"))
+    copy.execute(read_sql_script("load", "totals.sql"))
     copy.execute("commit")
     if coverage := coverage_of(copy):
         # The tables that partial evidence could not fill were recreated above, as empty tables.

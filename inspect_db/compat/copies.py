@@ -34,7 +34,7 @@ _copies: Final[dict[str, _Copy]] = {}
 _lock: Final = threading.Lock()
 
 
-def copy_of(original: str, write: Callable[[str, str], None]) -> str:
+def get_or_create_copy(original: str, write: Callable[[str, str], None]) -> str:
     """Return the path of the copy of ``original``.
 
     If there is no current copy, ``write(original, path)`` is called to fill an empty file.

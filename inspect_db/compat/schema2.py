@@ -26,9 +26,14 @@ from cursus.replay.interfaces import SegmentRef, SegmentScan
 from cursus.replay.verdicts import CAUSES
 from inspect_db.offsets.offset_runs import OffsetRuns, RecordKind
 from inspect_db.offsets.partition_offsets import LiveSegment, PartitionOffsets, analyse_offsets
-from inspect_db.schema import script
-from inspect_db.values import from_number, from_number_or_none, number, time_text
-from inspect_db.values import name as stored_name
+from inspect_db.schema import read_sql_script
+from inspect_db.values import (
+    from_number,
+    from_number_or_none,
+    to_sql_name,
+    to_sql_number,
+    to_sql_time,
+)
 
 #: The tables that this module fills for ``from_2.sql``. ``_reached`` has the part of each segment
 #: that a broker can read.
@@ -99,12 +104,12 @@ def convert(copy: apsw.Connection) -> None:
     functions: dict[str, Any] = {
         "cause_of": CAUSES.get,
         "long_time": _convert_time,
-        "unix_time": lambda nanoseconds: time_text(timestamps.from_unix_ns(nanoseconds)),
+        "unix_time": lambda nanoseconds: to_sql_time(timestamps.from_unix_ns(nanoseconds)),
         "short_digest": _short_digest,
     }
     for name, function in functions.items():
         copy.create_scalar_function(name, function, 1, deterministic=True)
-    statements = script("compat", "from_2.sql")
+    statements = read_sql_script("compat", "from_2.sql")
     # The script reads each table that it replaces under the name ``_old_NAME``.
     replaced_tables = sorted(set(re.findall(r"\b_old_([a-z_]+)", statements)))
     for table in replaced_tables:
@@ -114,16 +119,16 @@ def convert(copy: apsw.Connection) -> None:
         copy.execute(f"drop table _old_{table}")
     if copy.execute("select payload_bytes from build").get:
         # Schema 2 stored every payload as a BLOB, which the JSON functions do not read as text.
-        copy.create_scalar_function("stored_name", _convert_payload, 1, deterministic=True)
+        copy.create_scalar_function("to_sql_name", _convert_payload, 1, deterministic=True)
         copy.execute(
             "alter table _record_rows rename payload to blob_payload;"
             "alter table _record_rows add payload any;"
-            "update _record_rows set payload = stored_name(blob_payload)"
+            "update _record_rows set payload = to_sql_name(blob_payload)"
         )
 
 
 def _convert_payload(*values: Any) -> Any:
-    return None if values[0] is None else stored_name(values[0])
+    return None if values[0] is None else to_sql_name(values[0])
 
 
 def _fetch_all(copy: apsw.Connection, sql: str, *values: Any) -> list[Any]:
@@ -133,7 +138,7 @@ def _fetch_all(copy: apsw.Connection, sql: str, *values: Any) -> list[Any]:
 def _convert_time(text: str) -> str | None:
     """Convert a time of schema 2 to the current form, which has nine decimal digits."""
     try:
-        return time_text(timestamps.parse(text))
+        return to_sql_time(timestamps.parse(text))
     except ValueError:
         return None  # schema 2 stores a bare number if the year is out of range
 
@@ -188,7 +193,7 @@ def _convert_partition(
         copy.execute(
             "insert into _reached select file_id, ?, min(?, record_count) from segments "
             "where file_id = ?",
-            (segment.readable.bytes, number(segment.readable.records), file_id),
+            (segment.readable.bytes, to_sql_number(segment.readable.records), file_id),
         )
         if not deleted:
             live_segments.append(segment)
@@ -196,11 +201,14 @@ def _convert_partition(
     log = analyse_offsets(live_segments, starts_at_zero=starts_at_zero, hwm=hwm)
     copy.execute(
         "insert into _log_ends values (?, ?, ?, ?, ?)",
-        (*key, *map(number, (log.log_end, log.count("missing"), log.count("damaged")))),
+        (*key, *map(to_sql_number, (log.log_end, log.count("missing"), log.count("damaged")))),
     )
     copy.executemany(
         "insert into damage values (?, ?, ?, ?, ?, ?)",
-        [(*key, kind, *map(number, (low, high, high - low + 1))) for kind, low, high in log.damage],
+        [
+            (*key, kind, *map(to_sql_number, (low, high, high - low + 1)))
+            for kind, low, high in log.damage
+        ],
     )
     _store_unread_counts(copy, key, log, counts_are_exact=counts_are_exact)
 

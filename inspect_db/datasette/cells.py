@@ -14,7 +14,7 @@ from typing import Any, Final
 from markupsafe import Markup, escape
 
 from cursus.console.display import safe_bytes, safe_text
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.datasette.urls import PageUrls
 
 #: Maximum length of a name in a table, in characters. The linked page shows the whole name.
@@ -62,7 +62,7 @@ def render(
 
 def _render_blob(row: _Row, value: bytes, column: str, urls: PageUrls) -> Markup:
     """Render a binary value. Datasette's download link needs a primary key, which views lack."""
-    text = f"<Binary: {counted(len(value), 'byte')}>"
+    text = f"<Binary: {format_quantity(len(value), 'byte')}>"
     if column == "inventory":
         return _anchor(urls.page("inventory.json"), text)
     text = f"{text} {value[:_FIRST_BYTES].hex(' ')}{'…' * (len(value) > _FIRST_BYTES)}"

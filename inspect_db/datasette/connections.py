@@ -45,7 +45,7 @@ from inspect_db.db.database import DatabaseFileError, read_only_uri, readable_pa
 from inspect_db.schema import hidden_tables
 from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
-from inspect_db.sql.checks import with_nearest_columns
+from inspect_db.sql.checks import add_column_suggestions
 from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.search import SEARCHES, SearchResult
@@ -229,7 +229,7 @@ def _restore_column_names(statement: AdaptedStatement, results: Results, *, keye
     If the rows become JSON objects, they are ``keyed``, and each column needs its own name.
     """
     columns = [item[0] for item in results.description or ()]
-    names = list(statement.named(columns))
+    names = list(statement.restore_column_names(columns))
     names = column_keys(names) if keyed else names
     if names == columns:
         return results
@@ -561,7 +561,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         except (sqlite3.Error, QueryError) as error:
             if error.args == ("interrupted",):
                 raise QueryInterrupted(error, sql, params) from None
-            message = with_nearest_columns(str(error), sql)
+            message = add_column_suggestions(str(error), sql)
             if request is not None and request.csv:
                 raise BadRequest(message) from None  # Datasette would send an empty CSV file
             raise InvalidQuery(message) from None

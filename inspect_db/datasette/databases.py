@@ -133,7 +133,7 @@ def reader_of(datasette: Any, name: str) -> EvidenceReader | None:
     if evidence is None:
         return None
     try:
-        return EvidenceReader(sources.open_cached_source(evidence).files())
+        return EvidenceReader(sources.open_cached_source(evidence).require_files())
     except Failure:
         return EvidenceReader(evidence)  # pages still work, and each read reports the problem
 

@@ -17,7 +17,7 @@ import msgspec
 from markupsafe import Markup, escape
 
 from cursus.console.display import safe_line, safe_text
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Lost
 from cursus.replay import verdict_text
 from inspect_db.datasette.cells import format_file_time
@@ -71,7 +71,7 @@ def format_number(value: Any) -> Any:
 
 def format_bytes(value: Any) -> Any:
     """Format a number of bytes exactly, as in 1,024 bytes."""
-    return counted(value, "byte") if isinstance(value, int) else value
+    return format_quantity(value, "byte") if isinstance(value, int) else value
 
 
 def format_size(value: Any) -> Any:
@@ -108,13 +108,19 @@ def format_duration(seconds: int) -> str:
     """A number of seconds in the largest unit that divides it, as in 5 minutes."""
     units = {"day": 86_400, "hour": 3600, "minute": 60, "second": 1}
     return next(
-        counted(seconds // length, unit) for unit, length in units.items() if seconds % length == 0
+        format_quantity(seconds // length, unit)
+        for unit, length in units.items()
+        if seconds % length == 0
     )
 
 
 def format_count(value: Any, noun: str, plural: str = "") -> Any:
     """A number with its noun, as in 1 record."""
-    return counted(value, noun, plural) if isinstance(value, int) else f"? {plural or noun + 's'}"
+    return (
+        format_quantity(value, noun, plural)
+        if isinstance(value, int)
+        else f"? {plural or noun + 's'}"
+    )
 
 
 def format_times(number: int) -> str:
@@ -305,7 +311,7 @@ def hex_dump(value: str, position: int) -> Iterator[tuple[str, str, str]]:
 def describe_loss(item: Mapping[str, Any]) -> str:
     """Describe the data loss that a finding reports, as ``inspect-db verdict`` does."""
     names = ("bytes", "records", "first_offset", "last_offset")
-    return verdict_text.lost_text(Lost(*(item[f"lost_{name}"] for name in names)))
+    return verdict_text.describe_lost_data(Lost(*(item[f"lost_{name}"] for name in names)))
 
 
 FILTERS: Final[dict[str, Callable[..., Any]]] = {

@@ -29,14 +29,14 @@ from urllib.parse import quote
 
 import apsw
 
-from inspect_db.check.judgement import stored_headline
+from inspect_db.check.judgement import read_headline
 from inspect_db.compat.unconverted import NEEDS_PACKAGE, adapt_to_stored_schema
 from inspect_db.datasette.urls import PageUrls, query_name
 from inspect_db.db.database import SCHEMA_VERSION, connect_as_stored, read_connection
 from inspect_db.pages.table_list import MAIN_TABLES
 from inspect_db.schema import RECORD_VIEWS, hidden_tables, schema_objects
 from inspect_db.schema.coverage import Coverage, coverage_of
-from inspect_db.sql.catalogue import NamedQuery, Parameter, by_occasion, named_queries
+from inspect_db.sql.catalogue import NamedQuery, Parameter, group_by_occasion, named_queries
 
 #: Returns the URL of the table or query with a name.
 UrlFunction = Callable[[str], str]
@@ -111,7 +111,7 @@ def describe_without_plugin(
     ``verdict_html`` is HTML with the verdict.
     """
     lines = [verdict_html]
-    for heading, group in by_occasion().items():
+    for heading, group in group_by_occasion().items():
         links = (
             f'<a href="{escape(query_url(query_name(item.name)))}">{escape(item.title)}</a>'
             for item in group
@@ -145,7 +145,7 @@ def build_metadata_file(path: str) -> dict[str, Any]:
     with read_connection(path) as rows:
         (row,) = rows.execute("select records, payload_bytes, schema_version, verdict from build")
         records, payload_bytes, version, verdict = map(str, row)
-        word, sentence = stored_headline(rows, verdict)
+        word, sentence = read_headline(rows, verdict)
         canned = canned_queries(
             records,
             int(payload_bytes),
@@ -219,8 +219,8 @@ def canned_queries(
     for query in (*named_queries().values(), *more):
         if query.databases:
             continue  # clients must not open other files
-        missing = coverage.refusal(query.name) if coverage else None
-        missing = missing or query.missing(records, payload_bytes, version)
+        missing = coverage.explain_unavailable_query(query.name) if coverage else None
+        missing = missing or query.explain_missing_data(records, payload_bytes, version)
         entries[query_name(query.name)] = {
             "sql": form_sql(query, parameter_sql) if missing is None else message_sql(missing),
             "title": query.title,
@@ -241,7 +241,7 @@ def query_headings() -> dict[str, str]:
     """The heading of each canned query, in the order of the headings."""
     return {
         query_name(query.name): heading
-        for heading, group in by_occasion().items()
+        for heading, group in group_by_occasion().items()
         for query in group
     }
 

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from markupsafe import Markup
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 
 WIDTH: Final = 1000
 _ROW_HEIGHT: Final = 22
@@ -118,7 +118,7 @@ def draw_partition(document: dict[str, Any], outline: dict[str, Any]) -> Markup:
 
 def _title(document: dict[str, Any], count: int) -> str:
     return (
-        f"{counted(count, 'segment')} from log start {document['log_start']:,} "
+        f"{format_quantity(count, 'segment')} from log start {document['log_start']:,} "
         f"to log end {document['log_end']:,}"
     )
 

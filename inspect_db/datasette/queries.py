@@ -28,11 +28,11 @@ from inspect_db.datasette import metadata
 from inspect_db.datasette.csv_files import Send
 from inspect_db.datasette.urls import QUERY_PREFIX
 from inspect_db.db.database import read_connection
-from inspect_db.schema import Rows
-from inspect_db.schema.coverage import coverage_of, statement_refusal
+from inspect_db.schema import SqlConnection
+from inspect_db.schema.coverage import coverage_of, explain_unavailable_column
 from inspect_db.sql import checks, functions, limit_notes, notes, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
-from inspect_db.sql.parameters import AdaptedStatement, prepared
+from inspect_db.sql.parameters import AdaptedStatement, resolve_and_adapt
 from inspect_db.values import SqlValue
 
 _TRUNCATED: Final = "only the first {:,} rows are included. `inspect-db query` prints all rows."
@@ -59,7 +59,7 @@ class Remarks:
 
 
 def prepare_named(
-    rows: Rows,
+    rows: SqlConnection,
     table: str,
     sql: str,
     form: Mapping[str, str],
@@ -91,7 +91,7 @@ def prepare_named(
     if (problem := checks.why_unanswerable(rows, variants[0])) and sql == metadata.message_sql(
         problem
     ):
-        if checks.why_unanswerable(rows, search.with_evidence(variants[0], reader)):
+        if checks.why_unanswerable(rows, search.drop_payload_need_if_readable(variants[0], reader)):
             remarks.named, remarks.missing_data = True, problem
             return AdaptedStatement(sql, {}), {}
         sql = metadata.form_sql(variants[0])
@@ -114,28 +114,29 @@ def prepare_named(
             reader,
             query,
             parameters,
-            most=max_rows,
+            max_rows=max_rows,
             seconds=seconds * _SEARCHING,
             escaped=True,
         )
         remarks.notes += result.notes
         return result
     query, values, check_notes = checks.validate_query(rows, query, parameters, escaped=True)
-    remarks.notes += [*check_notes, *notes.on_query(rows, query, values)]
+    remarks.notes += [*check_notes, *notes.notes_on_query(rows, query, values)]
     remarks.values = values
     return AdaptedStatement(query.sql, {}), values
 
 
 def further_notes(
     sql: str, remarks: Remarks, seconds: float, evidence: bool
-) -> list[Callable[[Rows], tuple[str, ...]]]:
+) -> list[Callable[[SqlConnection], tuple[str, ...]]]:
     """Return the functions that compute notes from other tables than the result has read.
 
     The caller runs each one separately, because the user may lack permission for some of them.
     """
     if not remarks.named:
         return [
-            partial(_find_sql_notes, note, sql) for note in (notes.on_statement, notes.on_committed)
+            partial(_find_sql_notes, note, sql)
+            for note in (notes.notes_on_statement, notes.notes_on_committed)
         ]
     if remarks.executed is None:
         return []
@@ -143,15 +144,17 @@ def further_notes(
     return [
         partial(_find_journal_notes, query, parameters, seconds, evidence),
         *(
-            partial(search.on_logs, note=note, query=query, given=parameters, escaped=True)
-            for note in search.ON_LOGS
+            partial(
+                search.notes_on_logs, note=note, query=query, arguments=parameters, escaped=True
+            )
+            for note in search.LOG_NOTE_CHECKS
         ),
         *(partial(_run_limit_check, check, query, remarks) for check in limit_notes.CHECKS),
     ]
 
 
 def _run_limit_check(
-    check: limit_notes.Check, query: NamedQuery, remarks: Remarks, rows: Rows
+    check: limit_notes.Check, query: NamedQuery, remarks: Remarks, rows: SqlConnection
 ) -> tuple[str, ...]:
     try:
         return check(rows, query, remarks.values)
@@ -162,12 +165,16 @@ def _run_limit_check(
 
 
 def _find_journal_notes(
-    query: NamedQuery, parameters: Mapping[str, str], seconds: float, evidence: bool, rows: Rows
+    query: NamedQuery,
+    parameters: Mapping[str, str],
+    seconds: float,
+    evidence: bool,
+    rows: SqlConnection,
 ) -> tuple[str, ...]:
     """Return notes about matching records that are only in the transaction journal."""
     reader = functions.reader_of(rows) if evidence else None
     try:
-        return search.on_journal(
+        return search.notes_on_journal(
             rows, reader, query, parameters, seconds=seconds * _SEARCHING, escaped=True
         )
     except sqlite3.OperationalError as error:
@@ -201,34 +208,34 @@ def _filled_fields(
 
 
 def prepare_statement(
-    rows: Rows, sql: str, values: Any, *, typed: bool
+    rows: SqlConnection, sql: str, values: Any, *, typed: bool
 ) -> tuple[AdaptedStatement, Any]:
     """Prepare a statement that is not a named query, and convert its values."""
     if isinstance(values, Mapping) and (values or typed):
-        adapted, values = prepared(rows, sql, dict(values.items()), typed=typed)
-        unique_notes = dict.fromkeys((*adapted.notes, *notes.on_escapes(sql, values)))
+        adapted, values = resolve_and_adapt(rows, sql, dict(values.items()), entered_as_text=typed)
+        unique_notes = dict.fromkeys((*adapted.notes, *notes.notes_on_escapes(sql, values)))
         return replace(adapted, notes=tuple(unique_notes)), values
     return AdaptedStatement(sql, {}), {} if values is None else values
 
 
-def require_known(rows: Rows, path: str, sql: str) -> None:
+def require_known(rows: SqlConnection, path: str, sql: str) -> None:
     """Raise :class:`QueryError` if a statement uses a column that a partial database lacks.
 
     The statement must have passed the authorizer, because it is compiled again without one.
     """
     if _is_ours(rows) and coverage_of(rows) is not None:
         with read_connection(path) as connection:
-            if refusal := statement_refusal(connection, sql):
+            if refusal := explain_unavailable_column(connection, sql):
                 raise QueryError(refusal)
 
 
 def _find_sql_notes(
-    note: Callable[[Rows, str], tuple[str, ...]], sql: str, rows: Rows
+    note: Callable[[SqlConnection, str], tuple[str, ...]], sql: str, rows: SqlConnection
 ) -> tuple[str, ...]:
     return note(rows, sql) if _is_ours(rows) else ()
 
 
-def _is_ours(rows: Rows) -> bool:
+def _is_ours(rows: SqlConnection) -> bool:
     try:
         coverage_of(rows)
     except sqlite3.Error:  # another file has replaced the database

@@ -34,7 +34,7 @@ from inspect_db.datasette import databases, markup, permissions
 from inspect_db.datasette.connections import EvidenceDatabase
 from inspect_db.datasette.filters import FILTERS, finalize, truncate
 from inspect_db.datasette.urls import PageUrls, decode, page_urls, typed_name
-from inspect_db.db.record_reader import EvidenceReader, Rows
+from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.pages import JsonObject, is_manifest_missing, partial_note
 from inspect_db.pages.legacy_keys import add_old_keys
 from inspect_db.pages.pagination import ListOptions, ParameterError
@@ -92,7 +92,12 @@ class Page:
     shows_optional = False
 
     def __init__(
-        self, datasette: Any, database: Any, request: Any, rows: Rows, reader: EvidenceReader | None
+        self,
+        datasette: Any,
+        database: Any,
+        request: Any,
+        rows: SqlConnection,
+        reader: EvidenceReader | None,
     ) -> None:
         self.reader = reader
         self.query = dict(parse_qsl(request.query_string, errors="surrogateescape"))
@@ -263,7 +268,7 @@ def create_handler(
     async def handle(datasette: Any, request: Any) -> Any:
         urls, shows_optional = None, False
 
-        def run_view(connection: Rows) -> Any:
+        def run_view(connection: SqlConnection) -> Any:
             reader = databases.reader_of(datasette, database.name) if evidence else None
             with nullcontext() if reader is None else closing(reader):
                 page = Page(datasette, database, request, connection, reader)

@@ -23,7 +23,7 @@ from datasette import Forbidden
 from datasette.utils.asgi import Response
 
 from cursus.console.display import safe_text
-from inspect_db.check.judgement import stored_judgement
+from inspect_db.check.judgement import read_judgement
 from inspect_db.datasette import databases, offset_chart, partition_chart, permissions
 from inspect_db.datasette.responses import (
     Page,
@@ -60,7 +60,7 @@ from inspect_db.pages import (
 from inspect_db.pages.pagination import require_choice
 from inspect_db.sql import checks, name_lookup, notes
 from inspect_db.sql.catalogue import QueryError, named_queries
-from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, number
+from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, to_sql_number
 
 
 async def _summary(database: Any) -> Any:
@@ -96,7 +96,7 @@ def _overview(page: Page) -> Any:
 
 
 def _verdict(page: Page) -> Any:
-    return json_response(verdict.verdict_json(stored_judgement(page.rows)))
+    return json_response(verdict.verdict_json(read_judgement(page.rows)))
 
 
 def _queries(page: Page) -> Any:
@@ -171,7 +171,7 @@ def _finding(page: Page) -> Any:
 def _inventory(page: Page) -> Any:
     document = inventory.list_inventory(page.rows, page.list_options)
     unread_folder_notes = (
-        if_known(lambda: notes.on_unread_folders(page.rows)) if page.shows_optional else None
+        if_known(lambda: notes.notes_on_unread_folders(page.rows)) if page.shows_optional else None
     )
     return page.respond("inventory.html", document | {"notes": list(unread_folder_notes or ())})
 
@@ -190,7 +190,9 @@ def _read_inventory_report(page: Page, *, records: bool = True) -> bytes:
     """The output of ``manifest inspect``. Without ``records``, it may lack the consumer records."""
     text, error = page.rows.execute("select inventory, inventory_error from build").fetchone()
     try:
-        text = reference_inventory(page.rows, most=databases.MAX_VALUE_BYTES) if records else text
+        text = (
+            reference_inventory(page.rows, max_bytes=databases.MAX_VALUE_BYTES) if records else text
+        )
     except Failure as failure:
         raise PageNotFound(str(failure)) from None
     if text is None:
@@ -299,7 +301,7 @@ def _topic(page: Page) -> Any:
 
 
 def _parse_topic_partition(page: Page) -> tuple[SqlName, SqlNumber]:
-    return page.name("topic", "topic"), number(page.number("partition"))
+    return page.name("topic", "topic"), to_sql_number(page.number("partition"))
 
 
 def _no_partition_error(page: Page) -> PageNotFound:

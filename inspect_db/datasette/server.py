@@ -38,7 +38,7 @@ def check(database: str, evidence: str | None) -> None:
     """Check that the database and the log directory can be opened. Raises :class:`Failure`."""
     open_database(database).close()
     if evidence is not None:
-        open_directory(sources.open_cached_source(evidence).files(), walk=False).close()
+        open_directory(sources.open_cached_source(evidence).require_files(), walk=False).close()
 
 
 def has_records(paths: Sequence[str]) -> bool:

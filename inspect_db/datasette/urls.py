@@ -21,10 +21,10 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from cursus.console.display import safe_text, unescaped
-from inspect_db.db.record_reader import Rows
+from cursus.console.display import safe_text, unescape_text
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import if_known
-from inspect_db.values import SqlName, from_name, name, name_bytes
+from inspect_db.values import SqlName, from_name, name_bytes, to_sql_name
 
 _UNRESERVED: Final = frozenset(b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_")
 _DIGEST: Final = "~sha256-"
@@ -74,7 +74,7 @@ def encode(value: SqlName) -> str:
     return _DIGEST + hashlib.sha256(data).hexdigest()
 
 
-def decode(rows: Rows, kind: str, text: str) -> SqlName | None:
+def decode(rows: SqlConnection, kind: str, text: str) -> SqlName | None:
     """Decode a part of a URL to a stored name. Return ``None`` if it is invalid."""
     if text.startswith(_DIGEST):
         return _find_by_digest(rows, kind, text.removeprefix(_DIGEST))
@@ -83,15 +83,15 @@ def decode(rows: Rows, kind: str, text: str) -> SqlName | None:
     if re.fullmatch(r"(?:[A-Za-z0-9_-]|~[0-9A-Fa-f]{2})+", text) is None:
         return None
     data = re.sub(r"~(..)", lambda match: chr(int(match[1], 16)), text).encode("latin-1")
-    return name(data)
+    return to_sql_name(data)
 
 
-def _find_by_digest(rows: Rows, kind: str, digest: str) -> SqlName | None:
+def _find_by_digest(rows: SqlConnection, kind: str, digest: str) -> SqlName | None:
     for table, column in _SOURCES[kind]:
         sql = f"select distinct {column} from {table} where length(cast({column} as blob)) >= ?"
         for (value,) in if_known(partial(rows.execute, sql, (_SHORTEST,))) or ():
             if hashlib.sha256(name_bytes(value)).hexdigest() == digest:
-                return name(value)
+                return to_sql_name(value)
     return None
 
 
@@ -103,7 +103,7 @@ def typed_name(text: str) -> SqlName:
 
     A backslash that does not begin an escape remains a backslash.
     """
-    return name(unescaped(text))
+    return to_sql_name(unescape_text(text))
 
 
 def as_typed(value: SqlName) -> str:

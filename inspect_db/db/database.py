@@ -87,7 +87,7 @@ def readable_path(path: str) -> str:
     if version == SCHEMA_VERSION:
         return path
     try:
-        return copies.copy_of(path, _write_converted)
+        return copies.get_or_create_copy(path, _write_converted)
     except apsw.FullError:
         reason = NO_TEMPORARY_SPACE
     # Values of the wrong kind occur if another program has changed the database.
@@ -163,7 +163,7 @@ def _require_readable_version(path: str) -> int:
 def read_only_uri(path: str) -> str:
     """The URI with which SQLite opens a file read-only. The path can contain any bytes."""
     # SQLite would take what follows two slashes for a host. Backslashes of Windows are quoted.
-    return f"file:{quote(os.fsencode(layout.absolute(path)))}?mode=ro"
+    return f"file:{quote(os.fsencode(layout.to_absolute_path(path)))}?mode=ro"
 
 
 def _connect(path: str) -> apsw.Connection:

@@ -38,8 +38,8 @@ from cursus.formats import record as codec
 from cursus.formats.segment import older_records
 from cursus.replay.interfaces import UnreadableError
 from inspect_db.failure import Failure
-from inspect_db.schema import Rows as Rows
-from inspect_db.values import from_name, from_number, name_or_none
+from inspect_db.schema import SqlConnection as SqlConnection
+from inspect_db.values import from_name, from_number, to_sql_name_or_none
 
 _PREFIX_BYTES: Final = 4
 _REBUILD_ADVICE: Final = "build the database again to see the current content"
@@ -122,12 +122,12 @@ class KnownFile:
     segment: bool
 
     @property
-    def shown(self) -> str:
+    def display_path(self) -> str:
         """The path with unsafe characters escaped."""
         return safe_text(self.path, 200)
 
 
-def find_file(connection: Rows, file_id: int) -> KnownFile | None:
+def find_file(connection: SqlConnection, file_id: int) -> KnownFile | None:
     """The row of a file, or ``None`` if the database has no regular file with this ID."""
     row = connection.execute(
         "select f.path, f.kind, f.size, f.ctime_ns, f.device, f.inode, s.file_id is not null "
@@ -172,7 +172,7 @@ class Excerpt:
 
 
 def read(
-    connection: Rows, reader: EvidenceReader, file_id: int, position: int, length: int
+    connection: SqlConnection, reader: EvidenceReader, file_id: int, position: int, length: int
 ) -> Excerpt | None:
     """Read at most ``length`` bytes of a file. Raises :class:`ReadRefused`.
 
@@ -187,7 +187,7 @@ def read(
 
 
 def read_frame(
-    connection: Rows, reader: EvidenceReader, file_id: int, position: int
+    connection: SqlConnection, reader: EvidenceReader, file_id: int, position: int
 ) -> Excerpt | None:
     """Read the frame of the record at ``position``, including the length prefix.
 
@@ -209,7 +209,7 @@ def read_frame(
 
 
 def _read_excerpt(
-    connection: Rows, file: KnownFile, source: EvidenceFile, position: int, length: int
+    connection: SqlConnection, file: KnownFile, source: EvidenceFile, position: int, length: int
 ) -> Excerpt:
     """Read a range of an open file, and check that it has not changed since the build."""
     length = min(length, file.size - position)
@@ -227,9 +227,9 @@ def _read_excerpt(
             data = read_fully(source, length, position)
         grown = _check_size(file, source)
     except OSError as error:
-        raise ReadRefused(f"{file.shown}: {error.strerror or error}") from None
+        raise ReadRefused(f"{file.display_path}: {error.strerror or error}") from None
     if len(data) != length:
-        raise ReadRefused(f"{file.shown} became shorter while it was being read")
+        raise ReadRefused(f"{file.display_path} became shorter while it was being read")
     return Excerpt(file, position, data, proven=bool(blocks), grown=grown)
 
 
@@ -238,7 +238,7 @@ def _check_size(file: KnownFile, source: EvidenceFile) -> bool:
     size = source.stat().st_size
     if size < file.size:
         raise ReadRefused(
-            f"{file.shown} is shorter than it was when the database was built "
+            f"{file.display_path} is shorter than it was when the database was built "
             f"({size:,} of {file.size:,} bytes are left); {_REBUILD_ADVICE}"
         )
     return size > file.size
@@ -249,13 +249,13 @@ def _check_same_file(file: KnownFile, source: EvidenceFile, grown: bool) -> None
     stat = source.stat()
     if (stat.st_dev, stat.st_ino) != (file.device, file.inode):
         raise ReadRefused(
-            f"{file.shown} was replaced by another file since the database was built; "
+            f"{file.display_path} was replaced by another file since the database was built; "
             f"{_REBUILD_ADVICE} "
             "(a database built with --hash can tell whether the bytes are the same)"
         )
     if stat.st_ctime_ns != file.ctime_ns and not grown:
         raise ReadRefused(
-            f"{file.shown} was touched since the database was built and has not grown; "
+            f"{file.display_path} was touched since the database was built and has not grown; "
             f"{_REBUILD_ADVICE} "
             "(a database built with --hash can tell whether these bytes changed)"
         )
@@ -273,13 +273,14 @@ def _read_verified(
         block = read_fully(source, size, start)
         if hashlib.sha256(block).digest() != digest:
             raise ReadRefused(
-                f"{file.shown} was changed since the database was built, between byte {start:,} "
+                f"{file.display_path} was changed since the database was built, "
+                f"between byte {start:,} "
                 f"and byte {start + size:,}; {_REBUILD_ADVICE}"
             )
         parts.append(block[next_position - start : position + length - start])
         next_position = start + size
     if next_position < position + length:
-        raise ReadRefused(f"{file.shown}: the database has no digest for all of these bytes")
+        raise ReadRefused(f"{file.display_path}: the database has no digest for all of these bytes")
     return b"".join(parts)
 
 
@@ -296,7 +297,7 @@ def read_fully(source: EvidenceFile, length: int, position: int) -> bytes:
     return b"".join(parts)
 
 
-def _check_against_row(connection: Rows, excerpt: Excerpt) -> None:
+def _check_against_row(connection: SqlConnection, excerpt: Excerpt) -> None:
     """Check that a record in a file that has grown still matches its row in the database."""
     row = connection.execute(
         "select length, record_offset, coalesce(key, shared_key), payload_bytes "
@@ -312,7 +313,7 @@ def _check_against_row(connection: Rows, excerpt: Excerpt) -> None:
     try:
         record = codec.decode(body)
     except FormatError:
-        if older := older_records.decode_alone(body):
+        if older := older_records.decode_for_any_partition(body):
             older_layout, record = older
             if older_layout == older_records.A:  # this layout stores no offset, so it decodes as 0
                 offset = 0
@@ -320,11 +321,12 @@ def _check_against_row(connection: Rows, excerpt: Excerpt) -> None:
         record is not None
         and len(excerpt.data) == length
         and record.offset == from_number(offset)
-        and name_or_none(record.key) == key
+        and to_sql_name_or_none(record.key) == key
         and len(record.payload) == payload_bytes
     )
     if not is_same_record:
         raise ReadRefused(
-            f"{excerpt.file.shown} was changed since the database was built: another record is "
+            f"{excerpt.file.display_path} was changed since the "
+            "database was built: another record is "
             f"at byte {excerpt.position:,}; {_REBUILD_ADVICE}"
         )

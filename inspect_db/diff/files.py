@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.load.scan.digests import Blocks, read_blocks
@@ -26,7 +26,7 @@ class _File(NamedTuple):
     file_id: int
 
     def __str__(self) -> str:
-        return counted(self.size, "byte") if self.type == "file" else f"a {self.type}"
+        return format_quantity(self.size, "byte") if self.type == "file" else f"a {self.type}"
 
 
 def find_changes(pair: Pair) -> Iterator[Change]:

@@ -19,8 +19,8 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from cursus.console.terminal import counted, spanned
-from cursus.layout import INTERNAL_TOPIC, numbered_segment
+from cursus.console.terminal import format_quantity, format_range
+from cursus.layout import INTERNAL_TOPIC, parse_numbered_segment
 from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
 from inspect_db.db.record_reader import read_fully
 from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, compare
@@ -93,7 +93,7 @@ def find_changes(pair: Pair) -> Iterator[Change]:
         for side, segments in zip(pair.sides, (a, b), strict=True):
             for segment in segments:
                 if segment.undecoded_bytes and segment.identity not in identical:
-                    size = counted(segment.undecoded_bytes, "byte")
+                    size = format_quantity(segment.undecoded_bytes, "byte")
                     pair.note_not_compared(
                         f"{size} of {segment.path} in {side.label}: no record can be decoded"
                     )
@@ -123,7 +123,7 @@ def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
             later_formats=True,
         )
         # Older releases named a segment by its number, and not by its base offset.
-        if numbered := numbered_segment(path):
+        if numbered := parse_numbered_segment(path):
             ref = replace(ref, number=numbered[1], estimated=bool(after_loss))
         segments[topic, partition].append(
             _Segment(path, digest, file_id, undecoded_bytes, self_contained, ref)
@@ -158,7 +158,7 @@ def _compare_partition(
         outcome = compare(*fingerprints)
     if outcome.unproven.count:
         pair.note_not_compared(
-            f"the payloads of {counted(outcome.unproven.count, 'record')} of {name} "
+            f"the payloads of {format_quantity(outcome.unproven.count, 'record')} of {name} "
             f"({_format_ranges(outcome.unproven, max_ranges=3)}): a database does not have "
             "these records in full; name the log directory, "
             "or build with a larger --payload-bytes"
@@ -187,7 +187,7 @@ def _fingerprint_file(pair: Pair, side: Side, segment: _Segment, into: Fingerpri
             data = read_fully(file, ends[-1], first)
             # The hash of bytes is SipHash with 64 bits.
             fingerprints = [hash(data[a:b]) for a, b in zip(starts, ends, strict=True)]
-            marker = columns.control_type.present | columns.transaction_marker.present
+            marker = columns.control_type.is_nonempty | columns.transaction_marker.is_nonempty
             into.add(columns.offset, fingerprints, marker=marker)
 
     try:
@@ -251,7 +251,7 @@ def _describe_outcome(topic: str, partition: int, outcome: Outcome) -> Iterator[
                 "transaction marker": offsets.count - offsets.data_records,
             }
             what = template.format(
-                " and ".join(counted(n, noun) for noun, n in amounts.items() if n)
+                " and ".join(format_quantity(n, noun) for noun, n in amounts.items() if n)
             )
             message = f"{topic}/{partition} {what}: {_format_ranges(offsets, MAX_RANGES)}"
             yield Change(subject, key, values if in_a else None, values if in_b else None, message)
@@ -260,7 +260,7 @@ def _describe_outcome(topic: str, partition: int, outcome: Outcome) -> Iterator[
 def _format_ranges(offsets: Offsets, max_ranges: int) -> str:
     shown = offsets.ranges[:max_ranges]
     if offsets.count == 1:
-        return spanned("offset", *shown[0])
+        return format_range("offset", *shown[0])
     text = ", ".join(str(a) if a == b else f"{a} to {b}" for a, b in shown)
     more = f", and more up to {offsets.last}" if shown[-1][1] < offsets.last else ""
     return f"offsets {text}{more}"

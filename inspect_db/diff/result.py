@@ -9,7 +9,7 @@ from itertools import groupby
 from typing import Any, Final, Literal
 
 from cursus.console.display import safe_text
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 
 #: The heading of each subject, in the order of the output.
 _HEADINGS: Final = {
@@ -100,7 +100,9 @@ class Comparison:
                 counts["record", verb] += (a or b or {})["records"]
             elif change.subject in _NOUNS_IN_TOTALS:
                 counts[_NOUNS_IN_TOTALS[change.subject], verb] += 1
-        return ", ".join(f"{counted(count, noun)} {verb}" for (noun, verb), count in counts.items())
+        return ", ".join(
+            f"{format_quantity(count, noun)} {verb}" for (noun, verb), count in counts.items()
+        )
 
     def page(self, *, everything: bool = False) -> Iterator[str]:
         """Yield the comparison as lines that are safe to print. ``everything`` lifts the limits."""

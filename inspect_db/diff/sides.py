@@ -22,7 +22,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from cursus.replay.release import Release
 from inspect_db import sources
-from inspect_db.check.judgement import judge, stored_judgement
+from inspect_db.check.judgement import judge, read_judgement
 from inspect_db.db.database import read_connection
 from inspect_db.db.record_reader import open_directory
 from inspect_db.load import BuildOptions, build
@@ -45,7 +45,7 @@ class Side:
         self.name = name
         self.database = database
         self.directory = directory
-        self.judgement = stored_judgement(database)
+        self.judgement = read_judgement(database)
         self.coverage = coverage_of(database)
         # For partial evidence, the first finding says which kind it is.
         details = {item.code: item.detail for item in self.judgement.findings[:1]}
@@ -162,7 +162,9 @@ def open_pair(first: str, second: str, as_of: int) -> Iterator[Pair]:
         sides = {}
         for label, source in opened_sources.items():
             if source.kind == "database":
-                judge(source, topic=True)  # refuses a database of the wrong directory
+                judge(
+                    source, allow_topic_directory=True
+                )  # refuses a database of the wrong directory
                 side = Side(
                     label,
                     source.name,
@@ -179,7 +181,7 @@ def open_pair(first: str, second: str, as_of: int) -> Iterator[Pair]:
             build(source, path, options)
             directory = None
             if source.kind != "reports":
-                directory = stack.enter_context(open_directory(source.files()))
+                directory = stack.enter_context(open_directory(source.require_files()))
             sides[label] = Side(
                 label, source.name, stack.enter_context(read_connection(path)), directory
             )

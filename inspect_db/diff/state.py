@@ -17,14 +17,13 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
-from cursus.console.terminal import counted, spanned
+from cursus.console.terminal import format_quantity, format_range
 from cursus.findings import Finding
 from cursus.replay import verdict_text
 from inspect_db.diff.result import Change, Values
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.incident.verdict import lost_json
-from inspect_db.schema.columns import TEXTS
-from inspect_db.schema.columns import kind as kind_of
+from inspect_db.schema.columns import TEXTS, column_kind
 from inspect_db.values import from_name
 
 _TOPIC_COLUMNS: Final = (
@@ -159,7 +158,7 @@ def _read_table(side: Side, table: str, key: str, values: str) -> Table:
 def _decode_value(column: str, value: Any) -> str | int | None:
     if value is None:
         return None
-    return from_name(value) if kind_of(column) in TEXTS else int(value)
+    return from_name(value) if column_kind(column) in TEXTS else int(value)
 
 
 def _compare_table(
@@ -247,7 +246,7 @@ def _describe_partition(key: Values, a: Values | None, b: Values | None) -> str:
 
 
 def _describe_damage(key: Values, a: Values | None, _: Values | None) -> str:
-    offsets = spanned("offset", key["first_offset"], key["last_offset"])
+    offsets = format_range("offset", key["first_offset"], key["last_offset"])
     where = f"{key['topic']}/{key['partition']}"
     return f"only in {'A' if a else 'B'}: {offsets} of {where}, {key['kind']}"
 
@@ -281,7 +280,7 @@ def _describe_transaction(key: Values, a: Values | None, b: Values | None) -> st
     if a and b:
         return text
     transaction = a or b or {}
-    staged = counted(transaction["staged_records"], "staged record")
+    staged = format_quantity(transaction["staged_records"], "staged record")
     return f"{text} ({transaction['state']}, {staged})"
 
 
@@ -319,7 +318,7 @@ def _compare_findings(pair: Pair) -> Iterator[Change]:
 
 
 def _finding_to_change(item: Finding, label: str) -> Change:
-    lost = verdict_text.lost_text(item.lost)
+    lost = verdict_text.describe_lost_data(item.lost)
     position = "" if item.position is None else f" at byte {item.position}"
     message = f"only in {label}: {item.code} in {item.path or 'the log directory'}{position}"
     values = {"effect": item.effect, "message": item.message, "lost": lost_json(item.lost)}

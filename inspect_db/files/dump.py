@@ -28,7 +28,7 @@ from typing import Any, Final
 from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.console.display import safe_bytes, safe_text
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.files import EvidenceFile, names_in, open_file
 from cursus.evidence.fs.lock_probe import is_path_in_use
 from cursus.evidence.scan.vectorized import scan_segment
@@ -45,9 +45,9 @@ from cursus.formats.record import OLDER_MAX_RECORD_BYTES, Record
 from cursus.formats.segment import compaction_marker, offset_index, older_records
 from cursus.layout import DECODED_KINDS, FileKind
 from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
-from cursus.replay.checks.transactions import problem_finding
+from cursus.replay.checks.transactions import report_scan_problem
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
-from cursus.replay.survey.numbered import with_bases
+from cursus.replay.survey.numbered import assign_base_offsets
 from inspect_db.db.record_reader import read_fully
 from inspect_db.failure import Failure
 
@@ -133,7 +133,9 @@ def _format_value(value: Any) -> str:
     if isinstance(value, str):
         return safe_text(value, _MAX_SHOWN_BYTES)
     if isinstance(value, (Mapping, list, tuple)):
-        text = canonical_json.compact(to_json_value(value)).decode("utf-8", "surrogateescape")
+        text = canonical_json.encode_compact(to_json_value(value)).decode(
+            "utf-8", "surrogateescape"
+        )
         return safe_text(text, 400)
     return str(value)
 
@@ -141,7 +143,7 @@ def _format_value(value: Any) -> str:
 Emit = Callable[[Row | Finding], None]
 
 
-def kind_of(path: Path) -> tuple[FileKind, layout.Name]:
+def detect_file_kind(path: Path) -> tuple[FileKind, layout.ParsedName]:
     """Derive the kind of a file from its name and the name of its directory.
 
     Raises :class:`DumpError` if the name does not belong to a file that can be decoded.
@@ -153,7 +155,7 @@ def kind_of(path: Path) -> tuple[FileKind, layout.Name]:
     for parts in ((parent.parent.name, parent.name, name), (parent.name, name), (name,)):
         classified = layout.classify(parts, directory=False)
         kind = _FORMAT_OF_KIND.get(classified.kind, classified.kind)
-        if kind is FileKind.NONCANONICAL_LOG and layout.numbered_segment(name):
+        if kind is FileKind.NONCANONICAL_LOG and layout.parse_numbered_segment(name):
             kind = FileKind.SEGMENT_LOG
         if kind in DECODED_KINDS:
             return kind, classified
@@ -178,7 +180,7 @@ def dump(
         raise DumpError(f"{path} does not exist")
     kind_is_explicit = kind is not None
     if kind is None:
-        kind, name = kind_of(path)
+        kind, name = detect_file_kind(path)
     else:
         name = layout.classify((path.absolute().parent.name, path.name), directory=False)
     problems = rows = 0
@@ -198,7 +200,7 @@ def dump(
 
     with _open(path) as source:
         if start and start >= source.size:
-            raise DumpError(f"{path} has only {counted(source.size, 'byte')}")
+            raise DumpError(f"{path} has only {format_quantity(source.size, 'byte')}")
         if kind is FileKind.SEGMENT_LOG:
             _dump_segment(source, path, name, filter_and_emit)
         elif kind is FileKind.JOURNAL:
@@ -228,7 +230,7 @@ def _open(path: Path) -> EvidenceFile:
 # -- kinds ---------------------------------------------------------------------------
 
 
-def _dump_segment(source: EvidenceFile, path: Path, name: layout.Name, emit: Emit) -> None:
+def _dump_segment(source: EvidenceFile, path: Path, name: layout.ParsedName, emit: Emit) -> None:
     ref = _adapt_to_older_format(source, path, _build_segment_ref(path, name, source.size))
 
     def visit(batch: RecordBatch) -> None:
@@ -244,7 +246,7 @@ def _dump_segment(source: EvidenceFile, path: Path, name: layout.Name, emit: Emi
         emit(item)
 
 
-def _build_segment_ref(path: Path, name: layout.Name, size: int) -> SegmentRef:
+def _build_segment_ref(path: Path, name: layout.ParsedName, size: int) -> SegmentRef:
     """Describe a segment, using the other files in its directory.
 
     With this description, a scan gives the same result as the scan that the verdict is based on.
@@ -279,13 +281,13 @@ def _adapt_to_older_format(source: EvidenceFile, path: Path, ref: SegmentRef) ->
         return ref
     length = min(int.from_bytes(head[:4], "big"), OLDER_MAX_RECORD_BYTES)
     stores_offsets = True
-    if decoded := older_records.decode_alone(read_fully(source, length, 4)):
+    if decoded := older_records.decode_for_any_partition(read_fully(source, length, 4)):
         older_layout, first_record = decoded
         stores_offsets = older_layout != older_records.A
         # Older records are recognised by their topic and partition, and the directory may have been
         # renamed.
         ref = replace(ref, topic=first_record.topic.decode(), partition=first_record.partition)
-    numbered = layout.numbered_segment(path.name)
+    numbered = layout.parse_numbered_segment(path.name)
     if numbered is None:
         # Without the segment's number, offsets that are not stored cannot be counted either.
         return ref if stores_offsets else replace(ref, number=0, estimated=True)
@@ -302,7 +304,7 @@ def _with_base_offset(path: Path, ref: SegmentRef) -> SegmentRef:
         for name in names_in(str(path.absolute().parent)):
             if name == layout.segment_log(ref.partition, 0):
                 continues_in_current_format = True
-            elif name != path.name and (numbered := layout.numbered_segment(name)):
+            elif name != path.name and (numbered := layout.parse_numbered_segment(name)):
                 partition, number = numbered
                 sibling = path.with_name(name)
                 if partition == ref.partition and sibling.is_file():
@@ -315,10 +317,10 @@ def _with_base_offset(path: Path, ref: SegmentRef) -> SegmentRef:
         with _open(path.with_name(other.path)) as source:
             return scan_segment(source, other)
 
-    return next(item for item in with_bases(refs, scan_file) if item.path == ref.path)
+    return next(item for item in assign_base_offsets(refs, scan_file) if item.path == ref.path)
 
 
-def _find_next_base(path: Path, name: layout.Name) -> int | None:
+def _find_next_base(path: Path, name: layout.ParsedName) -> int | None:
     """The base offset of the next live segment, or ``None`` if no such segment is known."""
     try:
         names = names_in(str(path.absolute().parent))
@@ -374,7 +376,7 @@ def _decode_consumer_record(stored: Record) -> dict[str, Any]:
 def _dump_journal(source: EvidenceFile, path: Path, emit: Emit) -> None:
     scan = scan_journal(source, source.size, _CURRENT_JOURNAL_VERSIONS)
     if scan.problem is not None and scan.problem.code == "journal_version_unsupported":
-        emit(replace(problem_finding(scan), path=path.name))
+        emit(replace(report_scan_problem(scan), path=path.name))
         scan = scan_journal(source, source.size, _ALSO_LATER_JOURNAL_VERSIONS)
     transactions_by_last_frame = {
         position: scan.latest[name] for name, position in scan.positions.items()
@@ -383,7 +385,7 @@ def _dump_journal(source: EvidenceFile, path: Path, emit: Emit) -> None:
     for frame in (*scan.frames, *scan.salvage):
         emit(_build_frame_row(frame, transactions_by_last_frame.get(frame.position)))
     if scan.problem is not None:
-        emit(replace(problem_finding(scan), path=path.name))
+        emit(replace(report_scan_problem(scan), path=path.name))
 
 
 def _build_frame_row(frame: JournalFrame, state: Transaction | None) -> Row:
@@ -416,7 +418,7 @@ def _build_frame_row(frame: JournalFrame, state: Transaction | None) -> Row:
 
 def _format_timestamp(value: int) -> str:
     try:
-        return timestamps.canonical(value)
+        return timestamps.format_rfc3339(value)
     except ValueError:
         return str(value)
 
@@ -440,23 +442,23 @@ def _make_finding(code: str, path: Path, position: int | None, message: str) -> 
 
 
 def _dump_index(data: bytes, path: Path, emit: Emit) -> None:
-    prefix = offset_index.valid_prefix(data)
+    prefix = offset_index.decode_valid_prefix(data)
     size = offset_index.ENTRY_BYTES
     for index, (offset, position) in enumerate(zip(prefix.offsets, prefix.positions, strict=True)):
         emit(Row(index * size, size, "index_entry", {"offset": offset, "log_position": position}))
-    if prefix.not_increasing is not None:
+    if prefix.disorder_position is not None:
         text = "the offsets do not ascend here, so this entry and all later ones are ignored"
-        emit(_make_finding("index_entry_not_increasing", path, prefix.not_increasing, text))
-    if prefix.stray is not None:
+        emit(_make_finding("index_entry_not_increasing", path, prefix.disorder_position, text))
+    if prefix.stray_byte_position is not None:
         text = "there are bytes after the last entry"
-        emit(_make_finding("index_stray_entry", path, prefix.stray, text))
+        emit(_make_finding("index_stray_entry", path, prefix.stray_byte_position, text))
     if len(data) % size:
         text = f"its size of {len(data):,} bytes is not a multiple of {size}"
         emit(_make_finding("index_size_unaligned", path, len(data) - len(data) % size, text))
 
 
 def _dump_manifest(data: bytes, path: Path, emit: Emit) -> None:
-    if topic_manifest.later_format(data):
+    if topic_manifest.describe_later_format(data):
         later = later_manifest.decode(data)
         head = {"version": later.version, "retention_time": later.retention_time}
         emit(Row(0, len(data), "manifest", head))
@@ -522,7 +524,7 @@ def _dump_aggregate_keys(data: bytes, path: Path, emit: Emit) -> None:
     for key in keys:
         values = {"key_hash": f"{key.key_hash:016x}", "key": key.key}
         # An 8-byte hash and a 2-byte length precede the key.
-        emit(Row(key.at, 10 + len(key.key), "aggregate_key", values))
+        emit(Row(key.position, 10 + len(key.key), "aggregate_key", values))
     _emit_unfinished_tail(data, end, emit)
 
 
@@ -530,7 +532,7 @@ def _dump_aggregate_snapshots(data: bytes, path: Path, emit: Emit) -> None:
     snapshots, end = aggregate_files.decode_snapshots(data)
     for item in snapshots:
         values = {"key": item.key, "version": item.version, "payload": item.payload}
-        emit(Row(item.at, item.length, "aggregate_snapshot", values))
+        emit(Row(item.position, item.length, "aggregate_snapshot", values))
     _emit_unfinished_tail(data, end, emit)
 
 
@@ -543,7 +545,7 @@ def _dump_later_snapshots(data: bytes, path: Path, emit: Emit) -> None:
             emit(_make_finding(item.code, path, item.position, item.message))
         else:
             values = {"key": item.key, "version": item.version, "payload": item.payload}
-            emit(Row(item.at, item.length, "aggregate_snapshot", values))
+            emit(Row(item.position, item.length, "aggregate_snapshot", values))
 
 
 def _emit_unfinished_tail(data: bytes, end: int, emit: Emit) -> None:

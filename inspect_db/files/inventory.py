@@ -17,7 +17,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.layout import INTERNAL_TOPIC, FileKind, file_class
 from inspect_db import sources
 from inspect_db.db.database import read_connection
-from inspect_db.db.record_reader import Rows, open_directory
+from inspect_db.db.record_reader import SqlConnection, open_directory
 from inspect_db.failure import Failure
 from inspect_db.values import DIGITS, from_name, from_number, from_number_or_none
 
@@ -32,7 +32,7 @@ COLUMNS: Final = (
 _WITHOUT_RECORDS: Final = b'\n  "consumer_metadata_records": null'
 
 
-def inventory(path: sources.Named | sources.Source) -> list[dict[str, Any]]:
+def list_files(path: sources.UserPaths | sources.Source) -> list[dict[str, Any]]:
     """Return one row per file of any evidence or database. Raises :class:`Failure`.
 
     JSON reports list only segments, and not their modes.
@@ -44,7 +44,7 @@ def inventory(path: sources.Named | sources.Source) -> list[dict[str, Any]]:
         if source.reports is not None:
             return _list_from_reports(source.reports)
         with open_directory(source.location) as evidence:
-            return list(entries(evidence))
+            return list(list_from_directory(evidence))
 
 
 def _list_from_reports(reports: Reports) -> list[dict[str, Any]]:
@@ -71,7 +71,7 @@ def _list_from_reports(reports: Reports) -> list[dict[str, Any]]:
     return sorted(rows, key=itemgetter("path"))
 
 
-def entries(evidence: LogDirectory) -> Iterator[dict[str, Any]]:
+def list_from_directory(evidence: LogDirectory) -> Iterator[dict[str, Any]]:
     """Yield one row for each entry below the log directory, sorted by path."""
     for entry in evidence.entries:
         known = entry.kind is not FileKind.UNKNOWN
@@ -89,7 +89,7 @@ def entries(evidence: LogDirectory) -> Iterator[dict[str, Any]]:
         }
 
 
-def _list_from_database(connection: Rows) -> Iterator[dict[str, Any]]:
+def _list_from_database(connection: SqlConnection) -> Iterator[dict[str, Any]]:
     """Yield the same rows as :func:`entries`, but from a database."""
     for path, type_, kind, class_, size, mtime, mode, topic, partition, base in connection.execute(
         "select path, type, kind, class, size, mtime_ns, mode, topic, partition, base_offset "
@@ -116,7 +116,7 @@ def _decode_name_number(value: int | str | None) -> int | None:
     return int(value) if len(value) > DIGITS else from_number(value)
 
 
-def reference_inventory(connection: Rows, *, most: int | None = None) -> bytes | None:
+def reference_inventory(connection: SqlConnection, *, max_bytes: int | None = None) -> bytes | None:
     """Return the output of ``cursus-storage manifest inspect``, or ``None`` if that command fails.
 
     Raises :class:`Failure` if ``__consumer_offsets`` has more than ``max_bytes`` of records that
@@ -126,10 +126,13 @@ def reference_inventory(connection: Rows, *, most: int | None = None) -> bytes |
     if not isinstance(document, bytes) or _WITHOUT_RECORDS not in document:
         return document
     sql = "select total(record_bytes) from segments where topic = ?"
-    if most is not None and connection.execute(sql, (INTERNAL_TOPIC,)).fetchone()[0] > most:
+    if (
+        max_bytes is not None
+        and connection.execute(sql, (INTERNAL_TOPIC,)).fetchone()[0] > max_bytes
+    ):
         raise Failure(
             f"the inventory is too large, because {INTERNAL_TOPIC} has more than "
-            f"{most >> 20} MiB; "
+            f"{max_bytes >> 20} MiB; "
             "`cursus-storage manifest inspect` prints it"
         )
     from inspect_db.load.tables.stored_inventory import (

@@ -15,15 +15,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from cursus.console.terminal import counted
-from cursus.evidence.checksums import changed_backup
+from cursus.console.terminal import format_quantity
+from cursus.evidence.checksums import find_backup_change
 from cursus.formats import timestamps
-from cursus.replay.losses import signs_of_loss
+from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.release import Release
 from inspect_db import sources
 from inspect_db.check.judgement import Judgement, judge
 from inspect_db.failure import Failure
-from inspect_db.fleet.exports import Exported, NotReplaced, export
+from inspect_db.fleet.exports import ExportResult, NotReplaced, export
 from inspect_db.incident.verdict import EXIT_CODES, finding_json
 from inspect_db.load.options import BuildOptions
 
@@ -49,11 +49,11 @@ class Task:
     options: BuildOptions
     folder: str | None = None
     force: bool = False
-    given: tuple[str, ...] = ()
+    build_only_options: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class StatusLine:
     """The result for one source. Values that are not known are ``None``.
 
     ``verdict`` is what ``inspect-db verdict`` says. ``built_at`` is set if the source is a
@@ -70,32 +70,34 @@ class Line:
     exported_rows: int | None = None
 
 
-def make_unreadable_line(task: Task, reason: str) -> Line:
+def make_unreadable_line(task: Task, reason: str) -> StatusLine:
     """Return the line for a source that could not be checked."""
     export_note = "; an earlier export of it may remain" if task.folder else ""
-    return Line(task.source, "unreadable", reason + export_note)
+    return StatusLine(task.source, "unreadable", reason + export_note)
 
 
-def worst_first(lines: Iterable[Line]) -> list[Line]:
+def sort_worst_first(lines: Iterable[StatusLine]) -> list[StatusLine]:
     """Sort lines by status, and then by source."""
     order = list(STATUSES)
     return sorted(lines, key=lambda line: (order.index(line.status), line.source))
 
 
-def examine(task: Task) -> Line:
+def examine(task: Task) -> StatusLine:
     """Run a task in this process. Every error becomes a line with the status ``unreadable``."""
     try:
         with sources.open_source(task.source) as source:
             exported = None
             if task.folder is None:
-                judgement = judge(source, task.options.config, task.options.as_of, topic=True)
+                judgement = judge(
+                    source, task.options.config, task.options.as_of, allow_topic_directory=True
+                )
             else:
                 exported = export(source, task.folder, task.options, task.source, force=task.force)
-                judgement = exported.judged
+                judgement = exported.judgement
             built_at = judgement.built_at if source.kind == "database" else None
             return _build_line(task, judgement, built_at, exported)
     except NotReplaced as error:
-        return Line(task.source, "unreadable", str(error))
+        return StatusLine(task.source, "unreadable", str(error))
     except Failure as error:
         return make_unreadable_line(task, str(error))
     except OSError as error:
@@ -106,8 +108,8 @@ def examine(task: Task) -> Line:
 
 
 def _build_line(
-    task: Task, judgement: Judgement, built_at: str | None, exported: Exported | None
-) -> Line:
+    task: Task, judgement: Judgement, built_at: str | None, exported: ExportResult | None
+) -> StatusLine:
     """Build the line from the verdict, and list the reasons to doubt it."""
     cause = judgement.first_cause
     doubts = _list_doubts(task, judgement, built_at, exported)
@@ -115,12 +117,13 @@ def _build_line(
     if (age := Release.of(judgement.findings).age) != "current":
         reasons.append(f"{'an older' if age == 'older' else 'a later'} release wrote it")
     notes = []
-    if built_at and task.given:
+    if built_at and task.build_only_options:
         notes.append(
-            f"note: a database is used as it was built, without {' and '.join(task.given)}"
+            "note: a database is used as it was built, "
+            f"without {' and '.join(task.build_only_options)}"
         )
     is_unconfirmed = doubts and judgement.verdict == "starts_clean"
-    return Line(
+    return StatusLine(
         source=task.source,
         status="unconfirmed" if is_unconfirmed else judgement.verdict,
         reason="; ".join([*reasons, *doubts, *notes]),
@@ -133,13 +136,13 @@ def _build_line(
 
 
 def _list_doubts(
-    task: Task, judgement: Judgement, built_at: str | None, exported: Exported | None
+    task: Task, judgement: Judgement, built_at: str | None, exported: ExportResult | None
 ) -> list[str]:
     """List the reasons not to rely on the verdict alone."""
     doubts = []
     has_cause = judgement.first_cause is not None
-    backup_change = changed_backup(judgement.findings)
-    loss_findings = signs_of_loss(judgement.findings)
+    backup_change = find_backup_change(judgement.findings)
+    loss_findings = find_signs_of_loss(judgement.findings)
     if not has_cause and judgement.data_may_be_missing and loss_findings != [backup_change]:
         loss = next((finding for finding in loss_findings if finding is not backup_change), None)
         detail = f": {loss.code} in {loss.path}".removesuffix(" in ") if loss else ""
@@ -148,10 +151,10 @@ def _list_doubts(
         doubts.append(f"the backup has changed: {backup_change.code} in {backup_change.path}")
     if not has_cause and judgement.holds_nothing:
         doubts.append("empty: no manifest and no topics")
-    if exported and exported.unread:
-        doubts.append(f"the export is incomplete: {exported.unread}")
+    if exported and exported.unreadable_reason:
+        doubts.append(f"the export is incomplete: {exported.unreadable_reason}")
     if judgement.in_use:
         doubts.append("a broker was using it")
     if built_at and (days := (task.options.as_of - timestamps.parse(built_at)) // _DAY) > 0:
-        doubts.append(f"judged {counted(days, 'day')} ago")
+        doubts.append(f"judged {format_quantity(days, 'day')} ago")
     return doubts

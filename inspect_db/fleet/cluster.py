@@ -16,7 +16,7 @@ from typing import Any, Final
 import distributed
 
 from inspect_db.failure import Failure
-from inspect_db.fleet.board import Line, Task, make_unreadable_line
+from inspect_db.fleet.board import StatusLine, Task, make_unreadable_line
 from inspect_db.fleet.processes import end_idle_children, examine_in_child
 
 #: Seconds to wait for the scheduler, and for a worker while the scheduler has none.
@@ -24,7 +24,9 @@ CONNECT_SECONDS: Final = 10
 WITHOUT_WORKERS_SECONDS: Final = 60
 
 
-def on_cluster(tasks: Sequence[Task], address: str, timeout: float) -> Generator[Line, None, None]:
+def run_on_cluster(
+    tasks: Sequence[Task], address: str, timeout: float
+) -> Generator[StatusLine, None, None]:
     """Run the tasks, and yield the status line of each when it is ready.
 
     Raises :class:`Failure` before the first line if the scheduler cannot be reached.

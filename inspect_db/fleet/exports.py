@@ -50,17 +50,17 @@ class NotReplaced(Failure):
 
 
 @dataclass(frozen=True, slots=True)
-class Exported:
+class ExportResult:
     """The result of an export. ``lacks`` says what is missing from each incomplete table.
 
     ``unread`` says which files of the source could not be read, or is empty.
     """
 
     broker: str
-    judged: Judgement
+    judgement: Judgement
     rows: dict[str, int]
-    lacks: dict[str, str]
-    unread: str
+    omissions: dict[str, str]
+    unreadable_reason: str
 
 
 def export(
@@ -70,7 +70,7 @@ def export(
     broker: str | None = None,
     *,
     force: bool = False,
-) -> Exported:
+) -> ExportResult:
     """Export any evidence or database, in place of an earlier export of the same broker.
 
     ``broker`` defaults to the absolute path of the source. ``options`` do not apply to a database.
@@ -82,7 +82,7 @@ def export(
     with ExitStack() as stack:
         source = stack.enter_context(sources.open_source(path_or_source))
         if source.kind != "reports":
-            require_outside(folder, source.within or source.name)
+            require_outside(folder, source.enclosing_log_dir or source.name)
         prepare(folder)
         database = source.name
         if source.kind != "database":
@@ -114,7 +114,7 @@ def export(
         )
     rows = {table: count for table, _, count in table_summaries}
     lacking = {table: lacks for table, lacks, _ in table_summaries if lacks}
-    return Exported(name, judgement, rows, lacking, unreadable_reason)
+    return ExportResult(name, judgement, rows, lacking, unreadable_reason)
 
 
 def require_outside(folder: str, log_dir: str) -> None:
@@ -218,7 +218,7 @@ def _list_names(folder: str) -> list[str]:
         return [
             entry.name
             for entry in entries
-            if not layout.is_litter(entry.name, directory=entry.is_dir())
+            if not layout.is_ignored_name(entry.name, directory=entry.is_dir())
         ]
 
 

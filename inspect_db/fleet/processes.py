@@ -26,7 +26,7 @@ from cursus.host.processes import (
     wait_for_messages,
 )
 from inspect_db.compat import copies
-from inspect_db.fleet.board import Line, Task, examine, make_unreadable_line
+from inspect_db.fleet.board import StatusLine, Task, examine, make_unreadable_line
 
 #: Seconds that a child has to remove its temporary files.
 _GRACE_SECONDS: Final = 5
@@ -36,7 +36,7 @@ _idle_children: Final[list[Child]] = []
 
 def run_locally(
     tasks: Sequence[Task], jobs: int, timeout: float, warn: Callable[[str], None] = lambda _: None
-) -> Generator[Line, None, None]:
+) -> Generator[StatusLine, None, None]:
     """Run the tasks, and yield each line when it is ready. ``timeout`` is in seconds per task.
 
     If the system starts fewer than ``jobs`` children, those do all the work. If it starts none,
@@ -44,7 +44,7 @@ def run_locally(
     """
     warned = False
 
-    def examine_here(task: Task, problem: str) -> Line:
+    def examine_here(task: Task, problem: str) -> StatusLine:
         nonlocal warned
         if not warned:
             warned = True
@@ -57,15 +57,18 @@ def run_locally(
         end_idle_children()
 
 
-def examine_in_child(task: Task, timeout: float) -> Line:
+def examine_in_child(task: Task, timeout: float) -> StatusLine:
     """Run one task in a child process. Every failure becomes a line."""
     (line,) = _distribute_tasks([task], 1, timeout, make_unreadable_line)
     return line
 
 
 def _distribute_tasks(
-    tasks: Sequence[Task], jobs: int, timeout: float, on_start_failure: Callable[[Task, str], Line]
-) -> Generator[Line, None, None]:
+    tasks: Sequence[Task],
+    jobs: int,
+    timeout: float,
+    on_start_failure: Callable[[Task, str], StatusLine],
+) -> Generator[StatusLine, None, None]:
     """Distribute the tasks over up to ``jobs`` children, and yield their lines.
 
     ``on_start_failure`` produces the line of a task for which no child can be started.
@@ -89,7 +92,7 @@ def _distribute_tasks(
         end_children(busy, _GRACE_SECONDS)  # after Ctrl-C
 
 
-def _collect_lines(busy: dict[Child, tuple[Task, float]], timeout: float) -> list[Line]:
+def _collect_lines(busy: dict[Child, tuple[Task, float]], timeout: float) -> list[StatusLine]:
     """Wait for a result or the next deadline. Remove the finished children from ``busy``."""
     seconds_left = min(deadline for _, deadline in busy.values()) - time.monotonic()
     lines = []
@@ -128,7 +131,7 @@ def _take_child() -> Child:
     return start_child(__name__, "serve")
 
 
-def _examine_and_clean_up(task: Task) -> Line:
+def _examine_and_clean_up(task: Task) -> StatusLine:
     line = examine(task)
     copies.remove_all()
     return line

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import duckdb
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.failure import Failure
 from inspect_db.fleet.exports import lock_for_reading
 from inspect_db.sources.extract import private_folder
@@ -157,19 +157,21 @@ def _report_lost_files(
         if brokers:
             yield (
                 f"the table {table} has a missing or changed file for "
-                f"{counted(len(brokers), 'broker')} ({_list_first_names(brokers)}); "
+                f"{format_quantity(len(brokers), 'broker')} ({_list_first_names(brokers)}); "
                 "repeat the export"
             )
         with_table = {broker for _, broker, name, _ in listing if name == table}
         outdated = sorted({broker for _, broker, _, _ in listing} - with_table)
         if outdated:
             yield (
-                f"the table {table} has no rows for {counted(len(outdated), 'broker')} that an "
+                f"the table {table} has no rows for "
+                f"{format_quantity(len(outdated), 'broker')} that an "
                 f"earlier release exported ({_list_first_names(outdated)}); repeat the export"
             )
         if unlisted:
             yield (
-                f"the table exports does not list {counted(len(unlisted), 'file')} of the table "
+                "the table exports does not list "
+                f"{format_quantity(len(unlisted), 'file')} of the table "
                 f"{table} ({_list_first_names(sorted(unlisted))}), so missing data can go unnoticed"
             )
 
@@ -199,7 +201,7 @@ def _report_missing_columns(
             columns = sorted(set().union(*missing_by_broker.values()))
             yield (
                 f"the table {table} has null in {', '.join(columns)} for "
-                f"{counted(len(outdated), 'broker')} that an earlier release exported "
+                f"{format_quantity(len(outdated), 'broker')} that an earlier release exported "
                 f"({_list_first_names(outdated)}); repeat the export"
             )
 
@@ -220,7 +222,8 @@ def _report_incomplete_tables(
         "select table_name, count(*) from exports where lacks is not null group by 1 order by 1"
     )
     return [
-        f"the table {table} is incomplete for {counted(brokers, 'broker')}; the column lacks of "
+        f"the table {table} is incomplete for {format_quantity(brokers, 'broker')}; "
+        "the column lacks of "
         "the table exports says why"
         for table, brokers in counts.fetchall()
         if table in tables

@@ -23,9 +23,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from cursus.console.progress import tick
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.schema import SchemaObject, empty_database, schema_objects
-from inspect_db.schema.columns import TEXTS, kind
+from inspect_db.schema.columns import TEXTS, column_kind
 from inspect_db.schema.coverage import coverage_of, missing_evidence_message
 from inspect_db.sql.gaps import Gap, summarise_gaps
 
@@ -44,13 +44,13 @@ def list_exported_tables() -> dict[str, SchemaObject]:
 
 
 def _arrow_type(name: str, declared: str) -> Any:
-    if declared == "TEXT" or kind(name) in TEXTS:
+    if declared == "TEXT" or column_kind(name) in TEXTS:
         return pa.string()
-    if declared == "INTEGER" or kind(name) == "signed":
+    if declared == "INTEGER" or column_kind(name) == "signed":
         return pa.int64()
-    if kind(name) == "bytes":
+    if column_kind(name) == "bytes":
         return pa.binary()
-    return _WIDE if kind(name) == "wide" else pa.uint64()
+    return _WIDE if column_kind(name) == "wide" else pa.uint64()
 
 
 @cache
@@ -65,7 +65,7 @@ def schemas() -> dict[str, Any]:
             raw = [
                 (name + _RAW_SUFFIX, pa.binary())
                 for name in schema_object.columns
-                if kind(name) == "name" and declared[name] != "TEXT"
+                if column_kind(name) == "name" and declared[name] != "TEXT"
             ]
             by_table[table] = pa.schema([("broker", pa.string()), *fields, *raw])
     texts = [(name, pa.string()) for name in ("broker", "table_name", "lacks")]
@@ -105,7 +105,7 @@ def write(
         if gap_summary := summarise_gaps([gap for gap in gaps if table in gap.tables]):
             omissions.append(gap_summary)
         omissions += [
-            f"{counted(n, 'number')} too large for {name}" for name, n in overflows.items()
+            f"{format_quantity(n, 'number')} too large for {name}" for name, n in overflows.items()
         ]
         listing.append((table, "; ".join(omissions) or None, count))
     listing_batches = _convert_rows(

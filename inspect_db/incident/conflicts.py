@@ -16,7 +16,7 @@ from typing import Final, Literal
 
 from cursus import layout
 from cursus.console.shell import quote
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Evidence
 from inspect_db.check.assessment import Impact, Incident, Step
@@ -134,7 +134,9 @@ def build_step(conflicts: Sequence[Conflict], log_dir: str, target_dir: str | No
     longer = [item for item in conflicts if item.relation == "longer"]
     text = "Exclude the directory from the sync tool, and move the conflict copies out of it."
     if longer:
-        text += f" The longer copy replaces the original for {counted(len(longer), 'file')}."
+        text += (
+            f" The longer copy replaces the original for {format_quantity(len(longer), 'file')}."
+        )
     if differing := [item.path for item in conflicts if item.relation == "differs"]:
         more = f" and {len(differing) - 1:,} more" if len(differing) > 1 else ""
         text += (
@@ -152,7 +154,7 @@ def build_step(conflicts: Sequence[Conflict], log_dir: str, target_dir: str | No
     return Step(text, f"({' && '.join(commands)})")
 
 
-def _classify(path: str) -> layout.Name:
+def _classify(path: str) -> layout.ParsedName:
     return layout.classify(tuple(path.split("/")), directory=False)
 
 

@@ -22,10 +22,10 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.suspects import (
     OLDER_PART,
     StoragePart,
+    collect_names,
     collect_suspects,
     find_involved_parts,
-    names,
-    overlap,
+    have_common_part,
 )
 from inspect_db.incident import (
     causes,
@@ -80,7 +80,7 @@ class Damage:
 
     def name_suspects(self, findings: Iterable[Finding]) -> set[str]:
         """Return the names of the topics and metadata files that may have caused the findings."""
-        return names(collect_suspects(findings, self.plan))
+        return collect_names(collect_suspects(findings, self.plan))
 
     def is_orphan(self, topic: str | None) -> bool:
         """Is this the name of an undeclared directory of either kind?"""
@@ -135,7 +135,7 @@ class Damage:
         losses = {}
         for key in self.salvage.partitions_to_save:
             topic, _ = key
-            if overlap([StoragePart(*key)], affected) and not self.is_orphan(topic):
+            if have_common_part([StoragePart(*key)], affected) and not self.is_orphan(topic):
                 losses[key] = count_loss(
                     self.salvage, key, self._journal_commits, stale=topic in stale_topics
                 )

@@ -149,7 +149,7 @@ class GroupOffsets:
 
     @cached_property
     def _backup_has_later_commits(self) -> bool:
-        return bool(self._salvage.named) and any(
+        return bool(self._salvage.backup_comparisons) and any(
             offset > self._get_replayed_offset(name, key)
             for name, position in self._fallback_positions.items()
             for key, offset in position.offsets.items()
@@ -179,7 +179,7 @@ class GroupOffsets:
         """The highest offsets that a recovery would restore, or that the journal has."""
         proven = {name: dict(offsets) for name, offsets in self._recovered_offsets.items()}
         for name, commits in self._plan.journal.commits.items():
-            if commits.apply_to(name, self._plan.consumers):
+            if commits.are_valid_for(name, self._plan.consumers):
                 offsets = proven.setdefault(name, {})
                 for key, offset in commits.offsets.items():
                     if offset > offsets.get(key, 0):

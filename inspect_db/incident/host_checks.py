@@ -6,8 +6,8 @@ normal. So they are optional steps (``Offer``), which change no verdict and are 
 checks write nothing.
 
 ``evidence`` reads the directory's files, and ``plan`` is the result of the startup check on them.
-``WRITE`` is the access that is needed to change a file, and ``WRITE_IN`` that to create files in a
-directory.
+``WRITE`` is the access that is needed to change a file, and ``WRITE_IN_DIRECTORY`` that to create
+files in a directory.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from cursus import layout
-from cursus.console.name_lists import listed
+from cursus.console.name_lists import format_names
 from cursus.console.shell import quote
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.recovery import replace_record
 from cursus.host import access
-from cursus.host.access import WRITE, WRITE_IN, Account
+from cursus.host.access import WRITE, WRITE_IN_DIRECTORY, Account
 from cursus.host.room import DiskSpace, format_mib
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
@@ -72,7 +72,7 @@ def check_host(
     """Yield what to fix before a broker starts. ``settings`` are from its file ``config``."""
     try:
         root = os.path.realpath(evidence.log_dir)
-        disk, space = os.statvfs(root), DiskSpace.at(root)
+        disk, space = os.statvfs(root), DiskSpace.measure(root)
     except OSError:
         return
     if disk.f_flag & os.ST_RDONLY:
@@ -81,7 +81,7 @@ def check_host(
         return
     if shortage := _find_shortage(disk, space, space.reserve(settings)):
         yield _offer_free_space(root, shortage, space, evidence, plan, settings)
-    yield from _offer_permissions(root, access.broker_account(root), evidence, plan)
+    yield from _offer_permissions(root, access.guess_broker_account(root), evidence, plan)
     yield from _offer_unfinished_replace(evidence, plan, config)
 
 
@@ -110,15 +110,15 @@ def explain_denial(
     if repair is None or repair.command is None:
         return None
     root = os.path.realpath(plan.log_dir)
-    account = access.broker_account(root)
+    account = access.guess_broker_account(root)
     names = [
         name
         for name, needed in _list_unreadable(root, plan)
-        if not account.may(os.path.join(root, name), needed & ~os.W_OK)
+        if not account.has_access(os.path.join(root, name), needed & ~os.W_OK)
     ]
     if not names:
         return None
-    top_level_names = listed(dict.fromkeys(name.partition("/")[0] for name in names))
+    top_level_names = format_names(dict.fromkeys(name.partition("/")[0] for name in names))
     text = (
         f"The account {account.name} cannot read all of {top_level_names}. "
         "This can happen after root has copied the files."
@@ -138,7 +138,10 @@ def _list_unreadable(root: str, plan: Plan) -> Iterator[tuple[str, int]]:
     """Yield the paths that this process cannot read, each with the access it needs."""
     for item in plan.findings:
         if item.code == "file_unreadable" and item.effect == "unknown":
-            yield item.path or ".", WRITE_IN if os.path.isdir(f"{root}/{item.path}") else os.R_OK
+            yield (
+                item.path or ".",
+                WRITE_IN_DIRECTORY if os.path.isdir(f"{root}/{item.path}") else os.R_OK,
+            )
 
 
 def _offer_unfinished_replace(
@@ -164,15 +167,15 @@ def _offer_unfinished_replace(
                 "since. No file is half moved. Then continue with the steps that came after that "
                 "command, instead of any recovery steps below:"
             )
-            yield Offer("unfinished_replace", text, record.command(evidence.log_dir, config))
+            yield Offer("unfinished_replace", text, record.format_command(evidence.log_dir, config))
 
 
 def _find_shortage(disk: os.statvfs_result, space: DiskSpace, reserve: int) -> _Shortage | None:
-    if not space.holds(_LEAST_BYTES):
-        return _Shortage(_FULL, f"it has {counted(space.free, 'byte')} free")
+    if not space.has_space_for(_LEAST_BYTES):
+        return _Shortage(_FULL, f"it has {format_quantity(space.free, 'byte')} free")
     if disk.f_files and disk.f_favail < _LEAST_FILES:  # some file systems count no files
         return _Shortage(_FULL, "it has no inodes for new files", df_option="-i")
-    if not space.holds(reserve):
+    if not space.has_space_for(reserve):
         return _Shortage(_NEARLY_FULL, f"it has {space.free:,} bytes free, and needs {reserve:,}")
     return None
 
@@ -234,13 +237,15 @@ def _offer_permissions(
 ) -> Iterator[Offer]:
     """Yield the command that gives ``account`` the access that a broker needs, if it lacks any."""
     unreadable = dict(_list_unreadable(root, plan))
-    access_by_name = {".": WRITE_IN} | unreadable
+    access_by_name = {".": WRITE_IN_DIRECTORY} | unreadable
     # A running broker has opened its files. It needs the directory itself only later.
     if not plan.in_use:
         access_by_name.update(_list_needed_access(evidence, plan))
     paths = {name: os.path.normpath(os.path.join(root, name)) for name in access_by_name}
     denied = [
-        name for name, needed in access_by_name.items() if not account.may(paths[name], needed)
+        name
+        for name, needed in access_by_name.items()
+        if not account.has_access(paths[name], needed)
     ]
     if not denied:
         return
@@ -248,19 +253,21 @@ def _offer_permissions(
         text, command = warning
         yield Offer("permissions", f"{text} If that is the broker's account, run as root:", command)
         return
-    from cursus.evidence.ownership import forbidden_place  # a healthy directory does not need it
+    from cursus.evidence.ownership import (
+        explain_protected_path,  # a healthy directory does not need it
+    )
 
     first = "the log directory" if denied[0] == "." else denied[0]
-    more = f" and {counted(len(denied) - 1, 'more file')}" if len(denied) > 1 else ""
+    more = f" and {format_quantity(len(denied) - 1, 'more file')}" if len(denied) > 1 else ""
     text = (
         f"The account {account.name} cannot write {first}{more}, so a broker would fail under it."
     )
     # An unreadable file or directory hides what else is wrong.
-    # A recursive command is never offered for a ``forbidden_place``, such as ``/``.
+    # A recursive command is never offered for a ``explain_protected_path``, such as ``/``.
     if len(denied) <= _MAX_LISTED_FILES and unreadable.keys().isdisjoint(denied):
         option = ""
         targets = " ".join(quote(paths[name]) for name in denied)
-    elif forbidden_place(root):
+    elif explain_protected_path(root):
         yield Offer("permissions", text, command=None)
         return
     else:
@@ -283,7 +290,7 @@ def _list_needed_access(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, i
     topics = {topic for topic, _ in plan.partitions}
     for entry in evidence.entries:
         if entry.type == "directory" and entry.topic in topics and _belongs_to_broker(entry):
-            yield entry.path, WRITE_IN
+            yield entry.path, WRITE_IN_DIRECTORY
         elif entry.type == "file" and _belongs_to_broker(entry):
             is_active_segment = (
                 entry.kind in _SEGMENTS

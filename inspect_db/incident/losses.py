@@ -23,7 +23,7 @@ from cursus.formats.recovery.event_order import EventOrder
 from cursus.formats.recovery.salvage_report import Salvaged
 from cursus.formats.segment import control_record
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.losses import keeps_head
+from cursus.replay.losses import never_loses_log_start
 from cursus.replay.plan import Partition
 from inspect_db.incident.journal_commits import Commits
 from inspect_db.salvage import DirectorySalvage
@@ -207,7 +207,7 @@ def _is_in_hole(loss: Loss, offset: int) -> bool:
 
 
 def _can_expire(log: Log) -> bool:
-    return not keeps_head(log.definition, internal=log.files.internal)
+    return not never_loses_log_start(log.definition, internal=log.files.internal)
 
 
 def _find_first_unexpired(directory: DirectorySalvage, log: Log) -> int:
@@ -218,16 +218,16 @@ def _find_first_unexpired(directory: DirectorySalvage, log: Log) -> int:
     """
     if not _can_expire(log):
         return 0
-    first = 0 if log.files.files.logs else min(log.gap_classifier.segment_bases, default=0)
+    first = 0 if log.files.listing.logs else min(log.gap_classifier.segment_bases, default=0)
     own_partition = log.plan.partitions.get(log.key)
     own_end = own_partition.log.log_end if own_partition and own_partition.log.record_count else 0
-    for comparison in directory.named:
-        backup_partition = comparison.copy.plan.partitions.get(log.key)
+    for comparison in directory.backup_comparisons:
+        backup_partition = comparison.backup.plan.partitions.get(log.key)
         # A backup that begins within the log can be from after the accident, and proves nothing.
         start = backup_partition.log.log_start if backup_partition else 0
-        if start > first and start >= own_end and comparison.relation(log.key[0]) == "same":
+        if start > first and start >= own_end and comparison.find_relation(log.key[0]) == "same":
             expired = (
-                gap for gap in comparison.copy.read_log(log.key).gaps if gap.reason == "expired"
+                gap for gap in comparison.backup.read_log(log.key).gaps if gap.reason == "expired"
             )
             first = max([first, *(gap.last + 1 for gap in expired)])
     return first
@@ -238,7 +238,7 @@ def _count_markers(log: Log, loss: Loss, salvaged: Salvaged, commits: Commits) -
     topic = log.definition
     partition = log.plan.partitions.get(loss.key)
     may_be_compacted = (
-        topic is None or "compact" in topic.policy.cleanup_policy or log.files.files.markers
+        topic is None or "compact" in topic.policy.cleanup_policy or log.files.listing.markers
     )
     may_have_expired = _can_expire(log) and not log.gap_classifier.segment_bases
     if (
@@ -319,7 +319,7 @@ def count_unwritten(partition: Partition, commits: Commits) -> int:
 
     These are the commits that follow the log's last commit of the same transactional ID.
     """
-    if partition.log.damaged or not partition.log.is_whole:
+    if partition.log.damaged or not partition.log.has_full_history:
         return 0
     last_epochs = {
         os.fsdecode(name): it for name, it in partition.transactions.highest_epochs().items()

@@ -14,10 +14,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from cursus.console.shell import quote
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import has_changed
 from cursus.formats.recovery import positions
-from cursus.replay.finding_limits import listed
+from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap import cutover
 from inspect_db.check.assessment import Offer
@@ -83,9 +83,9 @@ def list_offers(
         yield from _offer_unproven_positions(directory, context)
     keeps_directory = not (rebuilds or installed)
     final_plan = installed.plan if installed else directory.plan
-    for comparison in sort_newest_first(directory.named):
-        backup = comparison.copy
-        backup_number = directory.named.index(comparison) + 1
+    for comparison in sort_newest_first(directory.backup_comparisons):
+        backup = comparison.backup
+        backup_number = directory.backup_comparisons.index(comparison) + 1
         leftovers = [item for item in all_leftovers if item.backup is backup]
         if leftovers and keeps_directory and replacement.can_replace(comparison, context):
             yield replacement.offer_replacement(directory, comparison, leftovers, context)
@@ -124,9 +124,10 @@ def _offer_unproven_positions(
         return  # the recovery steps say what is needed, and the next verdict makes this offer
     yield Offer(
         "unproven_positions",  # scripts may run the kind "positions", which skips nothing
-        f"Move {listed([group.group for group in groups])} to the last readable commit, before you "
+        f"Move {format_names([group.group for group in groups])} "
+        "to the last readable commit, before you "
         f"start any consumer. That spares consumers up to "
-        f"{counted(records, 'redelivered record')}, but {positions.UNPROVEN_RISK}. "
+        f"{format_quantity(records, 'redelivered record')}, but {positions.UNPROVEN_RISK}. "
         f"{cutover.ASK_CONSUMER_TEAM}" + cutover.advise_on_connection(context.settings),
         cutover.reset_command(os.path.join(salvage_dir, positions.UNPROVEN_NAME), context.settings),
         records=records,
@@ -177,7 +178,8 @@ def _offer_recovery(
     return Offer(
         "recovery",
         "Recover older records from a backup. "
-        f"{backup.label} has {counted(records, 'older record')} of {listed(sorted(recoverable))}. "
+        f"{backup.label} has {format_quantity(records, 'older record')} "
+        f"of {format_names(sorted(recoverable))}. "
         "Retention may have removed them, or somebody has deleted segments. A recovery puts them "
         f"back in order, but changes all offsets. {advice}",
         command,
@@ -188,9 +190,9 @@ def _offer_recovery(
 
 def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:
     """Does the backup differ in all topics at once, as one from before a recovery does?"""
-    logs = comparison.copy.plan.partitions.items()
+    logs = comparison.backup.plan.partitions.items()
     shared = {key[0] for key, item in logs if item.log.record_count and key in plan.partitions}
-    relations = set(map(comparison.relation, shared))
+    relations = set(map(comparison.find_relation, shared))
     # An ``other`` log differs from its first record on, and a ``diverged`` one only later.
     return "other" in relations and relations.isdisjoint({"same", "diverged"})
 
@@ -205,11 +207,11 @@ def _offer_whole_salvage(
         "has all its records. After a recovery, take a new backup and pass that one."
     )
     if absent := sorted(item.topic for item in leftovers if item.kind == "absent"):
-        text += f" The directory does not include {listed(absent)}."
+        text += f" The directory does not include {format_names(absent)}."
     command, advice = None, "This command saves the records:"
     try:
         need = output_folder.SpaceNeeded(
-            cutover.saved_size(output_folder.sum_file_sizes(backup.evidence))
+            cutover.estimate_salvage_bytes(output_folder.sum_file_sizes(backup.evidence))
         )
         salvage_dir = context.choose_new_path(f"from-copy-{backup_number}", need)
         command = f"inspect-db salvage {quote(backup.name)} -o {quote(salvage_dir)}"
@@ -243,7 +245,9 @@ def _build_salvage_command(item: Leftover, context: CommandContext, backup_numbe
     name = item.topic[:100]  # leaves room in a file name
     if item.kind == "settings":
         name += "-settings"  # the topic can have another offer for its records
-    size = cutover.saved_size(output_folder.sum_file_sizes(item.backup.evidence, item.topic))
+    size = cutover.estimate_salvage_bytes(
+        output_folder.sum_file_sizes(item.backup.evidence, item.topic)
+    )
     target = quote(
         context.choose_new_path(
             f"{name}-from-copy-{backup_number}", output_folder.SpaceNeeded(size)

@@ -44,7 +44,7 @@ def _is_simple_log(salvage: DirectorySalvage, partition: Partition) -> bool:
     log, index = partition.log, partition.transactions
     # Each transaction with records in the log must have a commit marker.
     are_all_committed = all(
-        key in index.markers and index.markers[key].kind == "commit" for key in index.open
+        key in index.markers and index.markers[key].kind == "commit" for key in index.data_records
     )
     return (
         partition.live

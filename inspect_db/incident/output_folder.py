@@ -52,7 +52,7 @@ def estimate_recovery(evidence: Evidence) -> SpaceNeeded:
     That command copies the old files to the archive, or else the new ones to the log directory.
     """
     return SpaceNeeded(
-        cutover.recovery_size(evidence.entries) + sum_file_sizes(evidence), reserve=True
+        cutover.estimate_recovery_bytes(evidence.entries) + sum_file_sizes(evidence), reserve=True
     )
 
 
@@ -85,14 +85,14 @@ def choose_directory(
     for folder in folders:
         try:
             if not (reason := why_unsuitable(folder, log_dir, backups)):
-                space = DiskSpace.at(folder)
+                space = DiskSpace.measure(folder)
                 size = need.written
                 if not can_rename(log_dir, folder):
                     size += need.moved
                 if need.reserve:
                     size += space.reserve(settings)
                 # A step that writes nothing needs no space, and any other at least the minimum.
-                if space.holds(max(size, MIN_FREE_BYTES) if size else 0):
+                if space.has_space_for(max(size, MIN_FREE_BYTES) if size else 0):
                     return folder
                 reason = "has too little free space"
                 bytes_to_ask_for = max(bytes_to_ask_for, size)
@@ -119,7 +119,7 @@ def why_unsuitable(folder: str, log_dir: str, backups: Sequence[str] = ()) -> st
     if not access.can_write_in(folder):
         return "is not writable"
     # Storage that vanishes sooner than the log directory, such as a tmpfs, is unsuitable.
-    where = mounts.ends_before(folder, log_dir)
+    where = mounts.find_shorter_lived_storage(folder, log_dir)
     return where and f"is {where}"
 
 

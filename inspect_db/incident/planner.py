@@ -25,11 +25,11 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import (
+    collect_names,
     find_involved_parts,
-    names,
 )
 from inspect_db import bootstrap
-from inspect_db.bootstrap.cutover import START, STOP, Offsets
+from inspect_db.bootstrap.cutover import START, STOP, RestorableOffsets
 from inspect_db.check import aggregate_gaps
 from inspect_db.check.assessment import Impact, Step
 from inspect_db.check.renames import Rename
@@ -115,7 +115,7 @@ class RecoveryPlanner:
             return True  # backups replace corrupt records, perhaps those of consumer offsets
         if self._groups_skip_records:
             return True  # only a rebuild lowers an offset
-        if damage.is_offsets_topic_suspect and self._salvage.borrowed_groups:
+        if damage.is_offsets_topic_suspect and self._salvage.groups_from_backups:
             return True
         if self._offsets.are_corrected_by_backups():
             return True
@@ -135,7 +135,7 @@ class RecoveryPlanner:
 
     def _is_repaired_in_place(self, fault: Finding) -> bool:
         """Does the fault disappear when orphans and undeclared empty logs are removed?"""
-        topics = names(find_involved_parts([fault], self._plan))
+        topics = collect_names(find_involved_parts([fault], self._plan))
         is_about_orphan = not topics.isdisjoint(self._damage.orphan_topics)
         return is_about_orphan or fault.path in self._damage.undeclared_logs
 
@@ -240,7 +240,9 @@ class RecoveryPlanner:
         declared_topics = definitions.read_declared_topics(self._evidence, plan)
         if declared_topics is None and not predates_manifests(plan):
             # Only the manifest shows which topics and partitions existed.
-            backup_plans = [comparison.copy.plan for comparison in self._salvage.named]
+            backup_plans = [
+                comparison.backup.plan for comparison in self._salvage.backup_comparisons
+            ]
             absent_topics = list(
                 impact.make_lost_manifest_rows(plan, self._partitions, backup_plans)
             )
@@ -337,7 +339,7 @@ class RecoveryPlanner:
 
     def _list_steps_to_rebuild(self) -> Iterator[Step]:
         context, salvage = self._context, self._salvage
-        obstacles = bootstrap.obstacles(
+        obstacles = bootstrap.list_obstacles(
             self._evidence_on_disk, self._plan_on_disk, salvage, context.settings
         )
         if obstacle := next(obstacles, None):
@@ -359,9 +361,11 @@ class RecoveryPlanner:
             context,
             context.choose_recovery_paths(self._evidence),
             topics_without_settings=salvage.topics_without_settings,
-            backup_warnings=salvage.about_borrowed(),
+            backup_warnings=salvage.warn_of_backup_settings(),
             lost_compaction=self._find_lost_compaction(),
-            offsets=Offsets(spared_by_exact, spared_by_fallback, fallback, salvage.outrun_topics),
+            offsets=RestorableOffsets(
+                spared_by_exact, spared_by_fallback, fallback, salvage.outrun_topics
+            ),
             older_release=self._plan.release.age == "older",
         )
         return way_out.add_to_offsets_step(steps, warning)
@@ -376,14 +380,16 @@ class RecoveryPlanner:
     def _find_lost_compaction(self) -> list[access_risks.Risk]:
         """Return the compacted topics whose live keys retention would delete after a rebuild."""
         salvage = self._salvage
-        manifest_entries, _ = policies.written_topics(self._evidence)
+        manifest_entries, _ = policies.read_raw_manifest_entries(self._evidence)
         new_policies = {}
         for topic in {topic for topic, _ in self._partitions}:
             if topic in salvage.settings_of_topics:
                 new_policies[topic] = salvage.settings_of_topics[topic].policy
             else:
-                new_policies[topic] = policies.remaining_policy(manifest_entries.get(topic, {}))
-        old_policies = policies.by_source(self._evidence, salvage.plan, salvage.named)
+                new_policies[topic] = policies.salvage_policy(manifest_entries.get(topic, {}))
+        old_policies = policies.collect_by_source(
+            self._evidence, salvage.plan, salvage.backup_comparisons
+        )
         risks = access_risks.find_risks(new_policies, old_policies)
         return [risk for risk in risks if risk.kind == "lost_compaction"]
 

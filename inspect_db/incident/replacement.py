@@ -16,9 +16,9 @@ from typing import Final
 
 from cursus import layout
 from cursus.console.shell import quote
-from cursus.console.terminal import counted
-from cursus.evidence.checksums import changed_backup
-from cursus.replay.finding_limits import listed
+from cursus.console.terminal import format_quantity
+from cursus.evidence.checksums import find_backup_change
+from cursus.replay.finding_limits import format_names
 from cursus.replay.losses import select_faults
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
@@ -32,25 +32,27 @@ from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.expiry import find_expiry
 from inspect_db.salvage.from_copies import sort_newest_first
 from inspect_db.salvage.leftovers import Leftover
-from inspect_db.sources.file_types import file_type
+from inspect_db.sources.file_types import detect_file_type
 
 RERUN_FOR_COMMAND: Final = "Then run `inspect-db verdict` again to get the command."
 
 
 def can_replace(comparison: Comparison, context: CommandContext) -> bool:
     """Would ``cursus replace`` accept the backup, and would a broker still serve every record?"""
-    backup = comparison.copy
+    backup = comparison.backup
     source, plan = backup.source, backup.plan
     if (
         source is None
         or source.kind != "directory"
         or context.is_from_archive
-        or comparison.is_past
+        or comparison.is_earlier_state
     ):
         return False
     # The path of a backup in a nested archive leads through a file.
     unpackable = source.location.path.endswith(_get_path_in_archive(backup))
-    faulty = select_faults(plan.findings) or changed_backup(plan.findings) or is_incremental(plan)
+    faulty = (
+        select_faults(plan.findings) or find_backup_change(plan.findings) or is_incremental(plan)
+    )
     # A broker finishes an interrupted truncation, which deletes the records that the backup shows.
     serves_all_logs = all(
         item.live or not item.log.record_count for item in plan.partitions.values()
@@ -63,10 +65,10 @@ def assess_empty_directory(
     directory: DirectorySalvage, context: CommandContext
 ) -> tuple[Backup, Assessment] | None:
     """Return the newest backup and the assessment that installs it, if the directory is empty."""
-    if not (directory.plan.holds_nothing and directory.named) or directory.plan.in_use:
+    if not (directory.plan.holds_nothing and directory.backup_comparisons) or directory.plan.in_use:
         return None
-    comparison = sort_newest_first(directory.named)[0]
-    backup = comparison.copy
+    comparison = sort_newest_first(directory.backup_comparisons)[0]
+    backup = comparison.backup
     leftovers = [
         item for item in directory.list_leftovers(after_filling=False) if item.backup is backup
     ]
@@ -111,7 +113,7 @@ def offer_replacement(
     context: CommandContext,
 ) -> Offer:
     """Return the optional step that installs a backup. ``leftovers`` is what only it has."""
-    backup = comparison.copy
+    backup = comparison.backup
     command = None
     advice = (
         "The drawback: you give up this directory's offsets and settings for those of the backup. "
@@ -148,8 +150,8 @@ def offer_replacement(
 
 
 def _describe_records(leftovers: Sequence[Leftover]) -> str:
-    records = counted(sum(item.records or 0 for item in leftovers), "record")
-    return f"{records} of {listed(sorted({item.topic for item in leftovers}))}"
+    records = format_quantity(sum(item.records or 0 for item in leftovers), "record")
+    return f"{records} of {format_names(sorted({item.topic for item in leftovers}))}"
 
 
 def _has_stale_checksums(backup: Backup) -> bool:
@@ -177,7 +179,7 @@ def _build_commands(
     if backup_archive:
         folder = context.choose_new_path("unpacked", need)
         tool, target_option = (
-            ("unzip -qo", "-d") if file_type(backup_archive) == "zip" else ("tar -xf", "-C")
+            ("unzip -qo", "-d") if detect_file_type(backup_archive) == "zip" else ("tar -xf", "-C")
         )
         extract = f"{tool} {quote(backup_archive)} {target_option} {quote(folder)}"
         unpack = f"mkdir -p {quote(folder)} && {extract}"
@@ -190,23 +192,26 @@ def _build_commands(
 
 def _describe_risk(plan: Plan, comparison: Comparison, context: CommandContext) -> str | None:
     """Say why a broker on the backup may serve fewer records, deleted records, or more clients."""
-    backup = comparison.copy
+    backup = comparison.backup
     own_topics, backup_topics = plan.manifest.by_name, backup.plan.manifest.by_name
     # A ``newer`` topic has a higher lifecycle epoch in the backup. Each truncation raises that
     # epoch.
     newer = [
         topic
         for topic in own_topics
-        if topic in backup_topics and comparison.relation(topic) == "newer"
+        if topic in backup_topics and comparison.find_relation(topic) == "newer"
     ]
-    if newer and not comparison.has_gone_on:
-        return f"it is unknown whether somebody has since deleted and created {listed(newer)} again"
+    if newer and not comparison.is_backup_ahead:
+        return (
+            "it is unknown whether somebody has since deleted "
+            f"and created {format_names(newer)} again"
+        )
     if changed := [
         topic
         for topic in own_topics
         if topic in backup_topics and own_topics[topic].policy != backup_topics[topic].policy
     ]:
-        return f"it has other settings for {listed(changed)}"
+        return f"it has other settings for {format_names(changed)}"
     expiring = set()
     for key, partition in backup.plan.partitions.items():
         topic, _ = key
@@ -216,4 +221,4 @@ def _describe_risk(plan: Plan, comparison: Comparison, context: CommandContext) 
             )
             if expiry.unexpired_from > partition.log.log_start:
                 expiring.add(topic)
-    return f"retention may delete records of {listed(sorted(expiring))}" if expiring else None
+    return f"retention may delete records of {format_names(sorted(expiring))}" if expiring else None

@@ -13,10 +13,10 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats import timestamps
 from cursus.host.birth import read_birth_ns
-from cursus.replay.finding_limits import listed
+from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from cursus.replay.retention_rules import HISTORY_ADVICE, ActiveLog, Segment, describe_overdue
@@ -83,15 +83,16 @@ def offer_backup(plan: Plan, *, has_config: bool, has_backups: bool) -> Iterator
                 log = f"{item.detail['topic']}/{item.detail['partition']}"
                 most_missed_by_log[log] = max(count, most_missed_by_log.get(log, 0))
     if groups:
-        records = counted(sum(most_missed_by_log.values()), "unread record")
+        records = format_quantity(sum(most_missed_by_log.values()), "unread record")
         config = "" if has_config else "--config, and with "
         backup = "another backup" if has_backups else "a backup"
         compared = " The backups that you passed do not bring them back." if has_backups else ""
         yield Offer(
             "overtaken_groups",
             "Check whether somebody has deleted segments. "
-            f"{'Groups' if len(groups) > 1 else 'Group'} {listed(sorted(groups))} will miss up to "
-            f"{records} of {listed(sorted(most_missed_by_log))}. Retention "
+            f"{'Groups' if len(groups) > 1 else 'Group'} "
+            f"{format_names(sorted(groups))} will miss up to "
+            f"{records} of {format_names(sorted(most_missed_by_log))}. Retention "
             f"may have removed them.{compared} If segments were deleted, rerun this command before "
             f"consumers start, with {config}--fill-from for {backup} that contains them.",
             command=None,

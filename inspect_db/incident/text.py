@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from cursus.console.display import safe_text
-from cursus.console.terminal import Command, counted, display_width, padded
+from cursus.console.terminal import Command, display_width, format_quantity, pad_to_width
 from inspect_db.check.assessment import Assessment, Impact, Offer, split_sentences
 
 MEASURES: Final[Mapping[str, str]] = {
@@ -125,8 +125,10 @@ def format_totals(rows: Sequence[Impact]) -> str:
 
 def _format_record_range(low: int, high: int, *, bounded: bool) -> str:
     if not bounded:
-        return f"at least {counted(low, 'record')}" if low else "an unknown number of records"
-    records = counted(high, "record")
+        return (
+            f"at least {format_quantity(low, 'record')}" if low else "an unknown number of records"
+        )
+    records = format_quantity(high, "record")
     if low == high:
         return records
     return f"{low:,} to {records}" if low else f"at most {records}"
@@ -314,4 +316,7 @@ def _format_table(rows: Sequence[Impact]) -> Iterator[str]:
     )
     name_width = min(name_width, _NAME_WIDTH)
     for name, measure, number in cells:
-        yield f"  {padded(name, name_width)}  {measure:<{measure_width}}  {number:>{number_width}}"
+        yield (
+            f"  {pad_to_width(name, name_width)}  "
+            f"{measure:<{measure_width}}  {number:>{number_width}}"
+        )

@@ -46,7 +46,7 @@ from cursus import layout
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
 from cursus.console.shell import quote
-from cursus.console.terminal import Command, counted, fits_one_screen
+from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
@@ -105,7 +105,7 @@ def check_and_assess(
         if fill_from:
             raise Failure(f"--fill-from needs a log directory or an archive, not {source.name}")
         return judge(source, config, as_of)
-    with open_and_check(source.log_directory(), config, as_of) as (evidence, plan):
+    with open_and_check(source.require_whole_directory(), config, as_of) as (evidence, plan):
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
         result, offers, behind_backup, scrub = _assess_safely(
@@ -135,7 +135,9 @@ def check_and_assess(
         )
 
 
-def assessment(evidence: LogDirectory, plan: Plan, config: StartupConfig | None) -> Assessment:
+def compute_assessment(
+    evidence: LogDirectory, plan: Plan, config: StartupConfig | None
+) -> Assessment:
     """Return the incidents, impact and recovery steps. If nothing has happened, no log is read."""
     result, *_ = _assess_safely(evidence, plan, config, settings={}, fill_from=(), config_file=None)
     return result
@@ -156,7 +158,7 @@ def _assess_safely(
     try:
         if not (
             fill_from
-            or causes.incidents_of(plan, renames=())
+            or causes.find_incidents(plan, renames=())
             or conflicts.find_conflict_copies(evidence)
         ):
             return Assessment(), (), False, Scrub()
@@ -260,7 +262,7 @@ def verdict_json(judgement: Judgement | Plan) -> dict[str, Any]:
     judgement = Judgement.of(judgement) if isinstance(judgement, Plan) else judgement
     return {
         "log_dir": judgement.log_dir,
-        "as_of": timestamps.canonical(judgement.as_of),
+        "as_of": timestamps.format_rfc3339(judgement.as_of),
         "verdict": judgement.verdict,
         "in_use": judgement.in_use,
         "release": Release.of(judgement.findings).age,
@@ -296,7 +298,7 @@ def assessment_json(assessment: Assessment | None) -> dict[str, Any]:
 # -- the page --------------------------------------------------------------------------
 
 
-def page(judgement: Judgement, *, everything: bool = False) -> Iterator[str]:
+def format_page(judgement: Judgement, *, everything: bool = False) -> Iterator[str]:
     """Yield the verdict as lines of text. A long report ends with a one-line summary.
 
     If the verdict comes from a database, the first line says when the database was built.
@@ -306,7 +308,9 @@ def page(judgement: Judgement, *, everything: bool = False) -> Iterator[str]:
     yield from lines
     if not fits_one_screen(lines):
         yield ""
-        headline = verdict_text.format_headline(judgement, may_lack=judgement.data_may_be_missing)
+        headline = verdict_text.format_headline(
+            judgement, may_lack_data=judgement.data_may_be_missing
+        )
         impact = text.summarize_impact(result) if result else ""
         yield f"{headline.partition(':')[0]}. {impact}" if impact else headline
         if reminder := text.format_reminder(judgement.offers):
@@ -321,7 +325,7 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
         yield ""
     result = judgement.assessment
     yield from host_checks.announce_shortage(judgement.offers)
-    yield from verdict_text.format_opening(judgement, may_lack=judgement.data_may_be_missing)
+    yield from verdict_text.format_opening(judgement, may_lack_data=judgement.data_may_be_missing)
     if result is None:
         yield from verdict_text.format_details(judgement, everything=everything)
         if judgement.built_at is not None and judgement.verdict != "starts_clean":
@@ -409,9 +413,9 @@ def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator
     for item in scrub.comparisons:
         equal = ", and none differs" if item.compared and not scrub.differences else ""
         yield (
-            f"  Compared {counted(item.compared, 'application record')} with "
+            f"  Compared {format_quantity(item.compared, 'application record')} with "
             f"{safe_text(item.copy)}{equal}."
         )
         if item.unchecked:
-            unchecked = counted(item.unchecked, "application record")
+            unchecked = format_quantity(item.unchecked, "application record")
             yield f"  Not compared: {unchecked}, newer than this backup or not in it."

@@ -20,7 +20,7 @@ from typing import Any, Final, Literal
 
 from msgspec import structs
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.files import names_in
 from cursus.findings import Finding
 from cursus.formats.metadata import access_risks
@@ -29,14 +29,14 @@ from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import GroupState
-from cursus.replay.finding_limits import listed
+from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
 from cursus.user_files import read_limited
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
-from inspect_db.bootstrap.steps import addresses, new_paths, quote
+from inspect_db.bootstrap.steps import find_unused_paths, format_address_options, quote
 from inspect_db.check.assessment import Step
-from inspect_db.check.renames import UNPACK, Rename
+from inspect_db.check.renames import UNPACK_COMMANDS, Rename
 from inspect_db.incident import output_folder
 from inspect_db.incident.output_folder import SpaceNeeded
 from inspect_db.salvage.orphans import Orphan
@@ -60,7 +60,7 @@ class CommandContext:
     @property
     def broker_option(self) -> str:
         """The option with the broker's address and a leading space, or ``""`` if it is unknown."""
-        option, _ = addresses(self.settings)
+        option, _ = format_address_options(self.settings)
         return option
 
     def quote_path(self, relative: str) -> str:
@@ -75,11 +75,13 @@ class CommandContext:
 
     def choose_new_path(self, ending: str, need: SpaceNeeded) -> str:
         """Return an unused path that ends with ``ending``, in the directory for new files."""
-        return new_paths(os.path.realpath(self.log_dir), self.choose_directory(need), [ending])[0]
+        return find_unused_paths(
+            os.path.realpath(self.log_dir), self.choose_directory(need), [ending]
+        )[0]
 
     def choose_recovery_paths(self, evidence: Evidence) -> cutover.RecoveryPaths:
         """Choose unused paths for a recovery. Raises :class:`output_folder.NoOutputDirectory`."""
-        return cutover.RecoveryPaths.unused(
+        return cutover.RecoveryPaths.find_unused(
             self.choose_new_path("recovered", output_folder.estimate_recovery(evidence))
         )
 
@@ -194,13 +196,13 @@ def build_snapshot_repair_step(context: CommandContext, item: Finding) -> Step:
 
 def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> Step:
     """Return the step that reverts renames. Files with swapped names are moved aside first."""
-    swapped_names = {item.found for item in renames} & {item.original for item in renames}
+    swapped_names = {item.current_path for item in renames} & {item.original for item in renames}
     temp_suffix = ".renaming" if swapped_names else ""
     preparations, moves = [], []
     for item in renames:
-        path = item.found
-        if item.packed:
-            preparations.append(f"{UNPACK[item.packed]} {context.quote_path(path)}")
+        path = item.current_path
+        if item.compression:
+            preparations.append(f"{UNPACK_COMMANDS[item.compression]} {context.quote_path(path)}")
             path = os.path.splitext(path)[0]
         staged_path = context.quote_path(path + temp_suffix)
         if temp_suffix:
@@ -219,7 +221,8 @@ def build_orphan_steps(
     output, _, move_command = _plan_archiving(context, topic, records, size)
     if records:
         yield Step(
-            f'Save the {counted(records, "record")} of "{topic}". If nobody has deleted this '
+            f'Save the {format_quantity(records, "record")} of "{topic}". '
+            "If nobody has deleted this "
             "topic, run `cursus restore` on the saved directory after you start the broker. "
             "That brings the topic back.",
             f"inspect-db salvage {quote(context.log_dir)} --topic {quote(topic)} -o {output} "
@@ -241,12 +244,14 @@ def build_delete_groups_steps(
         return
     command = f"cursus topic delete{context.broker_option} -- {quote(topic)}"
     reason = (
-        f"The broker cannot create or restore the topic while it has the groups {listed(names)}."
+        "The broker cannot create or restore the topic while "
+        f"it has the groups {format_names(names)}."
     )
     if patterns := sorted(group.name for group in readers if group.topic != topic):
         yield Step(
             f'Decide whether you need the topic "{topic}" again. {reason} If you need it, run '
-            f"`{command}` to delete them. That can also delete the offsets of {listed(patterns)} "
+            f"`{command}` to delete them. That can also delete "
+            f"the offsets of {format_names(patterns)} "
             "in other topics. To keep the topic and all offsets, use `inspect-db recover` instead "
             "of these steps."
         )
@@ -265,15 +270,17 @@ def build_topic_copy_steps(context: CommandContext, orphan: Orphan, size: int) -
     The order is the reverse of :func:`build_orphan_steps`, because ``salvage`` trusts the topic
     name in the records only outside a log directory.
     """
-    output, moved, move_command = _plan_archiving(context, orphan.folder, orphan.only_here, size)
+    output, moved, move_command = _plan_archiving(
+        context, orphan.folder, orphan.unshared_records, size
+    )
     advice = "It is only a copy, so you may then delete it."
-    if orphan.answer != "only a copy":
+    if orphan.deletion_advice != "only a copy":
         advice = "Do not delete it."
     yield Step(f'Move "{orphan.folder}" out of the log directory. {advice}', move_command)
-    if orphan.only_here:
+    if orphan.unshared_records:
         yield Step(
             f'Save its records. The topic "{orphan.topic}" is missing '
-            f"{orphan.only_here:,} of them, "
+            f"{orphan.unshared_records:,} of them, "
             "but they may have been removed on purpose. After you start the broker, send only "
             "those that you need, with `cursus produce --jsonl -f FILE`.",
             f"inspect-db salvage {moved} -o {output} {_ACCEPT_INCOMPLETE}",
@@ -285,12 +292,12 @@ def _plan_archiving(
 ) -> tuple[str, str, str]:
     """Return the quoted paths of the saved records and the moved topic, and the move command."""
     real_log_dir = os.path.realpath(context.log_dir)
-    need = SpaceNeeded(cutover.saved_size(size) if records else 0, size)
+    need = SpaceNeeded(cutover.estimate_salvage_bytes(size) if records else 0, size)
     folder = context.choose_directory(
         need, prefer_parent=output_folder.can_rename(real_log_dir, os.path.dirname(real_log_dir))
     )
     copy_option = "" if output_folder.can_rename(context.log_dir, folder) else " --copy"
-    output, target = new_paths(real_log_dir, folder, (f"{topic[:100]}-saved", "orphans"))
+    output, target = find_unused_paths(real_log_dir, folder, (f"{topic[:100]}-saved", "orphans"))
     # Outside a terminal, its JSON has a problem for each record. Errors go to stderr.
     move_command = (
         f"cursus-storage orphan archive --log-dir {quote(context.log_dir)} "
@@ -302,7 +309,8 @@ def _plan_archiving(
 def build_new_group_step(groups: Sequence[str]) -> Step:
     """Return the step for groups whose offset is beyond the log end. No command can lower it."""
     return Step(
-        f"Give the consumers of {listed(groups)} a new group. Otherwise they skip new records, "
+        f"Give the consumers of {format_names(groups)} a new group. "
+        "Otherwise they skip new records, "
         "because their committed offsets are beyond the end of a log. You can also use "
         "`inspect-db recover` instead of these steps, but then groups without verified offsets "
         "read from the beginning."
@@ -334,12 +342,13 @@ def build_offset_reset_step(
             for (topic, partition), offset in sorted(offsets.items())
         ]
     text = (
-        f"{cutover.RESTORE_OFFSETS} {cutover.ASK_CONSUMER_TEAM} The command moves {listed(moves)} "
+        f"{cutover.RESTORE_OFFSETS} {cutover.ASK_CONSUMER_TEAM} "
+        f"The command moves {format_names(moves)} "
         "forward to the offsets that the files or a backup confirm."
     )
     if short_topics:
         remedy = "leave out the topic's resets, and accept that consumers reprocess records"
-        text += f" {positions.warn_of_new_records(short_topics, remedy)}."
+        text += f" {positions.format_new_records_warning(short_topics, remedy)}."
     return Step(
         text + cutover.advise_on_connection(context.settings),
         " && ".join(commands),
@@ -381,7 +390,7 @@ def build_recovery_steps(
     topics_without_settings: Sequence[str],
     backup_warnings: Iterable[str],
     lost_compaction: Sequence[access_risks.Risk],
-    offsets: cutover.Offsets,
+    offsets: cutover.RestorableOffsets,
     *,
     older_release: bool,
 ) -> Iterator[Step]:
@@ -390,10 +399,12 @@ def build_recovery_steps(
     ``backup_warnings`` are about settings that come from backups.
     """
     text = "Build a recovered directory."
-    text += "".join(f" {warning}." for warning in access_risks.risk_warnings(lost_compaction))
+    text += "".join(
+        f" {warning}." for warning in access_risks.format_risk_warnings(lost_compaction)
+    )
     if topics_without_settings:
         text += (
-            f" The settings of {listed(topics_without_settings)} are unknown. "
+            f" The settings of {format_names(topics_without_settings)} are unknown. "
             "The default settings give everyone access, and let retention delete old records, "
             "even if a topic was compacted."
         )
@@ -445,7 +456,7 @@ def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Itera
     record = ReplaceRecord(
         "log_dir", context.log_dir, archive, None if source is None else str(source)
     )
-    finish = Step("Finish the replacement.", record.command(context.log_dir, context.config))
+    finish = Step("Finish the replacement.", record.format_command(context.log_dir, context.config))
     paths = cutover.RecoveryPaths(str(source))
     if source is None or _probe_file(paths.report) == "absent":
         yield from (STOP, finish, START, START_APPLICATIONS)
@@ -487,7 +498,7 @@ def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) ->
             notes = " This account cannot read the file, so use the one that ran the recovery."
         if state == "inaccessible":
             notes += (
-                f" If the file does not exist, or {paths.screen} lists another file, "
+                f" If the file does not exist, or {paths.text_report} lists another file, "
                 "follow that report."
             )
         yield structs.replace(step, text=step.text + warning + notes)

@@ -41,7 +41,7 @@ _FULL_DISK_BYTES: Final = 1 << 20
 
 
 def build(
-    log_dir: sources.Named | sources.Source,
+    log_dir: sources.UserPaths | sources.Source,
     destination: str,
     options: BuildOptions,
     progress: Progress | None = None,
@@ -132,7 +132,7 @@ def _check_outside_source(source: sources.Source, target: str) -> None:
         return
     # The target can be a link in the log directory, or a link into it.
     for path in (os.path.dirname(target), target):
-        if is_inside(path, source.within or source.name):
+        if is_inside(path, source.enclosing_log_dir or source.name):
             raise BuildError(
                 f"{target} is inside the log directory; nothing is ever written there: "
                 "choose another path"

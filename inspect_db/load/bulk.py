@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from cursus.console.progress import tick
 from cursus.formats.segment.text_column import Int64s, UInt64s
-from inspect_db.values import SIGNED_MAX, name, number
+from inspect_db.values import SIGNED_MAX, to_sql_name, to_sql_number
 
 #: Number of rows that one statement inserts.
 ROWS_PER_STATEMENT: Final = 100
@@ -52,13 +52,15 @@ def insert_arrays(
 
 def to_sql_names(names: Iterable[bytes], codes: Int64s) -> NDArray[np.object_]:
     """The stored form of the name that each code stands for."""
-    return np.array([name(item) for item in names], np.object_)[codes]
+    return np.array([to_sql_name(item) for item in names], np.object_)[codes]
 
 
 def to_sql_unsigned(values: UInt64s) -> list[Any]:
     """Convert one or more unsigned numbers to their stored form."""
     numbers: list[Any] = values.tolist()
-    return numbers if int(values.max()) <= SIGNED_MAX else [number(value) for value in numbers]
+    return (
+        numbers if int(values.max()) <= SIGNED_MAX else [to_sql_number(value) for value in numbers]
+    )
 
 
 def insert_lists(

@@ -27,7 +27,7 @@ from inspect_db.load.tables.logs import LogOffsets
 from inspect_db.load.tables.snapshots import SnapshotLoader
 from inspect_db.load.writer import Row, Writer, open_for_writing
 from inspect_db.offsets.partition_offsets import NO_LOG, ReadablePrefix
-from inspect_db.schema import script
+from inspect_db.schema import read_sql_script
 from inspect_db.sources.report_replay import Replayed, log_end, replay
 from inspect_db.sources.reports import Partition, Reports, Segment
 
@@ -69,8 +69,8 @@ def fill_from_reports(
         load_build(
             writer, stored_options, judgement, reports.inventory, inventory_error, changed_count=0
         )
-        connection.execute(script("compat", "columns.sql"))
-        connection.execute(script("load", "totals.sql"))
+        connection.execute(read_sql_script("compat", "columns.sql"))
+        connection.execute(read_sql_script("load", "totals.sql"))
         connection.execute("commit")
     return BuildResult(
         target, judgement.verdict, records=sum(map(len, replayed.batches)), bytes=0, changed=()

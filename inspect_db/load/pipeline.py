@@ -30,7 +30,7 @@ from cursus.console.progress import stage, tick
 from cursus.evidence.confirm import CheckAttempts, confirmed_plan
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs.location import Location
-from cursus.evidence.scan.vectorized import DEFAULT
+from cursus.evidence.scan.vectorized import DEFAULT_TUNING
 from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.interfaces import Entry, Evidence, RowBatch, SegmentScan
 from cursus.replay.plan import Plan
@@ -76,7 +76,7 @@ from inspect_db.load.update import (
 )
 from inspect_db.load.writer import Writer, open_for_writing, set_bulk_load_pragmas
 from inspect_db.offsets.partition_offsets import find_readable_prefix
-from inspect_db.schema import schema_scripts, script
+from inspect_db.schema import read_sql_script, schema_scripts
 
 #: Errors that can occur if another program has changed the old database.
 _DAMAGED_DATABASE_ERRORS: Final = (
@@ -207,8 +207,8 @@ class _BuildAttempt:
         load_changes(writer, changed, appeared, plan)
         load_build(writer, options, plan, inventory, inventory_error, len(changed) + len(appeared))
         # Fill the deprecated columns, and then the totals.
-        connection.execute(script("compat", "columns.sql"))
-        connection.execute(script("load", "totals.sql"))
+        connection.execute(read_sql_script("compat", "columns.sql"))
+        connection.execute(read_sql_script("load", "totals.sql"))
         connection.execute("commit")
         _gather_statistics(connection)
         return BuildResult(
@@ -415,7 +415,7 @@ def was_read_once(scan: SegmentScan) -> bool:
     The vectorized scan reads the file only once. The reference scan reads it a second time for the
     digests. That scan is used for small segments, and for the part after the last valid record.
     """
-    return scan.end == "clean" and scan.segment.size >= DEFAULT.plain_below
+    return scan.end == "clean" and scan.segment.size >= DEFAULT_TUNING.min_vectorized_bytes
 
 
 def _wait_for_clock_tick(entries: Iterable[Entry]) -> None:

@@ -57,7 +57,7 @@ from inspect_db.load.tables.assessment import TABLES as ASSESSED
 from inspect_db.load.tables.files import FileDigests
 from inspect_db.load.tables.stale_rows import OutdatedRows
 from inspect_db.schema import empty_database
-from inspect_db.values import SqlName, SqlNumber, from_name, from_number, number
+from inspect_db.values import SqlName, SqlNumber, from_name, from_number, to_sql_number
 
 #: Tables with the results of scans. An update keeps the rows of unchanged segments in these tables.
 SCAN_TABLES: Final = (
@@ -451,7 +451,7 @@ class _OldDatabase:
         old = self.files.get(entry.path)
         if old is None or (old.changed_during_build and entry.path not in self.segment_paths):
             return False  # the digest of the file may not match its rows
-        times = (number(entry.mtime_ns), number(entry.ctime_ns))
+        times = (to_sql_number(entry.mtime_ns), to_sql_number(entry.ctime_ns))
         stamp = (entry.type, entry.dev, entry.ino, entry.size, *times)
         if stamp == old.stamp and not old.changed_during_build:
             return True

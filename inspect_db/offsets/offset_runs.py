@@ -114,14 +114,14 @@ class RunCollector:
 
     def _classify_records(self, columns: RecordColumns) -> tuple[Int64s, Int64s] | None:
         """The index of the kind and the epoch of each record, or ``None`` if all are ordinary."""
-        control = columns.control_type.present
+        control = columns.control_type.is_nonempty
         ids = columns.transactional_id
-        special = control | ids.present
+        special = control | ids.is_nonempty
         special_rows = np.flatnonzero(special)
         if not len(special_rows):
             return None
-        distinct_ids, id_codes = ids.rows(special_rows).distinct()
-        markers, marker_codes = columns.transaction_marker.rows(special_rows).distinct()
+        distinct_ids, id_codes = ids.rows(special_rows).factorize()
+        markers, marker_codes = columns.transaction_marker.rows(special_rows).factorize()
         # One number for each combination of transactional ID, marker and control flag.
         combined = (id_codes * len(markers) + marker_codes) * 2 + control[special_rows]
         _, example_rows, combination_of_row = np.unique(

@@ -19,8 +19,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from inspect_db.compat import advice
-from inspect_db.db.record_reader import Rows
-from inspect_db.schema.columns import NUMBERS, kind
+from inspect_db.db.record_reader import SqlConnection
+from inspect_db.schema.columns import NUMBERS, column_kind
 from inspect_db.schema.coverage import coverage_of, missing_evidence_message
 from inspect_db.values import DIGITS, from_name, from_number
 
@@ -34,7 +34,11 @@ def decode_stored(column: str, value: Any) -> Any:
     """Convert a value of ``column`` from its stored form to text or a number."""
     if isinstance(value, bytes):
         return from_name(value)
-    if isinstance(value, str) and len(value.lstrip("-")) == DIGITS and kind(column) in NUMBERS:
+    if (
+        isinstance(value, str)
+        and len(value.lstrip("-")) == DIGITS
+        and column_kind(column) in NUMBERS
+    ):
         try:
             return from_number(value)
         except ValueError:
@@ -43,7 +47,7 @@ def decode_stored(column: str, value: Any) -> Any:
 
 
 def fetch_all(
-    rows: Rows, sql: str, values: Sequence[Any] | Mapping[str, Any] = ()
+    rows: SqlConnection, sql: str, values: Sequence[Any] | Mapping[str, Any] = ()
 ) -> list[JsonObject]:
     """Run a query, and return its rows as dictionaries.
 
@@ -62,13 +66,13 @@ def fetch_all(
     return items
 
 
-def fetch_one(rows: Rows, sql: str, values: Sequence[Any] = ()) -> JsonObject | None:
+def fetch_one(rows: SqlConnection, sql: str, values: Sequence[Any] = ()) -> JsonObject | None:
     """Run a query, and return its first row as a dictionary, or ``None`` if it has no rows."""
     items = fetch_all(rows, sql, values)
     return items[0] if items else None
 
 
-def fetch_int(rows: Rows, sql: str, values: Sequence[Any] = ()) -> int:
+def fetch_int(rows: SqlConnection, sql: str, values: Sequence[Any] = ()) -> int:
     """Run a query that returns one number, and return that number."""
     return int(rows.execute(sql, values).fetchone()[0])
 
@@ -86,19 +90,19 @@ def if_known(read: Callable[[], _T]) -> _T | None:
         return None
 
 
-def partial_note(rows: Rows) -> JsonObject:
+def partial_note(rows: SqlConnection) -> JsonObject:
     """Return the key ``partial`` if the database was not built from a whole log directory."""
     coverage = coverage_of(rows)
     return {} if coverage is None else {"partial": coverage.note}
 
 
-def is_manifest_missing(rows: Rows) -> bool:
+def is_manifest_missing(rows: SqlConnection) -> bool:
     """Is the manifest missing? Then no topic is declared, and none can be called an orphan."""
     sql = "select count(*) from findings where code = 'manifest_missing_with_persisted_topics'"
     return bool(fetch_int(rows, sql))
 
 
-def are_groups_recovered(rows: Rows) -> bool | None:
+def are_groups_recovered(rows: SqlConnection) -> bool | None:
     """Would a broker restore the groups? The result is ``None`` if this is unknown."""
     (ready,) = rows.execute("select ready from consumer_recovery").fetchone()
     return None if ready is None else bool(ready)
@@ -111,7 +115,7 @@ FINDING_COLUMNS: Final = (
 )
 
 
-def findings_where(rows: Rows, condition: str, values: Sequence[Any]) -> JsonObject:
+def findings_where(rows: SqlConnection, condition: str, values: Sequence[Any]) -> JsonObject:
     """The first findings that match an SQL condition, and the number of all that match.
 
     In the condition, ``f`` is the alias of the table ``findings``.
@@ -130,7 +134,7 @@ def findings_where(rows: Rows, condition: str, values: Sequence[Any]) -> JsonObj
     }
 
 
-def list_uncommitted(rows: Rows, where: str, values: Sequence[Any]) -> JsonObject:
+def list_uncommitted(rows: SqlConnection, where: str, values: Sequence[Any]) -> JsonObject:
     """List the partitions that a group reads, but for which it has never committed an offset.
 
     ``place`` says whether the partition has a log. ``disputed`` is 1 if the group has two

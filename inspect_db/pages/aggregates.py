@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from cursus.formats.metadata import aggregate_files
-from inspect_db.db.record_reader import EvidenceReader, ReadRefused, Rows, read
+from inspect_db.db.record_reader import EvidenceReader, ReadRefused, SqlConnection, read
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one, payloads
 from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.record_list import RecordLocation, RecordSelection, list_records
@@ -30,7 +30,7 @@ _LIST: Final = Listing(
 _WHERE_AGGREGATE: Final = "where topic = ? and partition = ? and key = ?"
 
 
-def list_aggregates(rows: Rows, topic: SqlName, choice: ListOptions) -> JsonObject | None:
+def list_aggregates(rows: SqlConnection, topic: SqlName, choice: ListOptions) -> JsonObject | None:
     """A page of the aggregates of a topic, or ``None`` if the topic is unknown."""
     if not fetch_int(rows, "select count(*) from topics where topic = ?", (topic,)):
         return None
@@ -38,7 +38,7 @@ def list_aggregates(rows: Rows, topic: SqlName, choice: ListOptions) -> JsonObje
 
 
 def describe_aggregate(
-    rows: Rows,
+    rows: SqlConnection,
     reader: EvidenceReader | None,
     aggregate_id: tuple[SqlName, SqlNumber, SqlName],
     start: RecordLocation | None,
@@ -79,7 +79,7 @@ def describe_aggregate(
 
 
 def _read_snapshot_payload(
-    rows: Rows, reader: EvidenceReader | None, key: SqlName, snapshot: JsonObject
+    rows: SqlConnection, reader: EvidenceReader | None, key: SqlName, snapshot: JsonObject
 ) -> JsonObject:
     """Read the beginning of a snapshot's payload, or return in ``refused`` why that failed."""
     if reader is None:
@@ -97,7 +97,7 @@ def _read_snapshot_payload(
     return {"payload": payloads.excerpt(excerpt.data if excerpt else b""), "refused": None}
 
 
-def find_adjacent_aggregates(rows: Rows, topic: SqlName, key: SqlName) -> list[JsonObject]:
+def find_adjacent_aggregates(rows: SqlConnection, topic: SqlName, key: SqlName) -> list[JsonObject]:
     """The aggregates of a topic that come just before and after a key, in any partition."""
     sql = "select key, partition from aggregates where topic = ? and key {} ? order by key {}"
     before = fetch_all(rows, f"{sql.format('<', 'desc')} limit 2", (topic, key))

@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus import layout
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.values import SIGNED_MAX, SqlValue
 
 Times = NDArray[np.bytes_]
@@ -70,7 +70,7 @@ class Scan:
     With ``files``, the modification time of each file is an event too.
     """
 
-    def __init__(self, rows: Rows, values: Mapping[str, SqlValue], *, files: bool) -> None:
+    def __init__(self, rows: SqlConnection, values: Mapping[str, SqlValue], *, files: bool) -> None:
         self._rows, self._values = rows, dict(values)
         self.chunks = [*self._commit_chunks(), *self._lifecycle_chunks(), *self._journal_chunks()]
         if files:

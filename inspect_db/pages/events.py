@@ -21,14 +21,14 @@ from typing import Final
 import numpy as np
 
 from cursus.formats import timestamps
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject, decode_stored, fetch_all, fetch_int, fetch_one
 from inspect_db.pages.event_scan import TIME_DTYPE, Chunk, EventLocation, Scan, Times
 from inspect_db.pages.histogram import Histogram
 from inspect_db.pages.pagination import PAGE_SIZE
 from inspect_db.sql import checks, limit_notes, notes
 from inspect_db.sql.catalogue import named_queries, parse_time_parameter
-from inspect_db.values import time_text
+from inspect_db.values import to_sql_time
 
 #: The parameters of the query that the user can set.
 FIELDS: Final = ("since", "until", "who", "topic", "kind", "order")
@@ -95,7 +95,7 @@ class _Run:
 
 
 def build_timeline(
-    rows: Rows, parameters: Mapping[str, str], options: TimelineOptions
+    rows: SqlConnection, parameters: Mapping[str, str], options: TimelineOptions
 ) -> JsonObject:
     """Return a page of events, and the histogram of all events. Raises :class:`QueryError`."""
     query, values, page_notes = checks.validate_query(
@@ -128,7 +128,7 @@ def build_timeline(
         if number < min(len(locations), limit - 1):
             items.append(_load_event(rows, locations[number]))
     filters = {key: decode_stored(key, values[key]) for key in FIELDS}
-    page_notes += notes.on_query(rows, query, values)
+    page_notes += notes.notes_on_query(rows, query, values)
     return {
         **filters,
         "files": options.files,
@@ -139,7 +139,10 @@ def build_timeline(
         "next": _next_page(locations, newest and not options.fold)
         if len(locations) == limit
         else None,
-        "notes": [*page_notes, *(limit_notes.on_gaps(rows, query, values) if options.lost else ())],
+        "notes": [
+            *page_notes,
+            *(limit_notes.notes_on_gaps(rows, query, values) if options.lost else ()),
+        ],
     }
 
 
@@ -157,7 +160,7 @@ def _end_of_period(text: str) -> str | None:
     # The period is the smallest unit that the text has. A time with a fraction is exact.
     seconds = 86_400 if clock is None else 1 if clock[1] else 60
     nanoseconds = 0 if clock and clock[2] else seconds * timestamps.SECOND - 1
-    return time_text(timestamps.parse_user_time(text) + nanoseconds)
+    return to_sql_time(timestamps.parse_user_time(text) + nanoseconds)
 
 
 def _read_chunks(
@@ -200,7 +203,7 @@ def _next_page(locations: list[EventLocation], with_until: bool) -> JsonObject:
     return {"start": start, "skip": skip} | ({"until": start} if with_until else {})
 
 
-def _load_event(rows: Rows, location: EventLocation) -> JsonObject:
+def _load_event(rows: SqlConnection, location: EventLocation) -> JsonObject:
     if location.table == "files":
         (event,) = fetch_all(rows, _FILE, (location.file_id,))
     else:
@@ -208,7 +211,7 @@ def _load_event(rows: Rows, location: EventLocation) -> JsonObject:
     return dict.fromkeys(_KEYS) | event | _load_details(rows, event)
 
 
-def _load_details(rows: Rows, event: JsonObject) -> JsonObject:
+def _load_details(rows: SqlConnection, event: JsonObject) -> JsonObject:
     """The offsets of a commit and why it is rejected, or the topics of a transaction."""
     location = (event["file_id"], event.get("position"))
     source = "where file_id = ? and position = ?"

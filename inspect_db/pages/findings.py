@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from cursus.replay.verdict_text import STEP_TITLES
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import (
     FINDING_COLUMNS,
     LIST_LIMIT,
@@ -37,7 +37,7 @@ _OF_CODE: Final = Listing(
 )
 
 
-def summarize_findings(rows: Rows) -> JsonObject:
+def summarize_findings(rows: SqlConnection) -> JsonObject:
     """All kinds of findings, what is lost, and what a broker would change at startup."""
     return {
         "steps": summarize_steps(rows),
@@ -47,7 +47,7 @@ def summarize_findings(rows: Rows) -> JsonObject:
     }
 
 
-def describe_code(rows: Rows, code: str, choice: ListOptions) -> JsonObject | None:
+def describe_code(rows: SqlConnection, code: str, choice: ListOptions) -> JsonObject | None:
     """What a code means, and its findings. The result is ``None`` for an unknown code."""
     description = fetch_one(
         rows, "select code, meaning, action from finding_codes where code = ?", (code,)
@@ -55,7 +55,7 @@ def describe_code(rows: Rows, code: str, choice: ListOptions) -> JsonObject | No
     return description and description | _OF_CODE.read(rows, choice, (code,))
 
 
-def describe_finding(rows: Rows, finding_id: int) -> JsonObject | None:
+def describe_finding(rows: SqlConnection, finding_id: int) -> JsonObject | None:
     """One finding with its whole advice, or ``None`` if there is no such finding."""
     item = fetch_one(
         rows,
@@ -91,7 +91,7 @@ def describe_finding(rows: Rows, finding_id: int) -> JsonObject | None:
 # -- summaries, which the overview shows too -------------------------------------------------
 
 
-def summarize_steps(rows: Rows) -> list[JsonObject]:
+def summarize_steps(rows: SqlConnection) -> list[JsonObject]:
     """The five startup steps, with the numbers of their findings."""
     summaries = fetch_all(
         rows,
@@ -105,7 +105,7 @@ def summarize_steps(rows: Rows) -> list[JsonObject]:
     return [{**step, "title": STEP_TITLES[step["step"]]} for step in summaries]
 
 
-def group_findings(rows: Rows) -> JsonObject:
+def group_findings(rows: SqlConnection) -> JsonObject:
     """The findings, grouped by step, code, severity and effect.
 
     Each group lists the locations of its first few findings.
@@ -156,7 +156,7 @@ def group_findings(rows: Rows) -> JsonObject:
     }
 
 
-def group_actions(rows: Rows) -> list[JsonObject]:
+def group_actions(rows: SqlConnection) -> list[JsonObject]:
     """What a broker would change at startup, by kind."""
     examples = fetch_all(
         rows,
@@ -180,7 +180,7 @@ _REPORTS_LOSS: Final = (
 )
 
 
-def list_losses(rows: Rows) -> JsonObject:
+def list_losses(rows: SqlConnection) -> JsonObject:
     """The findings that say how much data is lost or at risk."""
     return {
         "lost": fetch_all(

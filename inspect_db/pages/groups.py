@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import (
     LIST_LIMIT,
     JsonObject,
@@ -32,8 +32,7 @@ from inspect_db.pages import (
 )
 from inspect_db.pages.offset_history import build_offset_timeline, list_offset_losses
 from inspect_db.pages.pagination import Listing
-from inspect_db.values import SqlName, SqlNumber, from_name
-from inspect_db.values import name as stored_name
+from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name
 
 #: Maximum number of revisions on the page. The newest come first.
 MAX_REVISIONS: Final = 50
@@ -96,7 +95,7 @@ GROUPS: Final = Listing(
 )
 
 
-def describe_group(rows: Rows, name: SqlName) -> JsonObject | None:
+def describe_group(rows: SqlConnection, name: SqlName) -> JsonObject | None:
     """The JSON document that describes a group.
 
     The result is ``None`` if the database does not contain the group.
@@ -152,16 +151,16 @@ def describe_group(rows: Rows, name: SqlName) -> JsonObject | None:
     }
 
 
-def count_partitions(rows: Rows, groups: list[JsonObject]) -> dict[str, int]:
+def count_partitions(rows: SqlConnection, groups: list[JsonObject]) -> dict[str, int]:
     """Return the number of partitions on disk for each topic of these groups."""
-    names = list({stored_name(item["topic"]) for item in groups if item["topic"] is not None})
+    names = list({to_sql_name(item["topic"]) for item in groups if item["topic"] is not None})
     placeholders = ", ".join("?" * len(names))
     sql = f"select topic, partitions_on_disk from topics where topic in ({placeholders})"
     topics = if_known(lambda: fetch_all(rows, sql, names))
     return {item["topic"]: item["partitions_on_disk"] for item in topics or ()}
 
 
-def list_historical_groups(rows: Rows) -> list[JsonObject] | None:
+def list_historical_groups(rows: SqlConnection) -> list[JsonObject] | None:
     """List the groups that only an older upstream release stored, with the lag that they had."""
     return if_known(
         lambda: fetch_all(
@@ -181,7 +180,7 @@ _OF_GROUP: Final = (
 )
 
 
-def _list_committed(rows: Rows, name: SqlName) -> JsonObject:
+def _list_committed(rows: SqlConnection, name: SqlName) -> JsonObject:
     """List the group's offsets. ``place`` says whether each is in, below or beyond its log."""
     return {
         "committed": fetch_all(
@@ -201,7 +200,7 @@ def _list_committed(rows: Rows, name: SqlName) -> JsonObject:
     }
 
 
-def _list_lifecycle_records(rows: Rows, name: SqlName) -> list[JsonObject]:
+def _list_lifecycle_records(rows: SqlConnection, name: SqlName) -> list[JsonObject]:
     records = fetch_all(
         rows,
         "select type, topic, partition_count, epoch, written_at, disposition, code, state, "
@@ -222,7 +221,7 @@ def _add_mark(item: JsonObject) -> JsonObject:
     return {**item, "mark": mark, "reason": _REASONS.get(item["disposition"])}
 
 
-def _oldest_shown(rows: Rows, name: SqlName) -> tuple[SqlNumber, SqlNumber]:
+def _oldest_shown(rows: SqlConnection, name: SqlName) -> tuple[SqlNumber, SqlNumber]:
     """Return an epoch and revision below which the page shows no snapshot.
 
     This bound avoids sorting a long history.
@@ -245,7 +244,7 @@ def _oldest_shown(rows: Rows, name: SqlName) -> tuple[SqlNumber, SqlNumber]:
 
 
 def _list_epochs(
-    rows: Rows, name: SqlName, lifecycle_records: list[JsonObject]
+    rows: SqlConnection, name: SqlName, lifecycle_records: list[JsonObject]
 ) -> list[JsonObject]:
     """The epochs of a group, newest first, with their lifecycle records and revisions."""
     revisions = [
@@ -292,12 +291,12 @@ def _list_epochs(
 # -- consumer records that only later upstream releases write (docs/older-releases.md) --------
 
 
-def count_later_records(rows: Rows) -> int | None:
+def count_later_records(rows: SqlConnection) -> int | None:
     """Count the consumer records of later upstream releases. Return ``None`` if unknown."""
     return if_known(lambda: fetch_int(rows, "select count(*) from later_consumer_records"))
 
 
-def list_later_records(rows: Rows, group: SqlName) -> list[JsonObject] | None:
+def list_later_records(rows: SqlConnection, group: SqlName) -> list[JsonObject] | None:
     """List a group's newest records of later upstream releases. Return ``None`` if unknown."""
     return if_known(
         lambda: fetch_all(

@@ -5,7 +5,7 @@ that are lost or redelivered. This module adds the findings, files, groups and t
 refers to, so that the page can link to them.
 
 The key ``place`` has such a link target: a file and a byte position. ``rows`` is the database
-connection, and ``name`` and ``number`` convert values to their stored form.
+connection, and ``to_sql_name`` and ``to_sql_number`` convert values to their stored form.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ import msgspec
 
 from cursus.catalogue import INCIDENTS, Trait, codes_with
 from inspect_db.check.assessment import Assessment, Impact
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.incident import text
 from inspect_db.incident.verdict import assessment_json
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_one
-from inspect_db.values import name, number
+from inspect_db.values import to_sql_name, to_sql_number
 
 #: SQL that tests whether the sentence ``?1`` contains the path ``f.path``, followed by ``{}``.
 #: It compares blobs, because names can have any bytes.
@@ -58,7 +58,7 @@ limit {LIST_LIMIT}
 """
 
 
-def list_damaged_logs(rows: Rows) -> JsonObject:
+def list_damaged_logs(rows: SqlConnection) -> JsonObject:
     """Each log with damaged bytes or lost offsets, and the number of these offsets by kind."""
     logs = fetch_all(rows, _DAMAGED_LOGS)
     count = logs[0]["logs"] if logs else 0
@@ -66,14 +66,16 @@ def list_damaged_logs(rows: Rows) -> JsonObject:
         del log["logs"]
         log["offsets"] = {}
         sql = "select kind, records from damage where (topic, partition) = (?, ?) order by kind"
-        for kind, records in rows.execute(sql, (name(log["topic"]), number(log["partition"]))):
+        for kind, records in rows.execute(
+            sql, (to_sql_name(log["topic"]), to_sql_number(log["partition"]))
+        ):
             log["offsets"][kind] = log["offsets"].get(kind, 0) + int(records)
         sql = "select file_id, position from findings where finding_id = ?"
         log["place"] = fetch_one(rows, sql, (log["finding_id"],))
     return {"damaged_logs": logs, "damaged_logs_total": count}
 
 
-def describe_assessment(rows: Rows, stored: Assessment | None) -> JsonObject:
+def describe_assessment(rows: SqlConnection, stored: Assessment | None) -> JsonObject:
     """Return the fields of the verdict's JSON, with labels and link targets for each row."""
     document = assessment_json(stored)
     if stored is not None:
@@ -93,7 +95,7 @@ def describe_assessment(rows: Rows, stored: Assessment | None) -> JsonObject:
     }
 
 
-def _find_location(rows: Rows, sentence: str) -> JsonObject | None:
+def _find_location(rows: SqlConnection, sentence: str) -> JsonObject | None:
     """Find the finding that an incident quotes, or else the file that it mentions.
 
     A database stores only the sentence, which has the path, the position and the message.
@@ -118,14 +120,16 @@ def _find_location(rows: Rows, sentence: str) -> JsonObject | None:
     )
 
 
-def _list_known_subjects(rows: Rows, item: Impact) -> list[str]:
+def _list_known_subjects(rows: SqlConnection, item: Impact) -> list[str]:
     """List the subjects of an impact row that exist in the database, and so have a page.
 
     Damage can have removed the group, aggregate, partition or topic.
     """
-    topic = None if item.topic is None else name(item.topic)
-    partition = None if item.partition is None else number(item.partition)
-    group, key = (None if text is None else name(text) for text in (item.group, item.aggregate))
+    topic = None if item.topic is None else to_sql_name(item.topic)
+    partition = None if item.partition is None else to_sql_number(item.partition)
+    group, key = (
+        None if text is None else to_sql_name(text) for text in (item.group, item.aggregate)
+    )
     sources = {
         "group": (f"({_ALL_GROUP_NAMES}) where group_name = ?", (group,)),
         "aggregate": (

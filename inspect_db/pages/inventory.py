@@ -5,10 +5,10 @@ whose files do not match the manifest: directories that it does not declare (orp
 topics with missing partitions. The last section derives the reports of ``cursus-storage`` from the
 stored inventory.
 
-``rows`` is the database connection. ``name`` and ``number`` convert a value to its stored form, and
-``from_name`` converts a name back to text. A *partial* database was built from less than a whole
-log directory, for example from the saved output of ``cursus-storage``. There, ``if_known`` returns
-``None`` for a query that reads a missing table.
+``rows`` is the database connection. ``name`` and ``to_sql_number`` convert a value to its stored
+form, and ``from_name`` converts a name back to text. A *partial* database was built from less than
+a whole log directory, for example from the saved output of ``cursus-storage``. There, ``if_known``
+returns ``None`` for a query that reads a missing table.
 
 In the documents, ``parts`` are partitions and ``data_records`` are records other than transaction
 markers. An *unreachable* record is intact, but follows damage at which a broker stops reading.
@@ -22,7 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from cursus.formats.json import canonical as canonical_json
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import (
     FINDING_COLUMNS,
     LIST_LIMIT,
@@ -37,7 +37,7 @@ from inspect_db.pages import (
 from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.topics import TOPICS, TORN_TAIL, list_missing_partitions
 from inspect_db.schema.coverage import coverage_of
-from inspect_db.values import SqlName, from_name, name, number
+from inspect_db.values import SqlName, from_name, to_sql_name, to_sql_number
 
 #: Maximum number of topics on a page, of their partitions, and of the segments of each partition.
 _MAX_TOPICS: Final = 20
@@ -75,13 +75,13 @@ _FILES: Final = Listing(
 )
 
 
-def list_inventory(rows: Rows, choice: ListOptions) -> JsonObject:
+def list_inventory(rows: SqlConnection, choice: ListOptions) -> JsonObject:
     """A page of topics, each with its first partitions and their newest segments."""
     listing = replace(TOPICS, size=_MAX_TOPICS).read(rows, choice)
     for topic in listing["items"]:
-        topic |= _list_partitions(rows, name(topic["topic"]))
+        topic |= _list_partitions(rows, to_sql_name(topic["topic"]))
         topic["missing"] = (
-            list_missing_partitions(rows, name(topic["topic"]))[:_MAX_PARTITIONS]
+            list_missing_partitions(rows, to_sql_name(topic["topic"]))[:_MAX_PARTITIONS]
             if topic["missing_partitions"]
             else []
         )
@@ -100,7 +100,7 @@ _REPORTS: Final = (
 )
 
 
-def _list_partitions(rows: Rows, topic: SqlName) -> JsonObject:
+def _list_partitions(rows: SqlConnection, topic: SqlName) -> JsonObject:
     """List the first partitions of a topic, each with its newest segments.
 
     ``torn_tail`` is 1 if the only damage is an unfinished last record. Of a segment, ``ends`` says
@@ -124,13 +124,13 @@ def _list_partitions(rows: Rows, topic: SqlName) -> JsonObject:
             "last_offset, records, records - reachable_records as unreachable_records, ends, seam, "
             "control_records from segments where topic = ? and partition = ? "
             f"order by base_offset desc limit {_MAX_SEGMENTS}",
-            (topic, number(partition["partition"])),
+            (topic, to_sql_number(partition["partition"])),
         )[::-1]
     count = fetch_int(rows, "select count(*) from partitions where topic = ?", (topic,))
     return {"parts": partitions, "parts_total": count}
 
 
-def list_strays(rows: Rows, limit: int = LIST_LIMIT) -> JsonObject:
+def list_strays(rows: SqlConnection, limit: int = LIST_LIMIT) -> JsonObject:
     """List the orphaned directories, and the declared topics with missing partitions.
 
     Directories that may be deleted come last, so that a short list hides none that must be kept.
@@ -149,11 +149,11 @@ def list_strays(rows: Rows, limit: int = LIST_LIMIT) -> JsonObject:
     # A partial database can lack ``orphan_contents``. Then sort by size only.
     topics = if_known(lambda: fetch_ordered(_URGENCY)) or fetch_ordered()
     for item in topics:
-        item["contents"] = orphan_contents(rows, name(item["topic"]))
+        item["contents"] = orphan_contents(rows, to_sql_name(item["topic"]))
     return {"strays": topics, "strays_total": fetch_int(rows, f"select count(*) {source}")}
 
 
-def orphan_contents(rows: Rows, topic: SqlName) -> JsonObject | None:
+def orphan_contents(rows: SqlConnection, topic: SqlName) -> JsonObject | None:
     """Return what an orphaned directory contains, and whether it is safe to delete.
 
     The result is ``None`` if the topic is no orphan, or if the build could not read its files.
@@ -162,7 +162,9 @@ def orphan_contents(rows: Rows, topic: SqlName) -> JsonObject | None:
     return next(iter(if_known(lambda: fetch_all(rows, sql, (topic,))) or ()), None)
 
 
-def describe_directory(rows: Rows, topic: SqlName, choice: ListOptions) -> JsonObject | None:
+def describe_directory(
+    rows: SqlConnection, topic: SqlName, choice: ListOptions
+) -> JsonObject | None:
     """Describe the files and missing partitions of a topic. Return ``None`` if it is unknown.
 
     ``lifecycle_epoch`` counts the truncations of the topic according to the manifest, and
@@ -204,7 +206,7 @@ def _path_prefix(topic: SqlName) -> bytes:
     return from_name(topic).encode("utf-8", "surrogateescape") + b"/"
 
 
-def findings_by_code(rows: Rows, topic: SqlName) -> list[JsonObject]:
+def findings_by_code(rows: SqlConnection, topic: SqlName) -> list[JsonObject]:
     """For each code, the number of findings in a directory, and the first few as ``places``."""
     findings = fetch_all(
         rows,
@@ -239,7 +241,7 @@ class _Report(msgspec.Struct):
 
     def encode(self, **fields: Any) -> bytes:
         """Encode a report that has these fields and the problems."""
-        return canonical_json.pretty(
+        return canonical_json.encode_pretty(
             fields | ({"problems": self.problems} if self.problems else {})
         )
 

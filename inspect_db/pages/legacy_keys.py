@@ -14,7 +14,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject, decode_stored
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.values import to_stored
@@ -62,7 +62,7 @@ _OLD_KEY_QUERIES: Final = {
 _PARAMETER: Final = re.compile(r":(\w+)")
 
 
-def add_old_keys(rows: Rows, page: str, document: JsonObject) -> None:
+def add_old_keys(rows: SqlConnection, page: str, document: JsonObject) -> None:
     """Add the keys to ``document``. A key is null if the database has no row for its object."""
     if coverage_of(rows) is not None:
         return  # built from only a part of a log directory, which that release could not do

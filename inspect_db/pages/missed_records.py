@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all
 from inspect_db.sql import checks, limit_notes
 from inspect_db.sql.catalogue import named_queries
@@ -44,7 +44,7 @@ cross join offset_history as o
 """
 
 
-def list_missed_records(rows: Rows, group: SqlName) -> JsonObject:
+def list_missed_records(rows: SqlConnection, group: SqlName) -> JsonObject:
     """Return the results of ``never_received`` and ``forward_steps`` for a group.
 
     ``undecided`` has the ranges that the group may or may not have read, and ``ended_epochs`` has
@@ -72,12 +72,12 @@ def list_missed_records(rows: Rows, group: SqlName) -> JsonObject:
         "unassigned": {"partitions": len(unassigned_counts), "records": sum(unassigned_counts)}
         if unassigned_counts
         else None,
-        "notes": list(limit_notes.on_gaps(rows, query, values)),
+        "notes": list(limit_notes.notes_on_gaps(rows, query, values)),
         **_find_forward_steps(rows, group),
     }
 
 
-def _find_forward_steps(rows: Rows, group: SqlName) -> JsonObject:
+def _find_forward_steps(rows: SqlConnection, group: SqlName) -> JsonObject:
     offset_count, progress = rows.execute(_HISTORY_SIZE, {"group": group}).fetchone()
     min_step = (
         1

@@ -8,18 +8,18 @@ the snapshots that are rejected, disputed, or next to a loss.
 
 A snapshot is *rejected* if it has an error ``code``, and *disputed* if another one has the same
 revision but different offsets. A *loss* is a row of ``offset_losses``: a later commit was lower, or
-the group was registered again (``began_again``). ``rows`` is the database connection, and ``name``
-and ``number`` convert values to their stored form.
+the group was registered again (``began_again``). ``rows`` is the database connection, and
+``to_sql_name`` and ``to_sql_number`` convert values to their stored form.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one
-from inspect_db.sql.notes import on_older_losses
-from inspect_db.values import SqlName, name, number
+from inspect_db.sql.notes import notes_on_older_losses
+from inspect_db.values import SqlName, to_sql_name, to_sql_number
 
 #: Number of evenly spaced snapshots in a timeline.
 SAMPLES: Final = 160
@@ -35,7 +35,7 @@ _SNAPSHOT: Final = (
 _IN_HISTORY: Final = f"{_SNAPSHOT} and topic = ? and epoch = ?"
 
 
-def list_offset_losses(rows: Rows, group: SqlName) -> JsonObject:
+def list_offset_losses(rows: SqlConnection, group: SqlName) -> JsonObject:
     """The offsets that a group lost, each with the first snapshot after the loss."""
     items = fetch_all(
         rows,
@@ -51,11 +51,13 @@ def list_offset_losses(rows: Rows, group: SqlName) -> JsonObject:
         "losses_total": fetch_int(
             rows, "select count(*) from offset_losses where group_name = ?", (group,)
         ),
-        "losses_notes": list(on_older_losses(rows, group)),
+        "losses_notes": list(notes_on_older_losses(rows, group)),
     }
 
 
-def _find_snapshot_after(rows: Rows, group: SqlName, loss: JsonObject) -> JsonObject | None:
+def _find_snapshot_after(
+    rows: SqlConnection, group: SqlName, loss: JsonObject
+) -> JsonObject | None:
     """Find the first snapshot after a loss.
 
     A row of ``snapshot_runs`` covers consecutive revisions whose offsets never decrease, so only
@@ -76,14 +78,21 @@ def _find_snapshot_after(rows: Rows, group: SqlName, loss: JsonObject) -> JsonOb
         "and p.revision < h.revision and p.state <> 'deleted' order by p.revision desc limit 1)) "
         "order by h.revision limit 1",
         (
-            *(group, name(loss["topic"]), number(loss["epoch_after"]), loss["committed_after"]),
-            *(loss["partition"], number(loss["offset_after"])),
-            *(loss["epoch_after"] != loss["epoch_before"], number(loss["offset_before"])),
+            *(
+                group,
+                to_sql_name(loss["topic"]),
+                to_sql_number(loss["epoch_after"]),
+                loss["committed_after"],
+            ),
+            *(loss["partition"], to_sql_number(loss["offset_after"])),
+            *(loss["epoch_after"] != loss["epoch_before"], to_sql_number(loss["offset_before"])),
         ),
     )
 
 
-def build_offset_timeline(rows: Rows, group: SqlName, lost: list[JsonObject]) -> JsonObject:
+def build_offset_timeline(
+    rows: SqlConnection, group: SqlName, lost: list[JsonObject]
+) -> JsonObject:
     """Return the data for the chart of a group's offsets.
 
     ``series`` lists the partitions to draw, and each of the ``points`` has an offset for each of
@@ -125,34 +134,40 @@ def build_offset_timeline(rows: Rows, group: SqlName, lost: list[JsonObject]) ->
             "where group_name = ?1 and began_again) as began_again "
             "from group_lives where group_name = ?1 "
             f"and epoch >= ?2 order by epoch desc limit {_MAX_HISTORIES}",
-            (group, number(oldest)),
+            (group, to_sql_number(oldest)),
         )[::-1],
     }
 
 
 def _sample_history(
-    rows: Rows, group: SqlName, history: JsonObject, limit: int
+    rows: SqlConnection, group: SqlName, history: JsonObject, limit: int
 ) -> tuple[list[JsonObject], bool]:
     """About ``limit`` snapshots of a history, and whether these are all."""
-    key = (group, name(history["topic"]), number(history["epoch"]))
+    key = (group, to_sql_name(history["topic"]), to_sql_number(history["epoch"]))
     snapshots = fetch_all(rows, f"{_IN_HISTORY} order by revision limit {limit + 1}", key)
     if len(snapshots) <= limit:
         return snapshots, True
     low, high = int(history["low"]), int(history["high"])
     sql = f"{_IN_HISTORY} and revision >= ? order by revision limit 1"
-    revisions = (number(low + (high - low) * step // limit) for step in range(limit + 1))
+    revisions = (to_sql_number(low + (high - low) * step // limit) for step in range(limit + 1))
     return [
         point for revision in revisions for point in fetch_all(rows, sql, (*key, revision))
     ], False
 
 
-def _find_notable_snapshots(rows: Rows, group: SqlName, lost: list[JsonObject]) -> list[JsonObject]:
+def _find_notable_snapshots(
+    rows: SqlConnection, group: SqlName, lost: list[JsonObject]
+) -> list[JsonObject]:
     """The rejected and disputed snapshots, and the snapshots on both sides of each loss."""
     snapshots = []
     for condition in ("code is not null", "disputed = 1"):  # each has an index of its own
         snapshots += fetch_all(rows, f"{_SNAPSHOT} and {condition} limit {LIST_LIMIT}", (group,))
     snapshots_after_loss = dict.fromkeys(
-        (name(loss["topic"]), number(loss["epoch_after"]), number(loss["snapshot"]["revision"]))
+        (
+            to_sql_name(loss["topic"]),
+            to_sql_number(loss["epoch_after"]),
+            to_sql_number(loss["snapshot"]["revision"]),
+        )
         for loss in lost
         if loss["snapshot"] is not None
     )
@@ -163,7 +178,7 @@ def _find_notable_snapshots(rows: Rows, group: SqlName, lost: list[JsonObject]) 
 
 
 def _choose_series(
-    rows: Rows, points: list[JsonObject], lost: list[JsonObject]
+    rows: SqlConnection, points: list[JsonObject], lost: list[JsonObject]
 ) -> tuple[list[tuple[str, int]], bool]:
     """The partitions to draw, and whether there are more. Those with a loss are preferred."""
     last_of_history = {(point["epoch"], point["topic"]): point for point in points}
@@ -179,7 +194,9 @@ def _choose_series(
     return sorted(candidates[:MAX_SERIES]), len(candidates) > MAX_SERIES
 
 
-def _read_offsets(rows: Rows, point: JsonObject, series: list[tuple[str, int]]) -> list[int | None]:
+def _read_offsets(
+    rows: SqlConnection, point: JsonObject, series: list[tuple[str, int]]
+) -> list[int | None]:
     """Return a snapshot's offset for each partition in ``series``, or ``None`` if it has none."""
     partitions = [partition for topic, partition in series if topic == point["topic"]]
     items = fetch_all(

@@ -19,9 +19,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from inspect_db.check.judgement import stored_assessment, stored_headline, stored_release
+from inspect_db.check.judgement import read_assessment, read_headline, read_release
 from inspect_db.compat.advice import has_outdated_steps
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import (
     FINDING_COLUMNS,
     LIST_LIMIT,
@@ -52,7 +52,7 @@ _UNUSED_DEFAULT_GROUP: Final = (
 )
 
 
-def build_overview(rows: Rows) -> JsonObject:
+def build_overview(rows: SqlConnection) -> JsonObject:
     """The JSON document for the first page.
 
     Raises ``LookupError`` if the database contains a value that a build never writes.
@@ -64,14 +64,14 @@ def build_overview(rows: Rows) -> JsonObject:
     )
     if build is None:
         raise LookupError("the table build is empty")
-    word, sentence = stored_headline(rows, build["verdict"])
-    coverage, assessment = coverage_of(rows), stored_assessment(rows)
+    word, sentence = read_headline(rows, build["verdict"])
+    coverage, assessment = coverage_of(rows), read_assessment(rows)
     return {
         **partial_note(rows),
         "build": build,
         "word": word,
         "sentence": sentence,
-        "release": stored_release(rows).notice or None,
+        "release": read_release(rows).notice or None,
         **incidents.describe_assessment(rows, assessment),
         **(
             if_known(lambda: incidents.list_damaged_logs(rows))
@@ -109,26 +109,26 @@ def build_overview(rows: Rows) -> JsonObject:
     }
 
 
-def has_recovery_steps(rows: Rows) -> bool:
+def has_recovery_steps(rows: SqlConnection) -> bool:
     """Does the overview show recovery steps?"""
-    assessment = stored_assessment(rows)
+    assessment = read_assessment(rows)
     return bool(assessment and assessment.way_out) and not has_outdated_steps(rows)
 
 
-def log_bytes(rows: Rows) -> int | None:
+def log_bytes(rows: SqlConnection) -> int | None:
     """Return the size of all segments. Indexes are excluded, because they are preallocated."""
     return if_known(lambda: fetch_int(rows, "select total(size) from segments"))
 
 
-def summarize_database(rows: Rows) -> JsonObject:
+def summarize_database(rows: SqlConnection) -> JsonObject:
     """The path and the verdict, for the list of databases."""
     build = fetch_one(rows, "select log_dir, verdict from build")
     if build is None:
         raise LookupError("the table build is empty")
-    return build | {"word": stored_headline(rows, build["verdict"])[0]}
+    return build | {"word": read_headline(rows, build["verdict"])[0]}
 
 
-def list_queries(rows: Rows) -> list[JsonObject]:
+def list_queries(rows: SqlConnection) -> list[JsonObject]:
     """List the named queries that the browser can run on this database."""
     coverage = coverage_of(rows)
     return [
@@ -144,12 +144,12 @@ def list_queries(rows: Rows) -> list[JsonObject]:
     ]
 
 
-def _read_top_rows(rows: Rows, listing: Listing) -> JsonObject:
+def _read_top_rows(rows: SqlConnection, listing: Listing) -> JsonObject:
     page = replace(listing, size=_TOP_ROWS).read(rows, ListOptions())
     return {key: page[key] for key in ("items", "items_total")}
 
 
-def _count_totals(rows: Rows) -> JsonObject:
+def _count_totals(rows: SqlConnection) -> JsonObject:
     return {
         "records": fetch_int(rows, "select coalesce(sum(live_records), 0) from partitions"),
         "data_records": fetch_int(
@@ -160,7 +160,7 @@ def _count_totals(rows: Rows) -> JsonObject:
     }
 
 
-def _first_cause(rows: Rows) -> JsonObject | None:
+def _first_cause(rows: SqlConnection) -> JsonObject | None:
     return fetch_one(
         rows,
         f"select {FINDING_COLUMNS}, c.meaning from build as b join findings as f "
@@ -168,7 +168,7 @@ def _first_cause(rows: Rows) -> JsonObject | None:
     )
 
 
-def _list_topics(rows: Rows) -> JsonObject:
+def _list_topics(rows: SqlConnection) -> JsonObject:
     damaged = "(select count(distinct d.partition) from damage as d where d.topic = t.topic)"
     if (coverage := coverage_of(rows)) and "damage" not in coverage.tables:
         damaged = "null"
@@ -184,7 +184,7 @@ def _list_topics(rows: Rows) -> JsonObject:
     }
 
 
-def _list_groups(rows: Rows) -> JsonObject:
+def _list_groups(rows: SqlConnection) -> JsonObject:
     return {
         "groups": fetch_all(
             rows,

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject, fetch_all, fetch_int
 from inspect_db.values import SqlName, from_name
 
@@ -54,7 +54,9 @@ class Listing:
     where: str = "1"
     size: int = PAGE_SIZE
 
-    def read(self, rows: Rows, choice: ListOptions, values: Sequence[Any] = ()) -> JsonObject:
+    def read(
+        self, rows: SqlConnection, choice: ListOptions, values: Sequence[Any] = ()
+    ) -> JsonObject:
         """One page of the list. ``values`` are for ``where``. Raises :class:`ParameterError`."""
         sort = choice.sort or next(iter(self.sorts))
         orders = {name.removeprefix("-"): sql for name, sql in self.sorts.items()}

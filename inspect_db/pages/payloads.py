@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from cursus.formats import record as codec
-from inspect_db.db.record_reader import EvidenceReader, ReadRefused, Rows, read, read_frame
+from inspect_db.db.record_reader import EvidenceReader, ReadRefused, SqlConnection, read, read_frame
 from inspect_db.pages import JsonObject
 from inspect_db.pages.record_fields import fields_of
 
@@ -32,7 +32,7 @@ def excerpt(data: bytes) -> str:
 
 
 def with_payloads(
-    rows: Rows, reader: EvidenceReader | None, items: list[JsonObject]
+    rows: SqlConnection, reader: EvidenceReader | None, items: list[JsonObject]
 ) -> list[JsonObject]:
     """Set the ``payload`` of each record, or say in ``refused`` why it cannot be shown."""
     for item in items:
@@ -64,7 +64,7 @@ def _batch_nearby(items: list[JsonObject]) -> Iterator[list[JsonObject]]:
         yield batch
 
 
-def _read_payloads(rows: Rows, reader: EvidenceReader, batch: list[JsonObject]) -> None:
+def _read_payloads(rows: SqlConnection, reader: EvidenceReader, batch: list[JsonObject]) -> None:
     """Set the ``payload`` of nearby records with one read. Raises :class:`ReadRefused`."""
     file_id, start = batch[0]["file_id"], batch[0]["position"]
     end = batch[-1]["position"] + min(batch[-1]["length"], _HEAD_BYTES)

@@ -3,10 +3,10 @@
 The database has no index of offsets or keys. An offset is found by bisecting the byte positions of
 a segment. A search for a key examines a limited number of records, and says where it can continue.
 
-``rows`` is the database connection, and ``reader`` reads payloads from the log directory. ``name``
-and ``number`` convert values to their stored form. The table ``damage`` lists ranges of lost
-offsets, and *unreachable* ranges, whose records are intact but follow damage. ``if_known`` returns
-``None`` if the database was built without that table.
+``rows`` is the database connection, and ``reader`` reads payloads from the log directory.
+``to_sql_name`` and ``to_sql_number`` convert values to their stored form. The table ``damage``
+lists ranges of lost offsets, and *unreachable* ranges, whose records are intact but follow damage.
+``if_known`` returns ``None`` if the database was built without that table.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from inspect_db.db.record_reader import EvidenceReader, Rows
+from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_one, if_known, payloads
-from inspect_db.values import SqlName, SqlNumber, from_name, name, number
+from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name, to_sql_number
 
 #: A search examines about this many records for one page.
 MAX_SEARCHED: Final = 400_000
@@ -54,7 +54,7 @@ class RecordSelection:
 
 
 def list_records(
-    rows: Rows,
+    rows: SqlConnection,
     reader: EvidenceReader | None,
     topic: SqlName,
     partition: SqlNumber,
@@ -98,7 +98,7 @@ def list_records(
 
 
 def _list_lost_ranges(
-    rows: Rows,
+    rows: SqlConnection,
     topic_partition: tuple[SqlName, SqlNumber],
     items: list[JsonObject],
     selection: RecordSelection,
@@ -123,7 +123,10 @@ def _list_lost_ranges(
         "where topic = ? and partition = ? and kind <> 'unreachable' "
         "and coalesce(last_offset >= ?, 1) and coalesce(first_offset <= ?, 1) "
         f"order by first_offset {'desc' if selection.newest else ''} limit {_MAX_LOST_RANGES}",
-        (*topic_partition, *(None if bound is None else number(bound) for bound in (low, high))),
+        (
+            *topic_partition,
+            *(None if bound is None else to_sql_number(bound) for bound in (low, high)),
+        ),
     )
     for loss in losses:
         # The indexes of the records that the page shows after this range, in either direction.
@@ -137,7 +140,7 @@ def _list_lost_ranges(
 
 
 def _list_segments(
-    rows: Rows, topic: SqlName, partition: SqlNumber, location: RecordLocation | None
+    rows: SqlConnection, topic: SqlName, partition: SqlNumber, location: RecordLocation | None
 ) -> list[JsonObject]:
     """The live segments by offset, or the deleted ones if ``location`` is in such a segment."""
     return fetch_all(
@@ -151,7 +154,7 @@ def _list_segments(
 
 
 def _byte_ranges(
-    rows: Rows, segments: list[JsonObject], selection: RecordSelection
+    rows: SqlConnection, segments: list[JsonObject], selection: RecordSelection
 ) -> Iterator[tuple[JsonObject, int, int]]:
     """Each segment to read, with the first and last byte position of the records to read in it."""
     location = selection.location
@@ -168,7 +171,7 @@ def _byte_ranges(
 
 
 def _locate_offset(
-    rows: Rows, segments: Sequence[JsonObject], offset: int, *, newest: bool
+    rows: SqlConnection, segments: Sequence[JsonObject], offset: int, *, newest: bool
 ) -> RecordLocation:
     """Find the record with this offset by bisection, or the gap in which it would be."""
     below = [item for item in segments if item["first_offset"] <= offset] or [segments[0]]
@@ -181,7 +184,7 @@ def _locate_offset(
         row = rows.execute(
             f"select position, record_offset {comparison} ? from _record_rows "
             "where file_id = ? and position >= ? order by position limit 1",
-            (number(offset), segment["file_id"], middle),
+            (to_sql_number(offset), segment["file_id"], middle),
         ).fetchone()
         # The row has a record's position, and whether that record is before the wanted position.
         low, high = (row[0] + 1, high) if row and row[1] else (low, middle)
@@ -190,7 +193,7 @@ def _locate_offset(
 
 
 def _find_out_of_order(
-    rows: Rows, segments: Sequence[JsonObject], expected: RecordLocation, offset: int
+    rows: SqlConnection, segments: Sequence[JsonObject], expected: RecordLocation, offset: int
 ) -> RecordLocation | None:
     """Find a record that bisection has missed, because an older broker wrote it out of order."""
     for segment in segments:
@@ -202,14 +205,14 @@ def _find_out_of_order(
                 (middle - _NEAR_BYTES, middle + _NEAR_BYTES),
                 (middle - _FAR_BYTES, middle + _FAR_BYTES),
             ):
-                values = (segment["file_id"], number(offset), low, high)
+                values = (segment["file_id"], to_sql_number(offset), low, high)
                 if row := rows.execute(f"{sql}position between ? and ? limit 1", values).fetchone():
                     return values[0], row[0]
     return None
 
 
 def _read_page(
-    rows: Rows, spans: Iterator[tuple[JsonObject, int, int]], selection: RecordSelection
+    rows: SqlConnection, spans: Iterator[tuple[JsonObject, int, int]], selection: RecordSelection
 ) -> tuple[list[JsonObject], RecordLocation | None]:
     """Return one record more than a page shows, and the location at which the next page begins."""
     where, values = _filter_clause(selection)
@@ -259,7 +262,7 @@ def _filter_clause(selection: RecordSelection) -> tuple[str, list[Any]]:
 
 
 def next_record(
-    rows: Rows, topic: SqlName, partition: SqlNumber, offset: int
+    rows: SqlConnection, topic: SqlName, partition: SqlNumber, offset: int
 ) -> RecordLocation | None:
     """Find the first record from ``offset`` on. Transaction markers are skipped."""
     selection = RecordSelection(offset=offset)
@@ -270,7 +273,7 @@ def next_record(
     return next(((item["file_id"], item["position"]) for item in data), None)
 
 
-def offset_at(rows: Rows, location: RecordLocation) -> int | None:
+def offset_at(rows: SqlConnection, location: RecordLocation) -> int | None:
     """Return the offset of the record at a location."""
     sql = "select record_offset from _record_rows where file_id = ? and position = ?"
     row = fetch_one(rows, sql, location)
@@ -278,7 +281,7 @@ def offset_at(rows: Rows, location: RecordLocation) -> int | None:
     return None if offset is None else int(offset)
 
 
-def gap_before(rows: Rows, record: JsonObject, requested: int | None) -> JsonObject | None:
+def gap_before(rows: SqlConnection, record: JsonObject, requested: int | None) -> JsonObject | None:
     """Describe the missing offsets before a record, or return ``None`` if there are none.
 
     ``requested`` is the offset that the user asked for. It comes from a URL, so it counts only if
@@ -286,7 +289,7 @@ def gap_before(rows: Rows, record: JsonObject, requested: int | None) -> JsonObj
     ``kind`` is ``None`` if no damage is known at the offset.
     """
     topic_partition, offset = (
-        (name(record["topic"]), number(record["partition"])),
+        (to_sql_name(record["topic"]), to_sql_number(record["partition"])),
         record["record_offset"],
     )
     location = (record["file_id"], record["position"])
@@ -303,7 +306,7 @@ def gap_before(rows: Rows, record: JsonObject, requested: int | None) -> JsonObj
             rows,
             "select kind, first_offset, last_offset from damage where topic = ? and partition = ? "
             "and kind <> 'unreachable' and ? between first_offset and last_offset",
-            (*topic_partition, number(offset - 1 if requested is None else requested)),
+            (*topic_partition, to_sql_number(offset - 1 if requested is None else requested)),
         )
     )
     if damage is not None or requested is None:

@@ -24,7 +24,7 @@ from inspect_db.db.record_reader import (
     EvidenceReader,
     Excerpt,
     ReadRefused,
-    Rows,
+    SqlConnection,
     read,
     read_frame,
 )
@@ -48,7 +48,7 @@ _FIELD_BYTES: Final = DEFAULT_LIMIT
 
 
 def describe_record(
-    rows: Rows, reader: EvidenceReader | None, file_id: int, position: int, item: int = 0
+    rows: SqlConnection, reader: EvidenceReader | None, file_id: int, position: int, item: int = 0
 ) -> JsonObject | None:
     """The JSON document that describes what is at a position in a file.
 
@@ -96,7 +96,9 @@ def describe_record(
     }
 
 
-def _describe_consumer_record(rows: Rows, file_id: int, position: int) -> JsonObject | None:
+def _describe_consumer_record(
+    rows: SqlConnection, file_id: int, position: int
+) -> JsonObject | None:
     """The effect of the record on consumer metadata, or ``None`` if it has none."""
     location = (file_id, position)
     row = fetch_one(
@@ -126,7 +128,7 @@ def _describe_consumer_record(rows: Rows, file_id: int, position: int) -> JsonOb
 # -- neighbours ----------------------------------------------------------------------------
 
 
-def _find_neighbours(rows: Rows, file: JsonObject, position: int) -> JsonObject:
+def _find_neighbours(rows: SqlConnection, file: JsonObject, position: int) -> JsonObject:
     """The previous record and the next record. They can be in other segments."""
     if file["kind"] == "journal":
         return {
@@ -144,7 +146,7 @@ def _find_neighbours(rows: Rows, file: JsonObject, position: int) -> JsonObject:
 
 
 def _nearest_in_table(
-    rows: Rows, table: str, file_id: int, position: int, *, back: bool
+    rows: SqlConnection, table: str, file_id: int, position: int, *, back: bool
 ) -> JsonObject | None:
     comparison, order = ("<", "desc") if back else (">", "asc")
     return fetch_one(
@@ -155,7 +157,9 @@ def _nearest_in_table(
     )
 
 
-def _nearest_in_file(rows: Rows, file_id: int, position: int, *, back: bool) -> JsonObject | None:
+def _nearest_in_file(
+    rows: SqlConnection, file_id: int, position: int, *, back: bool
+) -> JsonObject | None:
     """The nearest record before or after a position in a file."""
     return _nearest_in_table(rows, "_record_rows", file_id, position, back=back) or if_known(
         lambda: _nearest_in_table(rows, "consumer_records", file_id, position, back=back)
@@ -163,7 +167,7 @@ def _nearest_in_file(rows: Rows, file_id: int, position: int, *, back: bool) -> 
 
 
 def _nearest_in_partition(
-    rows: Rows, file: JsonObject, position: int, *, back: bool
+    rows: SqlConnection, file: JsonObject, position: int, *, back: bool
 ) -> JsonObject | None:
     """The nearest record before or after a position, in this segment or in another one."""
     if nearest := _nearest_in_file(rows, file["file_id"], position, back=back):
@@ -176,7 +180,7 @@ def _nearest_in_partition(
     return None
 
 
-def _adjacent_segments(rows: Rows, file: JsonObject, *, back: bool) -> list[JsonObject]:
+def _adjacent_segments(rows: SqlConnection, file: JsonObject, *, back: bool) -> list[JsonObject]:
     """The previous or next live segments of the same partition, nearest first."""
     comparison, order = ("<", "desc") if back else (">", "asc")
     return fetch_all(
@@ -197,7 +201,7 @@ def _raw_length(frame: JsonObject | None) -> int:
 
 
 def _describe_bytes(
-    rows: Rows, reader: EvidenceReader | None, file: JsonObject, position: int, length: int
+    rows: SqlConnection, reader: EvidenceReader | None, file: JsonObject, position: int, length: int
 ) -> JsonObject:
     """The bytes of the record, or the reason why they are not shown."""
     if reader is None:
@@ -248,7 +252,7 @@ def _why_no_record(raw: Excerpt) -> str | None:
     return f"a record of {length:,} bytes was begun, and {remaining - 4:,} bytes are left"
 
 
-def _describe_frame(rows: Rows, file: JsonObject, frame: Excerpt) -> JsonObject:
+def _describe_frame(rows: SqlConnection, file: JsonObject, frame: Excerpt) -> JsonObject:
     """Describe the bytes of a complete record: its format, its fields, and its decoded form."""
     topic, partition = file["topic"] or "", file["partition"]
     try:

@@ -18,7 +18,7 @@ from functools import cache, partial
 from typing import Final
 
 from cursus.layout import INTERNAL_TOPIC
-from inspect_db.db.record_reader import EvidenceReader, Rows
+from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.pages import (
     LIST_LIMIT,
     JsonObject,
@@ -34,8 +34,8 @@ from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.sql import limit_notes
 from inspect_db.sql import search as searching
 from inspect_db.sql.catalogue import QueryError, named_queries
-from inspect_db.sql.notes import on_losses, on_unread_folders
-from inspect_db.values import name, number
+from inspect_db.sql.notes import notes_on_losses, notes_on_unread_folders
+from inspect_db.values import to_sql_name, to_sql_number
 
 #: Each query stops after this many rows.
 MAX_HITS: Final = 1000
@@ -64,7 +64,12 @@ where (r.file_id, r.position) = (?, ?) and r.record_offset between t.first_offse
 
 
 def search_records(
-    rows: Rows, reader: EvidenceReader | None, text: str, seconds: float, *, lost: bool = True
+    rows: SqlConnection,
+    reader: EvidenceReader | None,
+    text: str,
+    seconds: float,
+    *,
+    lost: bool = True,
 ) -> JsonObject:
     """Return the first hits of each section. The queries end after about ``seconds`` in total.
 
@@ -87,10 +92,10 @@ def search_records(
                 reader,
                 named_queries()[query],
                 {parameter: text},
-                most=MAX_HITS,
+                max_rows=MAX_HITS,
                 seconds=(deadline - time.monotonic()) * share,
                 escaped=True,
-                only="not in_log" if query == _JOURNAL else "true",
+                row_filter="not in_log" if query == _JOURNAL else "true",
             )
         except QueryError as error:
             notes.append(f"{subject} were not searched. {error}")
@@ -105,13 +110,13 @@ def search_records(
             section = "journal" if query == _JOURNAL else _section_of(hit, orphans)
             location = (hit.get("path"), hit["position"], hit.get("item"))
             hits[section].setdefault(location, hit | {"matches": []})["matches"].append(parameter)
-    if text and (unread := if_known(lambda: on_unread_folders(rows))):
+    if text and (unread := if_known(lambda: notes_on_unread_folders(rows))):
         notes += unread
         complete = False
     if text and lost:
-        notes += on_losses(rows)
+        notes += notes_on_losses(rows)
         for query in ("payload_search", _JOURNAL):
-            notes += limit_notes.on_gaps(rows, named_queries()[query], {})
+            notes += limit_notes.notes_on_gaps(rows, named_queries()[query], {})
     groups = cache(partial(_list_groups, rows))
     document: JsonObject = {
         "search": text,
@@ -136,7 +141,7 @@ def _decode_rows(result: searching.SearchResult) -> Iterator[JsonObject]:
         }
 
 
-def _find_orphans(rows: Rows) -> set[str]:
+def _find_orphans(rows: SqlConnection) -> set[str]:
     if is_manifest_missing(rows):
         return set()
     topics = if_known(lambda: fetch_all(rows, "select topic from topics where declared = 0"))
@@ -150,7 +155,7 @@ def _section_of(hit: JsonObject, orphans: set[str]) -> str:
 
 
 def _describe_journal_hits(
-    rows: Rows, reader: EvidenceReader | None, hits: list[JsonObject]
+    rows: SqlConnection, reader: EvidenceReader | None, hits: list[JsonObject]
 ) -> list[JsonObject]:
     sql = f"select {staged_records.COLUMNS} from staged_records where (position, item) = (?, ?)"
     records = [hit | (fetch_one(rows, sql, (hit["position"], hit["item"])) or {}) for hit in hits]
@@ -158,13 +163,13 @@ def _describe_journal_hits(
 
 
 def _describe_log_hits(
-    rows: Rows,
+    rows: SqlConnection,
     reader: EvidenceReader | None,
     hits: list[JsonObject],
     groups: Callable[[str, int], list[JsonObject] | None],
 ) -> list[JsonObject]:
     for hit in hits:
-        hit |= fetch_one(rows, _RECORD, (name(hit["path"]), hit["position"])) or {}
+        hit |= fetch_one(rows, _RECORD, (to_sql_name(hit["path"]), hit["position"])) or {}
         hit["outcome"] = if_known(partial(_find_outcome, rows, hit))
         hit["groups"] = _split_by_progress(
             groups(hit["topic"], hit["partition"]), hit["record_offset"]
@@ -172,13 +177,13 @@ def _describe_log_hits(
     return payloads.with_payloads(rows, reader, hits)
 
 
-def _find_outcome(rows: Rows, hit: JsonObject) -> str | None:
+def _find_outcome(rows: SqlConnection, hit: JsonObject) -> str | None:
     """Return the outcome of the transaction of a record, if it has one."""
     row = fetch_one(rows, _OUTCOME, (hit["file_id"], hit["position"]))
     return row["outcome"] if row else None
 
 
-def _list_groups(rows: Rows, topic: str, partition: int) -> list[JsonObject] | None:
+def _list_groups(rows: SqlConnection, topic: str, partition: int) -> list[JsonObject] | None:
     """The groups of a partition, including those of older releases, or ``None`` if unknown."""
     source = "where topic = ?1 and partition = ?2"
     return if_known(
@@ -187,7 +192,7 @@ def _list_groups(rows: Rows, topic: str, partition: int) -> list[JsonObject] | N
             f"select group_name, committed_offset, 0 as historical from group_partitions {source} "
             f"union all select group_name, committed_offset, 1 from historical_offsets {source} "
             "order by historical, group_name",
-            (name(topic), number(partition)),
+            (to_sql_name(topic), to_sql_number(partition)),
         )
     )
 

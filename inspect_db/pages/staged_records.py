@@ -17,7 +17,13 @@ from typing import Final
 from cursus.findings import FormatError
 from cursus.formats.metadata import journal as journal
 from cursus.replay.checks.journal_scan import VERSIONS
-from inspect_db.db.record_reader import DEFAULT_LIMIT, EvidenceReader, ReadRefused, Rows, read
+from inspect_db.db.record_reader import (
+    DEFAULT_LIMIT,
+    EvidenceReader,
+    ReadRefused,
+    SqlConnection,
+    read,
+)
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one, payloads
 from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.values import SqlName
@@ -33,7 +39,7 @@ _NO_RECORDS: Final = "The database has no records. Build it again with --records
 
 
 def list_staged_records(
-    rows: Rows, reader: EvidenceReader | None, transactional_id: SqlName
+    rows: SqlConnection, reader: EvidenceReader | None, transactional_id: SqlName
 ) -> JsonObject:
     """The newest staged records of a transactional ID, or the ``reason`` why they are unknown."""
     if problem := why_no_staged_records(rows):
@@ -50,7 +56,7 @@ def list_staged_records(
 
 
 def with_payloads(
-    rows: Rows, reader: EvidenceReader | None, items: list[JsonObject]
+    rows: SqlConnection, reader: EvidenceReader | None, items: list[JsonObject]
 ) -> list[JsonObject]:
     """Set the ``payload`` of each record, or say in ``refused`` why it cannot be shown."""
     if reader is None:
@@ -64,7 +70,9 @@ def with_payloads(
     for position, frame_items in groupby(ordered, key=lambda item: item["position"]):
         frame = fetch_one(rows, sql, (position,)) or {}
         try:
-            records = journal.records_in(_decode_frame(rows, reader, frame, bytes_left)[0])
+            records = journal.list_records_of_frame(
+                _decode_frame(rows, reader, frame, bytes_left)[0]
+            )
         except (ReadRefused, FormatError) as error:
             for item in frame_items:
                 item |= {"payload": None, "refused": str(error)}
@@ -76,7 +84,7 @@ def with_payloads(
 
 
 def describe_frame_content(
-    rows: Rows,
+    rows: SqlConnection,
     reader: EvidenceReader | None,
     frame: JsonObject,
     max_bytes: int = MAX_DECODED_BYTES,
@@ -92,7 +100,7 @@ def describe_frame_content(
         envelope, payload = _decode_frame(rows, reader, frame, max_bytes)
     except (ReadRefused, FormatError) as error:
         return {"reason": str(error)}
-    records = journal.records_in(envelope)
+    records = journal.list_records_of_frame(envelope)
     offsets = envelope.transaction.offsets if envelope.transaction else ()
     if envelope.delta:
         offsets = envelope.delta["offsets_append"]
@@ -114,7 +122,7 @@ def describe_frame_content(
 
 
 def _decode_frame(
-    rows: Rows, reader: EvidenceReader, frame: JsonObject, max_bytes: int
+    rows: SqlConnection, reader: EvidenceReader, frame: JsonObject, max_bytes: int
 ) -> tuple[journal.Envelope, bytes]:
     """Read and decode a frame. Raises :class:`ReadRefused` or :class:`FormatError`."""
     if frame["length"] > max_bytes:

@@ -1,7 +1,7 @@
 """Suggest similar names, for the error page that says that a group, topic or file is unknown.
 
-``rows`` is the database connection. ``name`` and ``from_name`` convert a name to and from its
-stored form.
+``rows`` is the database connection. ``to_sql_name`` and ``from_name`` convert a name to and from
+its stored form.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 from difflib import SequenceMatcher
 from typing import Final
 
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import if_known
-from inspect_db.values import SqlName, from_name, name
+from inspect_db.values import SqlName, from_name, to_sql_name
 
 #: For each kind of name, the table that has it as its key.
 _KEYS: Final = {
@@ -27,7 +27,7 @@ _COMPARED_LENGTH: Final = 80
 _CANDIDATES: Final = 100
 
 
-def find_similar_names(rows: Rows, kind: str, unknown_name: SqlName) -> list[str]:
+def find_similar_names(rows: SqlConnection, kind: str, unknown_name: SqlName) -> list[str]:
     """At most five names of this kind, the most similar first."""
     if kind not in _KEYS:
         return []
@@ -46,14 +46,17 @@ def find_similar_names(rows: Rows, kind: str, unknown_name: SqlName) -> list[str
 
 
 def _find_candidates(
-    rows: Rows, table: str, column: str, unknown_name: SqlName, text: str
+    rows: SqlConnection, table: str, column: str, unknown_name: SqlName, text: str
 ) -> list[str]:
     """The neighbours in sort order, and the names that contain either half of the text."""
     half = len(text) // 2
     searches = [
         (f"{column} >= ? order by {column}", unknown_name),
         (f"{column} < ? order by {column} desc", unknown_name),
-        *((f"instr(lower({column}), ?)", name(part)) for part in (text, text[:half], text[half:])),
+        *(
+            (f"instr(lower({column}), ?)", to_sql_name(part))
+            for part in (text, text[:half], text[half:])
+        ),
     ]
     return [
         from_name(candidate)

@@ -5,19 +5,20 @@ one row for each such event, and one row for each group epoch that ended.
 
 The rows of events have no ``group_name``. In the row of a group, ``stood_at`` has its last
 committed offsets, and ``ended_with`` is the time of the topic event that ended it, if any. ``rows``
-is the database connection. ``name`` and ``from_name`` convert a name to and from its stored form.
+is the database connection. ``to_sql_name`` and ``from_name`` convert a name to and from its stored
+form.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all
 from inspect_db.pages.groups import MAX_PARTITIONS
 from inspect_db.sql import checks, limit_notes
 from inspect_db.sql.catalogue import named_queries
-from inspect_db.values import SqlName, from_name, name
+from inspect_db.values import SqlName, from_name, to_sql_name
 
 #: A user who may not view these tables gets the page without the history.
 TABLES: Final = (
@@ -33,7 +34,7 @@ _ONLY_GROUP_DELETED: Final = "only the group was deleted"
 _MAX_TOPICS: Final = 3
 
 
-def read_history(rows: Rows, topic: SqlName) -> JsonObject:
+def read_history(rows: SqlConnection, topic: SqlName) -> JsonObject:
     """The latest events of a topic, and the groups that ended last. Both are oldest first."""
     query, values = named_queries()["topic_history"], {"topic": topic}
     if checks.why_unanswerable(rows, query):
@@ -48,11 +49,11 @@ def read_history(rows: Rows, topic: SqlName) -> JsonObject:
             item | _parse_offsets(item["stood_at"] or "") for item in ended[-LIST_LIMIT:]
         ],
         "ended_groups_total": len(ended),
-        "notes": list(limit_notes.on_gaps(rows, query, values)),
+        "notes": list(limit_notes.notes_on_gaps(rows, query, values)),
     }
 
 
-def find_loss_causes(rows: Rows, group: SqlName, losses: list[JsonObject]) -> list[str]:
+def find_loss_causes(rows: SqlConnection, group: SqlName, losses: list[JsonObject]) -> list[str]:
     """Return the cause of each of a group's offset losses.
 
     If the group was deleted, the history of its topic says whether the topic was truncated or
@@ -65,7 +66,7 @@ def find_loss_causes(rows: Rows, group: SqlName, losses: list[JsonObject]) -> li
     for topic in (
         [] if not topics or checks.why_unanswerable(rows, query) else list(topics)[:_MAX_TOPICS]
     ):
-        items = fetch_all(rows, query.sql, {"topic": name(topic)})
+        items = fetch_all(rows, query.sql, {"topic": to_sql_name(topic)})
         events = {item["at"]: item["event"] for item in items if item["group_name"] is None}
         for item in items:
             if item["group_name"] == from_name(group) and item["at"]:

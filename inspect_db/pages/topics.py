@@ -18,7 +18,7 @@ from __future__ import annotations
 import json
 from typing import Final
 
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import (
     LIST_LIMIT,
     JsonObject,
@@ -83,7 +83,7 @@ TOPICS: Final = Listing(
 )
 
 
-def count_unreachable(rows: Rows) -> dict[str, int]:
+def count_unreachable(rows: SqlConnection) -> dict[str, int]:
     """The number of unreachable records of each topic that has any."""
     sql = (
         "select topic, sum(coalesce(unreachable_data_records, unreachable_records)) as records "
@@ -93,7 +93,7 @@ def count_unreachable(rows: Rows) -> dict[str, int]:
     return {item["topic"]: item["records"] for item in topics or ()}
 
 
-def describe_topic(rows: Rows, name: SqlName, page: int = 1) -> JsonObject | None:
+def describe_topic(rows: SqlConnection, name: SqlName, page: int = 1) -> JsonObject | None:
     """The JSON document that describes a topic.
 
     The result is ``None`` if the database does not contain the topic. If only consumer metadata
@@ -161,7 +161,7 @@ def describe_topic(rows: Rows, name: SqlName, page: int = 1) -> JsonObject | Non
 _UNKNOWN_BLOCKING: Final = dict.fromkeys(("blocking", "blocking_total"))
 
 
-def list_missing_partitions(rows: Rows, topic: SqlName) -> list[int]:
+def list_missing_partitions(rows: SqlConnection, topic: SqlName) -> list[int]:
     """The first declared partitions that have no live segment."""
     cursor = rows.execute(
         "with recursive n (n) as (select 0 union all select n + 1 from n "
@@ -173,7 +173,7 @@ def list_missing_partitions(rows: Rows, topic: SqlName) -> list[int]:
     return [partition for (partition,) in cursor.fetchall()]
 
 
-def _list_groups(rows: Rows, name: SqlName) -> JsonObject:
+def _list_groups(rows: SqlConnection, name: SqlName) -> JsonObject:
     """List the groups of a topic. ``lost`` counts a group's partitions whose log is missing."""
     return {
         "groups": fetch_all(
@@ -189,7 +189,7 @@ def _list_groups(rows: Rows, name: SqlName) -> JsonObject:
     }
 
 
-def _is_in_consumer_metadata(rows: Rows, name: SqlName) -> bool:
+def _is_in_consumer_metadata(rows: SqlConnection, name: SqlName) -> bool:
     """Does consumer metadata refer to this topic?"""
     return any(
         fetch_int(rows, f"select exists (select 1 from {table} where topic = ?)", (name,))
@@ -198,7 +198,7 @@ def _is_in_consumer_metadata(rows: Rows, name: SqlName) -> bool:
 
 
 def describe_partition(
-    rows: Rows, name: SqlName, number: int | str, page: int = 1
+    rows: SqlConnection, name: SqlName, number: int | str, page: int = 1
 ) -> JsonObject | None:
     """The JSON document that describes a partition.
 
@@ -258,7 +258,7 @@ def describe_partition(
     }
 
 
-def _list_damage(rows: Rows, topic_partition: tuple[SqlName, int | str]) -> JsonObject:
+def _list_damage(rows: SqlConnection, topic_partition: tuple[SqlName, int | str]) -> JsonObject:
     source = "from damage where topic = ? and partition = ?"
     return {
         "damage": fetch_all(
@@ -274,7 +274,7 @@ def _list_damage(rows: Rows, topic_partition: tuple[SqlName, int | str]) -> Json
 _COMMITTED_KEYS: Final = ("committed", "committed_total", "uncommitted", "uncommitted_total")
 
 
-def _list_committed(rows: Rows, topic_partition: tuple[SqlName, int | str]) -> JsonObject:
+def _list_committed(rows: SqlConnection, topic_partition: tuple[SqlName, int | str]) -> JsonObject:
     """List the groups of a partition, with and without a committed offset.
 
     ``place`` says whether the offset is in the log, below its start, or beyond its end.
@@ -293,7 +293,7 @@ def _list_committed(rows: Rows, topic_partition: tuple[SqlName, int | str]) -> J
     }
 
 
-def _is_expected(rows: Rows, name: SqlName, number: int | str) -> bool:
+def _is_expected(rows: SqlConnection, name: SqlName, number: int | str) -> bool:
     """Is the partition declared, or does a group read it?"""
     exists = fetch_int(
         rows,
@@ -309,7 +309,7 @@ def _is_expected(rows: Rows, name: SqlName, number: int | str) -> bool:
 MAX_DRAWN: Final = 5000
 
 
-def read_diagram_data(rows: Rows, name: SqlName, number: int | str) -> JsonObject:
+def read_diagram_data(rows: SqlConnection, name: SqlName, number: int | str) -> JsonObject:
     """The segments, damaged ranges and committed offsets that the diagram of a partition shows."""
     topic_partition = (name, number)
     # Each query fills in the ``{}`` with its own sort order.

@@ -6,7 +6,8 @@ a partition: read-committed consumers cannot get past its first record.
 *Staged* records and offsets are stored in the journal until their transaction is decided. An
 *initialisation* is the frame that gives a producer its epoch. A frame is ``after_damage`` if it
 follows a damaged part of the journal, so that no broker reads it. ``rows`` is the database
-connection, and ``name``, ``number`` and ``from_name`` convert values to and from their stored form.
+connection, and ``to_sql_name``, ``to_sql_number`` and ``from_name`` convert values to and from
+their stored form.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from inspect_db.db.record_reader import EvidenceReader, Rows
+from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.pages import (
     LIST_LIMIT,
     JsonObject,
@@ -25,7 +26,7 @@ from inspect_db.pages import (
     staged_records,
 )
 from inspect_db.pages.pagination import Listing, ListOptions, locate_page
-from inspect_db.values import SqlName, SqlNumber, from_name, name, number
+from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name, to_sql_number
 
 #: Consumers that read only committed records stop at the first record with such an outcome.
 _BLOCKS: Final = "outcome in ('undecided', 'committing')"
@@ -56,12 +57,12 @@ _LIST: Final = Listing(
 )
 
 
-def list_transactions(rows: Rows, choice: ListOptions) -> JsonObject:
+def list_transactions(rows: SqlConnection, choice: ListOptions) -> JsonObject:
     """A page of transactional IDs, and the partitions that are blocked."""
     return _LIST.read(rows, choice) | list_blocking(rows)
 
 
-def count_earlier_aborts(rows: Rows) -> int:
+def count_earlier_aborts(rows: SqlConnection) -> int:
     """Count the aborts that the list does not show, because their ID has a later state."""
     return fetch_int(
         rows,
@@ -71,7 +72,7 @@ def count_earlier_aborts(rows: Rows) -> int:
 
 
 def list_blocking(
-    rows: Rows, where: str = "1", values: Iterable[SqlName | SqlNumber] = ()
+    rows: SqlConnection, where: str = "1", values: Iterable[SqlName | SqlNumber] = ()
 ) -> JsonObject:
     """The records of transactions at which read-committed consumers have to wait."""
     source = f"from transaction_partitions where {_BLOCKS} and {where}"
@@ -88,7 +89,7 @@ def list_blocking(
 
 
 def describe_transaction(
-    rows: Rows,
+    rows: SqlConnection,
     reader: EvidenceReader | None,
     transactional_id: SqlName,
     page: int,
@@ -156,9 +157,9 @@ def describe_transaction(
     }
 
 
-def _find_waiting_groups(rows: Rows, blocked: JsonObject) -> JsonObject:
+def _find_waiting_groups(rows: SqlConnection, blocked: JsonObject) -> JsonObject:
     """The end of a blocked partition, and the groups that have not passed the blocking record."""
-    topic_partition = (name(blocked["topic"]), number(blocked["partition"]))
+    topic_partition = (to_sql_name(blocked["topic"]), to_sql_number(blocked["partition"]))
     end = fetch_one(
         rows, "select log_end from partitions where topic = ? and partition = ?", topic_partition
     )
@@ -166,6 +167,6 @@ def _find_waiting_groups(rows: Rows, blocked: JsonObject) -> JsonObject:
         rows,
         "select group_name from committed_offsets where topic = ? and partition = ? "
         "and committed_offset <= ? limit 6",
-        (*topic_partition, number(blocked["first_offset"])),
+        (*topic_partition, to_sql_number(blocked["first_offset"])),
     )
     return (end or {"log_end": None}) | {"groups": groups[:5], "more_groups": len(groups) > 5}

@@ -42,26 +42,26 @@ class Checks:
 
     def __init__(self) -> None:
         #: The name, outcome and detail of each check.
-        self.found: list[tuple[str, CheckOutcome, str]] = []
+        self.results: list[tuple[str, CheckOutcome, str]] = []
 
     def add(self, name: str, problems: Iterable[str], detail: str = "") -> None:
         """Add a check, which succeeds if there are no ``problems``."""
         failures = "; ".join(problems)
-        self.found.append((name, "failed" if failures else "ok", failures or detail))
+        self.results.append((name, "failed" if failures else "ok", failures or detail))
 
     def skip(self, name: str, why: str) -> None:
         """Add a check that could not be done."""
-        self.found.append((name, "not checked", why))
+        self.results.append((name, "not checked", why))
 
     @property
     def failed(self) -> list[str]:
         """The name and the detail of each check that has failed."""
-        return [f"{name}: {detail}" for name, result, detail in self.found if result == "failed"]
+        return [f"{name}: {detail}" for name, result, detail in self.results if result == "failed"]
 
     @property
-    def status(self) -> int:
+    def exit_code(self) -> int:
         """The exit code."""
-        results = {result for _, result, _ in self.found}
+        results = {result for _, result, _ in self.results}
         if "failed" in results:
             return _EXIT["failed"]
         return _EXIT["not checked" if "not checked" in results else "ok"]

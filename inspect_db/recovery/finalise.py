@@ -21,11 +21,11 @@ from cursus import layout, restore
 from cursus.evidence import parallel_scan
 from cursus.evidence.backup_validation import validate_backup
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
-from cursus.evidence.fs.hashing import digests
+from cursus.evidence.fs.hashing import hash_files
 from cursus.evidence.inventory import InventoryError
 from cursus.formats.recovery import checksum_list
 from cursus.formats.segment.offset_index import ENTRY_BYTES
-from cursus.host.access import owner_of
+from cursus.host.access import find_log_owner
 from cursus.host.attributes import Attributes, DirectChanges
 from cursus.host.threads import for_each_file
 from cursus.layout import FileClass, FileKind
@@ -80,9 +80,9 @@ def _measure_used_index_bytes(file: BinaryIO) -> int:
 
 
 def _compute_checksum_lines(log_dir: str) -> Iterator[bytes]:
-    with LogDirectory.at(log_dir, held=True) as evidence:
+    with LogDirectory.at(log_dir, holds_lock=True) as evidence:
         files = [entry.path for entry in evidence.entries if entry.type == "file"]
-        with closing(digests(evidence, files)) as file_digests:
+        with closing(hash_files(evidence, files)) as file_digests:
             for path, digest in file_digests:
                 if isinstance(digest, Exception):
                     raise Failure(f"the new directory is not valid: {path}: {digest}")
@@ -122,8 +122,8 @@ def verify_and_count(
 
     Raises :class:`Failure` unless they match ``restore_plan``.
     """
-    # The checksums were just computed from these files, and ``held`` skips their comparison.
-    with LogDirectory.at(log_dir, held=True) as evidence:
+    # The checksums were just computed from these files, and ``holds_lock`` skips their comparison.
+    with LogDirectory.at(log_dir, holds_lock=True) as evidence:
         startup_plan = parallel_scan.plan(evidence)
         problem = _validate(evidence, startup_plan)
     if problem := problem or next(_list_differences(startup_plan, restore_plan), None):
@@ -144,15 +144,15 @@ def verify_and_count(
 def _list_differences(startup_plan: Plan, restore_plan: restore.Plan) -> Iterator[str]:
     """Yield each way in which the directory differs from the restore plan."""
     definitions = startup_plan.manifest.by_name
-    names = {topic.wanted.name for topic in restore_plan.topics}
+    names = {topic.planned.name for topic in restore_plan.topics}
     for name in sorted((definitions.keys() - {layout.INTERNAL_TOPIC}) ^ names):
         yield f"the topic {name} is {'missing' if name in names else 'left over'}"
     for topic in restore_plan.topics:
-        name = topic.wanted.name
-        if settings_of(definitions[name]) != settings_of(topic.wanted):
+        name = topic.planned.name
+        if settings_of(definitions[name]) != settings_of(topic.planned):
             yield f"{name} does not have its final settings"
-        counts = {item.log.partition: item.log.records for item in topic.partitions}
-        for number in range(topic.wanted.partitions):
+        counts = {item.log.partition: item.log.record_count for item in topic.partitions}
+        for number in range(topic.planned.partitions):
             if startup_plan.partitions[name, number].log.record_count != counts.get(number, 0):
                 yield f"{name} partition {number} does not have the records that were sent"
     planned = {item.group for item in restore_plan.groups}
@@ -168,7 +168,9 @@ def _list_differences(startup_plan: Plan, restore_plan: restore.Plan) -> Iterato
 
 def give_to_broker(log_dir: str, source: str | None, final_path: str) -> Iterator[str]:
     """If running as root, give the directory to the owner of ``source``, and return warnings."""
-    attributes: Attributes[str] = Attributes(DirectChanges(), owner_of(source) if source else None)
+    attributes: Attributes[str] = Attributes(
+        DirectChanges(), find_log_owner(source) if source else None
+    )
     attributes.set_mode(log_dir, 0o700)  # this only finds out whether a share has kept the mode
-    attributes.give_tree(log_dir)
+    attributes.set_tree_owner(log_dir)
     return attributes.warnings(final_path)

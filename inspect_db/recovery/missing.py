@@ -4,8 +4,8 @@
 of the salvage, and ``restore_plan`` says what was sent to the new broker.
 
 A group's ``doubt`` is the reason why its exact offsets (*positions*) are unknown. It may then have
-``dated`` offsets, from an earlier commit, or ``unproven`` ones, which may skip records.
-``report.unknown`` lists what an old release never recorded, which is no sign of a loss.
+``dated_positions`` offsets, from an earlier commit, or ``unproven_positions`` ones, which may skip
+records. ``report.unknown`` lists what an old release never recorded, which is no sign of a loss.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from cursus import restore
-from cursus.console.terminal import counted, spanned
+from cursus.console.terminal import format_quantity, format_range
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK
 from cursus.formats.recovery.salvage_report import Difference, Report, Salvaged, SavedGroup
-from cursus.replay.finding_limits import listed
+from cursus.replay.finding_limits import format_names
 from inspect_db.check.scrub_result import describe_choice
 from inspect_db.recovery.result import Missing, RecoveredTopic
 
@@ -44,7 +44,7 @@ def list_missing(
         yield _describe_left_out(report, restore_plan, topics)
     if topics_without_settings:
         count = len(topics_without_settings)
-        text = f"The settings of {counted(count, 'topic')} could not be recovered"
+        text = f"The settings of {format_quantity(count, 'topic')} could not be recovered"
         yield Missing("settings", count, text, tuple(topics_without_settings))
     yield from _list_missing_groups(report, restore_plan)
     if report.later_release:
@@ -61,11 +61,12 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
     if gaps := [(item, gap) for item in partitions for gap in item.lost]:
         count = sum(gap.last - gap.first + 1 for _, gap in gaps)
         ranges = [
-            f"{_name_partition(it)}, {spanned('old offset', gap.first, gap.last)}"
+            f"{_name_partition(it)}, {format_range('old offset', gap.first, gap.last)}"
             for it, gap in gaps
         ]
         text = (
-            f"The records at {counted(count, 'offset')} could not be recovered. Later records now "
+            f"The records at {format_quantity(count, 'offset')} "
+            "could not be recovered. Later records now "
             "have lower offsets"
         )
         yield Missing("lost", count, text, tuple(ranges))
@@ -80,7 +81,9 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
         files = (
             path for it in partitions for path in (it.doubtful_file, it.conflicting_file) if path
         )
-        text = f"Left out {counted(count, 'possibly corrupt record')}, which the salvage keeps"
+        text = (
+            f"Left out {format_quantity(count, 'possibly corrupt record')}, which the salvage keeps"
+        )
         yield Missing("doubtful", count, text, tuple(files))
 
 
@@ -93,7 +96,9 @@ def _list_differing_records(report: Report) -> Iterator[Missing]:
             file = differing_files.get((item.topic, item.partition))
             details.append(f"{_name_partition(item)}, old {describe_choice(item, file)}")
     if count := len(details):
-        text = f"{counted(count, 'record')} may be wrong, because a backup has another version"
+        text = (
+            f"{format_quantity(count, 'record')} may be wrong, because a backup has another version"
+        )
         yield Missing("differing", count, text, tuple(details))
 
 
@@ -107,7 +112,9 @@ def _describe_left_out(
         "snapshot": sum(it.snapshots for it in partitions) - sum(it.snapshots for it in topics),
         "group": len({it.group for it in report.groups} - {it.group for it in restore_plan.groups}),
     }
-    amounts = " and ".join(counted(n, noun) for noun, n in lacking.items() if n) or "some data"
+    amounts = (
+        " and ".join(format_quantity(n, noun) for noun, n in lacking.items() if n) or "some data"
+    )
     text = f"Left out {amounts}, which the salvage keeps"
     if lacking["record"]:
         text += ". A backup in --fill-from may have the missing records before them"
@@ -116,12 +123,12 @@ def _describe_left_out(
 
 def _list_missing_groups(report: Report, restore_plan: restore.Plan) -> Iterator[Missing]:
     """The groups without exact offsets, and whether whole groups are lost."""
-    exact = {item.group for item in report.with_positions}
+    exact = {item.group for item in report.groups_with_exact_offsets}
     inexact = [item for item in report.groups if item.group not in exact]
     if inexact:
-        with_earlier_commit = {item.group for item in restore_plan.dated}
+        with_earlier_commit = {item.group for item in restore_plan.dated_positions}
         text = _describe_offsets([item.group for item in inexact], with_earlier_commit)
-        if restore_plan.unproven:
+        if restore_plan.unproven_positions:
             text += f". With {UNPROVEN_NAME}, groups reprocess less, but it {UNPROVEN_RISK}"
         yield Missing("positions", len(inexact), text, tuple(_list_reasons(inexact)))
     if report.groups_missing or not (inexact or report.has_all_positions):
@@ -139,7 +146,7 @@ def _describe_offsets(inexact: Sequence[str], with_earlier_commit: Collection[st
         "will read from the beginning": [name for name in without_offsets if name != DEFAULT_GROUP],
     }
     consequences = ", and ".join(
-        f"{counted(len(names), 'group')} {consequence} ({listed(names)})"
+        f"{format_quantity(len(names), 'group')} {consequence} ({format_names(names)})"
         for consequence, names in groups_by_consequence.items()
         if names
     )
@@ -156,7 +163,7 @@ def _list_reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
     for group in groups:
         names.setdefault(group.doubt, []).append(group.group)
     for why, group_names in names.items():
-        yield f"{listed(group_names)}, because {why}" if why else listed(group_names)
+        yield f"{format_names(group_names)}, because {why}" if why else format_names(group_names)
 
 
 def _name_partition(item: Salvaged | Difference) -> str:
@@ -169,7 +176,7 @@ def _list_loss_signs(item: Salvaged, report: Report) -> Iterator[str]:
     yield from (text for text in item.problems if text not in harmless)
     yield from (f"{path} is not a regular file" for path in item.skipped)
     if item.unread_bytes and not item.lost:
-        yield f"{_name_partition(item)} has {counted(item.unread_bytes, 'unreadable byte')}"
+        yield f"{_name_partition(item)} has {format_quantity(item.unread_bytes, 'unreadable byte')}"
     if item.undecoded and not item.lost:
-        records = counted(item.undecoded, "record")
+        records = format_quantity(item.undecoded, "record")
         yield f"{_name_partition(item)} has {records} in an unknown format"

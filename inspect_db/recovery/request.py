@@ -25,7 +25,7 @@ from cursus.replay.interfaces import Entry
 from cursus.replay.survey import guard
 from cursus.settings.table import DEFAULTS
 from inspect_db import sources
-from inspect_db.bootstrap.cutover import RecoveryPaths, recovery_size
+from inspect_db.bootstrap.cutover import RecoveryPaths, estimate_recovery_bytes
 from inspect_db.failure import Failure
 from inspect_db.recovery.private_broker import INHERITED_SETTINGS
 
@@ -55,7 +55,7 @@ class RecoveryRequest:
         """Raise :class:`Failure` if an output path overlaps the source or a backup."""
         for input_path in (self.source, *self.fill_from):
             input_root = Path(sources.find_enclosing_archive(input_path) or input_path).resolve()
-            for path in (*self.paths.made, self.paths.unfinished):
+            for path in (*self.paths.outputs, self.paths.staging_dir):
                 require_outside(path, str(input_root))
                 if is_inside(input_root, path):
                     raise Failure(f"{input_path} is inside {path}; choose another name with -o")
@@ -76,8 +76,8 @@ class RecoveryRequest:
         """Raise :class:`Failure` unless ``size`` bytes fit besides the minimum free space."""
         parent = os.path.dirname(self.paths.new_dir)
         limits = self.broker_settings
-        disk = DiskSpace.at(parent)
-        if not disk.holds(size + (reserve := disk.reserve(limits))):
+        disk = DiskSpace.measure(parent)
+        if not disk.has_space_for(size + (reserve := disk.reserve(limits))):
             raise Failure(
                 f"{parent} has {format_mib(disk.free)} free, but the recovery "
                 f"needs about {format_mib(size)}, "
@@ -95,7 +95,7 @@ def require_outside(path: str, input_dir: str) -> None:
 
 def estimate_size(source: sources.Source) -> int:
     """An estimate of the bytes that the salvage and the new directory need together."""
-    return recovery_size(_list_files(source))
+    return estimate_recovery_bytes(_list_files(source))
 
 
 def _list_file_states(input_path: str) -> Iterator[tuple[str, int, int, int]]:
@@ -114,10 +114,10 @@ def _list_file_states(input_path: str) -> Iterator[tuple[str, int, int, int]]:
 def _list_files(source: sources.Source) -> list[Entry]:
     """List the source's files, except the locks, which even a failed start creates."""
     try:
-        with LogDirectory.at(source.files()) as evidence:
+        with LogDirectory.at(source.require_files()) as evidence:
             # The salvage refuses this too, but a repeated command would first meet its own result.
-            if finding := guard.interrupted_replace(evidence):
-                raise Failure(f"{source.name}: {guard.refusal(finding)}")
+            if finding := guard.find_interrupted_replace(evidence):
+                raise Failure(f"{source.name}: {guard.format_refusal(finding)}")
             files = (entry for entry in evidence.entries if entry.type != "directory")
             return [it for it in files if layout.file_class(it.kind) is not FileClass.LOCK]
     except LogDirectoryError as error:

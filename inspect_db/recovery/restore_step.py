@@ -80,9 +80,9 @@ async def _restore_and_check(
     # Access for this login, which nobody else has, is not worth a note.
     plan.notes = [text for text in plan.notes if broker.principal not in text]
     # Remember the real definitions, and restore with ones that also admit the private login.
-    final_definitions = [topic.wanted for topic in plan.topics]
+    final_definitions = [topic.planned for topic in plan.topics]
     for topic in plan.topics:
-        topic.wanted = with_access_for(topic.wanted, broker.principal)
+        topic.planned = with_access_for(topic.planned, broker.principal)
     # Two passes: each record is sent, and then read back.
     with _show_progress("restoring", salvage, passes=2) as advance:
         await restore.execute(client, plan, advance)
@@ -102,13 +102,13 @@ async def _check(
     """Check while the client has access, and give the topics their final definitions."""
     results = checks.Checks()
     groups = tuple(ExpectedGroup(item.group, item.topic) for item in plan.groups)
-    interim = Expectations(to_expected_topics(topic.wanted for topic in plan.topics), groups)
+    interim = Expectations(to_expected_topics(topic.planned for topic in plan.topics), groups)
     await checks.check_definitions(results, client, interim)
     for topic, definition in zip(plan.topics, final_definitions, strict=True):
-        if topic.wanted != definition:
+        if topic.planned != definition:
             # The end of this block gives the topic on the broker its final definition.
             async with temporary_access(client, definition):
-                topic.wanted = definition
+                topic.planned = definition
 
     async def check_pages() -> None:
         ready, metrics = broker.get_status_urls()
@@ -124,7 +124,7 @@ async def _check(
         results, client, restart, [item.name for item in final_definitions]
     )
     await check_pages()
-    for name, result, detail in results.found:
+    for name, result, detail in results.results:
         if result != "ok":
             raise Failure(broker.redact_token(f'the check "{name}" did not pass: {detail}'))
 

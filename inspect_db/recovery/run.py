@@ -5,8 +5,9 @@ temporary private broker, and renamed at the end. ``paths`` has the final names 
 
 The *salvage* is the directory of saved records, and ``report`` describes it. *Positions* are
 consumer offsets, translated to the new logs. The restore plan has three kinds: ``positions`` are
-exact, ``dated`` ones are from earlier commits and only redeliver records, and ``unproven`` ones may
-skip records. ``borrowed`` are warnings about settings that come from backups.
+exact, ``dated_positions`` ones are from earlier commits and only redeliver records, and
+``unproven_positions`` ones may skip records. ``borrowed`` are warnings about settings that come
+from backups.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from msgspec import structs
 from cursus import restore
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
-from cursus.console.terminal import counted, spanned
+from cursus.console.terminal import format_quantity, format_range
 from cursus.evidence import recovery_report
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.lock_probe import is_path_in_use
@@ -33,7 +34,7 @@ from cursus.host import mounts
 from cursus.user_files import read_limited
 from inspect_db import sources
 from inspect_db.bootstrap import cutover
-from inspect_db.bootstrap.definitions import expectations_of
+from inspect_db.bootstrap.definitions import derive_expectations
 from inspect_db.check.assessment import Step
 from inspect_db.check.scrub_result import describe_repairs
 from inspect_db.failure import Failure
@@ -66,12 +67,12 @@ def recover(request: RecoveryRequest) -> RecoveryReport:
     if os.path.lexists(paths.new_dir):
         with stage("validating the new directory"):
             recovery = _load_earlier_report(paths, digest)
-        if os.path.lexists(paths.unfinished):
+        if os.path.lexists(paths.staging_dir):
             with open_staging(paths):
                 pass  # the earlier run was killed before it had removed the directory
         return recovery
     with sources.open_source(request.source) as source:
-        require_outside(paths.new_dir, source.within or source.name)
+        require_outside(paths.new_dir, source.enclosing_log_dir or source.name)
         size = estimate_size(source)
         with open_staging(paths) as staging:
             staging.require_free_names()
@@ -154,13 +155,15 @@ def _build(
 
     # If settings are guessed or may admit more clients than before, draft an ``expected.json`` that
     # the operator can correct for another run.
-    definitions = [item.wanted for item in restore_plan.topics]
+    definitions = [item.planned for item in restore_plan.topics]
     guessed_topics = to_expected_topics(
         item for item in definitions if item.name not in defined_topics
     )
     unknown_topics = sorted(item.topic for item in guessed_topics)
     policies = access_risks.policies_by_topic(definitions)
-    risks = report.risks(policies, {access_risks.EXPECTATIONS: user_expectations.policies})
+    risks = report.find_access_risks(
+        policies, {access_risks.EXPECTATIONS: user_expectations.policies}
+    )
     if risks:
         names_to_draft = {risk.topic for risk in risks}.difference(user_expectations.policies)
         drafted = to_expected_topics(item for item in definitions if item.name in names_to_draft)
@@ -211,7 +214,9 @@ def _hand_over_directory(
     """Give the new directory to the broker's account, and return warnings about its file system."""
     source_dir = source.name if source.archive is None else None
     warnings = list(finalise.give_to_broker(staging.log_dir, source_dir, new_dir))
-    if source_dir and (on_volatile_storage := mounts.ends_before(new_dir, source_dir)):
+    if source_dir and (
+        on_volatile_storage := mounts.find_shorter_lived_storage(new_dir, source_dir)
+    ):
         warnings.append(
             f"{new_dir} is {on_volatile_storage}, so it will be lost, together with the salvage "
             "and the archive of the steps below. Recover to persistent storage instead"
@@ -230,25 +235,25 @@ def _write_offset_files(
     restore_plan: restore.Plan,
 ) -> None:
     """Write one file for each kind of consumer offsets."""
-    exact, earlier = restore_plan.positions, restore_plan.dated
+    exact, earlier = restore_plan.positions, restore_plan.dated_positions
     last_records = restore_plan.last_records
     if exact is not None:
-        content = positions.encode(exact, last_records, restore_plan.unknown)
+        content = positions.encode(exact, last_records, restore_plan.unreliable_groups)
         _write_to_salvage(staging, paths.positions, content)
     if earlier:
         content = positions.encode(earlier, last_records)
-        _write_to_salvage(staging, restore_plan.dated_name, content)
+        _write_to_salvage(staging, restore_plan.dated_file_name, content)
     steps_use_combined_file = _sum_offsets(report, restore_plan).file_name == positions.ALL_NAME
     if steps_use_combined_file:
         combined = [*(exact or ()), *earlier]
         names = {item.group for item in combined}
         groups_without_offsets = {
-            name: why for name, why in restore_plan.unknown.items() if name not in names
+            name: why for name, why in restore_plan.unreliable_groups.items() if name not in names
         }
         content = positions.encode(combined, last_records, groups_without_offsets)
         _write_to_salvage(staging, positions.ALL_NAME, content)
-    if restore_plan.unproven:
-        content = positions.encode(restore_plan.unproven, last_records)
+    if restore_plan.unproven_positions:
+        content = positions.encode(restore_plan.unproven_positions, last_records)
         _write_to_salvage(staging, positions.UNPROVEN_NAME, content)
 
 
@@ -256,7 +261,9 @@ def _list_logins(
     restore_plan: restore.Plan, policies: access_risks.Policies
 ) -> dict[str, tuple[str, ...]]:
     """Return who may read each protected topic. Only they can restore its consumer offsets."""
-    topics = sorted({item.topic for item in (*(restore_plan.positions or ()), *restore_plan.dated)})
+    topics = sorted(
+        {item.topic for item in (*(restore_plan.positions or ()), *restore_plan.dated_positions)}
+    )
     readers = {topic: access_risks.allowed_readers(policies[topic]) for topic in topics}
     return {topic: names for topic, names in readers.items() if names is not None}
 
@@ -267,7 +274,7 @@ def _read_source_state(source: sources.Source) -> tuple[str, str] | None:
         return None
     try:
         with LogDirectory.at(path := os.path.realpath(source.name)) as evidence:
-            return path, recovery_report.state_of(evidence)
+            return path, recovery_report.digest_directory_state(evidence)
     except LogDirectoryError as error:
         raise Failure.of(error) from None
 
@@ -278,7 +285,7 @@ def _is_in_use(source: sources.Source) -> bool:
 
 def _format_rerun_command(request: RecoveryRequest, expect: str | None) -> str:
     """The command for another recovery, which needs another name."""
-    new_dir = cutover.RecoveryPaths.unused(f"{request.paths.new_dir}-again").new_dir
+    new_dir = cutover.RecoveryPaths.find_unused(f"{request.paths.new_dir}-again").new_dir
     return cutover.recover_command(
         request.source, new_dir, fill_from=request.fill_from, config=request.config, expect=expect
     )
@@ -292,7 +299,7 @@ def _list_notes(report: Report, restore_plan: restore.Plan) -> Iterator[str]:
             "backups. Check that it is complete"
         )
     # The result says these things in other fields.
-    reported = {*report.borrowed, *report.about_groups, *restore_plan.lacks}
+    reported = {*report.borrowed, *report.about_groups, *restore_plan.missing_data_notes}
     yield from (text for text in reversed(report.notes) if text not in reported)
     for item in report.partitions:
         name = f"{item.topic} partition {item.partition}"
@@ -302,9 +309,9 @@ def _list_notes(report: Report, restore_plan: restore.Plan) -> Iterator[str]:
         yield from (f"{name}: {text}" for text in unfilled)
         yield from (f"{name}: {text}" for text in describe_repairs(item))
         for part in item.filled:
-            yield f"{name}: {spanned('offset', part.first, part.last)} came from {part.origin}"
+            yield f"{name}: {format_range('offset', part.first, part.last)} came from {part.origin}"
     if count := sum(item.from_journal for item in report.partitions):
-        yield f"{counted(count, 'committed record')} came from the transaction journal"
+        yield f"{format_quantity(count, 'committed record')} came from the transaction journal"
     reported.update(report.unknown)
     # A note that ends with the directory of possibly corrupt records repeats a listed loss.
     files = (item.doubtful_file for item in report.partitions if item.doubtful_file)
@@ -357,11 +364,11 @@ def _list_steps(
             yield structs.replace(step, text=text)
 
 
-def _sum_offsets(report: Report, restore_plan: restore.Plan) -> cutover.Offsets:
+def _sum_offsets(report: Report, restore_plan: restore.Plan) -> cutover.RestorableOffsets:
     """Count the records that restoring the consumer offsets saves the groups from reprocessing."""
     exact = sum(item.offset for item in restore_plan.positions or ())
-    earlier = sum(item.offset for item in restore_plan.dated)
-    return cutover.Offsets(exact, earlier, report.dated_positions, report.outrun_topics)
+    earlier = sum(item.offset for item in restore_plan.dated_positions)
+    return cutover.RestorableOffsets(exact, earlier, report.dated_positions, report.outrun_topics)
 
 
 def infer_topics(
@@ -374,8 +381,8 @@ def infer_topics(
     if not names:
         return
     try:
-        with LogDirectory.at(source.files()) as evidence:
-            topics = expectations_of(evidence, [], with_groups=False).topics
+        with LogDirectory.at(source.require_files()) as evidence:
+            topics = derive_expectations(evidence, [], with_groups=False).topics
     except LogDirectoryError as error:
         raise Failure.of(error) from None
     by_name = {item.topic: item for item in topics}

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from cursus.console.display import safe_text
-from cursus.console.terminal import Command, counted, fits_one_screen
+from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.formats.metadata import access_risks
 from inspect_db.bootstrap.cutover import BUILT, STOP, RecoveryPaths
 from inspect_db.check.assessment import Step, split_sentences
@@ -72,7 +72,7 @@ def _list_access_warnings(result: RecoveryReport) -> Iterator[str]:
         access_risks.Risk(name, "unknown_settings", open=name in result.open_topics)
         for name in unknown_topics
     ]
-    return (f"{safe_text(text)}." for text in access_risks.risk_warnings(risks))
+    return (f"{safe_text(text)}." for text in access_risks.format_risk_warnings(risks))
 
 
 def _choose_headline(result: RecoveryReport) -> str:
@@ -115,7 +115,7 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
     yield from (f"Note: {safe_text(text)}." for text in result.notes[:max_notes])
     hidden_count = len(result.notes[max_notes:])
     noun = "more note" if max_notes else "note"
-    more = f" with {counted(hidden_count, noun)}" if hidden_count else ""
+    more = f" with {format_quantity(hidden_count, noun)}" if hidden_count else ""
     report = shorten_path(RecoveryPaths(result.new_dir).report)
     yield f"Report{more}: {report}. Salvaged records: {shorten_path(result.salvage)}."
     yield from _format_steps(result.steps)
@@ -123,16 +123,16 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
 
 def _describe_contents(result: RecoveryReport) -> Iterator[str]:
     """Count what the new directory has, and what the backups have repaired."""
-    counts = [counted(result.records, "application record")]
+    counts = [format_quantity(result.records, "application record")]
     if snapshots := sum(item.snapshots for item in result.topics):
-        counts.append(counted(snapshots, "snapshot"))
-    counts.append(counted(len(result.topics), "topic"))
-    yield f"Recovered {', '.join(counts)} and {counted(len(result.groups), 'group')}."
+        counts.append(format_quantity(snapshots, "snapshot"))
+    counts.append(format_quantity(len(result.topics), "topic"))
+    yield f"Recovered {', '.join(counts)} and {format_quantity(len(result.groups), 'group')}."
     if replaced := sum(item.replaced for item in result.differences):
-        records = counted(replaced, "damaged record")
+        records = format_quantity(replaced, "damaged record")
         yield f"Replaced {records} from backups. The salvage keeps the old bytes in replaced/."
     if keys := sum(item.keys for item in result.lost_keys if item.restored):
-        yield f"Restored {counted(keys, 'key')} of compacted topics from backups."
+        yield f"Restored {format_quantity(keys, 'key')} of compacted topics from backups."
     if result.missing and all(item.kind in _METADATA_KINDS for item in result.missing):
         yield "No lost records detected."
 

@@ -52,7 +52,7 @@ class StagingDirectory:
 
     def __init__(self, paths: RecoveryPaths, lock: int) -> None:
         self._paths, self.lock = paths, lock
-        self._folder = paths.unfinished
+        self._folder = paths.staging_dir
         self._outputs = [os.path.join(self._folder, name) for name in _OUTPUTS]
         self.salvage, self.text_report, self.json_report, self.log_dir = self._outputs
         self.broker_log = os.path.join(self._folder, _BROKER_LOG)
@@ -60,7 +60,7 @@ class StagingDirectory:
 
     def require_free_names(self) -> None:
         """Raise :class:`Failure` if a name of the result is taken."""
-        for path in self._paths.made:
+        for path in self._paths.outputs:
             if os.path.lexists(path):
                 raise name_taken_error(path)
 
@@ -69,7 +69,7 @@ class StagingDirectory:
         self.require_free_names()
         self._share_with_broker()
         write_durably(self._renaming_marker, b"")
-        for output, name in zip(self._outputs, self._paths.made, strict=True):
+        for output, name in zip(self._outputs, self._paths.outputs, strict=True):
             os.rename(output, name)
             sync_folder(os.path.dirname(name))
 
@@ -79,17 +79,17 @@ class StagingDirectory:
         That account restores the consumer offsets, and its ``cursus replace`` reads the report.
         """
         attributes: Attributes[str] = Attributes(
-            DirectChanges(), Account.of(os.lstat(self.log_dir))
+            DirectChanges(), Account.from_stat(os.lstat(self.log_dir))
         )
-        attributes.give_tree(self.salvage)
-        attributes.give(self.text_report)
-        attributes.give(self.json_report)
+        attributes.set_tree_owner(self.salvage)
+        attributes.set_owner(self.text_report)
+        attributes.set_owner(self.json_report)
 
     def empty(self) -> None:
         """Undo unfinished renames, and remove everything but the lock."""
         if os.path.exists(self._renaming_marker):
             if os.path.exists(self.log_dir):
-                for output, name in zip(self._outputs, self._paths.made, strict=True):
+                for output, name in zip(self._outputs, self._paths.outputs, strict=True):
                     if not os.path.lexists(output) and os.path.lexists(name):
                         os.rename(name, output)
                 sync_folder(os.path.dirname(self._folder))
@@ -111,7 +111,7 @@ def name_taken_error(path: str, why: str = "") -> Failure:
 @contextmanager
 def open_staging(paths: RecoveryPaths) -> Iterator[StagingDirectory]:
     """Create the directory, or take over that of a killed run. It is removed at the end."""
-    lock = _acquire_lock(paths.unfinished)
+    lock = _acquire_lock(paths.staging_dir)
     try:
         staging = StagingDirectory(paths, lock)
         staging.empty()
@@ -119,10 +119,10 @@ def open_staging(paths: RecoveryPaths) -> Iterator[StagingDirectory]:
             yield staging
         finally:
             staging.empty()
-            os.unlink(os.path.join(paths.unfinished, _LOCK))
+            os.unlink(os.path.join(paths.staging_dir, _LOCK))
     finally:
         os.close(lock)
-        _remove_if_unused(paths.unfinished)
+        _remove_if_unused(paths.staging_dir)
 
 
 def _remove_if_unused(folder: str) -> None:
@@ -149,7 +149,7 @@ def _remove_if_unused(folder: str) -> None:
 
 def _is_ignorable(name: str) -> bool:
     """Is this a stray file of the operating system or of a tool, which holds no data?"""
-    return layout.is_litter(name, directory=False)
+    return layout.is_ignored_name(name, directory=False)
 
 
 def _acquire_lock(folder: str) -> int:

@@ -12,14 +12,14 @@ lines. ``positions`` decides which consumer offsets are provably exact.
 Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, section 13.
 """
 
-from cursus.formats.recovery.salvage_report import Filled, Gap, Reason, Report, Salvaged
+from cursus.formats.recovery.salvage_report import FilledRange, Gap, Reason, Report, Salvaged
 from inspect_db.salvage.copies import Backup, open_backups
 from inspect_db.salvage.directory import DirectorySalvage, salvage, salvage_with_report
 
 __all__ = [
     "Backup",
     "DirectorySalvage",
-    "Filled",
+    "FilledRange",
     "Gap",
     "Reason",
     "Report",

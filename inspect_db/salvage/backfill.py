@@ -19,10 +19,10 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from cursus import layout
-from cursus.console.terminal import spanned
+from cursus.console.terminal import format_range
 from cursus.evidence.checksums import has_changed
 from cursus.formats.record import Record
-from cursus.formats.recovery.salvage_report import Filled, Gap
+from cursus.formats.recovery.salvage_report import FilledRange, Gap
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.plan import Plan
@@ -66,12 +66,12 @@ def fill_gaps(
     refusals: list[_Refusal] = []
     fillers = []
     for comparison in _prefer_compacted_backups(log, comparisons):
-        backup_partition = comparison.copy.plan.partitions.get(log.key)
+        backup_partition = comparison.backup.plan.partitions.get(log.key)
         if not backup_partition:
             continue
         backup_log = backup_partition.log
         expiry = find_expiry(
-            comparison.copy, log.key, log.definition, settings, start=log_start, size=log_bytes
+            comparison.backup, log.key, log.definition, settings, start=log_start, size=log_bytes
         )
         if not is_topic_removed and has_lost_head(log.plan, log.key, comparison, expiry):
             log.rule_out_expiry(
@@ -104,10 +104,10 @@ def fill_gaps(
 
 def _prefer_compacted_backups(log: Log, comparisons: Sequence[Comparison]) -> list[Comparison]:
     """Put the backups from after the last compaction first. Only they show what it has kept."""
-    marker_paths = [marker.path for marker in log.files.files.markers]
+    marker_paths = [marker.path for marker in log.files.listing.markers]
 
     def lacks_a_marker(comparison: Comparison) -> bool:
-        return not all(comparison.copy.evidence.get(path) for path in marker_paths)
+        return not all(comparison.backup.evidence.get(path) for path in marker_paths)
 
     return sorted(comparisons, key=lacks_a_marker)
 
@@ -125,7 +125,7 @@ def apply_scrub(log: Log, scrub: Scrub, comparisons: Sequence[Comparison]) -> No
     key = log.key
     log.differences = [it for it in scrub.differences if (it.topic, it.partition) == key]
     log.lost_keys = [it for it in scrub.lost_keys if (it.topic, it.partition) == key]
-    for backup in (comparison.copy for comparison in comparisons):
+    for backup in (comparison.backup for comparison in comparisons):
         differences = [item for item in log.differences if item.copy == backup.name]
         restored_offsets = scrub.restored.get(key, {}).get(backup.name, [])
         if not (differences or restored_offsets):
@@ -151,7 +151,7 @@ def has_lost_head(plan: Plan, key: PartitionKey, comparison: Comparison, expiry:
     A limit of age counts only if the backup has kept its times. Otherwise it looks too young.
     """
     partition = plan.partitions.get(key)
-    backup_log = comparison.copy.plan.partitions[key].log
+    backup_log = comparison.backup.plan.partitions[key].log
     # A ``.deleted`` segment shows that retention has run, whatever the configuration says today.
     if partition is None or partition.log.deleted:
         return False
@@ -165,8 +165,8 @@ def has_lost_head(plan: Plan, key: PartitionKey, comparison: Comparison, expiry:
         return False
     # If all records of the backup are gone, no shared one is left to prove that the log is the
     # same.
-    may_be_same_log = comparison.relation(key[0]) in {"same", "unproven"}
-    return may_be_same_log and (expiry.retention_is_off or comparison.has_kept_times)
+    may_be_same_log = comparison.find_relation(key[0]) in {"same", "unproven"}
+    return may_be_same_log and (expiry.retention_is_off or comparison.has_original_file_times)
 
 
 def may_have_more_records(backup_log: CheckedLog, expiry: Expiry, start: int, end: int) -> bool:
@@ -211,7 +211,7 @@ class _GapFiller:
         self._log = log
         self._comparison = comparison
         self._expiry = expiry
-        self._backup, self.backup_name = comparison.copy, comparison.copy.name
+        self._backup, self.backup_name = comparison.backup, comparison.backup.name
         self._backup_log = self._backup.read_log(log.key)
         self._shared_spans = find_common_spans(
             log.trusted_extents, self._backup_log.trusted_extents
@@ -281,7 +281,7 @@ class _GapFiller:
         return stop
 
     def _refuse_range(self, start: int, stop: int, reason: str) -> None:
-        offsets = spanned("offset", start, min(stop, self._backup_log.trusted_end) - 1)
+        offsets = format_range("offset", start, min(stop, self._backup_log.trusted_end) - 1)
         message = f"{self.backup_name} does not fill {offsets}, because {reason}"
         self.refusals.append(_Refusal(start, stop, message))
 
@@ -317,7 +317,7 @@ class _GapFiller:
         """Return why the backup may hold another log in this range, or ``None``."""
         log = self._log
         topic = self._log.key[0]
-        own_epoch, backup_epoch = self._comparison.epochs(topic)
+        own_epoch, backup_epoch = self._comparison.get_lifecycle_epochs(topic)
         if own_epoch != backup_epoch:
             return f"its topic has lifecycle epoch {backup_epoch}, not {own_epoch}"
         if (
@@ -342,10 +342,10 @@ class _GapFiller:
             return "its history has continued differently"
         if shared_neighbours:
             return None
-        relation = self._comparison.relation(topic)
+        relation = self._comparison.find_relation(topic)
         # An equal topic definition is no proof if the backup is ahead of the directory, because it
         # may have received other records.
-        is_proven = self._comparison.shares_records(topic) or not self._comparison.has_gone_on
+        is_proven = self._comparison.shares_records(topic) or not self._comparison.is_backup_ahead
         if relation == "same" and is_proven:
             return None
         if relation in {"same", "unproven"}:
@@ -362,7 +362,7 @@ class _GapFiller:
         # The ``number`` of a compaction marker is the size of the compacted segment.
         bases_compacted_since = [
             it.base or 0
-            for it in log.files.files.markers
+            for it in log.files.listing.markers
             if compacted_sizes_in_backup.get(it.base or 0) != it.number
         ]
         segment_bases = bases[np.searchsorted(bases, extents["offset"], "right") - 1]
@@ -394,7 +394,7 @@ def _supersedes(record: Record) -> bool:
     return bool(record.key) and not record.is_control and record.transaction_state != b"aborted"
 
 
-def _group_ranges(extents: Extents, origin: str) -> list[Filled]:
+def _group_ranges(extents: Extents, origin: str) -> list[FilledRange]:
     """Group ``extents`` into runs of consecutive offsets that come from the backup ``origin``."""
     if not len(extents):
         return []
@@ -403,7 +403,7 @@ def _group_ranges(extents: Extents, origin: str) -> list[Filled]:
     sizes = np.add.reduceat(extents["record_count"].astype(np.int64), starts).tolist()
     markers = np.add.reduceat(extents["marker_count"].astype(np.int64), starts).tolist()
     return [
-        Filled(first, first + size - 1, size - count, origin)
+        FilledRange(first, first + size - 1, size - count, origin)
         for first, size, count in zip(
             extents["offset"][starts].tolist(), sizes, markers, strict=True
         )

@@ -82,7 +82,7 @@ def decode_columns(segment: Segment, extent: Extent) -> RecordColumns | None:
         bytes_read,
         record_prefix=prefix,
         frame_bytes=mean_frame_bytes,
-        least=min_frame_bytes,
+        min_length=min_frame_bytes,
     )
     starts = boundaries.starts
     if len(starts) != extent.record_count or boundaries.stop != extent.length:
@@ -126,7 +126,7 @@ def read_last_of_keys(log: Log) -> Iterator[tuple[Record, int]]:
         if not columns:
             yield from ((record, 1) for _, record in log.read_records(extents))
             continue
-        _, key_indexes = columns.key.distinct()
+        _, key_indexes = columns.key.factorize()
         # The first occurrence in the reversed column is the last record of a key.
         _, from_end, counts = np.unique(key_indexes[::-1], return_index=True, return_counts=True)
         last_records = columns.rows(len(key_indexes) - 1 - from_end)
@@ -143,10 +143,10 @@ def read_transaction_entries(log: Log) -> Iterator[Entry]:
     for extents, long_extent in group_extents(transactional):
         if long_extent and (columns := read_sorted_columns(log, long_extent)):
             indexes = np.flatnonzero(
-                is_in_transaction(columns) | columns.transaction_marker.present
+                is_in_transaction(columns) | columns.transaction_marker.is_nonempty
             )
-            run_starts, transaction_keys = columns.transaction_runs(indexes)
-            kinds, kind_indexes = columns.transaction_marker.rows(indexes[run_starts]).distinct()
+            run_starts, transaction_keys = columns.split_by_transaction(indexes)
+            kinds, kind_indexes = columns.transaction_marker.rows(indexes[run_starts]).factorize()
             markers = map(kinds.__getitem__, kind_indexes.tolist())  # the kind of each marker
             yield from zip(
                 transaction_keys, columns.offset[indexes[run_starts]].tolist(), markers, strict=True
@@ -167,7 +167,7 @@ def _by_offset_with_markers_first(entry: Entry) -> tuple[int, bool]:
 
 def is_in_transaction(columns: RecordColumns) -> Mask:
     """Mark the records that belong to a transaction."""
-    return columns.transactional_id.present | columns.transaction_state.present
+    return columns.transactional_id.is_nonempty | columns.transaction_state.is_nonempty
 
 
 def read_marker_offsets(log: Log, extents: Extents) -> NDArray[np.uint64]:
@@ -175,7 +175,7 @@ def read_marker_offsets(log: Log, extents: Extents) -> NDArray[np.uint64]:
     arrays = [np.empty(0, np.uint64)]
     for part, long_extent in group_extents(extents[extents["marker_count"] > 0]):
         if long_extent and (columns := read_sorted_columns(log, long_extent)):
-            arrays.append(columns.offset[columns.transaction_marker.present])
+            arrays.append(columns.offset[columns.transaction_marker.is_nonempty])
         else:
             offsets = (it.offset for _, it in log.read_records(part) if it.transaction_marker)
             arrays.append(np.fromiter(offsets, np.uint64))
@@ -206,7 +206,7 @@ def _to_json_values(column: TextColumn) -> list[jsonl.Data]:
     try:
         return list(map(bytes.decode, values))
     except UnicodeDecodeError:
-        return list(map(jsonl.data, values))
+        return list(map(jsonl.to_json_data, values))
 
 
 def find_highest_by_name(
@@ -219,7 +219,7 @@ def find_highest_by_name(
     indexes = np.flatnonzero(numbers[-1])
     if not len(indexes):
         return iter(())
-    distinct_names, name_indexes = names.rows(indexes).distinct()
+    distinct_names, name_indexes = names.rows(indexes).factorize()
     # Sort by name and then by the numbers, and take the last record of each name.
     order = np.lexsort([*(column[indexes] for column in reversed(numbers)), name_indexes])
     sorted_names = name_indexes[order]

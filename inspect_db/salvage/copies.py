@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from cursus import layout
-from cursus.evidence.misplaced import topic_in
+from cursus.evidence.misplaced import read_topic_name
 from cursus.formats import timestamps
 from cursus.replay import startup
 from cursus.replay.changes.storage_state import PartitionKey
@@ -69,7 +69,9 @@ class Backup:
         """The day of the last change in UTC, such as ``2026-12-20``."""
         timestamp = timestamps.from_unix_ns(self.changed_ns)
         return (
-            timestamps.canonical(timestamp)[:10] if timestamps.is_writable(timestamp) else "undated"
+            timestamps.format_rfc3339(timestamp)[:10]
+            if timestamps.is_writable(timestamp)
+            else "undated"
         )
 
     @property
@@ -90,7 +92,9 @@ def open_backups(
         backups = [Backup(*item) for item in stack.enter_context(with_rotated_logs(evidence, plan))]
         for path in dict.fromkeys(paths):
             source = stack.enter_context(sources.open_source(path))
-            backup_evidence, backup_plan = stack.enter_context(open_and_check(source.files()))
+            backup_evidence, backup_plan = stack.enter_context(
+                open_and_check(source.require_files())
+            )
             reject_interrupted_replace(source.name, backup_plan)
             backups.append(Backup(source.name, backup_evidence, backup_plan, source))
         yield (*backups, *find_copied_topics(evidence, plan))
@@ -109,7 +113,7 @@ def find_copied_topics(evidence: Evidence, plan: Plan) -> Iterator[Backup]:
             and folder in plan.topics.undeclared
             and folder not in topic_by_folder
         ):
-            topic_by_folder[folder] = topic_in(evidence, folder) or folder
+            topic_by_folder[folder] = read_topic_name(evidence, folder) or folder
     declared = read_declared_topics(evidence, plan) if topic_by_folder else None
     for folder, topic in sorted(topic_by_folder.items()):
         if folder in {topic, layout.INTERNAL_TOPIC, *(declared or ())}:
@@ -134,4 +138,4 @@ def reject_interrupted_replace(name: str, plan: Plan) -> None:
     """
     for item in plan.manifest.findings:
         if item.code == guard.CODE:
-            raise Failure(f"{name}: {guard.refusal(item)}")
+            raise Failure(f"{name}: {guard.format_refusal(item)}")

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from cursus import layout
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.losses import keeps_head
+from cursus.replay.losses import never_loses_log_start
 from cursus.settings.table import DEFAULTS
 from inspect_db.salvage.copies import Backup
 
@@ -64,7 +64,7 @@ def find_expiry(
     ``settings`` are those of the broker's configuration file, or ``None`` if they are unknown.
     """
     # Retention never removes the first segments of such a topic.
-    if keeps_head(definition, internal=key[0] == layout.INTERNAL_TOPIC):
+    if never_loses_log_start(definition, internal=key[0] == layout.INTERNAL_TOPIC):
         return Expiry(0, 0)
     backup_log = backup.plan.partitions[key].log
     stop = layout.MAX_OFFSET if start is None else start

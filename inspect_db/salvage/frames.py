@@ -213,17 +213,17 @@ class Segment:
         extents["estimated"] = batch.estimated
         extents["offset"], extents["segment"] = columns.offset, self._number
         extents["position"], extents["length"] = columns.position, columns.length
-        extents["marker_count"] = columns.transaction_marker.present
+        extents["marker_count"] = columns.transaction_marker.is_nonempty
         is_own_partition = columns.topic.equals(self._topic) & (
             columns.partition == self.ref.partition
         )
         extents["doubtful"] = ~is_own_partition
-        present = (columns.text(name).present for name in _TRANSACTION_FIELDS)
+        present = (columns.text(name).is_nonempty for name in _TRANSACTION_FIELDS)
         extents["transactional"] = reduce(np.logical_or, present)
         extents["needs_decoding"] = (
             (columns.aggregate_version != 0)
             | columns.transaction_state.equals(b"aborted")
-            | (columns.control_type.present & ~columns.transaction_marker.present)
+            | (columns.control_type.is_nonempty & ~columns.transaction_marker.is_nonempty)
         )
         if batch.reachable:
             # The examination of a hole needs the record before it.

@@ -59,17 +59,17 @@ def find_newer_definitions(
     with_intact_manifest = [
         comparison
         for comparison in sort_newest_first(comparisons)
-        if not has_changed(comparison.copy.plan.findings, layout.MANIFEST)
+        if not has_changed(comparison.backup.plan.findings, layout.MANIFEST)
     ]
     for topic in sorted({*partition_counts, *own_definitions} - {layout.INTERNAL_TOPIC}):
         candidates = [
             comparison
             for comparison in with_intact_manifest
-            if topic in comparison.copy.plan.manifest.by_name
+            if topic in comparison.backup.plan.manifest.by_name
         ]
         if topic in own_definitions:
             same_log_backups = [
-                comparison.copy for comparison in candidates if _is_same_log(comparison, topic)
+                comparison.backup for comparison in candidates if _is_same_log(comparison, topic)
             ]
             newer = [
                 backup
@@ -95,7 +95,7 @@ def _pick_substitute(candidates: Sequence[Comparison], topic: str) -> Backup | N
         return None
     # The history comes before the times of the files, because ``cp -r`` resets them.
     same_history_first = sorted(candidates, key=partial(_has_other_history, topic=topic))
-    best, *others = (comparison.copy for comparison in same_history_first)
+    best, *others = (comparison.backup for comparison in same_history_first)
     for backup in others:
         is_higher = _get_revision(backup, topic) > _get_revision(best, topic)
         if is_higher and _is_same_log(Comparison(best.evidence, best.plan, backup), topic):
@@ -112,18 +112,20 @@ def _has_other_history(comparison: Comparison, topic: str) -> bool:
 
     A recovery keeps a topic's records, so only ``__consumer_offsets`` shows that one has happened.
     """
-    histories = {comparison.relation(topic), comparison.relation(layout.INTERNAL_TOPIC)}
+    histories = {comparison.find_relation(topic), comparison.find_relation(layout.INTERNAL_TOPIC)}
     return bool(histories & {"other", "diverged", "truncated"})
 
 
 def _is_same_log(comparison: Comparison, topic: str) -> bool:
     """May revisions be compared? They begin again after a recovery and after a deletion."""
-    if comparison.relation(topic) != "same" or _has_other_history(comparison, topic):
+    if comparison.find_relation(topic) != "same" or _has_other_history(comparison, topic):
         return False
-    partitions = comparison.copy.plan.partitions
-    has_records = any(partitions[key].log.record_count for key in comparison.keys.get(topic, ()))
+    partitions = comparison.backup.plan.partitions
+    has_records = any(
+        partitions[key].log.record_count for key in comparison.backup_partitions.get(topic, ())
+    )
     # An empty topic in an earlier state of the broker may have been deleted since.
-    return has_records or not comparison.is_past
+    return has_records or not comparison.is_earlier_state
 
 
 def find_backup_only_groups(
@@ -139,13 +141,13 @@ def find_backup_only_groups(
     deletion_epochs = {it.group: it.epoch for it in readable if it.type == TOMBSTONE}
     deletion_epochs.update(plan.consumers.deleted)
     for comparison in sort_newest_first(comparisons):
-        backup_consumers = comparison.copy.plan.consumers
-        for group in definitions.list_replayed_groups(comparison.copy.plan):
+        backup_consumers = comparison.backup.plan.consumers
+        for group in definitions.list_replayed_groups(comparison.backup.plan):
             epoch = backup_consumers.groups[group.group].epoch
             is_alive = epoch > deletion_epochs.get(group.group, 0)
             reads_a_topic = any(topic_matches(group.topic, topic) for topic in topics)
             if group.group not in seen_names and is_alive and reads_a_topic:
-                yield comparison.copy, group
+                yield comparison.backup, group
         seen_names.update(backup_consumers.groups, backup_consumers.deleted)
 
 
@@ -160,8 +162,10 @@ def find_backup_offsets(
         # Its groups have read on after the histories diverged, even in topics that are still equal.
         if comparison.has_diverged:
             continue
-        backup_plan = comparison.copy.plan
-        if backup_plan.release.age != "current" or definitions.doubt_about_offsets(backup_plan):
+        backup_plan = comparison.backup.plan
+        if backup_plan.release.age != "current" or definitions.find_doubt_about_offsets(
+            backup_plan
+        ):
             continue
         groups = []
         for group in definitions.list_replayed_groups(backup_plan):
@@ -172,13 +176,13 @@ def find_backup_offsets(
                 continue  # the group was deleted after the backup
             offsets = {}
             for topic, by_partition in _apply_journal_commits(plan, group, epoch).items():
-                has_progress = any(by_partition.values()) and topic in comparison.keys
-                if has_progress and comparison.relation(topic) == "same":
+                has_progress = any(by_partition.values()) and topic in comparison.backup_partitions
+                if has_progress and comparison.find_relation(topic) == "same":
                     offsets[topic] = by_partition
             if offsets:
                 groups.append(structs.replace(group, offsets=offsets))
         if groups:
-            return DatedPositions(comparison.copy.name, comparison.copy.date, tuple(groups))
+            return DatedPositions(comparison.backup.name, comparison.backup.date, tuple(groups))
     return None
 
 
@@ -202,9 +206,9 @@ def sort_newest_first(comparisons: Sequence[Comparison]) -> list[Comparison]:
 
 def _compare_age(first: Comparison, second: Comparison) -> int:
     """Positive if the first backup is newer. Times come last, because ``cp -r`` resets them."""
-    one, other = first.copy, second.copy
+    one, other = first.backup, second.backup
     length_difference = _sum_offsets_topic_ends(one) - _sum_offsets_topic_ends(other)
-    relation = Comparison(one.evidence, one.plan, other).relation(layout.INTERNAL_TOPIC)
+    relation = Comparison(one.evidence, one.plan, other).find_relation(layout.INTERNAL_TOPIC)
     if relation == "same" and length_difference:
         return length_difference
     return one.changed_ns - other.changed_ns

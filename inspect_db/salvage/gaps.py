@@ -17,7 +17,7 @@ import numpy as np
 from cursus import layout
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.salvage_report import Gap, Reason
-from cursus.replay.losses import keeps_head
+from cursus.replay.losses import never_loses_log_start
 from cursus.replay.survey.partition_files import PartitionListing
 from inspect_db.salvage.extents import (
     Extents,
@@ -37,7 +37,7 @@ def _can_head_expire(
         return bool(refs) and not any(ref.deleted or ref.number is not None for ref in refs)
     if definition is None or all(ref.deleted for ref in refs):
         return False
-    return not keeps_head(definition, internal=definition.name == layout.INTERNAL_TOPIC)
+    return not never_loses_log_start(definition, internal=definition.name == layout.INTERNAL_TOPIC)
 
 
 class GapClassifier:

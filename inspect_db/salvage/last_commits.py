@@ -24,7 +24,7 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.formats import timestamps
 from cursus.formats.recovery.salvage_report import DatedPositions, SavedGroup
-from cursus.formats.topic_pattern import group_reads
+from cursus.formats.topic_pattern import is_subscribed_to
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db.salvage import definitions
@@ -110,7 +110,7 @@ def _add_last_readable_commits(
             safe_offsets = safe[name].offsets if name in safe else {}
             highest = _merge_highest(safe_offsets.get(topic, {}), offsets)
             is_higher = highest != safe_offsets.get(topic, {})
-            if not (is_higher and group_reads(group_epoch.group.topic, topic)):
+            if not (is_higher and is_subscribed_to(group_epoch.group.topic, topic)):
                 continue
             if proof.is_in_present_epoch(group_epoch, topic):
                 safe[name] = structs.replace(
@@ -159,7 +159,9 @@ def _merge_highest(first: Mapping[int, int], second: Mapping[int, int]) -> dict[
 
 
 def _format_day(timestamp: int) -> str:
-    return timestamps.canonical(timestamp)[:10] if timestamps.is_writable(timestamp) else _UNDATED
+    return (
+        timestamps.format_rfc3339(timestamp)[:10] if timestamps.is_writable(timestamp) else _UNDATED
+    )
 
 
 class _EpochProof:
@@ -174,7 +176,7 @@ class _EpochProof:
     ) -> None:
         self._evidence, self._plan = evidence, plan
         self._backups = [
-            it for it in comparisons if not definitions.doubt_about_offsets(it.copy.plan)
+            it for it in comparisons if not definitions.find_doubt_about_offsets(it.backup.plan)
         ]
         #: For each topic, the earliest registration of a group that provably still exists.
         self._oldest_registration: dict[str, int] = {}
@@ -193,7 +195,7 @@ class _EpochProof:
         """Does a backup of the same history have the deletion that the directory has lost?"""
         foreign = {"other", "diverged"}
         matching_backups = (
-            it for it in self._backups if it.relation(layout.INTERNAL_TOPIC) not in foreign
+            it for it in self._backups if it.find_relation(layout.INTERNAL_TOPIC) not in foreign
         )
         return any(_shows_epoch_ended(comparison, group_epoch) for comparison in matching_backups)
 
@@ -210,7 +212,9 @@ class _EpochProof:
 
     def _is_confirmed_by_backup(self, group_epoch: GroupEpoch, topic: str) -> bool:
         matching_backups = (
-            it for it in self._backups if topic in it.keys and it.relation(topic) == "same"
+            it
+            for it in self._backups
+            if topic in it.backup_partitions and it.find_relation(topic) == "same"
         )
         return any(
             comparison.shares_records(topic) and not _shows_epoch_ended(comparison, group_epoch)
@@ -250,6 +254,6 @@ class _EpochProof:
 
 def _shows_epoch_ended(comparison: Comparison, group_epoch: GroupEpoch) -> bool:
     """Does the backup show that this epoch of the group has ended?"""
-    backup_consumers, name = comparison.copy.plan.consumers, group_epoch.group.group
+    backup_consumers, name = comparison.backup.plan.consumers, group_epoch.group.group
     has_registered_again = backup_consumers.highest_epochs.get(name, 0) > group_epoch.epoch
     return has_registered_again or backup_consumers.deleted.get(name, 0) >= group_epoch.epoch

@@ -19,7 +19,7 @@ from cursus.formats.consumer_offsets.later_records import RESERVATIONS
 from cursus.layout import FileKind
 from cursus.replay import release
 from cursus.replay.checks.later_groups import LaterResult
-from cursus.replay.finding_limits import listed
+from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 
@@ -29,7 +29,7 @@ _CLUSTER: Final = frozenset({FileKind.RAFT_FILE, FileKind.RAFT_FORMAT})
 def is_decoded(item: Finding, plan: Plan) -> bool:
     """Is this finding only about a format that this broker rejects, but a salvage can read?"""
     if release.later_format(item) is None:
-        return release.is_of_format(item) and item.detail.get("older_name") != "undecoded"
+        return release.is_only_about_format(item) and item.detail.get("older_name") != "undecoded"
     if item.path == layout.MANIFEST:
         return plan.manifest.later is not None
     if item.path == layout.JOURNAL:
@@ -51,8 +51,8 @@ def list_unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | N
         elif entry.kind is FileKind.UNKNOWN and entry.type != "directory":
             first = entry.path.partition("/")[0]
             name = entry.path.rpartition("/")[2]
-            is_ignored = layout.is_litter(first, directory=True)
-            if not (is_ignored or layout.is_litter(name, directory=False)) and entry.size:
+            is_ignored = layout.is_ignored_name(first, directory=True)
+            if not (is_ignored or layout.is_ignored_name(name, directory=False)) and entry.size:
                 unknown_paths.append(entry.path)
         elif entry.kind is FileKind.BOOTSTRAP and layout.is_log_name(entry.path) and entry.size:
             text = f"{entry.path} belongs to the replacement of a replica, and was not read"
@@ -60,7 +60,11 @@ def list_unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | N
     if is_cluster:
         yield "this is one node of a cluster, so other nodes may have more records", None, None
     if unknown_paths:
-        yield f"it is unknown what a later release stores in {listed(unknown_paths)}", None, None
+        yield (
+            f"it is unknown what a later release stores in {format_names(unknown_paths)}",
+            None,
+            None,
+        )
 
 
 def describe_reservations(plan: Plan) -> Iterator[str]:
@@ -68,4 +72,4 @@ def describe_reservations(plan: Plan) -> Iterator[str]:
     rows = plan.consumers.later if isinstance(plan.consumers, LaterResult) else ()
     records = (row.record for row in rows if row.current and row.record is not None)
     if groups := [it.group for it in records if it.type == RESERVATIONS and it.reservations]:
-        yield f"transactions have reserved offsets of the groups {listed(groups)}"
+        yield f"transactions have reserved offsets of the groups {format_names(groups)}"

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.record_counts import readable_records
+from cursus.replay.record_counts import count_readable_records
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Backup
 
@@ -71,30 +71,37 @@ def describe_topic(
     if the directory does not have the topic. Another of the ``comparisons`` can show that the topic
     is the same log.
     """
-    backup = comparison.copy
-    keys = comparison.keys[topic]
+    backup = comparison.backup
+    keys = comparison.backup_partitions[topic]
     storage = backup.plan.topics.topics.get(topic)
     if topic == layout.INTERNAL_TOPIC or (storage and storage.state != "live"):
         return
     if count_unused is None:
-        count = readable_records(backup.plan, keys)
-        text = f'the topic "{topic}" with {counted(count, "record")}, which the directory lacks'
+        count = count_readable_records(backup.plan, keys)
+        text = (
+            f'the topic "{topic}" with {format_quantity(count, "record")}, '
+            "which the directory lacks"
+        )
         # If the backup can be an earlier state, the topic was deleted on purpose.
-        yield Leftover("absent", backup, topic, text, deliberate=comparison.is_past, records=count)
+        yield Leftover(
+            "absent", backup, topic, text, deliberate=comparison.is_earlier_state, records=count
+        )
         return
-    relation = comparison.relation(topic)
+    relation = comparison.find_relation(topic)
     if relation == "unproven" and any(_continues_backup(it, backup, topic) for it in comparisons):
         relation = "same"
     count = (
-        sum(map(count_unused, keys)) if relation == "same" else readable_records(backup.plan, keys)
+        sum(map(count_unused, keys))
+        if relation == "same"
+        else count_readable_records(backup.plan, keys)
     )
     if count:
-        text = f'{counted(count, "record")} of "{topic}", {_REASONS[relation]}'
+        text = f'{format_quantity(count, "record")} of "{topic}", {_REASONS[relation]}'
         # A longer backup is a problem of its partition, and an undecided expiry only a note.
-        deliberate = relation == "same" or comparison.is_past
-        begins_earlier = comparison.begins_earlier(topic)
+        deliberate = relation == "same" or comparison.is_earlier_state
+        begins_earlier = comparison.backup_begins_earlier(topic)
         precedes_log = (
-            begins_earlier and relation == "unproven" and comparison.has_moved_past(topic)
+            begins_earlier and relation == "unproven" and comparison.has_expired_past_backup(topic)
         )
         yield Leftover(
             kind=_KINDS.get(relation, "other_history"),
@@ -110,11 +117,15 @@ def describe_topic(
 
 def _continues_backup(newer: Comparison, older: Backup, topic: str) -> bool:
     """Is a topic of ``newer`` the directory's log, and does it continue that of ``older``?"""
-    if newer.copy is older or topic not in newer.keys or newer.relation(topic) != "same":
+    if (
+        newer.backup is older
+        or topic not in newer.backup_partitions
+        or newer.find_relation(topic) != "same"
+    ):
         return False
-    between_backups = Comparison(newer.copy.evidence, newer.copy.plan, older)
-    newer_partitions, older_partitions = newer.copy.plan.partitions, older.plan.partitions
-    keys = between_backups.keys[topic]
+    between_backups = Comparison(newer.backup.evidence, newer.backup.plan, older)
+    newer_partitions, older_partitions = newer.backup.plan.partitions, older.plan.partitions
+    keys = between_backups.backup_partitions[topic]
     is_older_behind = all(
         it in newer_partitions
         and older_partitions[it].log.log_end <= newer_partitions[it].log.log_end
@@ -122,7 +133,7 @@ def _continues_backup(newer: Comparison, older: Backup, topic: str) -> bool:
     )
     return (
         is_older_behind
-        and between_backups.relation(topic) == "same"
+        and between_backups.find_relation(topic) == "same"
         and between_backups.shares_records(topic)
     )
 

@@ -22,7 +22,7 @@ from cursus.findings import FormatError
 from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
-from cursus.formats.recovery.salvage_report import Difference, Filled, Gap, LostKeys
+from cursus.formats.recovery.salvage_report import Difference, FilledRange, Gap, LostKeys
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.partial import is_incremental
@@ -90,7 +90,7 @@ class Log:
         self.doubtful_extents = extents[extents["doubtful"]]
         self.trusted_extents = self._sort_by_offset(extents[~extents["doubtful"]])
         # What backups have supplied, and why they could not supply more. ``backfill`` sets these.
-        self.filled_ranges: list[Filled] = []
+        self.filled_ranges: list[FilledRange] = []
         self.fill_refusals: list[str] = []
         self.filled_holes: set[Hole] = set()
         self.longer_backup_ends: dict[str, int] = {}
@@ -298,7 +298,7 @@ class Log:
         return extents[np.lexsort((extents["position"], extents["segment"], extents["offset"]))]
 
     def _read_high_watermark(self) -> int:
-        path = layout.topic_file(self.key[0], layout.hwm(self.key[1]))
+        path = layout.topic_file(self.key[0], layout.hwm_file_name(self.key[1]))
         if self.evidence.get(path) is None:
             return 0
         try:

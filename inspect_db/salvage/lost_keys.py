@@ -35,7 +35,7 @@ def find_lost_records(
     shared = comparison.compare(key)
     # ``unseen_keys`` has the backup's keys for which no value as late has been met in this log,
     # with their last offsets. A record that compaction never removes has its offset as its key.
-    release_ages = {comparison.plan.release.age, comparison.copy.plan.release.age}
+    release_ages = {comparison.plan.release.age, comparison.backup.plan.release.age}
     if not shared.unseen_keys or "later" in release_ages:
         return {}
     segments = own_side.partition.log.segments

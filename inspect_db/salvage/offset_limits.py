@@ -12,9 +12,9 @@ the offset is still exact, but it can point into other records:
 The same happens if ``__consumer_offsets`` was put back from before a truncation.
 
 A topic's *lifecycle epoch* rises with each truncation, and a marker file in its directory records
-it. In the state ``reset_pending``, that marker is missing or outdated. ``relation`` is ``same`` if
-a backup (``copy``) has the same log, and ``other`` or ``diverged`` if their records differ from the
-start or later.
+it. In the state ``reset_pending``, that marker is missing or outdated. ``find_relation`` is
+``same`` if a backup (``backup``) has the same log, and ``other`` or ``diverged`` if their records
+differ from the start or later.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def _epochs_in_backups(topic: str, comparisons: Sequence[Comparison]) -> set[int
     """The lifecycle epochs under which backups have the records of a topic."""
     return {
         # Item 1 is the backup's epoch.
-        comparison.epochs(topic)[1]
+        comparison.get_lifecycle_epochs(topic)[1]
         for comparison in comparisons
         if comparison.shares_records(topic)
     }
@@ -114,9 +114,9 @@ def _limit_histories(
 
     A topic's directory is put back as a whole, so one partition that differs limits all of them.
     """
-    backup_partitions = comparison.copy.plan.partitions
+    backup_partitions = comparison.backup.plan.partitions
     divergences = _find_divergences(plan, comparison, comparisons)
-    label = comparison.copy.label
+    label = comparison.backup.label
     reasons = {
         topic: f"{label} has other records of {topic}/{number} from offset {first} on"
         for (topic, number), first in sorted(divergences.items(), reverse=True)
@@ -135,10 +135,10 @@ def _find_divergences(
     A recovery, a restore of the whole directory and the deletion of a topic also give offsets to
     other records, but they do not keep the old commits.
     """
-    metadata_relation = comparison.relation(layout.INTERNAL_TOPIC)
+    metadata_relation = comparison.find_relation(layout.INTERNAL_TOPIC)
     if metadata_relation in {"other", "diverged"}:
         return {}
-    backup_plan = comparison.copy.plan
+    backup_plan = comparison.backup.plan
     ended = _find_deleted_groups(backup_plan, plan)
     topics_read: set[str] = set()
     topics_still_read: set[str] = set()
@@ -148,13 +148,13 @@ def _find_divergences(
     topics_of_deleted_groups = topics_read - topics_still_read
     first_offsets: dict[PartitionKey, int] = {}
     for topic in sorted(
-        comparison.keys.keys() - {layout.INTERNAL_TOPIC} - topics_of_deleted_groups
+        comparison.backup_partitions.keys() - {layout.INTERNAL_TOPIC} - topics_of_deleted_groups
     ):
         has_old_commits = metadata_relation == "same" and topic in topics_still_read
-        if comparison.relation(topic) == "other" and not has_old_commits:
+        if comparison.find_relation(topic) == "other" and not has_old_commits:
             continue
-        for key in comparison.keys[topic]:
-            first = comparison.parted_at(key)
+        for key in comparison.backup_partitions[topic]:
+            first = comparison.find_divergence(key)
             if first is not None and not _is_damaged_tail(comparison, key, comparisons):
                 first_offsets[key] = first
     return first_offsets
@@ -164,7 +164,7 @@ def _is_damaged_tail(
     comparison: Comparison, key: PartitionKey, comparisons: Sequence[Comparison]
 ) -> bool:
     """Does a longer backup show that the records that differ at this one's end are damaged?"""
-    if comparison.has_diverged or comparison.relation(key[0]) != "same":
+    if comparison.has_diverged or comparison.find_relation(key[0]) != "same":
         return False
     differing = {change.offset for run in comparison.compare(key).runs for change in run.changes}
     damaged = {offset for backup in comparisons for offset in backup.list_damaged_offsets(key)}
@@ -189,7 +189,7 @@ def find_skips(plan: Plan, comparisons: Sequence[Comparison]) -> dict[PartitionK
     messages: dict[PartitionKey, str] = {}
     for comparison in filter(lambda it: _continues_commits(plan, it), comparisons):
         for (topic, partition), first in _find_divergences(plan, comparison, comparisons).items():
-            for backup_group in comparison.copy.plan.consumers.groups.values():
+            for backup_group in comparison.backup.plan.consumers.groups.values():
                 own_group = plan.consumers.groups.get(backup_group.name)
                 if own_group is None or own_group.epoch != backup_group.epoch:
                     continue
@@ -199,7 +199,7 @@ def find_skips(plan: Plan, comparisons: Sequence[Comparison]) -> dict[PartitionK
                 # A single record that differs at the end can also be damage in the backup.
                 if first + 1 < offset_then <= offset_now:
                     messages[topic, partition] = (
-                        f"{topic}/{partition} has other records than {comparison.copy.label} "
+                        f"{topic}/{partition} has other records than {comparison.backup.label} "
                         f"from offset {first} on. "
                         f'Group "{own_group.name}" had read those of the backup up to '
                         f"offset {offset_then}, so it skips the new ones"
@@ -215,18 +215,18 @@ def find_ended_groups(plan: Plan, comparisons: Sequence[Comparison]) -> dict[str
     """
     messages: dict[str, str] = {}
     for comparison in comparisons:
-        backup_consumers = comparison.copy.plan.consumers
-        for name in sorted(_find_deleted_groups(plan, comparison.copy.plan)):
+        backup_consumers = comparison.backup.plan.consumers
+        for name in sorted(_find_deleted_groups(plan, comparison.backup.plan)):
             later = backup_consumers.groups[name].offsets if name in backup_consumers.groups else {}
             for topic, offsets in plan.consumers.groups[name].offsets.items():
                 is_ahead = any(
                     committed > later.get(topic, {}).get(partition, 0)
                     for partition, committed in offsets.items()
                 )
-                relations = map(comparison.relation, (layout.INTERNAL_TOPIC, topic))
+                relations = map(comparison.find_relation, (layout.INTERNAL_TOPIC, topic))
                 if is_ahead and set(relations) == {"same"} and comparison.shares_records(topic):
                     messages[name] = (
-                        f'{comparison.copy.label} shows that group "{name}" was deleted, as by a '
+                        f'{comparison.backup.label} shows that group "{name}" was deleted, as by a '
                         f'truncation of "{topic}", so its old offsets skip records'
                     )
     return messages
@@ -238,9 +238,9 @@ def _continues_commits(plan: Plan, comparison: Comparison) -> bool:
     A compaction since the backup may have removed the commits that differ, so it gives false.
     """
     logs = (it.log for key, it in plan.partitions.items() if key[0] == layout.INTERNAL_TOPIC)
-    backup_files = comparison.copy.evidence
+    backup_files = comparison.backup.evidence
     compacted = (scan.segment for log in logs for scan in log.segments if scan.segment.gaps_allowed)
     unchanged = all(
         (it := backup_files.get(segment.path)) and it.size == segment.size for segment in compacted
     )
-    return unchanged and comparison.relation(layout.INTERNAL_TOPIC) == "same"
+    return unchanged and comparison.find_relation(layout.INTERNAL_TOPIC) == "same"

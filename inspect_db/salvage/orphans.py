@@ -25,14 +25,14 @@ from typing import Final, Literal
 import numpy as np
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.record import Record
 from cursus.layout import FileClass, FileKind
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
-from cursus.replay.suspects import collect_suspects, names
+from cursus.replay.suspects import collect_names, collect_suspects
 from inspect_db.salvage.copies import Backup
 from inspect_db.salvage.extents import (
     Extents,
@@ -73,26 +73,31 @@ class Orphan:
     unshared_ranges: tuple[OffsetRange, ...]
 
     @property
-    def only_here(self) -> int:
+    def unshared_records(self) -> int:
         """The number of records that the live log lacks."""
         return sum(self.unshared.values())
 
     @property
     def has_unshared_data(self) -> bool:
         """Has the directory anything that the live directory lacks?"""
-        return bool(self.only_here or self.markers or self.unread_bytes or self.other_files)
+        return bool(self.unshared_records or self.markers or self.unread_bytes or self.other_files)
 
     @property
-    def answer(self) -> DeletionAdvice:
+    def deletion_advice(self) -> DeletionAdvice:
         """May it be deleted? Only ``only a copy`` and ``empty`` mean yes."""
-        if self.only_here or self.markers or self.other_files or (self.records and self.caveat):
+        if (
+            self.unshared_records
+            or self.markers
+            or self.other_files
+            or (self.records and self.caveat)
+        ):
             return "keep"
         if self.unread_bytes:
             return "unknown"
         return "only a copy" if self.records else "empty"
 
     @property
-    def whereabouts(self) -> str:
+    def unshared_offsets_text(self) -> str:
         """A sentence with the offsets that exist only here, or nothing."""
         ranges = [
             (f"{first:,}" if first == last else f"{first:,} to {last:,}")
@@ -105,10 +110,14 @@ class Orphan:
     @property
     def reason(self) -> str:
         """The grounds for the answer, as sentences."""
-        records = counted(self.records, "record")
-        if self.only_here:
-            verb = "exists" if self.only_here == 1 else "exist"
-            part = f"{self.only_here:,} of its" if self.only_here < self.records else "Its"
+        records = format_quantity(self.records, "record")
+        if self.unshared_records:
+            verb = "exists" if self.unshared_records == 1 else "exist"
+            part = (
+                f"{self.unshared_records:,} of its"
+                if self.unshared_records < self.records
+                else "Its"
+            )
             sentences = [f"{part} {records} {verb} only here."]
         elif self.records:
             sentences = [f'The live log of "{self.topic}" has its {records} too.']
@@ -118,15 +127,16 @@ class Orphan:
             ]
         if self.records and self.caveat:
             sentences.append(self.caveat)
-        if self.markers and not self.only_here:
+        if self.markers and not self.unshared_records:
             sentences.append(
-                f"It has {counted(self.markers, 'transaction marker')} that no live log has."
+                f"It has {format_quantity(self.markers, 'transaction marker')} "
+                "that no live log has."
             )
         if self.unread_bytes:
-            unread_bytes = counted(self.unread_bytes, "byte")
+            unread_bytes = format_quantity(self.unread_bytes, "byte")
             sentences.append(f"Its logs have {unread_bytes} that cannot be read or compared.")
         if self.other_files:
-            files = counted(self.other_files, "other file")
+            files = format_quantity(self.other_files, "other file")
             sentences.append(
                 f"It has {files}, such as snapshots, with contents that exist only here."
             )
@@ -242,7 +252,7 @@ def _find_caveat(plan: Plan, folder: str, topic: str) -> str | None:
         return f'The topic "{topic}" has no directory, so this one was probably renamed.'
     if storage.state != "live":
         return f'A truncation of "{topic}" is unfinished.'
-    if topic in names(collect_suspects(select_faults(plan.findings), plan)):
+    if topic in collect_names(collect_suspects(select_faults(plan.findings), plan)):
         return f'The live log of "{topic}" is damaged or incomplete.'
     return None
 
@@ -251,7 +261,7 @@ def _list_irreplaceable_files(evidence: Evidence, folder: str) -> Iterator[Entry
     """Yield the files below ``folder`` that no broker can rebuild."""
     for entry in evidence.children(folder):
         is_irreplaceable = entry.kind in _LOGS or layout.file_class(entry.kind) in _IRREPLACEABLE
-        is_ignored = layout.is_litter(os.path.basename(entry.path), directory=False)
+        is_ignored = layout.is_ignored_name(os.path.basename(entry.path), directory=False)
         if entry.type == "directory":
             yield from _list_irreplaceable_files(evidence, entry.path)
         elif entry.size and is_irreplaceable and not is_ignored:

@@ -30,7 +30,7 @@ import numpy as np
 from msgspec import structs
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.metadata import later_snapshots
 from cursus.formats.record import Record
 from cursus.formats.recovery import jsonl
@@ -39,7 +39,7 @@ from cursus.formats.segment.columns import RecordColumns
 from cursus.formats.segment.later_records import ExtendedRecord, checksum_matches
 from cursus.layout import FileKind
 from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
-from cursus.replay.finding_limits import listed
+from cursus.replay.finding_limits import format_names
 from inspect_db.check.scrub_result import describe_loss
 from inspect_db.salvage import blocks, output
 from inspect_db.salvage.extents import Extent, Extents
@@ -129,7 +129,8 @@ class PartitionSalvage:
         paths = {folder: f"{folder}/{self._file_name}" for folder in counts}
         if count := counts[_DOUBTFUL_SNAPSHOTS]:
             self._add_problem(
-                f"{counted(count, 'snapshot')} may be damaged or newer than the saved events: "
+                f"{format_quantity(count, 'snapshot')} may be "
+                "damaged or newer than the saved events: "
                 f"{paths[_DOUBTFUL_SNAPSHOTS]}"
             )
         self._check_log()
@@ -237,7 +238,9 @@ class PartitionSalvage:
 
     def _split_by_outcome(self, columns: RecordColumns, extent: Extent) -> _Block:
         """Leave out the markers, and ask for the outcome of the records that may not be good."""
-        is_for_main_file = ~(columns.control_type.present | columns.transaction_marker.present)
+        is_for_main_file = ~(
+            columns.control_type.is_nonempty | columns.transaction_marker.is_nonempty
+        )
         self._marker_count += extent.record_count - int(is_for_main_file.sum())
         indexes = np.flatnonzero(is_for_main_file & blocks.is_in_transaction(columns))
         needs_decision = columns.has_transaction_key(indexes, self._decisions.unsettled)
@@ -347,7 +350,8 @@ class PartitionSalvage:
         valid_bytes = len(later_snapshots.MAGIC) + sum(snapshot.length for snapshot in snapshots)
         if unread := entry.size - valid_bytes:
             self._add_problem(
-                f"no valid snapshot can be read from {counted(abs(unread), 'byte')} of {path}"
+                "no valid snapshot can be read from "
+                f"{format_quantity(abs(unread), 'byte')} of {path}"
             )
         if not snapshots:
             return
@@ -362,7 +366,7 @@ class PartitionSalvage:
         entry = self._evidence.get(path)
         if entry is None:
             return
-        valid_bytes = sum(snapshot.length for snapshot in snapshots if snapshot.sound)
+        valid_bytes = sum(snapshot.length for snapshot in snapshots if snapshot.is_intact)
         if valid_bytes != entry.size:
             self._add_problem(f"the snapshots in {path} cannot be read from byte {valid_bytes} on")
         if not snapshots:
@@ -370,7 +374,7 @@ class PartitionSalvage:
         with self._evidence.open(path) as source:
             for snapshot in (snapshot for snapshot in snapshots if snapshot.key):
                 payload = source.pread(snapshot.payload_bytes, snapshot.payload_position)
-                yield self._classify_snapshot(snapshot, payload, sound=snapshot.sound)
+                yield self._classify_snapshot(snapshot, payload, sound=snapshot.is_intact)
 
     def _classify_snapshot(self, snapshot: SnapshotRow, payload: bytes, *, sound: bool) -> _Line:
         # The first releases with aggregates stored neither the key nor the version of an event.
@@ -383,21 +387,21 @@ class PartitionSalvage:
 
     def _encode_line(self, record: Record, offset: int | None) -> bytes:
         line = jsonl.RecordLine(
-            jsonl.data(record.payload),
+            jsonl.to_json_data(record.payload),
             self._files.topic,
             self._files.partition,
             offset,
-            jsonl.data(record.key),
-            jsonl.data(record.event_type),
+            jsonl.to_json_data(record.key),
+            jsonl.to_json_data(record.event_type),
             record.schema_version,
             record.aggregate_version,
-            jsonl.data(record.metadata),
+            jsonl.to_json_data(record.metadata),
         )
         if isinstance(record, ExtendedRecord):
             line = structs.replace(
                 line,
-                event_id=jsonl.data(record.event_id),
-                payload_digest=jsonl.data(record.payload_digest),
+                event_id=jsonl.to_json_data(record.event_id),
+                payload_digest=jsonl.to_json_data(record.payload_digest),
                 append_time_ms=record.append_time_ms,
                 leader_epoch=record.leader_epoch,
             )
@@ -425,14 +429,15 @@ class PartitionSalvage:
                 self._add_problem(f"{segment.ref.path}: {segment.scan.findings[-1].message}")
         if count := self._decisions.unresolved:
             self._add_problem(
-                f"neither a marker nor the journal decides {counted(count, 'record')}"
+                f"neither a marker nor the journal decides {format_quantity(count, 'record')}"
             )
         if self._decisions.lacks_records():
             self._add_problem("the log is missing records of a commit that the journal has decided")
         estimated = self._log.trusted_extents[self._log.trusted_extents["estimated"]]
         if count := int(estimated["record_count"].sum()):
             self._add_problem(
-                f"an unknown number of records are lost, so {counted(count, 'later record')} can "
+                "an unknown number of records are lost, "
+                f"so {format_quantity(count, 'later record')} can "
                 "be saved only without an offset; this format numbers records by their position"
             )
         if count or any(segment.undecoded for segment in self._log.own_segments):
@@ -445,7 +450,7 @@ class PartitionSalvage:
             self._add_problem(f"the log ends at offset {self._log.end}, but {source} implies {end}")
         elif not self._has_lost_offsets and (ahead := self._find_producers_ahead()):
             self._add_problem(
-                f"the log is missing the last records of the producers {listed(ahead)}"
+                f"the log is missing the last records of the producers {format_names(ahead)}"
             )
 
     def _check_lost_keys(self) -> None:

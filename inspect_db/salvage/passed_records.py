@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from cursus.console.display import safe_text
-from cursus.formats.recovery.salvage_report import Filled, Report, SavedGroup
+from cursus.formats.recovery.salvage_report import FilledRange, Report, SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.finding_limits import listed
+from cursus.replay.finding_limits import format_names
 
 
 def warn_of_passed_records(
-    groups: Iterable[SavedGroup], list_filled: Callable[[PartitionKey], Iterable[Filled]]
+    groups: Iterable[SavedGroup], list_filled: Callable[[PartitionKey], Iterable[FilledRange]]
 ) -> str:
     """Return the warning with a leading space, or ``""`` if no group has passed such a record."""
     passed: dict[str, list[str]] = {}
@@ -29,7 +29,9 @@ def warn_of_passed_records(
                 passed.setdefault(group.group, []).append(f"{key[0]}/{key[1]}")
     if not passed:
         return ""
-    names = listed(sorted(passed), {name: f" (in {listed(passed[name])})" for name in passed})
+    names = format_names(
+        sorted(passed), {name: f" (in {format_names(passed[name])})" for name in passed}
+    )
     return (
         f" Groups have already passed records that a backup restores: {safe_text(names)}. "
         "If a group read there after the damage, it missed them or got a damaged version. "

@@ -41,12 +41,12 @@ UNREADABLE: Final = (
 )
 
 
-def by_source(
+def collect_by_source(
     evidence: Evidence, plan: Plan, comparisons: Sequence[Comparison]
 ) -> dict[str, dict[str, Policy]]:
     """Return the topic policies of the directory and of each backup, by the source's label."""
     backup_policies = {
-        it.copy.label: _read_policies(it.copy.evidence, it.copy.plan) for it in comparisons
+        it.backup.label: _read_policies(it.backup.evidence, it.backup.plan) for it in comparisons
     }
     # If the settings of a topic are lost, only its markers show that it was compacted.
     topics_with_marker = {
@@ -76,10 +76,10 @@ def add_access_risks(report: Report, sources: Mapping[str, access_risks.Policies
     report = msgspec.structs.replace(report, other_policies=other_policies)
     # Without an ``expected.json``, a restore gives the other topics the default policy.
     restored_policies = {topic: saved_policies.get(topic, Policy()) for topic in topics}
-    return msgspec.structs.replace(report, access=report.risks(restored_policies))
+    return msgspec.structs.replace(report, access=report.find_access_risks(restored_policies))
 
 
-def written_topics(evidence: Evidence) -> tuple[dict[str, dict[str, Any]], bool]:
+def read_raw_manifest_entries(evidence: Evidence) -> tuple[dict[str, dict[str, Any]], bool]:
     """The entries of a manifest that may be invalid, and whether text follows its end."""
     try:
         data = evidence.read(layout.MANIFEST, _MANIFEST_BYTES)
@@ -91,7 +91,7 @@ def written_topics(evidence: Evidence) -> tuple[dict[str, dict[str, Any]], bool]
     return {it["name"]: it for it in objects if isinstance(it.get("name"), str)}, end < len(data)
 
 
-def remaining_policy(entry: Mapping[str, Any]) -> Policy:
+def salvage_policy(entry: Mapping[str, Any]) -> Policy:
     """The fields of a policy that are still valid in an entry of a damaged manifest."""
     raw_policy = entry.get("policy")
     valid_fields: dict[str, Any] = {}
@@ -109,5 +109,5 @@ def _read_policies(evidence: Evidence, plan: Plan) -> dict[str, Policy]:
     """Return the policies that a manifest still shows, even if it is damaged."""
     if (declared := read_declared_topics(evidence, plan)) is not None:
         return access_risks.policies_by_topic(declared.values())
-    entries, _ = written_topics(evidence)
-    return {name: remaining_policy(entry) for name, entry in entries.items()}
+    entries, _ = read_raw_manifest_entries(evidence)
+    return {name: salvage_policy(entry) for name, entry in entries.items()}

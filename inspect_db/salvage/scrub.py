@@ -58,7 +58,10 @@ def scrub(
 ) -> Scrub:
     """Compare the directory with each backup. With ``only``, other topics are not reported."""
     result = Scrub(
-        [Compared(comparison.copy.name, *comparison.count_compared()) for comparison in comparisons]
+        [
+            Compared(comparison.backup.name, *comparison.count_compared())
+            for comparison in comparisons
+        ]
     )
     keys = {key for comparison in comparisons for key in comparison.shared_keys}
     ordered: list[Comparison] = []
@@ -97,7 +100,7 @@ class _Witness(NamedTuple):
         """Does this backup's version count? Not if its file is known to have changed."""
         if offset in self.changes:
             path = self.changes[offset][0].their_path
-            return not has_changed(self.comparison.copy.plan.findings, path)
+            return not has_changed(self.comparison.backup.plan.findings, path)
         return offset in self.records
 
 
@@ -114,8 +117,8 @@ def _decide_differences(
     ours, witnesses = log.find_records(offsets), []
     for comparison, by_offset in zip(comparisons, changes, strict=True):
         # From this offset on, the backup has another history.
-        stop = comparison.compare(key).parted_at
-        records = comparison.copy.read_log(key).find_records(
+        stop = comparison.compare(key).diverged_at
+        records = comparison.backup.read_log(key).find_records(
             [it for it in offsets if not stop or it < stop]
         )
         doubt = _find_doubt_about_log(comparison, log) if by_offset else None
@@ -129,7 +132,7 @@ def _decide_differences(
         own = ours.get(offset)
         if reason and own is not None and own.transactional_id and not journal.confirms(key, own):
             reason += _UNLESS_DOUBTFUL
-        change, name = differing[best].changes[offset][0], differing[best].comparison.copy.name
+        change, name = differing[best].changes[offset][0], differing[best].comparison.backup.name
         yield Difference(*key, offset, change.path, change.position, name, reason is None, reason)
 
 
@@ -149,7 +152,7 @@ def _find_doubt(
 ) -> str | None:
     """The reason why the record of this backup may be the wrong one."""
     comparison, theirs = witness.comparison, witness.records.get(offset)
-    copy, (change, run) = comparison.copy, witness.changes[offset]
+    copy, (change, run) = comparison.backup, witness.changes[offset]
     if not _is_proven_by_journal(journal, key, ours, theirs):
         if has_changed(copy.plan.findings, change.their_path):
             return "the backup's file differs from its checksum list"
@@ -186,7 +189,7 @@ def _is_proven_by_journal(
 
 def _has_damaged_file(comparison: Comparison, key: PartitionKey, path: str) -> bool:
     """Is the backup's segment damaged, or does its index of events contradict its log?"""
-    theirs = comparison.copy.plan.partitions[key]
+    theirs = comparison.backup.plan.partitions[key]
     damaged = (scan.segment.path for scan in theirs.log.segments if scan.end == "damaged")
     return path in damaged or bool(select_faults(theirs.aggregates.findings))
 
@@ -237,13 +240,13 @@ def _decide_lost_keys(
             if taken.get(record_key or offset, -1) >= offset:
                 continue
             reason = doubt
-            if has_changed(comparison.copy.plan.findings, path):
+            if has_changed(comparison.backup.plan.findings, path):
                 reason = "the backup's file differs from its checksum list"
             if reason is None:
                 taken[record_key or offset] = offset
             by_reason.setdefault(reason, []).append(offset)
         for reason, offsets in by_reason.items():
-            keys, backup_name = sum(bool(records[it][0]) for it in offsets), comparison.copy.name
+            keys, backup_name = sum(bool(records[it][0]) for it in offsets), comparison.backup.name
             # The numbers of keys and of records, and the first and last offset.
             counts = keys, len(offsets), offsets[0], offsets[-1]
             result.lost_keys.append(LostKeys(*key, *counts, backup_name, reason is None, reason))

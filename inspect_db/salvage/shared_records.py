@@ -129,7 +129,7 @@ class SharedRecords:
     """The result for one partition.
 
     ``compared`` counts the records without markers, and ``anchors`` the equal ones among them.
-    ``parted_at`` is the first offset of another history, and ``runs`` are the differences before
+    ``diverged_at`` is the first offset of another history, and ``runs`` are the differences before
     it. ``unequal_backup_segments`` has the segments of the other log that are not equal as bytes.
     If our log is compacted, ``unseen_keys`` has those of their keys for which the comparison has
     met no value as late in our log, with their last offsets.
@@ -140,7 +140,7 @@ class SharedRecords:
     first_offset: int | None = None
     last_anchor: int | None = None
     runs: list[ChangeRun] = field(default_factory=list)
-    parted_at: int | None = None
+    diverged_at: int | None = None
     unequal_backup_segments: list[SegmentScan] = field(default_factory=list)
     unseen_keys: dict[bytes | int, int] = field(default_factory=dict)
 
@@ -165,7 +165,7 @@ class SharedRecords:
             self.first_offset = offset
 
     def find_divergence(self, *, gave_up: bool) -> None:
-        """Set ``parted_at``, and drop the runs from there on."""
+        """Set ``diverged_at``, and drop the runs from there on."""
         # Step back over the last runs, which too few anchors follow to confirm a common history.
         confirmed_runs = len(self.runs)
         while confirmed_runs and self.runs[confirmed_runs - 1].anchors < ENOUGH_ANCHORS:
@@ -176,7 +176,7 @@ class SharedRecords:
             confirmed_runs = 0
         elif not (gave_up or any(run.is_foreign for run in self.runs[confirmed_runs:])):
             return
-        self.parted_at = self.runs[confirmed_runs].changes[0].offset
+        self.diverged_at = self.runs[confirmed_runs].changes[0].offset
         del self.runs[confirmed_runs:]
 
 
@@ -202,7 +202,7 @@ class RecordChunk:
         if columns is not None:
             self.offsets, self.positions = columns.offset, columns.position
             self.lengths = columns.length
-            self.markers: Mask = columns.transaction_marker.present
+            self.markers: Mask = columns.transaction_marker.is_nonempty
         else:
             self.offsets = np.array([record.offset for record in self._records], np.uint64)
             self.positions, self.lengths = np.array([frame[:2] for frame in frames], np.int64).T
@@ -230,9 +230,9 @@ class RecordChunk:
         else:
             keys = [*columns.key.values()]
             is_never_compacted = (
-                blocks.is_in_transaction(columns) | self.markers | columns.control_type.present
+                blocks.is_in_transaction(columns) | self.markers | columns.control_type.is_nonempty
             )
-            for index in np.flatnonzero(is_never_compacted | ~columns.key.present).tolist():
+            for index in np.flatnonzero(is_never_compacted | ~columns.key.is_nonempty).tolist():
                 keys[index] = offsets[index]
         return dict(zip(keys, offsets, strict=True))
 
@@ -316,7 +316,7 @@ def _read_chunk(segment: Segment, extents: Extents) -> RecordChunk:
     if whole.record_count >= blocks.MIN_COLUMN_RECORDS and (
         columns := blocks.decode_columns(segment, whole)
     ):
-        return RecordChunk(path, whole.position, columns.data.tobytes(), columns.by_offset())
+        return RecordChunk(path, whole.position, columns.data.tobytes(), columns.sort_by_offset())
     with segment.evidence.open(path) as source:
         data = source.pread(whole.length, whole.position)
         selected = map(Extent._make, extents.tolist())
@@ -398,9 +398,9 @@ def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
     if tracks_keys:
         deque(backup_chunks, maxlen=0)  # reads the keys of the chunks that we lack
         stop = _END
-        if shared.parted_at is not None:
+        if shared.diverged_at is not None:
             # Compaction may have removed the first records of the other history.
-            stop = min(shared.parted_at, (shared.last_anchor or 0) + 1)
+            stop = min(shared.diverged_at, (shared.last_anchor or 0) + 1)
         shared.unseen_keys = {
             key: last for key, last in backup_keys.items() if own_keys.get(key, -1) < last < stop
         }

@@ -32,7 +32,7 @@ from cursus.formats.record import Record
 from cursus.formats.segment import control_record
 from cursus.replay.changes.commit import staged_records
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.checks.journal_scan import VERSIONS, Profile, import_problem
+from cursus.replay.checks.journal_scan import VERSIONS, Profile, find_transaction_problem
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import Evidence
 
@@ -70,9 +70,9 @@ class Journal:
         self.latest = latest = replay.transactions | {
             item.id: item for item in _read_states_after_damage(evidence, replay, profile)
         }
-        for name in sorted(latest, key=layout.name_order):
+        for name in sorted(latest, key=layout.name_sort_key):
             state = latest[name]
-            if state.expired or import_problem(state, profile) is not None:
+            if state.expired or find_transaction_problem(state, profile) is not None:
                 continue
             key = (name.encode("utf-8", "surrogateescape"), state.epoch)
             # In a damaged journal, a lost frame may have decided an open transaction.

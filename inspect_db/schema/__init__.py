@@ -29,7 +29,7 @@ from typing import Any, Final, Protocol
 import apsw
 
 
-class Rows(Protocol):
+class SqlConnection(Protocol):
     """The methods that ``apsw`` and ``sqlite3`` connections share."""
 
     def execute(self, sql: str, values: Any = (), /) -> Any:
@@ -96,7 +96,7 @@ def expand(sql: str) -> str:
     return _MACRO_CALL.sub(_expand, sql)
 
 
-def script(folder: str, name: str) -> str:
+def read_sql_script(folder: str, name: str) -> str:
     """The SQL in a file of the package."""
     return expand((resources.files("inspect_db") / folder / name).read_text("utf-8"))
 
@@ -106,7 +106,7 @@ def schema_scripts() -> tuple[tuple[str, str], ...]:
     """The name and text of each script in ``schema/``, in the order in which they are executed."""
     folder = resources.files("inspect_db") / "schema"
     scripts = sorted(item.name for item in folder.iterdir() if item.name.endswith(".sql"))
-    return tuple((name, script("schema", name)) for name in scripts)
+    return tuple((name, read_sql_script("schema", name)) for name in scripts)
 
 
 @contextmanager

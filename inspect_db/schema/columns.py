@@ -68,7 +68,7 @@ NOT_IN_DIGEST: Final = {
 _DECLARED: Final[dict[str, Kind]] = {"text": "word", "integer": "signed", "blob": "bytes"}
 
 
-def kind(name: str) -> Kind | None:
+def column_kind(name: str) -> Kind | None:
     """What the columns with this name contain, or ``None`` if the schema has no such column."""
     return _kinds().get(name)
 

@@ -27,7 +27,7 @@ import apsw
 
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
-from inspect_db.schema import Rows
+from inspect_db.schema import SqlConnection
 
 _BUILT_FROM: Final = "This database was built from"
 _REBUILD_ADVICE: Final = "Build one from the whole log directory."
@@ -178,7 +178,7 @@ class Coverage:
         """The message for something that needs more evidence. It contains no quotes."""
         return f"{_BUILT_FROM} {self.evidence}, so it does not include {what}. {_REBUILD_ADVICE}"
 
-    def refusal(self, query: str) -> str | None:
+    def explain_unavailable_query(self, query: str) -> str | None:
         """Why a named query cannot run, or ``None`` if it can."""
         return (
             None if query in self.queries else self.explain_missing(f"data for the query {query}")
@@ -206,7 +206,7 @@ def _list_provided_by_reports(detail: Mapping[str, Any]) -> list[_Provided]:
     return parts
 
 
-def coverage_of(connection: Rows, schema: str = "main") -> Coverage | None:
+def coverage_of(connection: SqlConnection, schema: str = "main") -> Coverage | None:
     """The coverage of a database, or ``None`` if it was built from a whole log directory."""
     row = connection.execute(
         f'select code, detail from "{schema}".findings where finding_id = 1 and code in (?, ?, ?)',
@@ -215,7 +215,7 @@ def coverage_of(connection: Rows, schema: str = "main") -> Coverage | None:
     return None if row is None else Coverage.of(row[0], json.loads(row[1]))
 
 
-def why_no_staged_records(connection: Rows, schema: str = "main") -> str | None:
+def why_no_staged_records(connection: SqlConnection, schema: str = "main") -> str | None:
     """Why the table ``staged_records`` cannot be read, or ``None`` if it can."""
     if coverage := coverage_of(connection, schema):
         return coverage.explain_missing("the records of the transaction journal")
@@ -226,7 +226,7 @@ def why_no_staged_records(connection: Rows, schema: str = "main") -> str | None:
     return _OLDER_SCHEMA_MESSAGE if older.fetchall() else None
 
 
-def statement_refusal(connection: apsw.Connection, sql: str) -> str | None:
+def explain_unavailable_column(connection: apsw.Connection, sql: str) -> str | None:
     """Return an error message if a statement reads an unavailable column. It is not run.
 
     A comparison with such a column would silently match nothing. ``select *`` shows null instead.

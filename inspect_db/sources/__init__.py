@@ -35,13 +35,13 @@ from cursus.evidence.fs.location import Location
 from cursus.system import UNIX, require_unix
 from inspect_db.failure import Failure
 from inspect_db.sources import folders, split_archives
-from inspect_db.sources.file_types import ARCHIVES, file_type
+from inspect_db.sources.file_types import ARCHIVES, detect_file_type
 from inspect_db.sources.source import PLAIN_TAR, Candidate, Source
 
 __all__ = [
     "PLAIN_TAR",
-    "Named",
     "Source",
+    "UserPaths",
     "find_enclosing_archive",
     "open_cached_source",
     "open_single_file",
@@ -49,7 +49,7 @@ __all__ = [
 ]
 
 #: One path, or the paths of several reports.
-Named = str | Sequence[str]
+UserPaths = str | Sequence[str]
 #: A zip from a ticket system often contains the tarball that somebody has attached.
 MAX_NESTING: Final = 2
 _MAX_FILES_CHECKED_FOR_SPLIT: Final = 20
@@ -57,7 +57,7 @@ _SAVE_TO_FILE_ADVICE: Final = "Save the data to a file (COMMAND > FILE), and nam
 
 
 @contextmanager
-def open_source(user_path: Named | Source) -> Iterator[Source]:
+def open_source(user_path: UserPaths | Source) -> Iterator[Source]:
     """Open and recognise the evidence, and remove any unpacked copy at the end.
 
     A :class:`Source` that is already open is passed through. Raises :class:`Failure`.
@@ -288,26 +288,26 @@ def _make_absolute(user_path: str) -> str:
     if not user_path.strip():
         raise Failure("the log directory is not given")
     try:
-        return layout.absolute(user_path)
+        return layout.to_absolute_path(user_path)
     except OSError as error:
         raise Failure(f"{user_path}: {error.strerror}") from None
 
 
 def _detect_type(location: Location) -> str | None:
     try:
-        return file_type(location.path)
+        return detect_file_type(location.path)
     except (OSError, ValueError) as error:
         raise Failure(f"{location.name}: {getattr(error, 'strerror', None) or error}") from None
 
 
 def _is_database(path: str) -> bool:
     with suppress(OSError, ValueError):
-        return file_type(path) == "database"
+        return detect_file_type(path) == "database"
     return False
 
 
 def _is_archive(path: str) -> bool:
     try:
-        return file_type(path) in ARCHIVES
+        return detect_file_type(path) in ARCHIVES
     except (OSError, ValueError):
         return False

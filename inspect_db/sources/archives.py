@@ -30,16 +30,16 @@ from typing import IO, Any, Final, cast
 from cursus.console.progress import stage, tick
 from cursus.evidence.fs import decompress
 from cursus.evidence.fs.decompress import OPENERS
-from cursus.evidence.fs.files import open_untouched
+from cursus.evidence.fs.files import open_preserving_atime
 from inspect_db.failure import Failure
 from inspect_db.sources import extract
 from inspect_db.sources.extract import CHUNK_BYTES, Budget, Member, MemberType, Refused, Unpacked
 from inspect_db.sources.file_types import is_tar_header
 
-__all__ = ["DAMAGE", "OPENERS", "unpack"]
+__all__ = ["DAMAGE_ERRORS", "OPENERS", "unpack"]
 
 #: The libraries report damage in many ways. gzip and bz2 also raise ``OSError``.
-DAMAGE: Final = (
+DAMAGE_ERRORS: Final = (
     *(tarfile.TarError, zipfile.BadZipFile, zlib.error, *decompress.ERRORS),
     *(struct.error, ValueError, IndexError, ArithmeticError, RecursionError, NotImplementedError),
 )
@@ -88,7 +88,7 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
             ):
                 return extract.unpack(_read_zip_members(archive), root, archive_mtime)
         with (
-            open(path, "rb", opener=open_untouched) as file,
+            open(path, "rb", opener=open_preserving_atime) as file,
             closing(OPENERS[form](file)) as stream,
             _show_progress(file),
         ):
@@ -101,7 +101,7 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
         reason = "needs more memory than there is to decompress it. Unpack it on another machine"
     except NotImplementedError as error:
         reason = f"uses a feature that cannot be read here ({error}). Unpack it first"
-    except DAMAGE as error:
+    except DAMAGE_ERRORS as error:
         reason = f"is damaged or incomplete ({error}). {_ASK_AGAIN}"
     except OSError as error:  # its file name would show the private directory
         if error.errno is None:
@@ -319,7 +319,7 @@ class _ZipSource(io.BufferedReader):
     """A zip file that refuses the huge read with which ``zipfile`` would load a huge file list."""
 
     def __init__(self, path: str) -> None:
-        super().__init__(io.FileIO(path, opener=open_untouched))
+        super().__init__(io.FileIO(path, opener=open_preserving_atime))
 
     def read(self, size: int | None = -1, /) -> bytes:
         if size is not None and size > _MAX_ZIP_LIST_BYTES:

@@ -40,7 +40,7 @@ def is_tar_header(block: bytes) -> bool:
     return octal is not None and int(octal[1], 8) == computed
 
 
-def file_type(path: str) -> str | None:
+def detect_file_type(path: str) -> str | None:
     """Return ``database``, ``json``, the format of an archive, or ``None``. Raises ``OSError``."""
     head = read_head(path, 512)
     if is_tar_header(head):

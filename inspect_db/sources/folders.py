@@ -26,7 +26,7 @@ from cursus.findings import FormatError
 from cursus.formats import record
 from cursus.formats.segment import later_records, older_records
 from inspect_db.failure import Failure
-from inspect_db.sources.file_types import ARCHIVES, file_type
+from inspect_db.sources.file_types import ARCHIVES, detect_file_type
 from inspect_db.sources.source import Candidate, Source
 
 #: The number of segments that are read to find the name of their topic.
@@ -50,7 +50,7 @@ def find_source(directory: Candidate) -> Source | Candidate:
             location,
             directory.archive,
             topic_only_error=str(detected.mistake),
-            within=enclosing_log_dir,
+            enclosing_log_dir=enclosing_log_dir,
         )
     if detected.kind == "other" and (
         files := _list_reports(directory, names_in(directory.location.path))
@@ -118,7 +118,9 @@ def _find_reports_or_archive(directory: Candidate) -> Candidate | None:
         here = directory.join(os.path.relpath(path, directory.location.path))
         for name in sorted(names):
             with suppress(OSError):
-                if file_type(os.path.join(path, name)) in ARCHIVES and _is_named_as_archive(name):
+                if detect_file_type(os.path.join(path, name)) in ARCHIVES and _is_named_as_archive(
+                    name
+                ):
                     archives.append(here.join(name))
         if _list_reports(here, names):
             reports.append(here)
@@ -158,7 +160,7 @@ def _warn_of_unread(directory: Candidate, read_files: Sequence[Location]) -> Non
 
     for name in sorted(names_in(directory.location.path)):
         file = directory.join(name).location
-        if file in read_files or layout.is_litter(name, directory=False):
+        if file in read_files or layout.is_ignored_name(name, directory=False):
             continue
         if reason := explain_unread(file):
             logging.getLogger("inspect_db.sources.folders").warning(
@@ -195,7 +197,7 @@ def _read_first_topic(path: str) -> str:
         with open_file(path) as file:
             length = int.from_bytes(file.pread(4, 0), "big")
             data = file.pread(min(length, record.MAX_RECORD_BYTES), 4)
-        if older := older_records.decode_alone(data):
+        if older := older_records.decode_for_any_partition(data):
             _layout, older_record = older
             return os.fsdecode(older_record.topic)
         return os.fsdecode(later_records.decode(data).topic)

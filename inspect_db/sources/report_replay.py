@@ -140,7 +140,9 @@ def _build_batches(records: Sequence[reports.Record]) -> Iterator[RowBatch]:
     ):
         name = layout.segment_log(partition, base)
         deleted = state == "deleted"
-        path = layout.topic_file(layout.INTERNAL_TOPIC, layout.deleted(name) if deleted else name)
+        path = layout.topic_file(
+            layout.INTERNAL_TOPIC, layout.deleted_file_name(name) if deleted else name
+        )
         segment = SegmentRef(
             path,
             layout.INTERNAL_TOPIC,

@@ -29,7 +29,7 @@ from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json import user_json
 from cursus.formats.user_text import decode_user_text, detect_encoding
 from inspect_db.failure import Failure
-from inspect_db.sources.file_types import file_type
+from inspect_db.sources.file_types import detect_file_type
 
 MAX_BYTES: Final = 512 << 20
 #: Larger reports are decoded with less memory, but their errors have no line numbers.
@@ -220,7 +220,7 @@ def explain_unread(file: Location) -> str | None:
         if text[:1] in {"", "{"} or _EMBEDDED_REPORT_START.search(text):
             _read_document(file)
             return f"{file.name}: it does not begin like a report. Name the file itself"
-        if file_type(file.path) is not None:
+        if detect_file_type(file.path) is not None:
             return f"{file.name}: it is an archive or a database"
     except OSError as error:
         return f"{file.name}: {error.strerror}" if os.path.isfile(file.path) else None

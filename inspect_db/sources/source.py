@@ -39,7 +39,7 @@ class Source:
     archive: str | None = None
     reports: Reports | None = None
     topic_only_error: str = ""
-    within: str | None = None
+    enclosing_log_dir: str | None = None
     plain_tar: bool = False
 
     @property
@@ -47,14 +47,18 @@ class Source:
         """The absolute path for messages and databases. It can lead into an archive."""
         return self.location.name
 
-    def log_directory(self) -> Location:
+    def require_whole_directory(self) -> Location:
         """Return the location of a whole log directory. Raises :class:`Failure` otherwise."""
         if self.kind == "topic":
-            hint = "" if self.within else ". findings, build and salvage also read one topic"
+            hint = (
+                ""
+                if self.enclosing_log_dir
+                else ". findings, build and salvage also read one topic"
+            )
             raise Failure(self.topic_only_error + hint)
-        return self.files()
+        return self.require_files()
 
-    def files(self) -> Location:
+    def require_files(self) -> Location:
         """Return the location of a log directory or a topic directory. Raises :class:`Failure`."""
         if self.kind == "database":
             raise Failure(f"{self.name} is a database. Name a log directory or an archive of one")

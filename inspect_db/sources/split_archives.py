@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from cursus.console.shell import quote
 from cursus.evidence.fs.files import names_in
 from cursus.evidence.fs.location import Location
-from inspect_db.sources.file_types import ARCHIVES, file_type
+from inspect_db.sources.file_types import ARCHIVES, detect_file_type
 
 #: The digits of ``split``, of ``split -d`` and 7-Zip, and of ``split -x``.
 _DIGITS: Final = {
@@ -153,7 +153,7 @@ def _is_one_archive(paths: list[str]) -> bool:
         # ``split -n`` spreads the remainder over the parts, or adds it to the last one.
         has_equal_parts = max(sizes) - min(sizes) <= 1 and last <= sizes[0] + len(paths)
         if has_equal_parts:
-            first_type, *other_types = map(file_type, paths)
+            first_type, *other_types = map(detect_file_type, paths)
             # A part of a plain tar archive can begin with a header by chance, so one part of
             # an unknown type is enough.
             if first_type == "tar" and None in other_types:

@@ -40,8 +40,16 @@ from typing import Any, Final, Literal
 from cursus.formats import timestamps
 from inspect_db.db.database import SCHEMA_VERSION
 from inspect_db.failure import Failure
-from inspect_db.schema import schema_objects, script
-from inspect_db.values import DIGITS, SqlName, SqlValue, from_name, name, number, time_text
+from inspect_db.schema import read_sql_script, schema_objects
+from inspect_db.values import (
+    DIGITS,
+    SqlName,
+    SqlValue,
+    from_name,
+    to_sql_name,
+    to_sql_number,
+    to_sql_time,
+)
 
 #: Subjects of the queries, in the order in which an investigator needs them.
 OCCASIONS: Final = (
@@ -105,7 +113,7 @@ class NamedQuery:
         """The parameters that name another database."""
         return tuple(item for item in self.parameters if item.kind == "database")
 
-    def missing(
+    def explain_missing_data(
         self, records: str, payload_bytes: int, version: int = SCHEMA_VERSION
     ) -> str | None:
         """The data that the query needs but the database lacks, and the build option that adds it.
@@ -181,13 +189,13 @@ def _convert_parameter(parameter: Parameter, text: SqlName | None) -> SqlValue:
         case "time":
             return parse_time_parameter(label, from_name(text))
         case _:
-            return name(text)
+            return to_sql_name(text)
 
 
 def parse_time_parameter(label: str, text: str) -> SqlValue:
     """Convert a time from text to its stored form. Raises :class:`QueryError`."""
     try:
-        return time_text(timestamps.parse_user_time(text))
+        return to_sql_time(timestamps.parse_user_time(text))
     except ValueError:
         example = timestamps.USER_TIME_EXAMPLE
         raise QueryError(f"{label} needs a time like {example}, not {text[:40]!r}") from None
@@ -197,7 +205,7 @@ def parse_integer_parameter(label: str, text: str) -> SqlValue:
     """Convert a number from text to its stored form. Raises :class:`QueryError`."""
     if not (text.isascii() and text.isdigit()) or len(text) > DIGITS:
         raise QueryError(f"{label} needs a number, not {text[:40]!r}")
-    return number(int(text))
+    return to_sql_number(int(text))
 
 
 @cache
@@ -205,7 +213,9 @@ def named_queries() -> dict[str, NamedQuery]:
     """All queries by name, in the order in which an investigator needs them."""
     folder = resources.files("inspect_db") / "queries"
     files = sorted(item.name for item in folder.iterdir() if item.name.endswith(".sql"))
-    queries = (_parse_query(file.removesuffix(".sql"), script("queries", file)) for file in files)
+    queries = (
+        _parse_query(file.removesuffix(".sql"), read_sql_script("queries", file)) for file in files
+    )
     ordered = sorted(queries, key=lambda query: (OCCASIONS.index(query.occasion), query.name))
     return {query.name: query for query in ordered}
 
@@ -214,7 +224,7 @@ def named_queries() -> dict[str, NamedQuery]:
 def deprecated_queries() -> dict[str, NamedQuery]:
     """The queries of schema 2 that no longer exist, or that had more columns or parameters."""
     queries = {}
-    for entry in script("compat", "queries.sql").split("\n-- name: ")[1:]:
+    for entry in read_sql_script("compat", "queries.sql").split("\n-- name: ")[1:]:
         query_name, text = entry.split("\n", 1)
         old = _parse_query(
             query_name,
@@ -270,7 +280,7 @@ def _parse_query(
     )
 
 
-def by_occasion() -> dict[str, list[NamedQuery]]:
+def group_by_occasion() -> dict[str, list[NamedQuery]]:
     """The queries under the heading of their occasion, as every listing shows them."""
     queries: dict[str, list[NamedQuery]] = {}
     for query in named_queries().values():
@@ -278,7 +288,7 @@ def by_occasion() -> dict[str, list[NamedQuery]]:
     return queries
 
 
-def query_or_table(query_name: str, *, deprecated_columns: bool = False) -> NamedQuery | Table:
+def get_query_or_table(query_name: str, *, deprecated_columns: bool = False) -> NamedQuery | Table:
     """Like :func:`get`, but a name that no query has can be that of a table or view."""
     if query_name in schema_objects().keys() - named_queries().keys() - deprecated_queries().keys():
         return Table(query_name, deprecated_columns)

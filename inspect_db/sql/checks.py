@@ -15,7 +15,7 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from inspect_db.schema import Rows, schema_objects
+from inspect_db.schema import SqlConnection, schema_objects
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql import name_lookup
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
@@ -64,7 +64,11 @@ CHOICES: Final = {
 
 
 def validate_query(
-    connection: Rows, query: NamedQuery, arguments: Mapping[str, SqlName], *, escaped: bool = False
+    connection: SqlConnection,
+    query: NamedQuery,
+    arguments: Mapping[str, SqlName],
+    *,
+    escaped: bool = False,
 ) -> tuple[NamedQuery, dict[str, SqlValue], list[str]]:
     """Return the query to run, the values of its parameters, and notes. Raises :class:`QueryError`.
 
@@ -103,7 +107,7 @@ def validate_query(
     return query, values, notes
 
 
-def _lookup_statements(connection: Rows, query: NamedQuery, parameter: str) -> list[str]:
+def _lookup_statements(connection: SqlConnection, query: NamedQuery, parameter: str) -> list[str]:
     """Return the statements that test whether a value of ``parameter`` exists in the database."""
     if parameter in _NAME_PARAMETERS:
         return [f"{_valid_values_sql(connection, parameter)} where name = ?"]
@@ -113,7 +117,7 @@ def _lookup_statements(connection: Rows, query: NamedQuery, parameter: str) -> l
     return name_lookup.build_lookups(["from", table, *column] if column else words_of(query.sql))
 
 
-def _is_in_journal(connection: Rows, query: NamedQuery, topic: SqlValue) -> bool:
+def _is_in_journal(connection: SqlConnection, query: NamedQuery, topic: SqlValue) -> bool:
     """Does the query search the journal for a topic that may have no other trace?"""
     if query.name not in {"timeline", "journal_records"}:
         return False
@@ -121,7 +125,7 @@ def _is_in_journal(connection: Rows, query: NamedQuery, topic: SqlValue) -> bool
     return coverage_of(connection) is None and bool(connection.execute(sql, (topic,)).fetchall())
 
 
-def _valid_values_sql(connection: Rows, parameter: str) -> str:
+def _valid_values_sql(connection: SqlConnection, parameter: str) -> str:
     """SQL that returns all valid values of a parameter."""
     names = _NAME_PARAMETERS[parameter].valid_values_sql
     if coverage := coverage_of(connection):
@@ -133,18 +137,20 @@ def _valid_values_sql(connection: Rows, parameter: str) -> str:
     return f"with known(name) as ({names}) select name from known"
 
 
-def why_unanswerable(connection: Rows, query: NamedQuery, schema: str = "main") -> str | None:
+def why_unanswerable(
+    connection: SqlConnection, query: NamedQuery, schema: str = "main"
+) -> str | None:
     """Return why a database cannot run a query with any parameters, or ``None`` if it can."""
     coverage = coverage_of(connection, schema)
-    if coverage and (refusal := coverage.refusal(query.name)):
+    if coverage and (refusal := coverage.explain_unavailable_query(query.name)):
         return refusal
     ((records, payload_bytes, version),) = connection.execute(
         f"select records, payload_bytes, schema_version from {schema}.build"
     ).fetchall()
-    return query.missing(str(records), int(payload_bytes), int(version))
+    return query.explain_missing_data(str(records), int(payload_bytes), int(version))
 
 
-def _check_names(connection: Rows, names: Mapping[str, SqlValue]) -> None:
+def _check_names(connection: SqlConnection, names: Mapping[str, SqlValue]) -> None:
     """Raise :class:`QueryError` if a name does not exist in the database."""
     for parameter, value in names.items():
         noun = _NAME_PARAMETERS[parameter].noun
@@ -158,7 +164,7 @@ def _check_names(connection: Rows, names: Mapping[str, SqlValue]) -> None:
             raise QueryError(f"the database has no {noun} {str(value)!r}{hint}")
 
 
-def with_nearest_columns(message: str, sql: str) -> str:
+def add_column_suggestions(message: str, sql: str) -> str:
     """Add to SQLite's "no such column" the most similar columns of the statement's tables."""
     if not (missing := _NO_COLUMN.match(message)):
         return message

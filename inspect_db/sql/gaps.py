@@ -21,11 +21,11 @@ from typing import Final
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.console.display import safe_text
-from cursus.console.terminal import counted
-from cursus.evidence.checksums import changed_backup
+from cursus.console.terminal import format_quantity
+from cursus.evidence.checksums import find_backup_change
 from cursus.findings import Finding
-from cursus.replay.losses import SIGN_CODES, signs_of_loss
-from inspect_db.db.record_reader import Rows
+from cursus.replay.losses import SIGN_CODES, find_signs_of_loss
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.schema import schema_objects
 from inspect_db.values import from_name
 
@@ -118,7 +118,7 @@ class Gap:
         return bool(affected)
 
 
-def find_gaps(connection: Rows, schema: str = "main") -> list[Gap]:
+def find_gaps(connection: SqlConnection, schema: str = "main") -> list[Gap]:
     """The gaps of a database. The unread ones come first."""
     findings = _read_findings(connection, schema)
     return [
@@ -128,7 +128,7 @@ def find_gaps(connection: Rows, schema: str = "main") -> list[Gap]:
     ]
 
 
-def _read_findings(connection: Rows, schema: str) -> list[Finding]:
+def _read_findings(connection: SqlConnection, schema: str) -> list[Finding]:
     """The findings that can show a gap. An old store can have many thousands of others."""
     codes = sorted({*SIGN_CODES, *_TABLES_BY_CODE, "file_unreadable", "reported_problem"})
     cursor = connection.execute(
@@ -155,11 +155,13 @@ def _read_findings(connection: Rows, schema: str) -> list[Finding]:
 def summarise_gaps(gaps: Sequence[Gap]) -> str:
     """The first reason, and the number of the others. It is empty if there is no gap."""
     reasons = list(dict.fromkeys(gap.reason for gap in gaps))
-    more = f" (and {counted(len(reasons) - 1, 'other problem')})" if reasons[1:] else ""
+    more = f" (and {format_quantity(len(reasons) - 1, 'other problem')})" if reasons[1:] else ""
     return reasons[0] + more if reasons else ""
 
 
-def _unreadable_gaps(connection: Rows, schema: str, findings: Sequence[Finding]) -> Iterator[Gap]:
+def _unreadable_gaps(
+    connection: SqlConnection, schema: str, findings: Sequence[Finding]
+) -> Iterator[Gap]:
     """Yield the gaps from unreadable files and symbolic links."""
     reasons = {
         finding.path: finding.message
@@ -189,8 +191,8 @@ def _unreadable_gaps(connection: Rows, schema: str, findings: Sequence[Finding])
 
 def _finding_gaps(findings: Sequence[Finding]) -> Iterator[Gap]:
     """Yield the gaps from findings that show damage or possible data loss."""
-    loss_ids = {id(finding) for finding in signs_of_loss(findings)}
-    if backup_change := changed_backup(findings):
+    loss_ids = {id(finding) for finding in find_signs_of_loss(findings)}
+    if backup_change := find_backup_change(findings):
         yield Gap(_ALL_TABLES, f"{backup_change.code} in {_describe_path(backup_change.path)}")
     for finding in findings:
         is_older_format = "older_format" in finding.detail  # the inspector reads all of these
@@ -220,7 +222,7 @@ def _finding_gaps(findings: Sequence[Finding]) -> Iterator[Gap]:
         yield Gap(tables, f"{finding.code} in {_describe_path(finding.path)}", topic=topic)
 
 
-def _damage_gaps(connection: Rows, schema: str) -> Iterator[Gap]:
+def _damage_gaps(connection: SqlConnection, schema: str) -> Iterator[Gap]:
     """Yield a gap for each topic with missing or damaged offsets.
 
     In a database that was built from reports, ``damage`` is a view that fails, so it is not read.

@@ -20,9 +20,9 @@ from typing import Final
 
 from cursus.console.display import shorten
 from cursus.console.name_lists import MAX_NAMES
-from cursus.console.terminal import counted
-from cursus.replay.finding_limits import listed
-from inspect_db.schema import Rows
+from cursus.console.terminal import format_quantity
+from cursus.replay.finding_limits import format_names
+from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql import gaps, notes
 from inspect_db.sql.catalogue import NamedQuery, named_queries
@@ -31,7 +31,7 @@ from inspect_db.sql.notes import IncompleteNote
 from inspect_db.values import SIGNED_MAX, SqlValue, from_name
 
 Values = Mapping[str, SqlValue]
-Check = Callable[[Rows, NamedQuery, Values], tuple[str, ...]]
+Check = Callable[[SqlConnection, NamedQuery, Values], tuple[str, ...]]
 
 #: The rows after a limit are counted only this far, so that the count is cheaper than the query.
 _MAX_COUNTED: Final = 10_000
@@ -110,7 +110,7 @@ order by 1, 2
 """
 
 
-def notes_on_limit(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_limit(connection: SqlConnection, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The note on rows that the parameter ``limit`` leaves out."""
     limit = values.get("limit")
     if not isinstance(limit, int):
@@ -123,7 +123,7 @@ def notes_on_limit(connection: Rows, query: NamedQuery, values: Values) -> tuple
     ((total,),) = connection.execute(sql, {**values, "most": count_limit}).fetchall()
     messages = []
     if total > limit:
-        total_text = counted(total, "row")
+        total_text = format_quantity(total, "row")
         if total == count_limit:
             total_text = f"at least {total_text}"
         messages.append(
@@ -141,11 +141,11 @@ def notes_on_limit(connection: Rows, query: NamedQuery, values: Values) -> tuple
     return tuple(map(IncompleteNote, messages))
 
 
-def on_gaps(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_gaps(connection: SqlConnection, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The notes on data that the query would have read, but that is lost or unreadable."""
     topic = values.get("topic")
     tables_read = tables_of(words_of(named_queries().get(query.name, query).sql))
-    losses_already_noted = query.name in _QUERIES_WITH_LOSS_NOTE and notes.on_losses(
+    losses_already_noted = query.name in _QUERIES_WITH_LOSS_NOTE and notes.notes_on_losses(
         connection, topic
     )
     messages = []
@@ -169,7 +169,9 @@ def on_gaps(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, .
     return tuple(map(IncompleteNote, messages))
 
 
-def notes_on_compaction(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_compaction(
+    connection: SqlConnection, query: NamedQuery, values: Values
+) -> tuple[str, ...]:
     """The note on earlier commits that are no longer on disk."""
     if values.get("kind") in {"transaction", "abort"}:
         return ()
@@ -178,7 +180,7 @@ def notes_on_compaction(connection: Rows, query: NamedQuery, values: Values) -> 
 
 
 def notes_on_rewritten_journal(
-    connection: Rows, query: NamedQuery, values: Values
+    connection: SqlConnection, query: NamedQuery, values: Values
 ) -> tuple[str, ...]:
     """The note on earlier frames that are no longer in the journal. Revisions begin with 1."""
     if query.name not in {"timeline", "transaction_history", "journal_records"}:
@@ -189,13 +191,13 @@ def notes_on_rewritten_journal(
     filters = {"id": values.get("transaction", values.get("who")), "since": values.get("since")}
     names = [from_name(name) for (name,) in connection.execute(_COMPACTED_IDS, filters)]
     note = (
-        f"the journal no longer has the earlier states of {listed(names)}, usually because "
+        f"the journal no longer has the earlier states of {format_names(names)}, usually because "
         "compaction has removed them."
     )
     return (IncompleteNote(note),) if names else ()
 
 
-def notes_on_unsearched(connection: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
+def notes_on_unsearched(connection: SqlConnection, query: NamedQuery, _: Values) -> tuple[str, ...]:
     """The note on a search for a text, if event streams have texts that it does not read."""
     if query.name != "payload_search":
         return ()
@@ -207,7 +209,9 @@ def notes_on_unsearched(connection: Rows, query: NamedQuery, _: Values) -> tuple
     return (note,) if connection.execute(sql).fetchall() else ()
 
 
-def notes_on_unassigned(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_unassigned(
+    connection: SqlConnection, query: NamedQuery, values: Values
+) -> tuple[str, ...]:
     """The note on a lag, if a group does not read all partitions of its topic."""
     if query.name != "unread":
         return ()
@@ -220,17 +224,20 @@ def notes_on_unassigned(connection: Rows, query: NamedQuery, values: Values) -> 
         return ()
     name, partitions, records = groups[0]
     others = [from_name(other) for other, *_ in groups[1:]]
-    left_out = counted(records, "record") if records else "all records"
+    left_out = format_quantity(records, "record") if records else "all records"
     note = (
-        f"group {listed([from_name(name)])} does not read {counted(partitions, 'partition')} of "
+        f"group {format_names([from_name(name)])} does not read "
+        f"{format_quantity(partitions, 'partition')} of "
         f"its topic, so the result leaves out {left_out} there. "
     )
     if others:
-        note += f"Other groups that do not read all partitions: {listed(others)}. "
+        note += f"Other groups that do not read all partitions: {format_names(others)}. "
     return (IncompleteNote(f"{note}See the query never_received."),)
 
 
-def notes_on_uncommitted(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_uncommitted(
+    connection: SqlConnection, query: NamedQuery, values: Values
+) -> tuple[str, ...]:
     """The note on the groups and partitions that had no commit at the time of ``offsets_at``."""
     if query.name != "offsets_at":
         return ()
@@ -251,7 +258,7 @@ def notes_on_uncommitted(connection: Rows, query: NamedQuery, values: Values) ->
         details = {group: f" ({_join_first(partitions)})" for group, partitions in by_group.items()}
         messages.append(
             "the result leaves out the partitions that had no commit on disk at that time, for "
-            f"{'groups' if len(by_group) > 1 else 'group'} {listed(list(by_group), details)}."
+            f"{'groups' if len(by_group) > 1 else 'group'} {format_names(list(by_group), details)}."
         )
     if absent_groups:
         messages.append(
@@ -280,7 +287,7 @@ def _join_first(items: list[str], total: int = 0) -> str:
 
 
 def notes_on_lost_partitions(
-    connection: Rows, query: NamedQuery, values: Values
+    connection: SqlConnection, query: NamedQuery, values: Values
 ) -> tuple[str, ...]:
     """The note on a lag, if a partition of a group has lost its log."""
     return (
@@ -290,21 +297,27 @@ def notes_on_lost_partitions(
     )
 
 
-def notes_on_older_losses(connection: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+def notes_on_older_losses(
+    connection: SqlConnection, query: NamedQuery, values: Values
+) -> tuple[str, ...]:
     """The note on lost offsets that an earlier release did not store."""
     return (
-        notes.on_older_losses(connection, values.get("group"))
+        notes.notes_on_older_losses(connection, values.get("group"))
         if query.name == "offset_losses"
         else ()
     )
 
 
-def notes_on_unread_folders(connection: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
+def notes_on_unread_folders(
+    connection: SqlConnection, query: NamedQuery, _: Values
+) -> tuple[str, ...]:
     """The note on a list of orphans or copies, if other directories have segments too."""
-    return notes.on_unread_folders(connection) if query.name in _DIRECTORY_QUERIES else ()
+    return notes.notes_on_unread_folders(connection) if query.name in _DIRECTORY_QUERIES else ()
 
 
-def notes_on_unrecorded(_rows: Rows, query: NamedQuery, _values: Values) -> tuple[str, ...]:
+def notes_on_unrecorded(
+    _rows: SqlConnection, query: NamedQuery, _values: Values
+) -> tuple[str, ...]:
     """The note on what no log directory records."""
     return (_UNRECORDED[query.name],) if query.name in _UNRECORDED else ()
 
@@ -312,7 +325,7 @@ def notes_on_unrecorded(_rows: Rows, query: NamedQuery, _values: Values) -> tupl
 #: Each check reads other tables than the query, and so needs other permissions.
 CHECKS: Final[tuple[Check, ...]] = (
     notes_on_limit,
-    on_gaps,
+    notes_on_gaps,
     notes_on_compaction,
     notes_on_rewritten_journal,
     notes_on_unsearched,

@@ -22,14 +22,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from cursus.console.display import cell_text, unescaped
-from inspect_db.schema import Rows, schema_objects
-from inspect_db.schema.columns import kind
+from cursus.console.display import cell_text, unescape_text
+from inspect_db.schema import SqlConnection, schema_objects
+from inspect_db.schema.columns import column_kind
 from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.lexer import tables_of
 from inspect_db.sql.python_values import CollectionText, NumberText
-from inspect_db.values import SqlName, name, name_bytes
+from inspect_db.values import SqlName, name_bytes, to_sql_name
 
 _PYTHON_BYTES: Final = re.compile(r"""b(['"])(.*)\1""")
 _QUOTED: Final = re.compile(r"""(['"])(.+)\1""", re.DOTALL)
@@ -43,17 +43,17 @@ _PAYLOAD_CONTAINS: Final = "instr(cast(payload as blob), cast(? as blob))"
 def to_stored_name(value: str | bytes) -> SqlName:
     """The stored form of a name, even if ``value`` spells valid UTF-8 byte by byte."""
     # The first call turns escaped bytes into bytes, and the second decodes them if they are UTF-8.
-    return name(name(value))
+    return to_sql_name(to_sql_name(value))
 
 
 def _decode_printed(text: str) -> Iterator[str | bytes]:
     """The values that a table, CSV, Python or JSON would print as ``text``."""
-    yield unescaped(text)
+    yield unescape_text(text)
     # CSV output puts an apostrophe before a value that looks like a formula.
-    if text.startswith("'") and cell_text(unescaped(text[1:])) == text:
-        yield unescaped(text[1:])
+    if text.startswith("'") and cell_text(unescape_text(text[1:])) == text:
+        yield unescape_text(text[1:])
     if match := _PYTHON_BYTES.fullmatch(text):
-        yield unescaped(re.sub(r"(\\\\)|\\(')", r"\1\2", match[2]))
+        yield unescape_text(re.sub(r"(\\\\)|\\(')", r"\1\2", match[2]))
     with suppress(ValueError):
         yield json.loads(f'"{text}"')
     with suppress(ValueError, RecursionError):
@@ -83,7 +83,7 @@ def build_lookups(words: Sequence[str]) -> list[str]:
     lookups = []
     for schema, table in tables_of(words):
         for column in schema_objects()[table].columns:
-            if column in words and kind(column) in {"name", "bytes"}:
+            if column in words and column_kind(column) in {"name", "bytes"}:
                 start = f'select 1 from "{schema}".{table} where'
                 lookups.append(f"{start} {column} = ?")
                 if column == "payload":
@@ -91,7 +91,7 @@ def build_lookups(words: Sequence[str]) -> list[str]:
     return lookups
 
 
-def _contains(connection: Rows, lookups: Iterable[str], value: SqlName) -> bool:
+def _contains(connection: SqlConnection, lookups: Iterable[str], value: SqlName) -> bool:
     for sql in lookups:
         try:
             if value and connection.execute(f"{sql} limit 1", (value,)).fetchall():
@@ -104,7 +104,12 @@ def _contains(connection: Rows, lookups: Iterable[str], value: SqlName) -> bool:
 
 
 def resolve_pasted_name(
-    connection: Rows, lookups: Sequence[str], label: str, text: str, *, escaped: bool = False
+    connection: SqlConnection,
+    lookups: Sequence[str],
+    label: str,
+    text: str,
+    *,
+    escaped: bool = False,
 ) -> tuple[SqlName, list[str]]:
     """Return the stored value that ``text`` means, and the notes on this choice.
 
@@ -122,7 +127,7 @@ def resolve_pasted_name(
 
 
 def resolve_number(
-    connection: Rows, lookups: Sequence[str], label: str, number: NumberText
+    connection: SqlConnection, lookups: Sequence[str], label: str, number: NumberText
 ) -> tuple[str | None, list[str]]:
     """The text of a number that the database contains, if any, and the notes on this choice."""
     forms = dict.fromkeys((str(number), number.spelled))
@@ -137,7 +142,7 @@ def resolve_number(
 
 
 def _choose_reading(
-    connection: Rows, lookups: Sequence[str], label: str, text: str, escaped: bool
+    connection: SqlConnection, lookups: Sequence[str], label: str, text: str, escaped: bool
 ) -> tuple[SqlName, list[str]]:
     """Choose the first reading of ``text`` that the database contains, and return it with notes."""
 
@@ -147,7 +152,7 @@ def _choose_reading(
         decoded = f"{label} was decoded as a printed value, instead of being used as it is."
         return value, [decoded, *notes]
 
-    first = unescaped(text) if escaped else text
+    first = unescape_text(text) if escaped else text
     readings = list(dict.fromkeys(map(to_stored_name, (first, text, *_decode_printed(text)))))
     unquoted = [
         reading
@@ -183,11 +188,11 @@ def _hex_spelling(value: SqlName) -> str:
 
 
 def notes_on_literals(
-    connection: Rows, lookups: Sequence[str], literals: Iterable[str]
+    connection: SqlConnection, lookups: Sequence[str], literals: Iterable[str]
 ) -> Iterator[str]:
     """Notes on printed values that were pasted into SQL, which knows no escapes."""
     for text in literals:
-        value = to_stored_name(unescaped(text))
+        value = to_stored_name(unescape_text(text))
         if (
             value != text
             and not _contains(connection, lookups, text)
@@ -201,7 +206,7 @@ def notes_on_literals(
 
 
 def notes_on_comparisons(
-    connection: Rows, lookups: Sequence[str], words: Sequence[str]
+    connection: SqlConnection, lookups: Sequence[str], words: Sequence[str]
 ) -> Iterator[str]:
     """Notes on comparisons that are always false in SQLite, because the two types differ."""
     words = [*words, "", "", ""]  # padding for the lookahead

@@ -17,12 +17,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
 from typing import Final
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.record import MAX_RECORD_BYTES
-from cursus.layout import INTERNAL_TOPIC, persisted_partition
-from cursus.replay.finding_limits import listed
+from cursus.layout import INTERNAL_TOPIC, parse_log_partition
+from cursus.replay.finding_limits import format_names
 from inspect_db.db.record_reader import DEFAULT_LIMIT
-from inspect_db.schema import RECORD_VIEWS, Rows
+from inspect_db.schema import RECORD_VIEWS, SqlConnection
 from inspect_db.schema.coverage import coverage_of, why_no_staged_records
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
@@ -151,11 +151,11 @@ class IncompleteNote(str):
 
 def format_groups(names: list[str]) -> str:
     """Return "group" or "groups", followed by the first few names."""
-    return f"{'groups' if len(names) > 1 else 'group'} {listed(names)}"
+    return f"{'groups' if len(names) > 1 else 'group'} {format_names(names)}"
 
 
-def on_query(
-    connection: Rows, query: NamedQuery, values: Mapping[str, SqlValue]
+def notes_on_query(
+    connection: SqlConnection, query: NamedQuery, values: Mapping[str, SqlValue]
 ) -> tuple[str, ...]:
     """The notes on the result of a named query. Its other databases must be attached."""
     other_schemas = [item.name for item in query.databases]
@@ -165,17 +165,17 @@ def on_query(
     return (*notes, *_notes_on_partial_evidence(connection, other_schemas))
 
 
-def _has_older_frames(connection: Rows) -> bool:
+def _has_older_frames(connection: SqlConnection) -> bool:
     """Was the journal loaded before schema 7, which stores more about each frame?"""
     return coverage_of(connection) is None and why_no_staged_records(connection) is not None
 
 
-def note_on_search(connection: Rows, table: str, condition: str) -> str | None:
+def note_on_search(connection: SqlConnection, table: str, condition: str) -> str | None:
     """The note on a search without evidence, in the rows that meet the SQL ``condition``."""
     return _note_on_payloads(connection, "main", table, is_search=True, condition=condition)
 
 
-def on_losses(connection: Rows, topic: SqlValue = None) -> tuple[str, ...]:
+def notes_on_losses(connection: SqlConnection, topic: SqlValue = None) -> tuple[str, ...]:
     """The note on a search in one topic or in all, if these have lost offsets."""
     coverage = coverage_of(connection)
     if coverage and "damage" not in coverage.tables:
@@ -185,16 +185,17 @@ def on_losses(connection: Rows, topic: SqlValue = None) -> tuple[str, ...]:
         lost[f"{from_name(name)}/{int(partition)}"] += int(count)
     if not lost:
         return ()
-    offsets = counted(lost.total(), "missing or damaged offset")
+    offsets = format_quantity(lost.total(), "missing or damaged offset")
     return (
         IncompleteNote(
-            f"the search cannot cover {offsets} in {listed(list(lost))}. See the table damage."
+            f"the search cannot cover {offsets} in {format_names(list(lost))}. "
+            "See the table damage."
         ),
     )
 
 
 def notes_on_orphans(
-    connection: Rows, topic: SqlValue = None, schema: str = "main"
+    connection: SqlConnection, topic: SqlValue = None, schema: str = "main"
 ) -> tuple[str, ...]:
     """The note on a result about one topic or all, if it can have records of orphans."""
     if coverage_of(connection, schema):
@@ -206,12 +207,12 @@ def notes_on_orphans(
         return ()
     note = (
         f"the result can include records of the orphaned director{'ies' if names[1:] else 'y'} "
-        f"{listed(names)}, which no consumer receives. See the query orphan_directories."
+        f"{format_names(names)}, which no consumer receives. See the query orphan_directories."
     )
     return (note if schema == "main" else f"{schema}: {note}",)
 
 
-def find_unread_folders(connection: Rows) -> list[str]:
+def find_unread_folders(connection: SqlConnection) -> list[str]:
     """Find the directories with segments that the build did not read, such as ``orders copy``.
 
     A broker ignores a directory whose name is not a topic name, and nested directories.
@@ -221,19 +222,19 @@ def find_unread_folders(connection: Rows) -> list[str]:
         {
             folder or "."
             for folder, _, name in paths
-            if persisted_partition(name.removesuffix(".deleted"))
+            if parse_log_partition(name.removesuffix(".deleted"))
         }
     )
 
 
-def on_unread_folders(connection: Rows, topic: SqlValue = None) -> tuple[str, ...]:
+def notes_on_unread_folders(connection: SqlConnection, topic: SqlValue = None) -> tuple[str, ...]:
     """The note on directories that were not read. They can have records of any ``topic``."""
     if not (folders := find_unread_folders(connection)):
         return ()
     several = len(folders) > 1
     noun = "directories" if several else "directory"
     note = (
-        f"the result leaves out the segments in the {noun} {listed(folders)}, "
+        f"the result leaves out the segments in the {noun} {format_names(folders)}, "
         "which a broker ignores. Their records may exist nowhere else. To read "
         f"{'such a' if several else 'this'} directory, copy it out of the log directory, give the "
         "copy the name of its topic, and run `inspect-db build` on the copy."
@@ -243,7 +244,7 @@ def on_unread_folders(connection: Rows, topic: SqlValue = None) -> tuple[str, ..
     return (IncompleteNote(note),)
 
 
-def on_older_losses(connection: Rows, group: SqlValue = None) -> tuple[str, ...]:
+def notes_on_older_losses(connection: SqlConnection, group: SqlValue = None) -> tuple[str, ...]:
     """The note on rows of ``offset_losses`` that an earlier release did not store."""
     coverage = coverage_of(connection)
     if _read_schema_version(connection) >= 9 or (
@@ -261,7 +262,7 @@ def on_older_losses(connection: Rows, group: SqlValue = None) -> tuple[str, ...]
     return (IncompleteNote(note),)
 
 
-def notes_on_lost_partitions(connection: Rows, group: SqlValue = None) -> tuple[str, ...]:
+def notes_on_lost_partitions(connection: SqlConnection, group: SqlValue = None) -> tuple[str, ...]:
     """The note on a lag, if a partition of one group or of any has lost its log."""
     sql = "select group_name from _group_totals where lost and coalesce(group_name = ?, 1)"
     if not (groups := [from_name(name) for (name,) in connection.execute(sql, (group,))]):
@@ -274,12 +275,12 @@ def notes_on_lost_partitions(connection: Rows, group: SqlValue = None) -> tuple[
     return (IncompleteNote(note),)
 
 
-def _read_schema_version(connection: Rows) -> int:
+def _read_schema_version(connection: SqlConnection) -> int:
     ((version,),) = connection.execute("select schema_version from build").fetchall()
     return int(version)
 
 
-def on_committed(connection: Rows, sql: str) -> tuple[str, ...]:
+def notes_on_committed(connection: SqlConnection, sql: str) -> tuple[str, ...]:
     """The notes on a statement that takes ``committed_records`` for what consumers receive."""
     schemas = [schema for schema, table in tables_of(words_of(sql)) if table == "committed_records"]
     known = {"main", *map(str.lower, _attached_schemas(connection))} if schemas else ()
@@ -291,7 +292,7 @@ def on_committed(connection: Rows, sql: str) -> tuple[str, ...]:
     )
 
 
-def on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
+def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
     """The note on a statement that looks in payloads for letters which JSON can escape."""
     words, tokens = words_of(sql), [token[0] for token in tokens_of(sql)]
     if not any(table in _WITH_PAYLOADS for _, table in tables_of(words)):
@@ -310,7 +311,7 @@ def on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
     return ()
 
 
-def on_statement(connection: Rows, sql: str) -> tuple[str, ...]:
+def notes_on_statement(connection: SqlConnection, sql: str) -> tuple[str, ...]:
     """The notes on the result of any statement."""
     words = words_of(sql)
     attached = _attached_schemas(connection)
@@ -322,13 +323,13 @@ def on_statement(connection: Rows, sql: str) -> tuple[str, ...]:
     )
 
 
-def _notes_on_omissions(connection: Rows, words: list[str]) -> Iterator[str]:
+def _notes_on_omissions(connection: SqlConnection, words: list[str]) -> Iterator[str]:
     """Yield a note if the build left rows or values out of the tables that a statement reads."""
     tables = {table for schema, table in tables_of(words) if schema == "main"}
     if tables & {"records", "orphan_contents", "orphan_directories"}:
-        yield from on_unread_folders(connection)
+        yield from notes_on_unread_folders(connection)
     if "offset_losses" in tables:
-        yield from on_older_losses(connection)
+        yield from notes_on_older_losses(connection)
     if tables & _WITH_UNREAD and (_has_star(words) or "unread" in words):
         yield from notes_on_lost_partitions(connection)
     reads_settings = "topics" in tables and (_has_star(words) or _NEWER_SETTINGS & {*words})
@@ -336,7 +337,7 @@ def _notes_on_omissions(connection: Rows, words: list[str]) -> Iterator[str]:
         yield OLDER_SETTINGS
 
 
-def _attached_schemas(connection: Rows) -> set[str]:
+def _attached_schemas(connection: SqlConnection) -> set[str]:
     try:
         names = {name for _, name, _ in connection.execute("pragma database_list")}
     except UnicodeDecodeError:  # a path is not UTF-8; only Datasette forbids this other form
@@ -345,7 +346,7 @@ def _attached_schemas(connection: Rows) -> set[str]:
 
 
 def note_on_missing_commits(
-    connection: Rows, query: NamedQuery, values: Mapping[str, SqlValue]
+    connection: SqlConnection, query: NamedQuery, values: Mapping[str, SqlValue]
 ) -> str | None:
     """The note on commits that are missing from the result, or ``None`` if there is no gap."""
     if query.if_commits_are_missing is None:
@@ -362,7 +363,9 @@ def note_on_missing_commits(
     )
 
 
-def _notes_on_partial_evidence(connection: Rows, other_schemas: list[str]) -> Iterator[str]:
+def _notes_on_partial_evidence(
+    connection: SqlConnection, other_schemas: list[str]
+) -> Iterator[str]:
     """Yield a note for each database that was built from only a part of a log directory."""
     for schema in ("main", *other_schemas):
         if coverage := coverage_of(connection, schema):
@@ -389,7 +392,9 @@ def _has_star(words: Sequence[str]) -> bool:
     )
 
 
-def _notes_on_records(connection: Rows, words: list[str], attached: set[str]) -> Iterator[str]:
+def _notes_on_records(
+    connection: SqlConnection, words: list[str], attached: set[str]
+) -> Iterator[str]:
     """Yield a note if a statement reads records or payloads that are missing or truncated."""
     for schema, table in tables_of(words):
         if schema != "main" and schema not in attached:
@@ -430,7 +435,9 @@ def _reads_with_default_limit(words: Sequence[str]) -> bool:
     return False
 
 
-def _note_on_view(connection: Rows, schema: str, view: str, words: Sequence[str]) -> str | None:
+def _note_on_view(
+    connection: SqlConnection, schema: str, view: str, words: Sequence[str]
+) -> str | None:
     """Return the note on a view of records, if the build left out records or payloads."""
     built = connection.execute(f'select records, payload_bytes from "{schema}".build')
     ((records, stored_bytes),) = built.fetchall()
@@ -446,7 +453,7 @@ def _note_on_view(connection: Rows, schema: str, view: str, words: Sequence[str]
 
 
 def _note_on_payloads(
-    connection: Rows, schema: str, view: str, *, is_search: bool, condition: str = "true"
+    connection: SqlConnection, schema: str, view: str, *, is_search: bool, condition: str = "true"
 ) -> str | None:
     """Return the note on payloads that the database has only in part, or ``None``.
 
@@ -474,7 +481,7 @@ def _note_on_payloads(
         advice = "`inspect-db dump` prints the whole journal."
     else:
         advice = f"With --evidence, use payload(file_id, position, {MAX_RECORD_BYTES})."
-    size = counted(stored_bytes, "byte")
+    size = format_quantity(stored_bytes, "byte")
     if not stored_bytes:
         return f"payloads are null, because the database does not contain them. {advice}"
     if whole_or_null:
@@ -490,12 +497,12 @@ def _note_on_payloads(
 
 
 def _describe_long_payloads(
-    connection: Rows, sql: str, size: int, omitted_topic: str | None, count_limit: int
+    connection: SqlConnection, sql: str, size: int, omitted_topic: str | None, count_limit: int
 ) -> str:
     """The number of payloads above ``size`` in words, or an empty text if there are none."""
     values = {"size": size, "omitted": omitted_topic, "most": count_limit}
     ((count,),) = connection.execute(f"select count(*) from ({sql} limit :most)", values).fetchall()
     if not count:
         return ""
-    text = counted(count, "payload")
+    text = format_quantity(count, "payload")
     return f"at least {text}" if count == count_limit else text

@@ -37,13 +37,13 @@ from decimal import Decimal
 from typing import Any, Final, Literal
 
 from cursus.formats.timestamps import USER_TIME_EXAMPLE
-from inspect_db.schema import Rows
-from inspect_db.schema.columns import NUMBERS, Kind, kind
+from inspect_db.schema import SqlConnection
+from inspect_db.schema.columns import NUMBERS, Kind, column_kind
 from inspect_db.sql import name_lookup
 from inspect_db.sql.catalogue import QueryError, parse_time_parameter
 from inspect_db.sql.lexer import literals_of, tokens_of, words_of
 from inspect_db.sql.python_values import NumberText, as_number
-from inspect_db.values import DIGITS, SIGNED_MAX, number
+from inspect_db.values import DIGITS, SIGNED_MAX, to_sql_number
 
 #: What a value is compared with. ``datetime`` is a time as SQLite writes it, with a space.
 OperandKind = Kind | Literal["datetime"] | None
@@ -98,7 +98,7 @@ class AdaptedStatement:
     originals: Mapping[str, str]
     notes: tuple[str, ...] = ()
 
-    def named(self, columns: Iterable[str]) -> tuple[str, ...]:
+    def restore_column_names(self, columns: Iterable[str]) -> tuple[str, ...]:
         """The columns as the user wrote them. SQLite names a column after its expression."""
         names = tuple(columns)
         for part in sorted(self.originals, key=len, reverse=True):
@@ -113,13 +113,13 @@ def require_values(sql: str, arguments: Mapping[str, object]) -> None:
             raise QueryError(f"the statement needs -p {token[0][1:]}=…")
 
 
-def prepared(
-    connection: Rows, sql: str, arguments: Mapping[str, Any], *, typed: bool
+def resolve_and_adapt(
+    connection: SqlConnection, sql: str, arguments: Mapping[str, Any], *, entered_as_text: bool
 ) -> tuple[AdaptedStatement, dict[str, Any]]:
     """Resolve pasted values and rewrite the statement for them. Return both.
 
-    ``typed`` is true if a user has entered the values as text, and false if a program has passed
-    them.
+    ``entered_as_text`` is true if a user has entered the values as text, and false if a program has
+    passed them.
     """
     values = dict(arguments)
     lookups = name_lookup.build_lookups(words_of(sql))
@@ -134,7 +134,7 @@ def prepared(
             )
             notes += lookup_notes
             # A program's text stays text if SQLite can take it, even with a NUL.
-            if typed or resolved != value.encode("utf-8", "replace"):
+            if entered_as_text or resolved != value.encode("utf-8", "replace"):
                 values[key] = resolved
         elif isinstance(value, float | Decimal):
             compared_lookups = lookups if "compared" in uses[key] else ()
@@ -144,7 +144,7 @@ def prepared(
             notes += lookup_notes
             # A whole number finds its text anyway, and may also be compared with numbers.
             values[key] = text if text and not text.lstrip("-").isdigit() else as_number(value)
-    statement = adapt_statement(sql, values, typed=typed)
+    statement = adapt_statement(sql, values, entered_as_text=entered_as_text)
     return replace(statement, notes=(*notes, *statement.notes)), values
 
 
@@ -157,12 +157,14 @@ def _find_uses(sql: str) -> dict[str, set[Literal["compared", "searched"]]]:
             uses = uses_by_name.setdefault(token[0][1:], set())
             if _infer_operand_kind(words, index, aliases) in _NAME_KINDS:
                 uses.add("compared")
-            elif any(kind(word) in _NAME_KINDS for word in _matched_expression(words, index)):
+            elif any(
+                column_kind(word) in _NAME_KINDS for word in _matched_expression(words, index)
+            ):
                 uses.add("searched")
     return uses_by_name
 
 
-def compared_with(sql: str, arguments: Mapping[str, Any]) -> dict[str, set[OperandKind]]:
+def find_compared_kinds(sql: str, arguments: Mapping[str, Any]) -> dict[str, set[OperandKind]]:
     """For each parameter that is one side of a comparison, the kinds of the other side."""
     words, aliases = _padded_words(sql)
     keys = {
@@ -191,12 +193,12 @@ def _padded_words(sql: str) -> tuple[list[str], dict[str, int]]:
 
 
 def adapt_statement(
-    sql: str, arguments: Mapping[str, Any], *, typed: bool = True
+    sql: str, arguments: Mapping[str, Any], *, entered_as_text: bool = True
 ) -> AdaptedStatement:
     """Rewrite a statement so that each use of a parameter has the right type.
 
-    ``typed`` is true if a user has entered the values as text, and false if a program has passed
-    them.
+    ``entered_as_text`` is true if a user has entered the values as text, and false if a program has
+    passed them.
     """
     tokens = list(tokens_of(sql))
     words, aliases = _padded_words(sql)
@@ -232,7 +234,9 @@ def adapt_statement(
         ):
             continue
         if converted is None:
-            converted, is_safe_anywhere = _conversion_sql(token[0], value, operand_kind, typed)
+            converted, is_safe_anywhere = _conversion_sql(
+                token[0], value, operand_kind, entered_as_text
+            )
         if converted is None:
             continue
         first, new_sql = _build_replacement(words, index, token[0], converted, is_safe_anywhere)
@@ -248,12 +252,12 @@ def adapt_statement(
 
 
 def _conversion_sql(
-    parameter: str, value: object, operand_kind: OperandKind, typed: bool
+    parameter: str, value: object, operand_kind: OperandKind, entered_as_text: bool
 ) -> tuple[str | None, bool]:
     """SQL for the other form of a value, if any, and whether it may replace it in any place."""
     match value:
         case str() if _NUMBER.fullmatch(value) and (
-            operand_kind in NUMBERS or (typed and not operand_kind)
+            operand_kind in NUMBERS or (entered_as_text and not operand_kind)
         ):
             is_safe_anywhere = bool(operand_kind or _CANONICAL_NUMBER.fullmatch(value))
             return _numeric_sql(parameter, value), is_safe_anywhere
@@ -277,7 +281,7 @@ def _time_literal(parameter: str, text: str) -> str:
 
 def _numeric_sql(parameter: str, text: str) -> str:
     if text.isdigit() and len(text) <= DIGITS and int(text) > SIGNED_MAX:
-        return f"'{number(int(text))}'"
+        return f"'{to_sql_number(int(text))}'"
     return f"cast({parameter} as numeric)"
 
 
@@ -482,9 +486,9 @@ def _kind_starting_at(words: Sequence[str], first: int, aliases: Mapping[str, in
             return None
         if word in aliases and aliases[word] != index:
             # Users can give any expression a name such as `at`, but `key` still means a key.
-            name_kind = kind(word) if kind(word) in {"name", "bytes"} else None
+            name_kind = column_kind(word) if column_kind(word) in {"name", "bytes"} else None
             return _kind_ending_at(words, aliases[word], {}) or name_kind
-        return kind(word)
+        return column_kind(word)
     return None
 
 

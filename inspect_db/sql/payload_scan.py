@@ -23,7 +23,14 @@ from typing import Final
 from cursus.findings import FormatError
 from cursus.formats.metadata import journal as journal
 from cursus.replay.checks.journal_scan import VERSIONS
-from inspect_db.db.record_reader import EvidenceReader, Excerpt, ReadRefused, Rows, read, read_frame
+from inspect_db.db.record_reader import (
+    EvidenceReader,
+    Excerpt,
+    ReadRefused,
+    SqlConnection,
+    read,
+    read_frame,
+)
 from inspect_db.sql.functions import decode_any_format
 from inspect_db.values import from_name
 
@@ -136,7 +143,7 @@ class ChunkReader:
 
     def __init__(
         self,
-        connection: Rows,
+        connection: SqlConnection,
         reader: EvidenceReader | None,
         table: SearchedTable,
         row_filter: str = "true",
@@ -275,7 +282,7 @@ def _frame_body(excerpt: Excerpt, position: int) -> bytes:
 
 def _changed_error(excerpt: Excerpt, position: int) -> ReadRefused:
     return ReadRefused(
-        f"{excerpt.file.shown} was changed at byte {position:,} since the database was built"
+        f"{excerpt.file.display_path} was changed at byte {position:,} since the database was built"
     )
 
 
@@ -329,7 +336,9 @@ def _journal_payloads(
                 raise _changed_error(excerpt, position)
             try:
                 # Profile B accepts every known version of the payload.
-                records = journal.records_in(journal.decode(frame, versions=VERSIONS["B"]))
+                records = journal.list_records_of_frame(
+                    journal.decode(frame, versions=VERSIONS["B"])
+                )
             except FormatError:
                 raise _changed_error(excerpt, position) from None
         text = records[item].message.payload if item < len(records) else None

@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 from uuid import UUID
 
 from inspect_db.sql.catalogue import QueryError, parse_time_parameter
-from inspect_db.values import SIGNED_MAX, SqlName, number
+from inspect_db.values import SIGNED_MAX, SqlName, to_sql_number
 
 #: The keys with which `inspect-db dump`, `cursus consume` and Datasette write bytes as JSON.
 _BYTES_IN_JSON: Final = ({"hex"}, {"base64"}, {"$base64", "encoded"})
@@ -61,22 +61,22 @@ def to_builtin(key: str, value: Any) -> Any:
     return value
 
 
-def for_statement(key: str, value: Any) -> Any:
+def convert_for_statement(key: str, value: Any) -> Any:
     """The stored form of a value for free SQL. A ``Decimal`` stays, as it can also be a key."""
     value = to_builtin(key, value)
     if isinstance(value, TimeText):
         return parse_time_parameter(f"parameter {key}", value)
-    return number(value) if isinstance(value, int) and value > SIGNED_MAX else value
+    return to_sql_number(value) if isinstance(value, int) and value > SIGNED_MAX else value
 
 
 def as_number(value: float | Decimal) -> int | float | str:
     """The stored form of a number that SQLite may not be able to bind."""
     if isinstance(value, Decimal) and value.is_finite() and value == int(value):
-        return number(int(value)) if value > SIGNED_MAX else int(value)
+        return to_sql_number(int(value)) if value > SIGNED_MAX else int(value)
     return float(value)
 
 
-def for_query(key: str, value: Any) -> SqlName | None:
+def convert_for_query(key: str, value: Any) -> SqlName | None:
     """The text of a value for a named query, or its bytes."""
     value = to_builtin(key, value)
     if value is None or isinstance(value, bytes):

@@ -7,7 +7,7 @@ A search copies the rows whose payloads may contain the text into a temporary da
 with their payloads (:mod:`inspect_db.sql.payload_scan`). The SQL of the query then runs there. So
 the same SQL decides what matches, whether a payload comes from the database or from a file.
 
-The journal has records that no log has. :func:`on_journal` counts them for a note.
+The journal has records that no log has. :func:`notes_on_journal` counts them for a note.
 
 ``reader`` reads the *evidence*, the files of the log directory. A *chunk* is a range of a few MiB
 in one file. A *needle* is the search text as bytes. ``escaped`` text can contain the backslash
@@ -31,9 +31,9 @@ import apsw
 import apsw.ext
 
 from cursus.console.shell import quote
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from inspect_db.db.database import NO_TEMPORARY_SPACE
-from inspect_db.db.record_reader import EvidenceReader, Rows
+from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.schema import schema_objects
 from inspect_db.schema.coverage import coverage_of, why_no_staged_records
 from inspect_db.sql import checks, name_lookup, notes
@@ -41,7 +41,7 @@ from inspect_db.sql.catalogue import NamedQuery, QueryError, named_queries
 from inspect_db.sql.lexer import words_of
 from inspect_db.sql.payload_scan import JOURNAL, LOGS, Chunk, ChunkReader, TextFilter
 from inspect_db.sql.python_values import CollectionText, NumberText
-from inspect_db.values import SqlName, SqlValue, from_name, name, name_bytes
+from inspect_db.values import SqlName, SqlValue, from_name, name_bytes, to_sql_name
 
 #: The queries with a parameter ``text``, and the table that each one searches.
 SEARCHES: Final = {"payload_search": LOGS, "journal_records": JOURNAL}
@@ -52,7 +52,11 @@ _LOG_QUERIES: Final = {
     "transaction_outcomes": "",
 }
 #: The notes on the logs that a search has read. Each needs other tables, and so other permissions.
-ON_LOGS: Final = (notes.on_losses, notes.notes_on_orphans, notes.on_unread_folders)
+LOG_NOTE_CHECKS: Final = (
+    notes.notes_on_losses,
+    notes.notes_on_orphans,
+    notes.notes_on_unread_folders,
+)
 #: A note names at most this many files.
 _MAX_LISTED_FILES: Final = 3
 #: One statement copies the rows at this many positions.
@@ -78,36 +82,36 @@ def is_search(query: NamedQuery, arguments: Mapping[str, object]) -> bool:
     return query.name in SEARCHES and "text" in arguments
 
 
-def with_evidence(query: NamedQuery, reader: EvidenceReader | None) -> NamedQuery:
+def drop_payload_need_if_readable(query: NamedQuery, reader: EvidenceReader | None) -> NamedQuery:
     """The query with what it needs from the database, if ``reader`` provides the payloads."""
     return replace(query, needs=("records",)) if reader and query.name in SEARCHES else query
 
 
 def run_search(
-    connection: Rows,
+    connection: SqlConnection,
     reader: EvidenceReader | None,
     query: NamedQuery,
     arguments: Mapping[str, SqlName],
     *,
-    most: int | None = None,
+    max_rows: int | None = None,
     seconds: float = math.inf,
     escaped: bool = False,
-    only: str = "true",
+    row_filter: str = "true",
 ) -> SearchResult:
     """Check and run a search by key or text, without the note on the journal.
 
-    The search ends after ``most`` rows or about ``seconds``. It skips the records that do not meet
-    the SQL condition ``only``. Raises :class:`QueryError`.
+    The search ends after ``max_rows`` rows or about ``seconds``. It skips the records that do not
+    meet the SQL condition ``row_filter``. Raises :class:`QueryError`.
     """
     started = time.monotonic()
-    row_limit = math.inf if most is None else most
+    row_limit = math.inf if max_rows is None else max_rows
     if not is_search(query, arguments):
         query, values, messages = checks.validate_query(
             connection, query, arguments, escaped=escaped
         )
-        messages += notes.on_query(connection, query, values)
+        messages += notes.notes_on_query(connection, query, values)
         chunks = ChunkReader(
-            connection, None, LOGS if query.name in _LOG_QUERIES else JOURNAL, only
+            connection, None, LOGS if query.name in _LOG_QUERIES else JOURNAL, row_filter
         )
         result_rows, stop_notes = _run_by_chunks(
             chunks, query, values, row_limit, started + seconds
@@ -122,19 +126,22 @@ def run_search(
     text = arguments["text"]
     # Bytes are taken as they are. What the text means depends on the payloads in the files.
     _, values, messages = checks.validate_query(
-        connection, with_evidence(query, reader), {**arguments, "text": b""}, escaped=escaped
+        connection,
+        drop_payload_need_if_readable(query, reader),
+        {**arguments, "text": b""},
+        escaped=escaped,
     )
-    chunks = ChunkReader(connection, reader, SEARCHES[query.name], only)
+    chunks = ChunkReader(connection, reader, SEARCHES[query.name], row_filter)
     with _translate_full_disk():
         if isinstance(text, str):
             text, lookup_notes = _resolve_text(chunks, text, escaped, started + seconds / 2)
             messages += lookup_notes
-        values["text"] = text = name(text)
+        values["text"] = text = to_sql_name(text)
         search = _Search(chunks, query, text)
         search.copy_candidates(row_limit, started + seconds)
         result = search.run_query(values)
     gaps = tuple(search.iter_notes())
-    messages += [*gaps, *notes.on_query(connection, query, values)]
+    messages += [*gaps, *notes.notes_on_query(connection, query, values)]
     return SearchResult(
         _result_columns(query),
         result,
@@ -188,10 +195,12 @@ def _format_stop_note(
 ) -> str:
     """The note on a search that has ended at its time limit, or else after ``max_rows`` rows."""
     searched_count = sum(map(chunks.count, (*searched, replace(chunk, end=position))))
-    limit_name = "time limit" if max_rows is None else f"limit of {counted(int(max_rows), 'row')}"
+    limit_name = (
+        "time limit" if max_rows is None else f"limit of {format_quantity(int(max_rows), 'row')}"
+    )
     return (
         f"the search stopped at its {limit_name}, after {searched_count:,} of "
-        f"{counted(chunks.count_all(), 'record')}, at byte {position:,} of {chunk.path}. "
+        f"{format_quantity(chunks.count_all(), 'record')}, at byte {position:,} of {chunk.path}. "
         "`inspect-db query` has no such limit."
     )
 
@@ -235,7 +244,7 @@ def _resolve_text(
             examples |= {(form, form == payload): payload for form in needles if form in payload}
         # Once the text itself is found, it no longer matters whether a payload equals a reading.
         seen = {needle for needle, _ in examples}
-        if not is_number and name_bytes(name(str(text))) in seen:
+        if not is_number and name_bytes(to_sql_name(str(text))) in seen:
             needles[:] = [form for form in needles if form not in seen]
         if not needles:
             break
@@ -247,7 +256,7 @@ def _resolve_text(
     with closing(apsw.Connection(":memory:")) as example_db:
         example_db.execute("create table records (payload)")
         example_db.executemany(
-            "insert into records values (?)", [(name(form),) for form in examples.values()]
+            "insert into records values (?)", [(to_sql_name(form),) for form in examples.values()]
         )
         lookups = name_lookup.build_lookups(["from", "records", "payload"])
         value, lookup_notes = name_lookup.resolve_pasted_name(
@@ -336,7 +345,7 @@ class _Search:
                 if (payload := chunk.payloads.get((position, item))) is not None:
                     # The text alone matches as well, and keeps the temporary file small.
                     needle_suffices = needle and not self._shows_payload and needle in payload
-                    row[payload_index] = needle if needle_suffices else name(payload)
+                    row[payload_index] = needle if needle_suffices else to_sql_name(payload)
                     yield row
 
         placeholders = ", ".join("?" * len(self._columns))
@@ -363,15 +372,17 @@ class _Search:
             )
         for file_id, count in list(self._unsearched_counts.items())[:_MAX_LISTED_FILES]:
             error = self._read_errors[file_id]
-            yield f"{counted(count, 'payload')} could not be searched: {error}."
+            yield f"{format_quantity(count, 'payload')} could not be searched: {error}."
         if others := list(self._unsearched_counts.values())[_MAX_LISTED_FILES:]:
             yield (
-                f"{counted(sum(others), 'payload')} in {counted(len(others), 'other file')} "
+                f"{format_quantity(sum(others), 'payload')} in "
+                f"{format_quantity(len(others), 'other file')} "
                 "could not be searched either."
             )
         if self._grown_file_ids:
             yield (
-                f"{counted(len(self._grown_file_ids), 'file has', 'files have')} grown since "
+                f"{format_quantity(len(self._grown_file_ids), 'file has', 'files have')} "
+                "grown since "
                 "the database was built. To search the new records too, build it again."
             )
         unreadable = (
@@ -379,25 +390,26 @@ class _Search:
         )
         if chunks.table is LOGS and (paths := chunks.connection.execute(unreadable).fetchall()):
             yield (
-                f"the build could not read {counted(len(paths), 'segment')} to the end, such as "
+                f"the build could not read {format_quantity(len(paths), 'segment')} "
+                "to the end, such as "
                 f"{from_name(paths[0][0])}. The unread records were not searched."
             )
 
 
-def on_logs(
-    connection: Rows,
-    note: Callable[[Rows, SqlValue], tuple[str, ...]],
+def notes_on_logs(
+    connection: SqlConnection,
+    note: Callable[[SqlConnection, SqlValue], tuple[str, ...]],
     query: NamedQuery,
-    given: Mapping[str, SqlName],
+    arguments: Mapping[str, SqlName],
     *,
     escaped: bool = False,
 ) -> tuple[str, ...]:
-    """A ``note`` of :data:`ON_LOGS` about the topics that the query has searched, if any."""
+    """A ``note`` of :data:`LOG_NOTE_CHECKS` about the topics that were searched, if any."""
     if query.name not in {"records_of_key", "payload_search"}:
         return ()
-    if "topic" not in given:
+    if "topic" not in arguments:
         return note(connection, None)
-    topic = {"topic": given["topic"]}
+    topic = {"topic": arguments["topic"]}
     # Any query with only the parameter ``topic`` would do. It resolves the topic's name.
     _, values, _ = checks.validate_query(
         connection, named_queries()["damage"], topic, escaped=escaped
@@ -405,8 +417,8 @@ def on_logs(
     return note(connection, values["topic"])
 
 
-def on_journal(
-    connection: Rows,
+def notes_on_journal(
+    connection: SqlConnection,
     reader: EvidenceReader | None,
     query: NamedQuery,
     arguments: Mapping[str, SqlName],
@@ -444,7 +456,7 @@ def on_journal(
         arguments,
         seconds=seconds,
         escaped=escaped,
-        only="not in_log",
+        row_filter="not in_log",
     )
     outcomes = Counter(map(itemgetter(result.columns.index("outcome")), result.rows))
     limits = tuple(f"in the journal, {note}" for note in result.gaps)
@@ -452,7 +464,7 @@ def on_journal(
         return limits
     breakdown = ", ".join(f"{count:,} {word!s}" for word, count in outcomes.most_common())
     return (
-        f"the journal has {'at least ' if result.stopped else ''}{counted(total, 'record')}"
+        f"the journal has {'at least ' if result.stopped else ''}{format_quantity(total, 'record')}"
         f"{_LOG_QUERIES[query.name]} that no log has ({breakdown}). "
         f"To see {'them' if total > 1 else 'it'}, "
         f"run the query {journal_query.name}{_describe_parameters(arguments)}",

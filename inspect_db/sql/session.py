@@ -29,7 +29,7 @@ from inspect_db.db.database import (
 )
 from inspect_db.db.record_reader import EvidenceReader, open_directory
 from inspect_db.schema import schema_objects
-from inspect_db.schema.coverage import missing_evidence_message, statement_refusal
+from inspect_db.schema.coverage import explain_unavailable_column, missing_evidence_message
 from inspect_db.sql import checks, functions, limit_notes, notes, parameters, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
 from inspect_db.sql.lexer import split_statements, tables_of, words_of
@@ -65,8 +65,8 @@ def _open_reader(log_dir: str | sources.Source | None) -> Iterator[EvidenceReade
         return
     with sources.open_source(log_dir) as source:
         # Fail now if the directory cannot be opened.
-        open_directory(source.files(), walk=False).close()
-        with closing(EvidenceReader(source.files())) as reader:
+        open_directory(source.require_files(), walk=False).close()
+        with closing(EvidenceReader(source.require_files())) as reader:
             yield reader
 
 
@@ -85,7 +85,7 @@ class QueryResult:
     columns: tuple[str, ...]
     rows: Iterator[tuple[SqlValue, ...]]
     notes: tuple[str, ...]
-    answer: tuple[str, ...] = ()
+    key_columns: tuple[str, ...] = ()
 
 
 def run_query(
@@ -93,14 +93,16 @@ def run_query(
     query: AnyQuery,
     arguments: Mapping[str, Any],
     *,
-    typed: bool = True,
+    entered_as_text: bool = True,
 ) -> QueryResult:
     """Check a named query or SQL, and run it. Raises :class:`QueryError`.
 
-    ``typed`` is true if a user has entered the values as text, and false if a program passed them.
-    Several statements have one result only if all their rows have the same columns.
+    ``entered_as_text`` is true if a user has entered the values as text, and false if a program
+    passed them. Several statements have one result only if all their rows have the same columns.
     """
-    results = list(run_each_statement(connection, query, arguments, typed=typed))
+    results = list(
+        run_each_statement(connection, query, arguments, entered_as_text=entered_as_text)
+    )
     if len(results) == 1:
         return results[0]
     with_rows = [
@@ -125,7 +127,7 @@ def run_each_statement(
     query: AnyQuery,
     arguments: Mapping[str, Any],
     *,
-    typed: bool = True,
+    entered_as_text: bool = True,
 ) -> Iterator[QueryResult]:
     """Like :func:`run_query`, but yield the result of each statement, and at least one."""
     try:
@@ -135,12 +137,12 @@ def run_each_statement(
         if isinstance(query, Table):
             yield _read_table(connection, query, arguments)
             return
-        if typed:
+        if entered_as_text:
             parameters.require_values(query, arguments)
         has_result = False
         *earlier, last = split_statements(query)
         for sql in earlier:
-            result = _run_statement(connection, sql, arguments, typed)
+            result = _run_statement(connection, sql, arguments, entered_as_text)
             words = words_of(sql)
             # Some pragmas repeat the value that they set.
             if result.columns and not (words[0] == "pragma" and "=" in words):
@@ -148,7 +150,7 @@ def run_each_statement(
                 yield result
             else:
                 deque(result.rows, 0)  # run the statement to its end, and discard the rows
-        result = _run_statement(connection, last, arguments, typed)
+        result = _run_statement(connection, last, arguments, entered_as_text)
         if result.columns or not has_result:
             yield result
     except apsw.Error as error:
@@ -170,41 +172,45 @@ def _run_named_query(
         )
     else:
         query, values, messages = _prepare_query(
-            connection, search.with_evidence(query, reader), arguments
+            connection, search.drop_payload_need_if_readable(query, reader), arguments
         )
-        messages += notes.on_query(connection, query, values)
+        messages += notes.notes_on_query(connection, query, values)
         result = QueryResult(*execute(connection, query.sql, values), tuple(messages), query.answer)
-    extra_notes = search.on_journal(connection, reader, query, arguments)
-    for note in search.ON_LOGS:
-        extra_notes += search.on_logs(connection, note, query, arguments)
+    extra_notes = search.notes_on_journal(connection, reader, query, arguments)
+    for note in search.LOG_NOTE_CHECKS:
+        extra_notes += search.notes_on_logs(connection, note, query, arguments)
     for check in limit_notes.CHECKS:
         extra_notes += check(connection, query, values)
     return replace(result, notes=(*result.notes, *extra_notes))
 
 
 def _run_statement(
-    connection: apsw.Connection, sql: str, arguments: Mapping[str, Any], typed: bool
+    connection: apsw.Connection, sql: str, arguments: Mapping[str, Any], entered_as_text: bool
 ) -> QueryResult:
-    if refusal := statement_refusal(connection, sql):
+    if refusal := explain_unavailable_column(connection, sql):
         raise QueryError(refusal)
-    adapted, values = parameters.prepared(connection, sql, arguments, typed=typed)
+    adapted, values = parameters.resolve_and_adapt(
+        connection, sql, arguments, entered_as_text=entered_as_text
+    )
     columns, rows = execute(connection, adapted.sql, values)
     messages = (
         *adapted.notes,
-        *notes.on_escapes(sql, values),
-        *notes.on_statement(connection, sql),
+        *notes.notes_on_escapes(sql, values),
+        *notes.notes_on_statement(connection, sql),
     )
-    messages += notes.on_committed(connection, sql)
+    messages += notes.notes_on_committed(connection, sql)
     # If a table has a named query of the same name, take the important columns from that query.
     same_named_queries = (named_queries().get(table) for _, table in tables_of(words_of(sql)))
     key_columns = tuple(column for query in same_named_queries if query for column in query.answer)
-    return QueryResult(adapted.named(columns), rows, tuple(dict.fromkeys(messages)), key_columns)
+    return QueryResult(
+        adapted.restore_column_names(columns), rows, tuple(dict.fromkeys(messages)), key_columns
+    )
 
 
 def _read_table(
     connection: apsw.Connection, table: Table, arguments: Mapping[str, Any]
 ) -> QueryResult:
-    result = _run_statement(connection, table.sql(arguments), arguments, typed=True)
+    result = _run_statement(connection, table.sql(arguments), arguments, entered_as_text=True)
     if table.deprecated_columns:
         return result
     # The statement cannot list the columns, because partial evidence refuses some by name.
@@ -272,7 +278,7 @@ def execute(
     except KeyError as error:
         raise QueryError(f"the statement has no value for the parameter {error}") from None
     except (apsw.Error, ValueError, TypeError, OverflowError) as error:
-        raise QueryError(checks.with_nearest_columns(str(_to_query_error(error)), sql)) from None
+        raise QueryError(checks.add_column_suggestions(str(_to_query_error(error)), sql)) from None
     return tuple(columns), _translate_errors(rows)
 
 

@@ -24,7 +24,7 @@ from support.warm_commands import warm_commands
 from cursus import layout
 from cursus.backup import copy_files, staging
 from cursus.backup.copy_files import BackupError
-from cursus.backup.sources import source_of
+from cursus.backup.sources import open_source
 from cursus.backup.staging import back_up
 from cursus.cli import storage
 from cursus.client.sync import Client, Consumer, Producer
@@ -84,7 +84,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
     # Each checksum of a backup reads the holes of its indexes too.
     with BrokerProcess(log_dir, log_index_size_bytes=1 << 20) as running:
         create(running, "rides", 1, range(100))
-        wait_for((running.log_dir / "rides" / layout.hwm(0)).exists)
+        wait_for((running.log_dir / "rides" / layout.hwm_file_name(0)).exists)
         yield running
 
 
@@ -140,7 +140,7 @@ def cut_the_list(copy: Path) -> None:
     ("spoil", "said"),
     [
         (change_a_payload, f"{LOG}: the content differs"),
-        (lambda copy: (copy / "rides" / layout.hwm(0)).unlink(), "it is missing"),
+        (lambda copy: (copy / "rides" / layout.hwm_file_name(0)).unlink(), "it is missing"),
         (lambda copy: (copy / "rides" / layout.segment_log(0, 100)).touch(), "not in the checksum"),
         (lambda copy: (copy / layout.CHECKSUM_LIST).write_bytes(b""), "not in the checksum list"),
         (lambda copy: os.truncate(copy / layout.CHECKSUM_LIST, 1 << 40), "is damaged"),
@@ -243,7 +243,7 @@ def test_a_backup_equals_its_source(copy, tmp_path) -> None:
 
 
 def test_a_folder_that_becomes_a_link_is_not_followed(copy, tmp_path) -> None:
-    with source_of(str(copy)) as source:
+    with open_source(str(copy)) as source:
         (copy / "rides").rename(tmp_path / "elsewhere")
         (copy / "rides").symlink_to(tmp_path / "elsewhere")
         with pytest.raises(OSError, match="rides/partition_0"):  # noqa: PT012
@@ -328,7 +328,7 @@ def test_the_broker_goes_on_beside_a_command_that_waits(broker) -> None:
         str(path.relative_to(broker.log_dir)): path.read_bytes()
         for path in broker.log_dir.glob("*/*.log")
     }
-    with source_of(str(broker.log_dir)) as source, Client(broker.address) as client:
+    with open_source(str(broker.log_dir)) as source, Client(broker.address) as client:
         send(broker, "gone", range(10))
         client.delete_topic("gone")
         client.truncate_topic("emptied", client.topic("emptied").revision)
@@ -387,8 +387,8 @@ def test_another_account_gets_no_cut_even_if_it_can_read_the_lock(broker) -> Non
     (broker.log_dir / layout.LOG_DIR_LOCK).chmod(0o644)
     broker.log_dir.chmod(0o755)
     program = (
-        "import os; from cursus.backup.sources import source_of;"
-        f"os.setuid({NOBODY}); source_of('.').__enter__()"
+        "import os; from cursus.backup.sources import open_source;"
+        f"os.setuid({NOBODY}); open_source('.').__enter__()"
     )
     words = [sys.executable, "-c", program]
     done = subprocess.run(words, cwd=broker.log_dir, capture_output=True, text=True, check=False)
@@ -412,7 +412,7 @@ cuts.log_bytes = lambda *given: 1 / 0 if os.path.exists("{tmp_path}/bug") else u
     with broker_after(change, tmp_path / "logs") as broker:
         create(broker, "old", 1, range(1))
         manifest = (broker.log_dir / layout.MANIFEST).read_bytes()
-        with source_of(str(broker.log_dir)) as source:
+        with open_source(str(broker.log_dir)) as source:
             create(broker, "new", 1, range(1))
             found = {}
             while (taken := source.take([])) is not None:
@@ -441,7 +441,7 @@ def test_a_kept_file_needs_no_temporary_folder(tmp_path, monkeypatch) -> None:
 def test_a_backup_leaves_the_broker_its_reserve(tmp_path, monkeypatch) -> None:
     mib, free = 1 << 20, []
     monkeypatch.setattr(
-        DiskSpace, "at", lambda _: DiskSpace(free.pop(0) if free[1:] else free[0], 1000 * mib)
+        DiskSpace, "measure", lambda _: DiskSpace(free.pop(0) if free[1:] else free[0], 1000 * mib)
     )
 
     def attempt(name: str, *readings: int) -> tuple[str, ...]:
@@ -477,7 +477,7 @@ def test_a_backup_of_a_changed_backup_hides_nothing(copy, tmp_path, capsys) -> N
 
 
 def test_a_broker_that_starts_on_a_backup_during_its_copy_is_noticed(copy) -> None:
-    with source_of(str(copy)) as source:
+    with open_source(str(copy)) as source:
         lock_log_directory(str(copy)).close()
         with pytest.raises(CutLostError, match="a broker has started"):
             source.take([])

@@ -48,7 +48,7 @@ def test_a_cut_waits_for_a_running_write_and_for_a_running_step(tmp_path: Path) 
             inline_executor(*write)
             await cutting
             assert waited
-            return {path: status.size for path, status in cut.listing().items()}
+            return {path: status.size for path, status in cut.list_entries().items()}
 
     sizes = asyncio.run(main())
     assert sizes[f"old/{layout.segment_log(0, 0)}"] > len(b"running")
@@ -60,11 +60,11 @@ def test_a_file_that_is_shortened_in_place_is_kept_or_loses_the_cut(tmp_path, mo
     (tmp_path / "keys").write_bytes(b"old content")
     cuts, cut = Cuts(real_file_system(), inline_executor), Cut(real_file_system(), str(tmp_path), 0)
     cuts.begin(cut)
-    cut.listing()
+    cut.list_entries()
     if moment != "waiting":
         cut.take().content.close()
     if moment == "copied":
-        cut.copied(["keys"])
+        cut.confirm_copied(["keys"])
 
     def rebuild() -> None:
         with cuts.files.open(str(tmp_path / "keys")) as file:
@@ -75,7 +75,7 @@ def test_a_file_that_is_shortened_in_place_is_kept_or_loses_the_cut(tmp_path, mo
     assert (tmp_path / "keys").read_bytes() == b"new content"
     if moment == "being read":
         with pytest.raises(CutLostError, match="shortened keys"):
-            cut.copied(["keys"])
+            cut.confirm_copied(["keys"])
     elif moment == "waiting":
         assert cut.take().content == b"old content"
     else:

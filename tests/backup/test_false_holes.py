@@ -82,4 +82,4 @@ def test_a_search_skips_only_a_very_long_hole_with_zeros_at_its_ends(size, place
         if place is not None:
             os.pwrite(file.fileno(), b"x", place)
     with open_file(f"log/{LOG}") as source:
-        assert (source.data_from(0), source.copied_from(0)) == (size * skipped, 0)
+        assert (source.data_from(0), source.skip_hole_for_copy(0)) == (size * skipped, 0)

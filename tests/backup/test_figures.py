@@ -18,7 +18,7 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.main import main
 from cursus.client import sync
-from cursus.server.network.socket_server import storage_settings
+from cursus.server.network.socket_server import build_storage_settings
 from cursus.settings.load import load
 from inspect_db.cli.program import run as inspect_db
 
@@ -113,7 +113,9 @@ def test_the_forecast_is_what_a_broker_deletes(made, seed):
     }
     Path("broker.json").write_text(json.dumps(settings))
     said = replace("--config=broker.json", "--execute")
-    with store(Path("log"), World(), storage_settings(load(file="broker.json").config)) as broker:
+    with store(
+        Path("log"), World(), build_storage_settings(load(file="broker.json").config)
+    ) as broker:
         for _ in range(11):
             broker.after(MINUTE // 2)
         starts = {key: log.segments[0] for key, log in broker.storage.partitions.items()}

@@ -337,7 +337,7 @@ def test_no_broker_gets_the_lock_meanwhile():
 
 
 def test_it_refuses_if_space_is_short(way, monkeypatch):
-    monkeypatch.setattr(DiskSpace, "at", lambda _: DiskSpace(16_384, 1 << 30))
+    monkeypatch.setattr(DiskSpace, "measure", lambda _: DiskSpace(16_384, 1 << 30))
     refused("the new directory needs" if way == "rename" else "the archive needs")
 
 

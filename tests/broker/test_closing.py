@@ -185,7 +185,7 @@ def transactions_of(storage: Storage) -> list[Callable[[], Coroutine[Any, Any, o
 
     async def event() -> object:
         partition = storage.topics.partition("carts", 0)
-        await partition.events.ready()
+        await partition.events.ensure_loaded()
         version = partition.events.version(b"c") + 1
         record = Record(key=b"c", aggregate_version=version)
         return await (await partition.append_event(record)).durable()

@@ -88,7 +88,7 @@ def tree(log_dir: Path) -> dict[str, tuple[object, ...]]:
 
 def judged(log_dir: Path, machine: Machine, settings: Settings | None = None) -> Plan:
     config = (settings or Settings()).startup
-    with LogDirectory.at(str(log_dir), held=True) as evidence:
+    with LogDirectory.at(str(log_dir), holds_lock=True) as evidence:
         return plan(evidence, config, machine.moment())
 
 

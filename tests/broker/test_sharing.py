@@ -118,7 +118,7 @@ def with_tasks(log_dir, disk, ledger, plans):
                     ledger.stored("t", partition, offsets, records)
                 elif kind == "event":
                     found = storage.topics.partition("e", 0)
-                    await found.events.ready()
+                    await found.events.ensure_loaded()
                     record = event(found.events.version(b"k"), records)
                     offsets = await (await found.append_event(record)).durable()
                     ledger.stored("e", 0, offsets, [record])

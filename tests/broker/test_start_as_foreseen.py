@@ -82,7 +82,7 @@ def recorded(name: str) -> tuple[Tree, ...]:
 
 
 def judged(log_dir: Path) -> Plan:
-    with LogDirectory.at(str(log_dir), held=True) as evidence:
+    with LogDirectory.at(str(log_dir), holds_lock=True) as evidence:
         return plan(evidence, SETTINGS.startup, machine().moment())
 
 

@@ -144,7 +144,7 @@ def test_retention_writes_the_producers_down_first(tmp_path: Path) -> None:
             for item in world.operations[seen:]
             if item.kind == "rename"
         ]
-        saved = renames.index(layout.producers(0))
+        saved = renames.index(layout.producers_file_name(0))
         first_gone = next(at for at, name in enumerate(renames) if name.endswith(".deleted"))
         assert saved < first_gone
 

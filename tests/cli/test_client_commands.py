@@ -176,25 +176,29 @@ def test_ping_says_why(broker: BrokerProcess, cursus: Cursus) -> None:
 
 
 def test_where_settings_come_from(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    from cursus.cli.target import resolve
+    from cursus.cli.target import resolve_target
 
     profiles = tmp_path / "profiles.yaml"
     profiles.write_text("test:\n  broker: profile:1\n  principal: someone\n")
     environment = {"CURSUS_CONFIG": str(profiles), "CURSUS_PROFILE": "test"}
-    assert resolve({}, profile=None, timeout=1, environment={}).broker == "localhost:9000"
-    assert resolve({}, profile=None, timeout=1, environment=environment).broker == "profile:1"
+    assert resolve_target({}, profile=None, timeout=1, environment={}).broker == "localhost:9000"
+    assert (
+        resolve_target({}, profile=None, timeout=1, environment=environment).broker == "profile:1"
+    )
     environment["CURSUS_BROKER"] = "environment:1"
-    target = resolve({}, profile=None, timeout=1, environment=environment)
+    target = resolve_target({}, profile=None, timeout=1, environment=environment)
     assert (target.broker, target.principal) == ("environment:1", "someone")
     assert (
-        resolve({"broker": "option:1"}, profile=None, timeout=1, environment=environment).broker
+        resolve_target(
+            {"broker": "option:1"}, profile=None, timeout=1, environment=environment
+        ).broker
         == "option:1"
     )
     secret = tmp_path / "token"
     secret.write_text("s3cret\n")
     secret.chmod(0o600)
     assert (
-        resolve({"token_file": str(secret)}, profile=None, timeout=1, environment={}).token
+        resolve_target({"token_file": str(secret)}, profile=None, timeout=1, environment={}).token
         == "s3cret"
     )
 

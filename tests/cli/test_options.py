@@ -6,7 +6,7 @@ import click
 import pytest
 
 from cursus.cli import option_types, serve
-from cursus.cli.target import resolve
+from cursus.cli.target import resolve_target
 from cursus.formats.recovery import expectations
 
 
@@ -77,17 +77,19 @@ def test_other_command_lines_of_the_first_release_work_with_a_warning(broker, cu
 
 
 def test_conflicting_connection_options_keep_the_safer_one(capsys):
-    target = resolve(
+    target = resolve_target(
         {"token": "t", "token_file": "none", "tls": False, "ca": "ca"},
         profile=None,
         timeout=1,
         environment={},
     )
     assert (target.token, target.tls, capsys.readouterr().err.count("no effect")) == ("t", True, 2)
-    assert not resolve({}, profile=None, timeout=1, environment={"CURSUS_TLS": "disabled"}).tls
+    assert not resolve_target(
+        {}, profile=None, timeout=1, environment={"CURSUS_TLS": "disabled"}
+    ).tls
     assert "not encrypted" in capsys.readouterr().err
     with pytest.raises(click.ClickException, match="CURSUS_TLS"):
-        resolve(
+        resolve_target(
             {}, profile=None, timeout=1, environment={"CURSUS_TLS": "ture", "CURSUS_TOKEN": "t"}
         )
 
@@ -171,7 +173,7 @@ def test_the_option_for_a_token_overrides_the_environment(tmp_path):
     secret = tmp_path / "token"
     secret.write_text("from-file\n")
     secret.chmod(0o600)
-    target = resolve(
+    target = resolve_target(
         {"token_file": str(secret)}, profile=None, timeout=1, environment={"CURSUS_TOKEN": "other"}
     )
     assert target.token == "from-file"

@@ -287,7 +287,7 @@ def test_marker_of_a_deleted_segment_and_of_another_spelling(run: Run, tmp_path:
     log_dir = tmp_path / "logs"
     (log_dir / "t").mkdir(parents=True)
     frames = b"".join(encode_frame(Record(topic=b"t", offset=n)) for n in (2, 5))
-    deleted = log_dir / "t" / layout.deleted(layout.segment_log(0, 0))
+    deleted = log_dir / "t" / layout.deleted_file_name(layout.segment_log(0, 0))
     deleted.write_bytes(frames)
     assert len(list_problems(run, log_dir)) == 2
     (log_dir / "t" / f"{deleted.name}.compacted-{len(frames)}").write_bytes(b"wrong")
@@ -325,7 +325,7 @@ def test_hwm(text: bytes, hwm: int | None, messages: list[str], run: Run, tmp_pa
     (log_dir / "t").mkdir(parents=True)
     frames = b"".join(encode_frame(Record(topic=b"t", offset=n)) for n in range(2))
     (log_dir / "t" / layout.segment_log(0, 0)).write_bytes(frames)
-    (log_dir / "t" / layout.hwm(0)).write_bytes(text)
+    (log_dir / "t" / layout.hwm_file_name(0)).write_bytes(text)
     _, out, _ = run("manifest", "inspect", "--log-dir", str(log_dir))
     report = json.loads(out)
     assert report["topics"][0]["partitions"][0]["hwm"] == hwm
@@ -335,7 +335,7 @@ def test_hwm(text: bytes, hwm: int | None, messages: list[str], run: Run, tmp_pa
 @pytest.mark.parametrize("what", ["directory", "link", "pipe"])
 def test_a_checkpoint_that_is_no_file_ends_the_command(what: str, run: Run, tmp_path: Path) -> None:
     log_dir = build_healthy_log_dir(tmp_path)
-    path = log_dir / "orders" / layout.hwm(0)
+    path = log_dir / "orders" / layout.hwm_file_name(0)
     path.unlink()
     if what == "directory":
         path.mkdir()
@@ -485,7 +485,7 @@ def renumber_partition(log_dir: Path) -> None:
 
 def leave_only_deleted_segment(log_dir: Path) -> None:
     remove_partition(log_dir)
-    (log_dir / "orders" / layout.deleted(layout.segment_log(0, 0))).write_bytes(b"")
+    (log_dir / "orders" / layout.deleted_file_name(layout.segment_log(0, 0))).write_bytes(b"")
 
 
 def tear_last_segment(log_dir: Path) -> None:

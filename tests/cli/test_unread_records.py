@@ -74,7 +74,7 @@ def test_until_end_names_the_partitions_of_other_members(broker, cursus):
         missing = sorted({*"0123"} - {*result.out.decode().split()})
         assert (result.status, len(missing)) == (0, 2)
         assert f"hold partitions {', '.join(missing)} of jobs" in result.err
-        generation = broker.serving.services.members.of(
+        generation = broker.serving.services.members.members_of(
             broker.storage.groups.get("night")
         ).generation
         silent.ask("LEAVE_GROUP", **me, member=member, generation=generation)

@@ -74,7 +74,7 @@ def test_the_bootstrap_check_names_the_offsets_that_it_cannot_read(cursus, broke
         checks = Checks()
         async with Client(f"127.0.0.1:{broker.port}") as client:
             await check_definitions(checks, client, expectations.decode(expected_file.read_bytes()))
-        return [(name, result) for name, result, _ in checks.found]
+        return [(name, result) for name, result, _ in checks.results]
 
     assert asyncio.run(check()) == [
         ("topics", "ok"),

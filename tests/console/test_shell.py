@@ -8,8 +8,8 @@ import subprocess
 
 import pytest
 
-from cursus.console.display import safe_text, unescaped
-from cursus.console.shell import quote, unbroken_words
+from cursus.console.display import safe_text, unescape_text
+from cursus.console.shell import quote, split_keeping_commands
 
 PIECES = [*"a7n -'\"\\\\\\$`!%\n\t*é\u00a0\u202e\u3164\ufe0f\udcff", "\"$(printf 'a\\134')\""]
 _random = random.Random(1)
@@ -28,7 +28,7 @@ def test_a_shell_reads_the_words_back(shell, shown):
 
 def test_escaped_text_stays_unambiguous():
     texts = [*WORDS, *map(quote, WORDS)]
-    assert [unescaped(safe_text(text)) for text in texts] == texts
+    assert [unescape_text(safe_text(text)) for text in texts] == texts
 
 
 def test_a_program_can_split_a_command_with_a_backslash():
@@ -36,8 +36,11 @@ def test_a_program_can_split_a_command_with_a_backslash():
 
 
 def test_a_command_in_a_message_is_one_word():
-    assert unbroken_words("See `inspect-db verdict 'a b'`. Then  stop") == [
+    assert split_keeping_commands("See `inspect-db verdict 'a b'`. Then  stop") == [
         *("See", "`inspect-db verdict 'a b'`.", "Then", "", "stop")
     ]
-    assert unbroken_words("again: inspect-db build a -o b") == ["again:", "inspect-db build a -o b"]
-    assert unbroken_words("note: cursus has none") == ["note:", "cursus", "has", "none"]
+    assert split_keeping_commands("again: inspect-db build a -o b") == [
+        "again:",
+        "inspect-db build a -o b",
+    ]
+    assert split_keeping_commands("note: cursus has none") == ["note:", "cursus", "has", "none"]

@@ -23,7 +23,7 @@ import click
 from cursus.cli import storage
 from cursus.layout import DECODED_KINDS
 from inspect_db.cli import program as cli
-from inspect_db.files.dump import DumpError, kind_of
+from inspect_db.files.dump import DumpError, detect_file_kind
 
 Command = tuple[Callable[[list[str]], int], list[str], frozenset[int]]
 
@@ -112,7 +112,7 @@ def one_of_each_kind(log_dir: Path) -> Iterator[Path]:
         if path.is_symlink() or not path.is_file():
             continue
         try:
-            kind, _ = kind_of(path)
+            kind, _ = detect_file_kind(path)
         except DumpError:
             continue
         if kind in waiting:

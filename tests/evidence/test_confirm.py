@@ -352,18 +352,18 @@ def test_a_compaction_between_the_listing_and_the_files(
         for partition in range(4):
             running.storage.compact(layout.INTERNAL_TOPIC, partition)
     marker = next((new / layout.INTERNAL_TOPIC).glob("*.compacted-*"))
-    log_name = layout.marked_log(marker.name)
+    log_name = layout.log_of_marker(marker.name)
     assert log_name is not None
     place = old / layout.INTERNAL_TOPIC
     for name in (marker.name, log_name):
-        shutil.copy(new / layout.INTERNAL_TOPIC / name, place / layout.compacting(name))
+        shutil.copy(new / layout.INTERNAL_TOPIC / name, place / layout.compacting_file_name(name))
     real = os.listdir
 
     def listed(target: int) -> list[str]:
         names = real(target)
-        unfinished = place / layout.compacting(log_name)
+        unfinished = place / layout.compacting_file_name(log_name)
         if log_name in names and unfinished.exists():
-            (place / layout.compacting(marker.name)).rename(place / marker.name)
+            (place / layout.compacting_file_name(marker.name)).rename(place / marker.name)
             unfinished.rename(place / log_name)
         return names
 

@@ -19,7 +19,7 @@ from cursus.console.display import safe_bytes, safe_text
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs import listing
 from cursus.evidence.fs import lock_probe as use
-from cursus.evidence.fs.entry_findings import unreadable
+from cursus.evidence.fs.entry_findings import report_unreadable
 from cursus.evidence.fs.read_buffer import ShortReadError, Window, read_exactly
 from cursus.findings import Finding
 from cursus.layout import FileKind
@@ -101,7 +101,7 @@ def test_a_pipe_with_the_inode_number_of_the_file_before_is_no_file(
         seen = evidence.get(path)
         assert seen is not None
         seen = replace(seen, type="file", kind=FileKind.HWM, dev=found.st_dev, ino=found.st_ino)
-        evidence.know([seen])
+        evidence.add_entries([seen])
         with pytest.raises(UnreadableError) as error:
             evidence.read(path, 100)
         assert error.value.finding.code == "file_changed_while_reading"
@@ -292,7 +292,7 @@ def test_leftovers_and_other_builds_are_named(log_dir: Path) -> None:
     ],
 )
 def test_unreadable_by_what_needs_it(path: str, number: int, effect: str, step: int) -> None:
-    found = unreadable(path, OSError(number, os.strerror(number)))
+    found = report_unreadable(path, OSError(number, os.strerror(number)))
     assert (found.code, found.effect, found.step) == ("file_unreadable", effect, step)
 
 

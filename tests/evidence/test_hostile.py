@@ -68,10 +68,10 @@ UNSEEN = {
 DECODERS: dict[str, Callable[[bytes], object]] = {
     "record": record.decode,
     "any record": lambda data: decode_any(data, b"orders", 0),
-    "offset index": offset_index.valid_prefix,
+    "offset index": offset_index.decode_valid_prefix,
     "compaction marker": compaction_marker.is_valid,
     "manifest": topic_manifest.decode,
-    "manifest names": topic_manifest.topic_names,
+    "manifest names": topic_manifest.read_version_and_topic_names,
     "consumer record": consumer_metadata.decode,
     "unversioned offsets": decode_unversioned,
     "journal payload": transaction_journal.decode,

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from cursus import layout
-from cursus.layout import FileClass, FileKind, Name
+from cursus.layout import FileClass, FileKind, ParsedName
 
 BASE = "00000000000000000042"
 LOG = f"partition_3_segment_{BASE}.log"
@@ -54,7 +54,7 @@ NAMES = [
 ]
 
 
-def classify(path: str, *, directory: bool = False) -> Name:
+def classify(path: str, *, directory: bool = False) -> ParsedName:
     return layout.classify(tuple(path.split("/")), directory=directory)
 
 
@@ -66,11 +66,11 @@ def test_every_name_has_its_kind_and_class(path: str, kind: FileKind, kept: File
 
 def test_numbers_of_a_name() -> None:
     name = classify(f"orders/{LOG}.compacted-123")
-    assert name == Name(FileKind.COMPACTION_MARKER, "orders", 3, 42, 123)
+    assert name == ParsedName(FileKind.COMPACTION_MARKER, "orders", 3, 42, 123)
 
 
 def test_directories() -> None:
-    assert classify("orders", directory=True) == Name(FileKind.TOPIC_DIRECTORY, "orders")
+    assert classify("orders", directory=True) == ParsedName(FileKind.TOPIC_DIRECTORY, "orders")
     assert classify("orders/partition_3", directory=True).kind is FileKind.AGGREGATE_DIRECTORY
     assert classify("raft", directory=True).kind is FileKind.RAFT_DIRECTORY
     assert classify("lost+found", directory=True).kind is FileKind.UNKNOWN
@@ -114,13 +114,13 @@ def test_builders_and_classification_agree() -> None:
         (log, FileKind.SEGMENT_LOG),
         (layout.segment_index(3, 42), FileKind.SEGMENT_INDEX),
         (layout.compaction_marker(log, 7), FileKind.COMPACTION_MARKER),
-        (layout.deleted(log), FileKind.DELETED_LOG),
-        (layout.compacting(log), FileKind.COMPACTION_TEMP),
-        (layout.compacting(layout.compaction_marker(log, 7)), FileKind.COMPACTION_TEMP),
-        (layout.hwm(3), FileKind.HWM),
-        (layout.temporary(layout.hwm(3)), FileKind.HWM_TEMP),
-        (layout.producers(3), FileKind.PRODUCERS),
-        (layout.temporary(layout.producers(3)), FileKind.PRODUCERS_TEMP),
+        (layout.deleted_file_name(log), FileKind.DELETED_LOG),
+        (layout.compacting_file_name(log), FileKind.COMPACTION_TEMP),
+        (layout.compacting_file_name(layout.compaction_marker(log, 7)), FileKind.COMPACTION_TEMP),
+        (layout.hwm_file_name(3), FileKind.HWM),
+        (layout.temporary_file_name(layout.hwm_file_name(3)), FileKind.HWM_TEMP),
+        (layout.producers_file_name(3), FileKind.PRODUCERS),
+        (layout.temporary_file_name(layout.producers_file_name(3)), FileKind.PRODUCERS_TEMP),
         (layout.partition_lock(3), FileKind.PARTITION_LOCK),
     ]:
         assert classify(layout.topic_file("t", name)).kind is kind
@@ -131,7 +131,7 @@ def test_builders_and_classification_agree() -> None:
         FileKind.AGGREGATE_SNAPSHOTS,
     ):
         path = f"t/{layout.aggregate_directory(3)}/{layout.aggregate_file(3, kind)}"
-        assert classify(path) == Name(kind, "t", 3)
+        assert classify(path) == ParsedName(kind, "t", 3)
 
 
 def test_a_topic_named_raft_keeps_its_logs() -> None:
@@ -140,10 +140,10 @@ def test_a_topic_named_raft_keeps_its_logs() -> None:
 
 
 def test_markers_are_matched_literally() -> None:
-    assert layout.marker_size(f"{LOG}.compacted-123", LOG) == 123
-    assert layout.marker_size(f"{LOG}.deleted.compacted-9", f"{LOG}.deleted") == 9
+    assert layout.parse_marker_size(f"{LOG}.compacted-123", LOG) == 123
+    assert layout.parse_marker_size(f"{LOG}.deleted.compacted-9", f"{LOG}.deleted") == 9
     for name in (f"{LOG}.compacted-", f"{LOG}.compacted-0123", f"{LOG}.compacted--1", f"x{LOG}"):
-        assert layout.marker_size(name, LOG) is None
+        assert layout.parse_marker_size(name, LOG) is None
 
 
 @pytest.mark.parametrize("size", ["+273", "-1", "0273", " 273", "273\n"])
@@ -157,8 +157,8 @@ def test_other_names_are_no_misspelt_markers(size: str) -> None:
 
 
 def test_paths_are_cleaned_without_looking() -> None:
-    assert layout.absolute("/a//b/../c/") == "/a/c"
-    assert layout.absolute("//a") == "/a"
+    assert layout.to_absolute_path("/a//b/../c/") == "/a/c"
+    assert layout.to_absolute_path("//a") == "/a"
 
 
 @pytest.mark.parametrize("name", ["a", ".hidden", "...", "a" * 249, "A-Z=0_9.x"])

@@ -374,18 +374,18 @@ def pairs(prefix: offset_index.IndexPrefix) -> list[tuple[int, int]]:
 def test_index_prefix_ends_at_the_first_bad_entry() -> None:
     good = [(3, 300), (6, 600), (2**64 - 1, 2**64 - 1)]
     data = offset_index.encode(good)
-    assert pairs(offset_index.valid_prefix(data + bytes(64))) == good
-    assert pairs(offset_index.valid_prefix(data)) == good
-    stray = offset_index.valid_prefix(data + bytes(32) + offset_index.encode([(9, 900)]))
-    assert (pairs(stray), stray.stray) == (good, len(data) + 32 + 7)
+    assert pairs(offset_index.decode_valid_prefix(data + bytes(64))) == good
+    assert pairs(offset_index.decode_valid_prefix(data)) == good
+    stray = offset_index.decode_valid_prefix(data + bytes(32) + offset_index.encode([(9, 900)]))
+    assert (pairs(stray), stray.stray_byte_position) == (good, len(data) + 32 + 7)
     for bad in ((6, 700), (5, 700), (7, 600), (7, 500), (0, 700)):
-        prefix = offset_index.valid_prefix(offset_index.encode([*good[:2], bad, (8, 800)]))
+        prefix = offset_index.decode_valid_prefix(offset_index.encode([*good[:2], bad, (8, 800)]))
         assert pairs(prefix) == good[:2]
-        assert prefix.not_increasing == 32
+        assert prefix.disorder_position == 32
 
 
 @given(st.binary(max_size=200))
 def test_index_prefix_of_anything_ascends(data: bytes) -> None:
-    found = pairs(offset_index.valid_prefix(data))
+    found = pairs(offset_index.decode_valid_prefix(data))
     assert all(a[0] < b[0] and a[1] < b[1] for a, b in pairwise(found))
     assert offset_index.encode(found) == data[: len(found) * offset_index.ENTRY_BYTES]

@@ -17,7 +17,7 @@ from cursus.backup import trees
 from cursus.backup.staging import BackupError, back_up
 from cursus.cli import storage
 from cursus.host import mounts
-from cursus.host.access import Account, broker_account, owner_of
+from cursus.host.access import Account, find_log_owner, guess_broker_account
 from cursus.host.room import DiskSpace, shares_free_space
 
 __all__ = ["here", "made"]
@@ -139,10 +139,10 @@ def test_filled_holes_need_no_room(monkeypatch):
     os.unlink(f"backup/{layout.CHECKSUM_LIST}")
     with open(f"backup/{index}", "ab") as file:
         file.write(bytes(8 * MIB))
-    monkeypatch.setattr(DiskSpace, "at", lambda _: DiskSpace(MIB, 1 << 30))
+    monkeypatch.setattr(DiskSpace, "measure", lambda _: DiskSpace(MIB, 1 << 30))
     assert replace(*WHOLE)[0] == 0
     monkeypatch.setattr(
-        DiskSpace, "at", lambda _: DiskSpace(73 * MIB, 1 << 30)
+        DiskSpace, "measure", lambda _: DiskSpace(73 * MIB, 1 << 30)
     )  # 72 MiB must stay free
     back_up("backup", "again")
     for copy in ("log", "again"):
@@ -187,9 +187,9 @@ def test_the_advice_for_a_home_directory_works(monkeypatch):
 @as_root
 def test_the_owner_of_the_directory_wins_over_a_foreign_user_id():
     shell(f"chown -R {FORMER}:{FORMER} log; chown {BROKER}:{GROUP} log; chmod 755 log")
-    assert broker_account("log") == Account(BROKER, GROUP)
+    assert guess_broker_account("log") == Account(BROKER, GROUP)
     shell("chown 0 log")
-    assert owner_of("log") == Account(FORMER, FORMER)
+    assert find_log_owner("log") == Account(FORMER, FORMER)
 
 
 @pytest.fixture

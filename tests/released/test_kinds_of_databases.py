@@ -12,7 +12,7 @@ from support.released_databases import KINDS, RELEASES, recorded_output_of, unpa
 import inspect_db
 from cursus.formats import timestamps
 from inspect_db import diff
-from inspect_db.cli.output import write_reply
+from inspect_db.cli.output import write_query_result
 from inspect_db.db import digest
 from inspect_db.failure import Failure
 from inspect_db.schema import schema_objects
@@ -51,7 +51,7 @@ def answer(connection, words, capsys):
     values = dict(word.removeprefix("-p").split("=") for word in rest)
     capsys.readouterr()
     try:
-        write_reply(session.run_query(connection, question, values), "json")
+        write_query_result(session.run_query(connection, question, values), "json")
     except Failure as refusal:
         return {"refusal": str(refusal)}
     return {"rows": json.loads(capsys.readouterr().out)}

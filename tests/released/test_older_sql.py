@@ -14,7 +14,7 @@ from inspect_db.cli.program import cli
 from inspect_db.db.database import read_connection
 from inspect_db.schema import empty_database, expand, schema_scripts
 from inspect_db.sql import catalogue, session
-from inspect_db.values import difference, number
+from inspect_db.values import to_sql_difference, to_sql_number
 
 #: docs/compatibility.md gives the reasons for these differences.
 OTHER_ROWS = {"group_lives", "space", "producer_gaps"}
@@ -138,11 +138,13 @@ def test_macros_are_exact_for_all_unsigned_numbers():
     edges = (0, 1, 10**10 - 1, 10**10, 2**63 - 1, 2**63, 2**63 + 1, 10**19 - 1, 10**19, 2**64 - 1)
     with empty_database() as connection:
         for a, b in itertools.product(edges, (-1, *edges)):
-            found = connection.execute(expand("select @minus(?1, ?2)"), (number(a), number(b)))
-            assert found.get == difference(a, b), (a, b)
+            found = connection.execute(
+                expand("select @minus(?1, ?2)"), (to_sql_number(a), to_sql_number(b))
+            )
+            assert found.get == to_sql_difference(a, b), (a, b)
         for a in edges:
             found = connection.execute(expand("select @json_number(?1, n)"), (f'{{"n": {a}}}',))
-            assert found.get == number(a)
+            assert found.get == to_sql_number(a)
 
 
 def test_no_sql_uses_what_sqlite_added_after_3_37():

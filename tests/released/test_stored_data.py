@@ -15,7 +15,7 @@ from support.warm_commands import warm_commands
 
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
-from cursus.cli.target import resolve
+from cursus.cli.target import resolve_target
 from cursus.client.sync import Client
 from cursus.formats.record import Record
 from inspect_db import fixtures
@@ -177,5 +177,5 @@ def test_profiles_keep_their_meaning(release, profile, expected, tmp_path, monke
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "token").touch(0o600)
     (tmp_path / "token").write_text("from a file\n")
-    found = resolve({}, profile, 1, {"CURSUS_CONFIG": str(HERE / release / "profiles.yaml")})
+    found = resolve_target({}, profile, 1, {"CURSUS_CONFIG": str(HERE / release / "profiles.yaml")})
     assert (found.broker, found.principal, found.token, found.tls, found.ca) == expected

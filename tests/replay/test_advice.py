@@ -60,6 +60,6 @@ def test_nobody_looks_for_records_that_a_commit_writes(case: str, told: str) -> 
 
 def test_repeated_advice_names_the_finding_that_has_it() -> None:
     found = plan_startup(FIXTURES / "json-oddities-in-offsets-topic" / "log_dir")
-    lines = list(verdict_text.page(found))
+    lines = list(verdict_text.format_report(found))
     at = next(at for at, line in enumerate(lines) if "invalid_version_type" in line)
     assert lines[at + 2].strip() == "What to do: as for invalid_field_type above."

@@ -29,8 +29,8 @@ from cursus.formats.record import Record
 from cursus.layout import FileKind
 from cursus.replay.checks import aggregates as aggregates_module
 from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex
-from cursus.replay.checks.checkpoints import HwmCheckpoint, judge_hwm
-from cursus.replay.checks.idempotence import Idempotence, rejected
+from cursus.replay.checks.checkpoints import HwmCheckpoint, check_hwm
+from cursus.replay.checks.idempotence import Idempotence, is_rejection
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.checks.segments import CheckedLog
 
@@ -51,9 +51,9 @@ def codes(findings: Sequence[Finding]) -> list[str]:
 def hwm_of(tmp_path: Path, data: bytes | None, log: CheckedLog) -> HwmCheckpoint:
     (tmp_path / log.topic).mkdir()
     if data is not None:
-        (tmp_path / log.topic / layout.hwm(0)).write_bytes(data)
+        (tmp_path / log.topic / layout.hwm_file_name(0)).write_bytes(data)
     with LogDirectory.at(str(tmp_path)) as evidence:
-        return judge_hwm(evidence, log, openable=True)
+        return check_hwm(evidence, log, openable=True)
 
 
 @pytest.mark.parametrize("vector", VECTORS["hwm_checkpoints"], ids=lambda v: str(v["data_hex"]))
@@ -85,18 +85,18 @@ def test_internal_topic_above_its_log_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_lead_that_follows_from_a_cut_is_ordinary_recovery(tmp_path: Path) -> None:
-    cut = replace(log_of(40), cut=("t/partition_0_segment_00000000000000000000.log", 10, 5))
+    cut = replace(log_of(40), torn_tail=("t/partition_0_segment_00000000000000000000.log", 10, 5))
     (found,) = hwm_of(tmp_path, b"42\n", cut).findings
     assert (found.code, found.effect) == ("hwm_checkpoint_ahead_of_log", "recovers")
 
 
 def test_what_is_not_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
-    os.mkfifo(tmp_path / "t" / layout.hwm(0))
-    (tmp_path / "t" / layout.producers(0)).mkdir()
+    os.mkfifo(tmp_path / "t" / layout.hwm_file_name(0))
+    (tmp_path / "t" / layout.producers_file_name(0)).mkdir()
     log = log_of(3)
     with LogDirectory.at(str(tmp_path)) as evidence:
-        hwm = judge_hwm(evidence, log, openable=True)
+        hwm = check_hwm(evidence, log, openable=True)
         producers = ProducerIndex("t", 0).finish(evidence, log, openable=True)
     for item in (*hwm.findings, *producers.findings):
         assert (item.code, item.effect, item.step) == ("checkpoint_not_regular", "refuses", 5)
@@ -146,7 +146,7 @@ def producers_of(
     tmp_path: Path, data: bytes, log: CheckedLog, records: Sequence[Record] = ()
 ) -> ProducerState:
     (tmp_path / "t").mkdir()
-    (tmp_path / "t" / layout.producers(0)).write_bytes(data)
+    (tmp_path / "t" / layout.producers_file_name(0)).write_bytes(data)
     index = ProducerIndex("t", 0)
     index.visit(batch_of(records).to_rows())
     with LogDirectory.at(str(tmp_path)) as evidence:
@@ -228,10 +228,10 @@ def test_idempotence(vector: dict[str, Any]) -> None:
     active, force = vector["topic_idempotent"], vector["force"]
     for step in vector["steps"]:
         who = (step["producer"], step["epoch"], step["sequence"])
-        result = rules.check(*who, active=active, force=force)
-        assert (f"reject:{result}" if rejected(result) else result) == step["result"]
+        result = rules.check(*who, idempotent=active, require_sequence=force)
+        assert (f"reject:{result}" if is_rejection(result) else result) == step["result"]
         if result == "append":
-            rules.appended(*who, active=active, force=force)
+            rules.record_append(*who, idempotent=active, require_sequence=force)
     written = {
         name: {"epoch": item.epoch, "seq": item.sequence}
         for name, item in rules.checkpoint().items()
@@ -333,7 +333,7 @@ def test_aggregate_snapshots(vector: dict[str, Any], tmp_path: Path) -> None:
     told = [(item.code, item.position) for item in found.findings]
     # The vectors also store an empty key, version and payload, which no request can cause. These
     # are 14 zero bytes, and a broker still loads them.
-    zeros = [("snapshot_zeroed", item.at) for item in decoded if not item.key]
+    zeros = [("snapshot_zeroed", item.position) for item in decoded if not item.key]
     assert told == ([("snapshot_record_torn", end)] if end < len(data) else []) + zeros
     if vector["outcome"] == "refused":
         # An accident of the reference (docs/spec/journal.md, section 7.3): ours cuts there too.
@@ -348,10 +348,10 @@ def test_aggregate_snapshots(vector: dict[str, Any], tmp_path: Path) -> None:
     payloads = {item.key: item.payload.decode() for item in decoded}
     assert payloads == {item["key"].encode(): item["payload"] for item in vector["snapshots"]}
     for row, item in zip(found.snapshots, decoded, strict=True):
-        assert (row.position, row.length) == (item.at, item.length)
+        assert (row.position, row.length) == (item.position, item.length)
         assert (
             af.encode_snapshot(item.key, item.version, item.payload)
-            == data[item.at : item.at + item.length]
+            == data[item.position : item.position + item.length]
         )
 
 

@@ -123,14 +123,14 @@ def test_many_findings_of_one_kind_in_one_file_end_in_a_sum() -> None:
     assert found[-1].detail["repeated"] == 5
     assert len(result.rows) == MAX_FINDINGS + 5
     assert result.status.replayed_records == result.status.corrupt_records == 1
-    assert result.historical == {("g", "t", 0): 0}
+    assert result.unversioned_offsets == {("g", "t", 0): 0}
 
 
 def test_floor_is_above_the_epoch_of_every_accepted_record() -> None:
     vector = next(v for v in VECTORS["replay"] if v["name"] == "snapshot_without_any_lifecycle")
     result = replay(vector["records"], 4)
     highest = max(json.loads(record["payload"])["epoch"] for record in vector["records"])
-    assert set(result.floors.values()) == {highest + 1}
+    assert set(result.next_epochs.values()) == {highest + 1}
     warned = [item for item in result.findings if item.severity == "warning"]
     assert [item.code for item in warned] == ["offsets_without_registration"]
 

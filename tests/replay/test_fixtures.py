@@ -52,7 +52,7 @@ def quick(result: CaseResult) -> bool:
 
 
 def page(result: CaseResult) -> list[str]:
-    return list(verdict_text.page(result.plan))
+    return list(verdict_text.format_report(result.plan))
 
 
 MUST_NOT: dict[str, Callable[[CaseResult], bool]] = {

@@ -77,7 +77,7 @@ def with_instants(value: Any) -> Any:
 
 def states_of(scan: journal_scan.JournalScan, *, later: bool) -> Any:
     written = [tj.snapshot_members(scan.latest[name], later=later) for name in sorted(scan.latest)]
-    return with_instants(json.loads(canonical_json.compact(written)))
+    return with_instants(json.loads(canonical_json.encode_compact(written)))
 
 
 def outcome_of(scan: journal_scan.JournalScan, profile: journal_scan.Profile) -> dict[str, Any]:
@@ -88,7 +88,7 @@ def outcome_of(scan: journal_scan.JournalScan, profile: journal_scan.Profile) ->
     if problem is not None and profile == "B" and problem.position == 0:
         return {"outcome": "refused", "problem": "journal_first_record_incomplete"}
     for name in sorted(scan.latest):
-        wrong = journal_scan.import_problem(scan.latest[name], profile)
+        wrong = journal_scan.find_transaction_problem(scan.latest[name], profile)
         if wrong is not None:
             return {"outcome": "refused", "problem": wrong[0]}
     if problem is not None:
@@ -376,8 +376,8 @@ def test_a_frame_that_is_being_written_is_not_torn(tmp_path: Path) -> None:
     writing = next(item for item in live.findings if item.code == "write_in_progress")
     assert (torn.effect, writing.effect, writing.step) == ("repairs", "ignores", 4)
     assert (torn.position, torn.length) == (writing.position, writing.length)
-    assert still.cut == (torn.position, torn.length)
-    assert live.cut is None
+    assert still.torn_tail == (torn.position, torn.length)
+    assert live.torn_tail is None
 
 
 def test_records_of_a_decided_transaction_are_not_kept() -> None:
@@ -385,7 +385,7 @@ def test_records_of_a_decided_transaction_are_not_kept() -> None:
     ref = SegmentRef("t/log", "t", 0, 0, 0, True, False, True, False)
     records = [transactional(offset) for offset in range(1500)]
     index.visit(Batch(ref, records, reachable=True).to_rows())
-    (held,) = index.open.values()
+    (held,) = index.data_records.values()
     assert (held.count, len(held.addresses)) == (1500, in_logs.MAX_ADDRESSES)
     assert list(index.findings(journal_with(None)))[-1].detail["repeated"] == 500
     index.visit(Batch(ref, [transactional(1500, b"commit")], reachable=True).to_rows())

@@ -25,7 +25,7 @@ from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import RecordBatch, SegmentScan
 from cursus.replay.rows.records import ScannedRecord
 from cursus.replay.survey.manifest import list_topics_with_logs, replay_manifest
-from cursus.replay.survey.topics import judge_topics
+from cursus.replay.survey.topics import check_topics
 
 #: Members of a case that this file reads.
 READING = {
@@ -125,7 +125,7 @@ class Judged:
 def judge(case: dict[str, Any]) -> Judged:
     directory = SEGMENTS / case["dir"]
     with LogDirectory.at(str(directory)) as evidence:
-        topics = judge_topics(evidence, replay_manifest(evidence))
+        topics = check_topics(evidence, replay_manifest(evidence))
         found = Judged(set(list_topics_with_logs(evidence)), topics.findings)
 
         def visit(batch: RecordBatch) -> None:
@@ -243,11 +243,11 @@ def test_index_entries(case: dict[str, Any]) -> None:
         entries = [tuple(entry) for entry in item["leading_entries"]]
         data = (SEGMENTS / case["dir"] / item["path"]).read_bytes()
         assert data.startswith(offset_index.encode(entries))
-        prefix = offset_index.valid_prefix(data)
+        prefix = offset_index.decode_valid_prefix(data)
         usable = list(zip(prefix.offsets, prefix.positions, strict=True))
         assert usable == entries[: len(usable)]
         if len(usable) < len(entries):
-            assert prefix.not_increasing == len(usable) * offset_index.ENTRY_BYTES
+            assert prefix.disorder_position == len(usable) * offset_index.ENTRY_BYTES
 
 
 # -- the inspector ---------------------------------------------------------------------------
@@ -358,7 +358,7 @@ def test_judgement_of_opening(case: dict[str, Any], judged: Judged) -> None:
     active = log.segments[-1]
     assert {
         "opens": True,
-        "active_bytes": log.cut[1] if log.cut else active.segment.size,
+        "active_bytes": log.torn_tail[1] if log.torn_tail else active.segment.size,
         "active_segment": active.segment.base,
         "first_offset": log.log_start,
         "next_offset": log.next_offset,
@@ -380,11 +380,11 @@ def read_forward(judged: Judged, log: CheckedLog) -> list[int]:
 def test_a_torn_tail_is_cut_where_the_good_frames_end(case: dict[str, Any], judged: Judged) -> None:
     for log in judged.logs.values():
         torn = [item for item in log.findings if item.effect == "repairs"]
-        assert (log.cut is not None) == bool(torn)
-        if log.cut is not None:
-            path, position, length = log.cut
+        assert (log.torn_tail is not None) == bool(torn)
+        if log.torn_tail is not None:
+            path, position, length = log.torn_tail
             assert position + length == scan_of(judged, path).segment.size
-            assert [(item.path, item.position, item.length) for item in torn] == [log.cut]
+            assert [(item.path, item.position, item.length) for item in torn] == [log.torn_tail]
 
 
 def test_overrides_and_tables_name_existing_cases() -> None:

@@ -90,13 +90,15 @@ class Reference:
 
 def check_consumers(partition, reference):
     log, visibility = partition.log, Visibility(partition.transactions)
-    stable = visibility.stable(reference.decide, log.log_start, log.next_offset)
+    stable = visibility.advance_last_stable_offset(reference.decide, log.log_start, log.next_offset)
     assert stable == reference.stable(log.next_offset)
     for record in (it for it in reference.log if it.offset < stable):
         shown = reference.shows(record)
-        assert visibility.shows(record, reference.decide, log.next_offset) == shown
+        assert visibility.is_record_visible(record, reference.decide, log.next_offset) == shown
         if not shown and not record.transaction_marker:
-            assert key_of(record) in visibility.unsettled(record.offset, record.offset + 1)
+            assert key_of(record) in visibility.find_maybe_hidden_keys(
+                record.offset, record.offset + 1
+            )
     offsets = sorted(it.offset for it in reference.markers.values())
     assert partition.transactions.marker_offsets().tolist() == offsets
     assert visibility.markers_between(100, 200) == sum(100 <= it < 200 for it in offsets)
@@ -181,7 +183,7 @@ def test_a_plan_keeps_no_object_for_a_finished_transaction(tmp_path, per_segment
         frames = map(encode_frame, records[base : base + per_segment])
         (tmp_path / TOPIC / layout.segment_log(0, base)).write_bytes(b"".join(frames))
     index = plan_of(tmp_path).partitions[TOPIC, 0].transactions
-    assert (index.open, index.markers) == ({}, {})
+    assert (index.data_records, index.markers) == ({}, {})
     assert index.settled_offsets.tolist() == list(range(1, 4000, 2))
     assert index.settled_epochs == {b"id-%d" % number: 399 for number in range(5)}
 

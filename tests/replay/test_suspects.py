@@ -88,7 +88,7 @@ def test_lost_offsets_do_not_hide_an_old_log_that_the_journal_shows(logs):  # no
     for base in (10, 20):  # billing has committed offset 15
         for path in (logs / "rides").glob(f"{layout.segment_log(0, base)[:-3]}*"):
             path.unlink()
-    (logs / "rides" / layout.hwm(0)).write_text("10")
+    (logs / "rides" / layout.hwm_file_name(0)).write_text("10")
     assert figures(verdict_document(logs))["rides", "possibly_missing"] == ("unknown", None)
     shutil.rmtree(logs / OFFSETS)
     assert figures(verdict_document(logs))["rides", "possibly_missing"] == ("unknown", None)

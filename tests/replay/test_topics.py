@@ -20,7 +20,7 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record, encode_frame
 from cursus.replay import startup
 from cursus.replay.survey.manifest import ManifestReplay, replay_manifest
-from cursus.replay.survey.topics import TopicsReplay, judge_topics
+from cursus.replay.survey.topics import TopicsReplay, check_topics
 from inspect_db import fixtures
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
@@ -36,7 +36,7 @@ LOG = layout.segment_log(0, 0)
 def judge(log_dir: Path) -> tuple[ManifestReplay, TopicsReplay, list[Finding]]:
     with LogDirectory.at(str(log_dir)) as evidence:
         manifest = replay_manifest(evidence)
-        topics = judge_topics(evidence, manifest)
+        topics = check_topics(evidence, manifest)
         return manifest, topics, [*manifest.findings, *topics.findings]
 
 
@@ -158,12 +158,12 @@ def test_an_older_manifest_still_names_its_topics(log_dir: Path) -> None:
     (log_dir / layout.MANIFEST).write_bytes(old)
     manifest, _, findings = judge(log_dir)
     assert manifest.version == 1
-    assert manifest.names_as_evidence == ("a", "b")
+    assert manifest.names_in_rejected_manifest == ("a", "b")
     assert list_refusals(findings) == [("manifest_json_invalid", layout.MANIFEST)]
     (log_dir / layout.MANIFEST).write_bytes(old.replace(b"7,", b"").replace(b":3}", b":null}"))
     manifest, _, findings = judge(log_dir)
     assert list_refusals(findings) == [("manifest_version_unsupported", layout.MANIFEST)]
-    assert manifest.names_as_evidence == ("a", "b")
+    assert manifest.names_in_rejected_manifest == ("a", "b")
 
 
 def test_nothing_at_all_is_a_fresh_start(log_dir: Path) -> None:

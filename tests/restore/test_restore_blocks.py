@@ -87,7 +87,7 @@ def test_every_field_of_a_listed_file_reaches_its_batch(seed, end, tmp_path):
     file = LinesFile(path, ("t", 0), 200, sha256(b"".join(lines)).hexdigest())
     log = source.SavedLog("t", 0, file, file)
     asyncio.run(log.scan([150], source.no_progress))
-    assert (file.change, log.records, log.new_offsets) == (None, 200, {150: 150})
+    assert (file.change, log.record_count, log.new_offsets) == (None, 200, {150: 150})
     sent, head, found = columns.Digests(), BatchHead(b"t", 0, "all"), []
     for block in log.read_sendable_blocks():
         sent.add(fields := columns.fields_from_block(block))

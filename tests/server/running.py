@@ -22,7 +22,7 @@ from cursus.broker.machine import Machine, this_machine
 from cursus.broker.partition.partition import Partition
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
-from cursus.server.network.socket_server import Serving, storage_settings
+from cursus.server.network.socket_server import SocketServer, build_storage_settings
 from cursus.server.network.tls import Certificate
 from cursus.settings.load import load
 from cursus.storage.disk.durable import Durable, Operation
@@ -115,7 +115,7 @@ class RunningBroker:
         options.setdefault("storage_min_free_percent", "0")
         self.config = load(options).config
         self.loop = asyncio.new_event_loop()
-        self.serving: Serving
+        self.serving: SocketServer
         self.storage: Storage
         self._ready = threading.Event()
         self._stop = asyncio.Event()
@@ -132,18 +132,18 @@ class RunningBroker:
             self.loop.close()
 
     async def _serve(self) -> None:
-        settings = storage_settings(self.config)
+        settings = build_storage_settings(self.config)
         runtime = await Runtime.start(self.config.log_dir, settings, self._machine)
         assert runtime.storage is not None, runtime.diagnostics
         self.storage = runtime.storage
-        self.serving = await Serving.open(self.config, runtime.storage, self.loop)
+        self.serving = await SocketServer.open(self.config, runtime.storage, self.loop)
         context = Certificate(self.config).context
         self.serving.accept(lambda: context)
         self._ready.set()
         await self._stop.wait()
         await self.serving.close()
         await runtime.close()
-        self.serving.release()
+        self.serving.stop_threads()
 
     def __enter__(self) -> Self:
         self._thread.start()

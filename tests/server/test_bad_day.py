@@ -147,7 +147,7 @@ def test_a_roll_that_fails_at_any_file_is_completed_later(failing: str, tmp_path
     with RunningBroker(tmp_path, machine, log_segment_bytes=1024) as broker, broker.client() as one:
         one.ask("CREATE", topic="orders", partitions=1)
         one.ask("PUBLISH", **ORDERS, message="x")
-        wait_for((tmp_path / "orders" / layout.hwm(0)).exists)
+        wait_for((tmp_path / "orders" / layout.hwm_file_name(0)).exists)
         wait_for(lambda: not broker.partition("orders", 0).dirty)
         failures.append(OSError(errno.EMFILE, "Too many open files"))
         requests = [one.wire.request(Command.PUBLISH, batch(item))[1] for item in wanted]
@@ -194,10 +194,10 @@ def test_all_partitions_share_one_reserve(tmp_path: Path, caplog: pytest.LogCapt
 
         assert sum(burst() for _ in range(4)) == 10
         assert disk.free_bytes("") >= 1 << 20
-        assert "insufficient filesystem headroom" in broker.storage.space.shortage()
+        assert "insufficient filesystem headroom" in broker.storage.space.describe_shortage()
         disk.size = 1 << 30
         wait_for(lambda: burst() == 8)
-        assert broker.storage.space.shortage() is None
+        assert broker.storage.space.describe_shortage() is None
     (line,) = errors(caplog)
     assert "writes are refused" in line
 
@@ -214,7 +214,7 @@ def test_writes_that_wait_for_the_disk_count_against_the_free_space(tmp_path: Pa
         with controls.paused():
             client.send(Command.PUBLISH, batch(bytes(1_500_000)))
             assert controls.fsync_waits.wait(60)
-            broker.storage.space.shortage()  # reads the free space again
+            broker.storage.space.describe_shortage()  # reads the free space again
             assert "have to stay" in str(other.refusal("PUBLISH", **ORDERS, message="x" * 10**6))
         client.reply()
 

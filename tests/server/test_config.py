@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from cursus.settings.load import load, shown
+from cursus.settings.load import load, to_redacted_json
 from cursus.settings.table import SETTINGS, ConfigError, Setting
 
 #: Two good texts for each kind of value, other than any default.
@@ -160,7 +160,7 @@ def test_what_is_logged_has_no_token() -> None:
     users = {"SASL_USERS": "ann:t0ken:topic.read|group,bob:s3cret:*"}
     config = load(environment=users).config
     assert [user.token for user in config.sasl_users] == ["t0ken", "s3cret"]
-    text = json.dumps(shown(config))
+    text = json.dumps(to_redacted_json(config))
     assert "t0ken" not in text
     assert "s3cret" not in text
     assert "[REDACTED]" in text

@@ -12,7 +12,7 @@ from support.directory_entries import entries
 from cursus import layout
 from cursus.evidence.directory import LogDirectory
 from cursus.replay.startup import Plan, plan
-from cursus.replay.verdict_text import page
+from cursus.replay.verdict_text import format_report
 from cursus.server.process import Process
 from inspect_db import fixtures
 from server.process_help import get, is_open, run_process
@@ -22,7 +22,7 @@ STARTS = {"starts_clean", "starts_with_repairs", "starts_with_damage"}
 
 
 def check_directory(log_dir: Path, as_of: int) -> Plan:
-    with LogDirectory.at(str(log_dir), held=True) as evidence:
+    with LogDirectory.at(str(log_dir), holds_lock=True) as evidence:
         return plan(evidence, as_of=as_of)
 
 
@@ -60,7 +60,7 @@ def test_a_directory_is_served_or_explained(
         if cause.step and cause.step > 2:
             phase = startup_plan.consumers.status.phase if cause.step == 3 else "ready"
             assert f'recovery_ready{{phase="{phase}"}} {float(cause.step != 3)}' in metrics
-        assert "\n".join(page(startup_plan)) in caplog.text
+        assert "\n".join(format_report(startup_plan)) in caplog.text
 
     process = run_process(log_dir, check_broker)
     startup_plan = process.readiness.plan

@@ -4,8 +4,8 @@ import click
 import pytest
 
 from cursus.broker.settings import Settings
-from cursus.cli.target import Target, resolve
-from cursus.server.network.socket_server import storage_settings
+from cursus.cli.target import Target, resolve_target
+from cursus.server.network.socket_server import build_storage_settings
 from cursus.settings.load import load
 from cursus.settings.table import Config, ConfigError, StaticGroup
 
@@ -139,7 +139,8 @@ def test_an_empty_file_is_named(load_text):
 
 def test_the_storage_gets_no_default_that_deletes(load_text):
     assert (
-        storage_settings(load_text("log_retention_hours: -1").config).log.log_retention_hours == -1
+        build_storage_settings(load_text("log_retention_hours: -1").config).log.log_retention_hours
+        == -1
     )
     with pytest.raises(ValueError, match="compacted"):
         Settings.from_settings({"log_cleanup_policy": "compacted"})
@@ -177,7 +178,7 @@ def test_files_as_windows_saves_them(tmp_path, encoding):
     assert load(file=save_file("A.JSON", '{\n\t"log.dir": "bücher"}')).config.log_dir == "bücher"
     token = save_file("token", "0123\n")
     text = f"2026:\n  broker: a:1\n  principal: 007\n  tls: 'On'\n  token_file: {token}\n"
-    found = resolve({}, "2026", 1, {"CURSUS_CONFIG": save_file("profiles.yaml", text)})
+    found = resolve_target({}, "2026", 1, {"CURSUS_CONFIG": save_file("profiles.yaml", text)})
     assert found == Target("a:1", "007", "0123", True, "", 1)
 
 
@@ -196,13 +197,13 @@ def test_files_as_windows_saves_them(tmp_path, encoding):
 def test_a_bad_profile_is_refused_with_the_cause(tmp_path, text, cause):
     (tmp_path / "p.yaml").write_bytes(text)
     with pytest.raises(click.ClickException, match=cause) as raised:
-        resolve({}, "p", 1, {"CURSUS_CONFIG": str(tmp_path / "p.yaml")})
+        resolve_target({}, "p", 1, {"CURSUS_CONFIG": str(tmp_path / "p.yaml")})
     assert "s3cret" not in raised.value.message
 
 
 def test_a_client_never_drops_tls_silently(capsys):
-    assert resolve({}, None, 1, {"CURSUS_TLS": "on"}).tls
+    assert resolve_target({}, None, 1, {"CURSUS_TLS": "on"}).tls
     with pytest.raises(click.ClickException, match="CURSUS_TLS"):
-        resolve({}, None, 1, {"CURSUS_TLS": "required", "CURSUS_TOKEN": "secret"})
-    assert not resolve({}, None, 1, {"CURSUS_TLS": "required"}).tls  # as in 0.1.0
+        resolve_target({}, None, 1, {"CURSUS_TLS": "required", "CURSUS_TOKEN": "secret"})
+    assert not resolve_target({}, None, 1, {"CURSUS_TLS": "required"}).tls  # as in 0.1.0
     assert "the connection is not encrypted" in capsys.readouterr().err

@@ -11,11 +11,11 @@ from support.store_help import Tape, files, tree_of
 from cursus import layout
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.metadata.checkpoints import ProducerEntry
-from cursus.replay.checks.checkpoints import judge_hwm
+from cursus.replay.checks.checkpoints import check_hwm
 from cursus.replay.checks.producers import ProducerIndex
 from cursus.storage.checkpoint_store import write_hwm, write_producers
 
-HWM = f"t/{layout.hwm(0)}"
+HWM = f"t/{layout.hwm_file_name(0)}"
 
 
 @pytest.mark.parametrize("offset", [0, 42, 2**64 - 1])
@@ -32,7 +32,7 @@ def test_what_is_written_is_what_a_start_reads(offset: int, tmp_path: Path) -> N
     ]
     assert (tmp_path / HWM).stat().st_mode & 0o777 == 0o600
     with LogDirectory.at(str(tmp_path)) as evidence:
-        found = judge_hwm(evidence, log_of(offset), openable=True)
+        found = check_hwm(evidence, log_of(offset), openable=True)
     assert (found.stored, found.findings) == (offset, ())
 
 
@@ -43,7 +43,7 @@ def test_producers_are_written_byte_for_byte(tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
     unsent = {"without a sequence": ProducerEntry(3, 0)}
     write_producers(files(), str(tmp_path), "t", 0, {**given, **unsent})
-    assert tree_of(tmp_path / "t") == {layout.producers(0): vector["data"].encode()}
+    assert tree_of(tmp_path / "t") == {layout.producers_file_name(0): vector["data"].encode()}
     with LogDirectory.at(str(tmp_path)) as evidence:
         found = ProducerIndex("t", 0).finish(evidence, log_of(0), openable=True)
     assert found.checkpoint is not None

@@ -36,7 +36,7 @@ def log_of(next_offset: int, *, log_start: int = 0, internal: bool = False) -> C
         segments=(),
         deleted=(),
         findings=(),
-        cut=None,
+        torn_tail=None,
         readable=True,
         damaged=False,
     )

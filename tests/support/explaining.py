@@ -26,13 +26,13 @@ def assess_and_render(
     """
     try:
         with sources.open_source(str(log_dir)) as source:
-            source.log_directory()
+            source.require_whole_directory()
     except Failure:
         return None
     judged = verdict.check_and_assess(source, as_of=as_of, fill_from=fill_from)
     found = judged.assessment
     assert found is not None
-    assert list(verdict.page(judged, everything=True))
+    assert list(verdict.format_page(judged, everything=True))
     assert json.dumps(verdict.verdict_json(judged))
     assert all(row.records is None or row.records >= 0 for row in found.impact), found.impact
     # Nothing changes during a test, so everything can be counted.

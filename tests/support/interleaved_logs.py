@@ -66,7 +66,7 @@ def write(log_dir, records, bases=(0,), journal=()):
     folder.mkdir(parents=True)
     declared = topic_manifest.TopicDefinition(TOPIC, 1, 1, 1, 1)
     (log_dir / layout.MANIFEST).write_bytes(topic_manifest.encode([declared]))
-    (folder / layout.hwm(0)).write_bytes(checkpoints.encode_hwm(len(records)))
+    (folder / layout.hwm_file_name(0)).write_bytes(checkpoints.encode_hwm(len(records)))
     paths = [folder / layout.segment_log(0, base) for base in bases]
     for path, base, stop in zip(paths, bases, [*bases[1:], len(records)], strict=True):
         path.write_bytes(b"".join(map(encode_frame, records[base:stop])))

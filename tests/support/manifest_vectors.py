@@ -27,4 +27,4 @@ def definition_of(value: dict[str, Any]) -> tm.TopicDefinition:
 
 def plain(definition: tm.TopicDefinition) -> Any:
     """Convert a topic definition to the JSON value that the manifest stores."""
-    return json.loads(tm.canonical_json.compact(to_json_object(definition, tm.DEFINITION)))
+    return json.loads(tm.canonical_json.encode_compact(to_json_object(definition, tm.DEFINITION)))

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from cursus import layout
-from cursus.replay.checks.segments import CheckedLog, judge_partition
+from cursus.replay.checks.segments import CheckedLog, check_partition
 from cursus.replay.interfaces import Evidence, RecordBatch, RowBatch
 from cursus.replay.plan import Plan
-from cursus.replay.scan import Scanned, scan_segment
+from cursus.replay.scan import ScannedSegment, scan_segment
 from cursus.replay.startup import judge
 from cursus.replay.survey.partition_files import PartitionListing, survey_partition
 from cursus.replay.survey.survey import survey
@@ -30,14 +30,14 @@ def scanned_log(
     segments = [
         replace(it, ref=replace(it.ref, later_formats=other_releases)) for it in names.segments
     ]
-    return judge_partition(names, [scan_segment(evidence, item, visit) for item in segments])
+    return check_partition(names, [scan_segment(evidence, item, visit) for item in segments])
 
 
 def plan_with_records(evidence: Evidence, as_of: int, visit: Callable[[RecordBatch], None]) -> Plan:
     """Run the whole startup check. Call ``visit`` with each batch as it is scanned."""
     names = survey(evidence)
 
-    def scans() -> Iterator[Scanned]:
+    def scans() -> Iterator[ScannedSegment]:
         for files in names.segments:
             rows: list[RowBatch] = []
 
@@ -45,6 +45,6 @@ def plan_with_records(evidence: Evidence, as_of: int, visit: Callable[[RecordBat
                 visit(batch)
                 rows.append(batch.to_rows())
 
-            yield Scanned(scan_segment(evidence, files, keep), rows)
+            yield ScannedSegment(scan_segment(evidence, files, keep), rows)
 
     return judge(evidence, names, scans(), None, as_of)

@@ -71,8 +71,8 @@ def write(log_dir: Path) -> Path:
 
 def add_leftovers(log_dir: Path) -> None:
     """What crashes, retention and other programs leave behind."""
-    shutil.copy(log_dir / ORDERS, log_dir / layout.compacting(ORDERS))
-    shutil.copy(log_dir / ORDERS, log_dir / layout.deleted(ORDERS))
+    shutil.copy(log_dir / ORDERS, log_dir / layout.compacting_file_name(ORDERS))
+    shutil.copy(log_dir / ORDERS, log_dir / layout.deleted_file_name(ORDERS))
     shutil.copy(log_dir / layout.JOURNAL, log_dir / layout.journal_compaction(1))
     export = log_dir / f"export-{CANARY.decode()}"
     export.mkdir()
@@ -81,9 +81,9 @@ def add_leftovers(log_dir: Path) -> None:
         log_dir / "orders" / f"{CANARY.decode()}.txt",
         log_dir / layout.MANIFEST_TEMP,
         log_dir / layout.LOG_DIR_LOCK,
-        log_dir / "orders" / layout.temporary(layout.hwm(0)),
-        log_dir / "orders" / layout.temporary(layout.producers(0)),
-        log_dir / "orders" / layout.deleted(layout.segment_index(0, 0)),
+        log_dir / "orders" / layout.temporary_file_name(layout.hwm_file_name(0)),
+        log_dir / "orders" / layout.temporary_file_name(layout.producers_file_name(0)),
+        log_dir / "orders" / layout.deleted_file_name(layout.segment_index(0, 0)),
     ):
         path.write_bytes(secret("leftover"))
 

@@ -21,19 +21,19 @@ from cursus.formats.record import Record, encode_frame
 from cursus.formats.segment import offset_index
 from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.replay.checks.consumer_state import Snapshots
-from cursus.replay.checks.transaction_index_builder import named_epochs
-from cursus.replay.checks.transaction_records import Marker, OpenRecords
+from cursus.replay.checks.transaction_index_builder import list_journal_epochs
+from cursus.replay.checks.transaction_records import DataRecords, Marker
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
 from cursus.replay.startup import plan
 from support.sources import ByteSourceBase
 
 #: Each makes other boundaries. The first leaves the sizes as they are.
 TUNINGS = [
-    Tuning(plain_below=0),
-    Tuning(window=1, records=1, plain_below=0),
-    Tuning(window=700, records=3, plain_below=0),
-    Tuning(window=4096, records=7, lanes=5, plain_below=0),
-    Tuning(window=20_000, records=64, lanes=40, plain_below=0),
+    Tuning(min_vectorized_bytes=0),
+    Tuning(window=1, records=1, min_vectorized_bytes=0),
+    Tuning(window=700, records=3, min_vectorized_bytes=0),
+    Tuning(window=4096, records=7, max_chains=5, min_vectorized_bytes=0),
+    Tuning(window=20_000, records=64, max_chains=40, min_vectorized_bytes=0),
 ]
 #: Those with which larger files take no minutes.
 LARGER = [TUNINGS[0], *TUNINGS[3:]]
@@ -71,7 +71,7 @@ def judged_by(kind: type[LogDirectory], log_dir: Path, as_of: int = 0) -> Any:
     """Run the startup check with the scanner of ``kind``, and return a comparable result."""
     with kind.at(str(log_dir)) as evidence:
         judged = plan(evidence, as_of=as_of)
-    named = named_epochs(judged.journal)
+    named = list_journal_epochs(judged.journal)
     for partition in judged.partitions.values():
         settle_the_rest(partition.transactions, named)
     return plain(judged)
@@ -93,7 +93,7 @@ def plain(value: Any) -> Any:
         return value.tolist()
     if isinstance(value, Snapshots):  # where a run ends depends on the batches
         return plain(sorted(value.rows(), key=lambda row: (row.path, row.position)))
-    if isinstance(value, Marker | OpenRecords):  # each scan numbers its batches in its own way
+    if isinstance(value, Marker | DataRecords):  # each scan numbers its batches in its own way
         value = replace(value, batch=0)
     if is_dataclass(value) and not isinstance(value, type):
         return {item.name: plain(getattr(value, item.name)) for item in fields(value)}
@@ -187,7 +187,7 @@ def entries_of(data: bytes, every: int = 3) -> list[tuple[int, int]]:
 
 
 def prefix_of(entries: Iterable[tuple[int, int]]) -> IndexPrefix:
-    return offset_index.valid_prefix(offset_index.encode(entries))
+    return offset_index.decode_valid_prefix(offset_index.encode(entries))
 
 
 def mutations(data: bytes, count: int, chance: random.Random) -> Iterator[bytes]:

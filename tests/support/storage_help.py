@@ -13,7 +13,7 @@ from cursus.replay.changes.planner import Planner
 from cursus.replay.changes.storage_state import JournalState, LogState, StorageState
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.survey.manifest import replay_manifest
-from cursus.replay.survey.topics import judge_topics
+from cursus.replay.survey.topics import check_topics
 from cursus.storage.disk.durable import FileSystem, real_file_system
 from cursus.storage.errors import RefusedError
 from support.plan_help import scanned_log
@@ -25,7 +25,7 @@ LOCKS = (".lock",)
 def judge_log(log_dir: Path, topic: str, partition: int) -> tuple[list[Finding], CheckedLog | None]:
     """Run the startup check on one partition. Its result is ``None`` if it has no files."""
     with LogDirectory.at(str(log_dir)) as evidence:
-        topics = judge_topics(evidence, replay_manifest(evidence))
+        topics = check_topics(evidence, replay_manifest(evidence))
         storage = topics.topics.get(topic)
         files = storage.partitions.get(partition) if storage else None
         if files is None:
@@ -48,7 +48,7 @@ def put_in_order(
     nothing = StorageState({}, {}, {}, {}, JournalState())
     with LogDirectory.at(str(log_dir)) as evidence:
         start = Planner(evidence, nothing, index_bytes, 0)
-        start.log(found)
+        start.repair_log(found)
     StartupRepairer(real_file_system() if files is None else files, str(log_dir)).apply_changes(
         start.openings
     )

@@ -76,7 +76,9 @@ class Topics(ManifestStore):
         found = plan_of(directory)
         assert found.verdict != "refuses", found.first_refusal
         pending = [name for name, t in found.topics.topics.items() if t.state == "resumable"]
-        return cls(files(tape), str(directory), found.manifest.definitions or (), pending=pending)
+        return cls(
+            files(tape), str(directory), found.manifest.definitions or (), truncating_topics=pending
+        )
 
     def delete(self, name: str) -> bool:
         return self.undeclare(name) and self.remove_leftover(name)
@@ -86,8 +88,8 @@ class Topics(ManifestStore):
         return self.resume_truncation(name)
 
     def resume_truncation(self, name: str) -> TopicDefinition:
-        self.empty_pending(name)
-        return self.seal_pending(name)
+        self.empty_truncating_topic(name)
+        return self.finish_truncation(name)
 
 
 def refusal_of(directory: Path) -> str | None:

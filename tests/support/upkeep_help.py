@@ -107,12 +107,12 @@ def store(log_dir: Path, world: World, settings: Settings = SETTINGS) -> Iterato
 
 
 def hwm_of(log_dir: Path, topic: str) -> int | None:
-    path = log_dir / topic / layout.hwm(0)
+    path = log_dir / topic / layout.hwm_file_name(0)
     return checkpoints.decode_hwm(path.read_bytes()) if path.exists() else None
 
 
 def producers_of(log_dir: Path, topic: str) -> dict[str, int]:
-    path = log_dir / topic / layout.producers(0)
+    path = log_dir / topic / layout.producers_file_name(0)
     if not path.exists():
         return {}
     found = checkpoints.decode_producers(path.read_bytes()).producers

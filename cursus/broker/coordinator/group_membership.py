@@ -139,7 +139,7 @@ class Membership:
 
     # -- current state ---------------------------------------------------------------------
 
-    def of(self, group: GroupState) -> Members:
+    def members_of(self, group: GroupState) -> Members:
         """Return the members of an existing group."""
         members = self._members.get(group.name)
         if members is None or members.epoch != group.epoch:
@@ -150,9 +150,9 @@ class Membership:
     def count(self, group: str) -> int:
         """Return the number of members of a group, or 0 if the group is unknown."""
         state = self._groups.get(group)
-        return len(self.of(state).by_id) if state is not None else 0
+        return len(self.members_of(state).by_id) if state is not None else 0
 
-    def member(self, group: str, member: str, generation: int | None) -> Member:
+    def require_member(self, group: str, member: str, generation: int | None) -> Member:
         """Return a member. Unless ``generation`` is ``None``, it must be the current generation.
 
         Raises :class:`FencedError`.
@@ -160,7 +160,7 @@ class Membership:
         state = self._groups.get(group)
         if state is None:
             raise FencedError("group_not_found", group=group)
-        members = self.of(state)
+        members = self.members_of(state)
         current = members.by_id.get(member)
         if current is None:
             raise FencedError("member_not_found", member=member, group=group)
@@ -178,7 +178,7 @@ class Membership:
         self, group: str, member: str, generation: int, partitions: Iterable[int]
     ) -> None:
         """Raise :class:`FencedError` unless all ``partitions`` are assigned to the member."""
-        owned = self.member(group, member, generation).partitions
+        owned = self.require_member(group, member, generation).partitions
         for partition in partitions:
             if partition not in owned:
                 raise FencedError(
@@ -191,13 +191,13 @@ class Membership:
 
     # -- changes ---------------------------------------------------------------------------
 
-    def touch(self, group: GroupState) -> None:
+    def note_registration(self, group: GroupState) -> None:
         """Record that a client has requested the registration of the group."""
-        self.of(group).registered = self._wall_clock()
+        self.members_of(group).registered = self._wall_clock()
 
     def join(self, group: GroupState, name: str) -> Member:
         """Add a member, or return the existing member with this name."""
-        members = self.of(group)
+        members = self.members_of(group)
         existing = self._find_rejoining(members, name)
         if existing is not None:
             return self._mark_alive(existing)
@@ -236,7 +236,7 @@ class Membership:
 
     def heartbeat(self, group: str, member: str, generation: int) -> Member:
         """Record that a member is alive. Raises :class:`FencedError`."""
-        return self._mark_alive(self.member(group, member, generation))
+        return self._mark_alive(self.require_member(group, member, generation))
 
     def _mark_alive(self, member: Member) -> Member:
         member.last_seen_ns = self._monotonic_clock()
@@ -245,7 +245,7 @@ class Membership:
 
     def leave(self, group: str, member: str, generation: int | None) -> None:
         """Remove a member from its group. Raises :class:`FencedError`."""
-        self.member(group, member, generation)
+        self.require_member(group, member, generation)
         members = self._members[group]
         del members.by_id[member]
         members.rebalance(self._wall_clock())

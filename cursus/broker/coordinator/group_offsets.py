@@ -43,8 +43,8 @@ from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.keys import (
     REGISTRATION,
     TOMBSTONE,
+    count_internal_partitions,
     group_key,
-    internal_partitions,
 )
 from cursus.formats.consumer_offsets.records import ConsumerRecord, SnapshotWriter
 from cursus.formats.fnv1a import fnv1a64
@@ -163,7 +163,7 @@ class Groups:
         """Return the highest epoch in any record of the group, or 0 if the group is unknown."""
         return self._epochs.get(group, 0)
 
-    def references(self, topic: str) -> list[str]:
+    def find_groups_using(self, topic: str) -> list[str]:
         """Return the groups that are registered for ``topic`` or have offsets for this topic.
 
         The groups are sorted by the bytes of their names. A group is included even if it is unknown
@@ -175,14 +175,14 @@ class Groups:
             if group.state.topic == topic or topic in group.latest or topic in group.state.offsets
         }
         names |= {name for name, mark in self._marked.items() if mark.topic == topic}
-        return sorted(names, key=layout.name_order)
+        return sorted(names, key=layout.name_sort_key)
 
-    def may_refer(self, topic: str) -> set[str]:
+    def find_groups_matching(self, topic: str) -> set[str]:
         """Return the groups that may have offsets for ``topic`` when the topic is deleted."""
         matching = {
             name for name, group in self._groups.items() if topic_matches(group.state.topic, topic)
         }
-        return matching.union(self.references(topic))
+        return matching.union(self.find_groups_using(topic))
 
     # -- marks -----------------------------------------------------------------------------
 
@@ -239,7 +239,7 @@ class Groups:
         if live_group is None:
             return None
         if active_members:
-            text = f"cannot delete group {consumer_records.quoted(group)} with active members"
+            text = f"cannot delete group {consumer_records.quote_name(group)} with active members"
             raise StoreError("group_has_active_members", text, group=group)
         topic = live_group.state.topic
         epoch = self._next_epoch(group)
@@ -304,7 +304,7 @@ class Groups:
         This number does not change after a failed write.
         """
         logs = (self._internal_partition(number).log for number in range(self.partitions))
-        wanted = internal_partitions(len(self._groups))
+        wanted = count_internal_partitions(len(self._groups))
         return wanted if all(log.writable for log in logs) else self.partitions
 
     # -- offsets ---------------------------------------------------------------------------

@@ -39,13 +39,13 @@ from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.topics import Topics
 from cursus.console.display import safe_text
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.metadata import journal as journal_format
 from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord, Transaction
 from cursus.formats.record import MAX_TEXT
 from cursus.formats.segment import control_record
 from cursus.formats.timestamps import TimestampClock
-from cursus.replay.changes.storage_state import raised
+from cursus.replay.changes.storage_state import increment_counter
 from cursus.settings.table import DEFAULTS
 from cursus.storage.errors import StoreError
 from cursus.storage.metadata.journal_log import PendingState
@@ -156,7 +156,7 @@ class Coordinator:
             raise StoreError("transaction_not_found", f"transaction {transactional_id} not found")
         return state
 
-    def owned(self, owner: Owner) -> Transaction:
+    def require_owned_state(self, owner: Owner) -> Transaction:
         """Return the latest state of an ID. Raises ``producer_fenced`` if it has another owner."""
         state = self.state(owner.id)
         if state.producer != owner.producer:
@@ -185,7 +185,7 @@ class Coordinator:
     def _require_open(self, owner: Owner) -> Transaction:
         """Return the latest state of an ID. Raises an error unless it is open for this owner."""
         self._journal.require_owner()
-        state = self.owned(owner)
+        state = self.require_owned_state(owner)
         if state.state != "open":
             raise StoreError("transaction_not_open", reasons.not_open_reason(owner.id, state.state))
         return state
@@ -194,7 +194,7 @@ class Coordinator:
         """Return the next revision of ``state``, with ``values`` changed."""
         # The clock may have gone backwards, and `updated_at` must not be before `created_at`.
         values.setdefault("updated_at", max(self._clock(), state.updated_at))
-        revision = raised(state.revision, "the revision of the transaction")
+        revision = increment_counter(state.revision, "the revision of the transaction")
         return structs.replace(state, revision=revision, **values)
 
     # -- beginning -------------------------------------------------------------------------
@@ -217,7 +217,7 @@ class Coordinator:
             id=transactional_id,
             producer=previous.producer,
             epoch=epoch,
-            revision=raised(previous.revision, "the revision of the transaction"),
+            revision=increment_counter(previous.revision, "the revision of the transaction"),
             ready=True,
             state="aborted",
             created_at=now,
@@ -229,7 +229,7 @@ class Coordinator:
 
     def begin(self, owner: Owner) -> None:
         """Open a transaction. Each epoch has only one."""
-        state = self.owned(owner)
+        state = self.require_owned_state(owner)
         now = self._clock()
         if not state.ready:
             raise StoreError("producer_reinitialization_required")
@@ -409,13 +409,13 @@ class Coordinator:
             self._timeouts[state.id] = (state.epoch, timeout_ms)
         if overdue:
             # Wait until the last abort is on disk, and with it the earlier ones.
-            await self._journal.decided(overdue[-1].id)
+            await self._journal.wait_for_latest_state(overdue[-1].id)
         for state in overdue:
             _logger.warning(
                 'aborted transaction "%s" (epoch %d, %s), because %s',
                 safe_text(state.id),
                 state.epoch,
-                counted(len(state.messages), "record"),
+                format_quantity(len(state.messages), "record"),
                 reasons.timeout_reason(timeout_ms),
             )
         self.timed_out += len(overdue)

@@ -36,9 +36,9 @@ from cursus.formats.segment import control_record
 from cursus.formats.timestamps import TimestampClock
 from cursus.replay.changes.commit import (
     CommitPlanner,
-    Written,
-    due_records,
-    missing_reference,
+    LogContents,
+    admit_new_records,
+    describe_missing_reference,
     staged_offsets,
     staged_records,
 )
@@ -120,7 +120,7 @@ class Transactions:
         group_topics = {(item.group, item.topic) for item in state.offsets}
         groups = {name: group for name, _ in group_topics if (group := self._groups.get(name))}
         partition_counts = {name: item.partitions for name, item in topics.items()}
-        missing = missing_reference(state, partition_counts, groups)
+        missing = describe_missing_reference(state, partition_counts, groups)
         if missing:
             raise StoreError("txn_reference_missing", f"it refers to {missing}")
         records = staged_records(state)
@@ -132,12 +132,12 @@ class Transactions:
         logs = {key: LogState(*key, next_offset=item.log.next) for key, item in partitions.items()}
         # What each log already contains, as far as the planner needs it: the producers' sequences.
         written = {
-            key: Written(TransactionIndex(*key), _producer_entries(partitions[key], staged))
+            key: LogContents(TransactionIndex(*key), _producer_entries(partitions[key], staged))
             for key, staged in records.items()
         }
         storage_state = StorageState(topics, logs, groups, epochs={}, journal=JournalState())
         # Planning raises an error if the commit is impossible. The planned writes are not needed.
-        CommitPlanner(storage_state, written, self._clock()).writes(state)
+        CommitPlanner(storage_state, written, self._clock()).plan_commit(state)
 
     def require_committable(self, state: Transaction, *, records_validated: bool) -> None:
         """Raise an error unless a startup and this process can both complete a commit.
@@ -227,7 +227,7 @@ class Transactions:
 
     async def _finish(self, transactional_id: str) -> Transaction:
         # Wait until the decision is on disk before adding any records to the logs.
-        state = await self.journal.decided(transactional_id)
+        state = await self.journal.wait_for_latest_state(transactional_id)
         if state.state != "committing":  # the write failed before this task began
             text = "the decision could not be written"
             raise StoreError("journal_write_unavailable", text, path=layout.JOURNAL)
@@ -270,7 +270,7 @@ class Transactions:
             accepted.append(self._groups.commit_prepared(group, topic, group_offsets, epoch))
         return accepted
 
-    def committing_offsets(self, group: str, topic: str, partition: int) -> list[str]:
+    def find_ids_committing_offset(self, group: str, topic: str, partition: int) -> list[str]:
         """Return the IDs whose commit is decided and may not have stored this offset yet."""
         return [
             state.id
@@ -312,7 +312,7 @@ def _producer_entries(partition: Partition, staged: Sequence[Record]) -> dict[st
 def _missing_records(records: Sequence[Record], idempotence: Idempotence) -> list[Record]:
     """Return the records that the partition does not have yet."""
     try:
-        return due_records(records, idempotence)
+        return admit_new_records(records, idempotence)
     except FormatError as error:
         topic = records[0].topic.decode("utf-8", "surrogateescape")
         raise StoreError(error.code, error.message, path=topic) from error

@@ -45,7 +45,7 @@ from cursus.broker.partition.event_index import EventTable
 from cursus.broker.partition.event_versions import EventBatch, content_digest
 from cursus.formats.record import Record, decode
 from cursus.formats.segment.frames import RecordFrames
-from cursus.replay.checks.aggregates import FoundEvents
+from cursus.replay.checks.aggregates import ScannedEvents
 from cursus.storage.disk.durable import FileSystem
 from cursus.storage.disk.executor import await_shielded
 from cursus.storage.disk.loop_affinity import require_owner
@@ -88,14 +88,14 @@ class PrefetchedDigests(NamedTuple):
 
 
 class PartitionAggregates:
-    """The aggregates of one open partition. Call :meth:`ready` first.
+    """The aggregates of one open partition. Call :meth:`ensure_loaded` first.
 
     ``startup_events`` contains the events of the log at startup, or is ``None`` if they must be
     read.
     """
 
     def __init__(
-        self, context: LogContext, log: PartitionLog, startup_events: FoundEvents | None = None
+        self, context: LogContext, log: PartitionLog, startup_events: ScannedEvents | None = None
     ) -> None:
         self._context, self._log = context, log
         fs, log_dir = context.fs, context.log_dir
@@ -138,14 +138,14 @@ class PartitionAggregates:
         return self._table is not None
 
     async def try_to_load(self) -> None:
-        """Call :meth:`ready`, but report a missing version only in :attr:`gap_error`."""
+        """Call :meth:`ensure_loaded`, but report a missing version only in :attr:`gap_error`."""
         try:
-            await self.ready()
+            await self.ensure_loaded()
         except StoreError as error:
             if error is not self.gap_error:
                 raise
 
-    async def ready(self) -> None:
+    async def ensure_loaded(self) -> None:
         """Build the table if it does not exist. Raises :class:`StoreError`."""
         while self._table is None:
             if self.gap_error is not None:
@@ -194,7 +194,7 @@ class PartitionAggregates:
             self._added_during_load = []
 
     def _create_table(
-        self, startup_events: FoundEvents | None
+        self, startup_events: ScannedEvents | None
     ) -> tuple[EventTable, IndexColumns | None, int]:
         """Return a table with the events of startup, their columns, and the next offset to read."""
         start = self._log.log_start
@@ -293,7 +293,7 @@ class PartitionAggregates:
                 break
             self._unsynced_batches.popleft()
 
-    def check(self, key: bytes, version: int) -> None:
+    def require_next_version(self, key: bytes, version: int) -> None:
         """Raise ``version_conflict`` unless ``version`` is the next version of the key."""
         current = self._require_table().version(key)
         if version != current + 1:

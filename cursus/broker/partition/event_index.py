@@ -20,7 +20,7 @@ from functools import partial
 import numpy as np
 
 from cursus.formats.record import Record
-from cursus.replay.checks.aggregates import FoundEvents
+from cursus.replay.checks.aggregates import ScannedEvents
 from cursus.storage.errors import StoreError
 from cursus.storage.metadata.aggregate_store import Event, IndexColumns
 
@@ -39,7 +39,7 @@ class EventTable:
         self.versions: dict[bytes, int] = {}
         self._offsets: defaultdict[bytes, array[int]] = defaultdict(partial(array, "Q"))
 
-    def load_startup_events(self, startup_events: FoundEvents) -> IndexColumns | None:
+    def load_startup_events(self, startup_events: ScannedEvents) -> IndexColumns | None:
         """Fill an empty table with the events of the startup check, and return them for the index.
 
         If two keys have the same hash, this adds nothing and returns ``None``.

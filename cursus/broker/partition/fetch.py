@@ -33,7 +33,7 @@ from cursus.storage.errors import ReadError
 from cursus.storage.log.read import Extent
 from cursus.storage.log.read_raw import read_raw
 from cursus.storage.log.segment_files import PartitionPaths
-from cursus.wire.columnar.stored_frames import columns_of_frames
+from cursus.wire.columnar.stored_frames import decode_frames_to_columns
 
 #: A record without transaction fields ends with this many zero bytes.
 _TAIL_BYTES: Final = 22
@@ -98,7 +98,9 @@ async def fetch(
         buffers = await log.run_read(read_frames, offset)
         return Fetched(buffers, _next_offset(buffers, offset))
     hwm = log.hwm
-    last_stable = max(visibility.stable(journal_state_of, log.log_start, hwm), log.log_start)
+    last_stable = max(
+        visibility.advance_last_stable_offset(journal_state_of, log.log_start, hwm), log.log_start
+    )
     while True:
         decoded_buffers = await log.run_read(
             partial(_read_and_decode, read_frames), offset, last_stable
@@ -138,7 +140,7 @@ def _decode_transactional(frames: RecordFrames) -> _Decoded:
         return _Decoded(frames, np.empty(0, np.intp), [])
     rows = np.flatnonzero(tails != np.void(bytes(_TAIL_BYTES)))
     if len(rows) >= MIN_COLUMNAR_RECORDS:
-        return _Decoded(frames, rows, columns_of_frames(frames))
+        return _Decoded(frames, rows, decode_frames_to_columns(frames))
     data = frames.data.tobytes()
     start = frames.start.tolist()
     return _Decoded(
@@ -158,7 +160,7 @@ def _find_hidden_rows(
     return [
         row
         for row, record in zip(rows.tolist(), decoded.records, strict=True)
-        if not visibility.shows(record, journal_state_of, hwm)
+        if not visibility.is_record_visible(record, journal_state_of, hwm)
     ]
 
 
@@ -170,18 +172,18 @@ def _find_hidden_in_columns(
     Most rows are classified as columns. Only the doubtful ones are decoded and checked one by one.
     """
     # A mask over ``rows``. Markers are always hidden.
-    hidden = columns.transaction_marker.present[rows]
+    hidden = columns.transaction_marker.is_nonempty[rows]
     non_markers = np.flatnonzero(~hidden)
     data_rows = rows[non_markers]
     first_offset, last_offset = int(columns.offset[0]), int(columns.offset[-1])
-    maybe_hidden_keys = visibility.unsettled(first_offset, last_offset + 1)
+    maybe_hidden_keys = visibility.find_maybe_hidden_keys(first_offset, last_offset + 1)
     # This broker writes the records of a commit with the state ``open``. Such a record is visible,
     # unless its transaction is one of these.
     needs_check = ~columns.transaction_state.rows(data_rows).equals(b"open")
     needs_check |= columns.has_transaction_key(data_rows, maybe_hidden_keys)
     records = columns.rows(data_rows[needs_check]).records()
     hidden[non_markers[needs_check]] = [
-        not visibility.shows(record, journal_state_of, hwm) for record in records
+        not visibility.is_record_visible(record, journal_state_of, hwm) for record in records
     ]
     hidden_rows: list[int] = rows[hidden].tolist()
     return hidden_rows

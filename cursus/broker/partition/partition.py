@@ -33,7 +33,7 @@ from cursus.formats.record import Record
 from cursus.formats.segment import control_record
 from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.changes.storage_state import LogState
-from cursus.replay.checks.aggregates import FoundEvents
+from cursus.replay.checks.aggregates import ScannedEvents
 from cursus.storage.checkpoint_store import write_hwm, write_producers
 from cursus.storage.disk.write_queue import DurableCallback
 from cursus.storage.errors import StoreError, WriteRefusedError, reason
@@ -105,7 +105,7 @@ class Partition:
         visibility: Visibility,
         monotonic_clock: MonotonicClock,
         on_dirty: Callable[[Partition], None],
-        startup_events: FoundEvents | None = None,
+        startup_events: ScannedEvents | None = None,
     ) -> None:
         self.key: Key = (definition.name, partition)
         self.idempotent = definition.idempotent
@@ -113,11 +113,11 @@ class Partition:
             context, definition.name, partition, settings, log_state, self._on_durable
         )
         self.producers = Producers(
-            definition.name, monotonic_clock, log_state.producers, log_state.unlisted
+            definition.name, monotonic_clock, log_state.producers, log_state.forgotten_producers
         )
         # The checkpoint omits these producers, so it must get them before their records are
         # removed.
-        if log_state.unlisted:
+        if log_state.forgotten_producers:
             self.log.before_removal = self._save_unlisted_producers
         self.visibility = visibility
         self.aggregates: PartitionAggregates | None = None
@@ -176,7 +176,7 @@ class Partition:
         # Adding no records returns the log end, so an empty request waits for the earlier records.
         end = 0 if has_only_duplicates else self.log.add(new_records)
         if producer_ids:
-            self.producers.added(new_records, first_offset, active=is_idempotent)
+            self.producers.track_records(new_records, first_offset, idempotent=is_idempotent)
         if not has_duplicates:
             return self._finish_append(new_records, events, first_offset, end)
         # The original records of the duplicates may not be on disk yet.
@@ -193,7 +193,7 @@ class Partition:
     ) -> Accepted:
         """Add a batch whose frames are already encoded; see :meth:`accept`."""
         producer_info = batch.producer_info
-        can_append_whole = producer_info.one_producer and self.producers.can_append_batch(
+        can_append_whole = producer_info.has_one_producer and self.producers.can_append_batch(
             producer_info, topic_idempotent=self.idempotent, request_idempotent=idempotent
         )
         if not can_append_whole:
@@ -202,7 +202,7 @@ class Partition:
             )
         events = self._check_event_versions(batch, prefetched_digests)
         first_offset = self.log.next
-        batch.frames.number(first_offset)
+        batch.frames.assign_offsets(first_offset)
         end = self.log.add_frames(batch.frames)
         self.producers.track_batch(
             producer_info, first_offset, len(batch.frames), idempotent=self.idempotent or idempotent
@@ -226,7 +226,7 @@ class Partition:
         first_offset = self.log.next
         with self.log.using_reserve():
             end = self.log.add(records)
-        self.producers.added(records, first_offset, active=True)
+        self.producers.track_records(records, first_offset, idempotent=True)
         self.visibility.forget_markers(self.log.log_start)
         self.visibility.track_records(records, first_offset)
         return self._finish_append(records, events=None, first_offset=first_offset, end=end)
@@ -258,15 +258,15 @@ class Partition:
 
     async def append_event(self, record: Record) -> Accepted:
         """Add an event whose ``aggregate_version`` is the next version of its key."""
-        await self.events.ready()
+        await self.events.ensure_loaded()
         if record.aggregate_version == self.events.next_version(record.key):
             await self.events.withdraw_snapshots([record.key])
-            await self.events.ready()
+            await self.events.ensure_loaded()
         return self.accept_event(record)
 
     def accept_event(self, record: Record) -> Accepted:
         """Add an event to a partition whose aggregates are ready for its key."""
-        self.events.check(record.key, record.aggregate_version)
+        self.events.require_next_version(record.key, record.aggregate_version)
         accepted = self.accept([record])
         if not accepted.offsets:
             text = "the producer has already sent another event with this sequence number"
@@ -311,7 +311,7 @@ class Partition:
         """
         try:
             # Sync what a killed process may have left, so that no checkpoint is ahead of the disk.
-            await self.log.confirm()
+            await self.log.sync_existing_records()
         except StoreError as error:
             self.warning = f"a checkpoint could not be written: {error.message}"
             return False

@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.record import Record
 from cursus.formats.timestamps import MonotonicClock
-from cursus.replay.checks.idempotence import Idempotence, rejected
+from cursus.replay.checks.idempotence import Idempotence, is_rejection
 from cursus.storage.errors import WriteRefusedError
 from cursus.wire import reasons
 from cursus.wire.columnar.uniform_batch import BatchProducerInfo
@@ -109,15 +109,23 @@ class Producers(Idempotence):
         for record in records:
             name, epoch, sequence = producer_of(record)
             result = overlay.check(
-                name, epoch, sequence, active=topic_idempotent, force=request_idempotent
+                name,
+                epoch,
+                sequence,
+                idempotent=topic_idempotent,
+                require_sequence=request_idempotent,
             )
-            if rejected(result):
+            if is_rejection(result):
                 raise self._refusal_error(result, name, epoch, sequence, overlay.state.get(name))
             if result == "append":
                 new_records.append(record)
                 if overlay is not self:
-                    overlay.appended(
-                        name, epoch, sequence, active=topic_idempotent, force=request_idempotent
+                    overlay.record_append(
+                        name,
+                        epoch,
+                        sequence,
+                        idempotent=topic_idempotent,
+                        require_sequence=request_idempotent,
                     )
             elif name in self.state:
                 self._last_seen[name] = self._clock()
@@ -158,11 +166,15 @@ class Producers(Idempotence):
         if not batch.is_consecutive:
             return False
         name = batch.producer.decode("utf-8", "surrogateescape")
-        first_sequence = batch.first
+        first_sequence = batch.first_sequence
         result = self.check(
-            name, batch.epoch, first_sequence, active=topic_idempotent, force=request_idempotent
+            name,
+            batch.epoch,
+            first_sequence,
+            idempotent=topic_idempotent,
+            require_sequence=request_idempotent,
         )
-        if rejected(result):
+        if is_rejection(result):
             raise self._refusal_error(
                 result, name, batch.epoch, first_sequence, self.state.get(name)
             )
@@ -175,7 +187,7 @@ class Producers(Idempotence):
         if not batch.producer:
             return
         name = batch.producer.decode("utf-8", "surrogateescape")
-        first_sequence, last_sequence = batch.first, batch.last
+        first_sequence, last_sequence = batch.first_sequence, batch.last_sequence
         last_offset = first_offset + count - 1
         entry = ProducerEntry(batch.epoch, last_sequence, last_offset)
         # Without idempotence, only a producer that sends sequence numbers is tracked.
@@ -188,14 +200,16 @@ class Producers(Idempotence):
         self._unsynced.append((last_offset, name, entry))
         self._last_seen[name] = self._clock()
 
-    def added(self, records: Iterable[Record], first_offset: int, *, active: bool) -> None:
+    def track_records(
+        self, records: Iterable[Record], first_offset: int, *, idempotent: bool
+    ) -> None:
         """Update the state after these records were added to the log."""
         now = self._clock()
         for offset, record in enumerate(records, first_offset):
             if record.producer_id:
                 name, epoch, sequence = producer_of(record)
                 entry = ProducerEntry(epoch, sequence, offset)
-                if active or sequence:
+                if idempotent or sequence:
                     self.state[name] = entry
                 if sequence:
                     self._remember_offsets(name, _SequenceRange(epoch, sequence, sequence, offset))

@@ -9,7 +9,7 @@ commit is complete, and keeps only the offset of its marker, in 8 bytes. Only th
 in the log at startup are looked up, because another broker may have written them.
 
 A ``TransactionKey`` is (transactional ID, epoch). A ``TransactionIndex`` has two tables by that
-key: ``open`` locates the data records, and ``markers`` has the last commit or abort marker.
+key: ``data_records`` locates the data records, and ``markers`` has the last commit or abort marker.
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -22,9 +22,9 @@ from collections.abc import Collection, Iterable, Iterator
 
 from cursus.formats.record import Record
 from cursus.replay.checks.transaction_records import (
+    DataRecords,
     Decide,
     Marker,
-    OpenRecords,
     TransactionIndex,
     TransactionKey,
     is_visible,
@@ -42,12 +42,12 @@ class Visibility:
     """The transactions of one partition. ``index`` lists those in its log at startup."""
 
     def __init__(self, index: TransactionIndex) -> None:
-        self._index = index
+        self._startup_index = index
         #: The transactions that may hold back the last stable offset.
-        self._waiting = TransactionIndex(index.topic, index.partition)
-        self._waiting.open = dict(index.open)
-        self._waiting.markers = {
-            key: marker for key, marker in index.markers.items() if key in index.open
+        self._unfinished = TransactionIndex(index.topic, index.partition)
+        self._unfinished.data_records = dict(index.data_records)
+        self._unfinished.markers = {
+            key: marker for key, marker in index.markers.items() if key in index.data_records
         }
         #: The offset of the first record that a commit has added since startup.
         self._first_added_offset: int | None = None
@@ -75,18 +75,18 @@ class Visibility:
             if record.transaction_marker:
                 kind = record.transaction_marker.decode("ascii")
                 marker = Marker(kind, offset, record.control_coordinator_epoch)
-                self._waiting.markers[key] = marker
+                self._unfinished.markers[key] = marker
                 self._marker_offsets.append(offset)
                 # The previous process may have written some of the records.
-                if key in self._index.open:
-                    self._index.markers[key] = marker
-            elif key not in self._waiting.open:
-                self._waiting.open[key] = OpenRecords(offset)
+                if key in self._startup_index.data_records:
+                    self._startup_index.markers[key] = marker
+            elif key not in self._unfinished.data_records:
+                self._unfinished.data_records[key] = DataRecords(offset)
 
     def mark_committed(self, transactional_id: bytes, epoch: int) -> None:
         """Forget a transaction whose records, marker and state ``committed`` are on disk."""
-        self._waiting.open.pop((transactional_id, epoch), None)
-        self._waiting.markers.pop((transactional_id, epoch), None)
+        self._unfinished.data_records.pop((transactional_id, epoch), None)
+        self._unfinished.markers.pop((transactional_id, epoch), None)
 
     def markers_between(self, first: int, end: int) -> int:
         """Count the markers from offset ``first`` up to, but not including, ``end``."""
@@ -96,15 +96,15 @@ class Visibility:
         """Forget the offsets of the markers that retention has removed."""
         del self._marker_offsets[: bisect_left(self._marker_offsets, log_start)]
 
-    def stable(self, journal_state_of: Decide, log_start: int, hwm: int) -> int:
+    def advance_last_stable_offset(self, journal_state_of: Decide, log_start: int, hwm: int) -> int:
         """Return the last stable offset: the first that read-committed consumers cannot read yet.
 
         This also changes the state: it forgets each unfinished transaction whose marker is on disk,
         follows its records and agrees with the journal.
         """
-        unfinished = self._waiting
+        unfinished = self._unfinished
         for key, marker in list(unfinished.markers.items()):
-            records = unfinished.open.get(key)
+            records = unfinished.data_records.get(key)
             follows_records = records is None or records.first_offset < marker.offset
             if (
                 follows_records
@@ -114,7 +114,7 @@ class Visibility:
                 self.mark_committed(*key)
         return last_stable_offset(unfinished, journal_state_of, first_offset=log_start, high=hwm)
 
-    def unsettled(self, first: int, end: int) -> Collection[TransactionKey]:
+    def find_maybe_hidden_keys(self, first: int, end: int) -> Collection[TransactionKey]:
         """Return the transactions whose records in a range of offsets may have to be hidden.
 
         The result can include others. The range excludes ``end``, which must not be above the last
@@ -127,7 +127,7 @@ class Visibility:
         overlaps = next_range < len(starts) and starts[next_range] < end
         return self._maybe_hidden_keys if first < end and overlaps else ()
 
-    def shows(self, record: Record, journal_state_of: Decide, hwm: int) -> bool:
+    def is_record_visible(self, record: Record, journal_state_of: Decide, hwm: int) -> bool:
         """Return whether read-committed consumers receive this record.
 
         The caller must pass only records below the last stable offset.
@@ -135,7 +135,7 @@ class Visibility:
         if self._first_added_offset is not None and record.offset >= self._first_added_offset:
             return not record.transaction_marker
         return is_visible(
-            self._index,
+            self._startup_index,
             journal_state_of,
             key=(record.transactional_id, record.epoch),
             state=record.transaction_state,
@@ -150,11 +150,11 @@ def _find_maybe_hidden_ranges(index: TransactionIndex) -> Iterator[tuple[int, in
 
     If a commit marker contradicts the journal, the last stable offset is before its records.
     """
-    # ``unindexed`` has the transactional records that are neither markers nor ``open`` with an ID.
-    # Only other brokers write them.
+    # ``unindexed`` has the transactional records that are neither markers nor ``open`` with
+    # an ID. Only other brokers write them.
     for key, unindexed in index.unindexed.items():
         yield unindexed.first_offset, unindexed.last_offset + 1, key
-    for key, records in index.open.items():
+    for key, records in index.data_records.items():
         if not index.is_committed(key):
             has_final_marker = records.decided
             end = index.markers[key].offset if has_final_marker else _BEYOND_ALL_OFFSETS

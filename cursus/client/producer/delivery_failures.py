@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from cursus.client.errors import CursusError, OutcomeUnknown, RecordsLost, records_lost_class
 from cursus.client.network.backoff import log
 from cursus.client.producer.callers import find_error_receivers, list_live_contexts
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 
 #: A warning waits this long for a flush or a delivery to raise the loss.
 _FIRST_WARNING_SECONDS: Final = 0.1
@@ -192,7 +192,7 @@ class LossTracker:
         log.warning(
             "%s: a producer has lost %s, and %d in all that no flush() has reported; cause: %s",
             self._host,
-            counted(records, "record"),
+            format_quantity(records, "record"),
             sum(loss.record_count for loss in losses),
             getattr(new_losses[-1].error, "message", new_losses[-1].error),
         )
@@ -267,7 +267,7 @@ class LossTracker:
             }
             repeated = self._mark_reported(flush, counts)
             if not repeated:
-                records = counted(sum(counts.values()), "invalid record")
+                records = format_quantity(sum(counts.values()), "invalid record")
                 queue_error.add_note(f"The producer has dropped {records}.")
             raise queue_error
         repeated = self._mark_reported(flush, counts)

@@ -66,7 +66,7 @@ from cursus.client.producer.sender import (
     SenderContext,
     cancelled_error,
 )
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
 from cursus.system import SAME_PROCESS
@@ -597,7 +597,7 @@ class Producer:
                 "%s: a producer ends with %s that the broker has not acknowledged; "
                 "call flush() or close() before the program ends",
                 self.client.address,
-                counted(unsent, "record"),
+                format_quantity(unsent, "record"),
             )
 
     def __del__(self) -> None:

@@ -16,7 +16,7 @@ from typing import Any, Final
 from cursus import layout
 from cursus.findings import Effect, Finding, Step, finding
 from cursus.layout import FileClass, FileKind
-from cursus.replay.finding_limits import Limit, type_name
+from cursus.replay.finding_limits import FindingLimit, type_name
 from cursus.replay.interfaces import Entry
 from cursus.replay.verdicts import (
     CHECKPOINTS_STEP,
@@ -85,7 +85,7 @@ _LATER_FILE_PURPOSES: Final = {
 assert _LATER_FILE_PURPOSES.keys() == layout.LATER_KINDS
 
 
-def unreadable(path: str, error: OSError, kind: FileKind | None = None) -> Finding:
+def report_unreadable(path: str, error: OSError, kind: FileKind | None = None) -> Finding:
     """Create the finding ``file_unreadable``.
 
     It includes the startup step that has to read this file or directory.
@@ -127,7 +127,7 @@ class _EntryFindings:
     def __init__(self, in_use: bool | None) -> None:
         self.in_use = in_use
         self.items: list[Finding] = []
-        self._limit = Limit()
+        self._limit = FindingLimit()
 
     def add(self, code: str, path: str, message: str, **detail: Any) -> None:
         if self._limit.try_add(code):
@@ -172,7 +172,7 @@ class _EntryFindings:
         return self.items
 
 
-def findings_of_names(by_path: Mapping[str, Entry], in_use: bool | None) -> list[Finding]:
+def report_unusual_entries(by_path: Mapping[str, Entry], in_use: bool | None) -> list[Finding]:
     """Return the findings that are based on entry names, in the order of ``by_path``."""
     collector = _EntryFindings(in_use)
     if in_use:

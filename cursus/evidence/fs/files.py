@@ -91,7 +91,7 @@ class EvidenceFile:
     def pread(self, length: int, position: int) -> bytes:
         """Read at most ``length`` bytes at ``position``, or fewer at the end of the file."""
         data = os.pread(self._fd, length, position)
-        progress.count(len(data))
+        progress.count_bytes(len(data))
         return data
 
     def stat(self) -> os.stat_result:
@@ -101,7 +101,7 @@ class EvidenceFile:
     def pread_into(self, buffer: memoryview, position: int) -> int:
         """Read into ``buffer``, and return the number of bytes."""
         size = os.preadv(self._fd, [buffer], position)
-        progress.count(size)
+        progress.count_bytes(size)
         return size
 
     def data_from(self, position: int) -> int:
@@ -113,7 +113,7 @@ class EvidenceFile:
         Outside an offset index, a hole counts only if it is too long to read, and if reading finds
         zeros at both of its ends. So use this to search, and :meth:`skip_hole_for_copy` to copy.
         """
-        end = self.reported_from(position)
+        end = self.skip_reported_hole(position)
         if end <= position or layout.may_skip_holes(self._path):
             return end
         with suppress(OSError):
@@ -124,11 +124,11 @@ class EvidenceFile:
                 return end
         return position
 
-    def copied_from(self, position: int) -> int:
+    def skip_hole_for_copy(self, position: int) -> int:
         """Return the position from which a copy must read. Only holes of an index are skipped."""
-        return self.reported_from(position) if layout.may_skip_holes(self._path) else position
+        return self.skip_reported_hole(position) if layout.may_skip_holes(self._path) else position
 
-    def reported_from(self, position: int) -> int:
+    def skip_reported_hole(self, position: int) -> int:
         """Like :meth:`data_from`, but trust every hole that the file system reports."""
         try:
             return min(os.lseek(self._fd, position, os.SEEK_DATA), self.size)
@@ -151,7 +151,7 @@ class EvidenceFile:
         self.close()
 
 
-def open_untouched(name: str, flags: int, dir_fd: int | None = None) -> int:
+def open_preserving_atime(name: str, flags: int, dir_fd: int | None = None) -> int:
     """Call ``openat`` and preserve the access time if the kernel permits it."""
     try:
         return os.open(name, flags | _NOATIME, dir_fd=dir_fd)
@@ -167,7 +167,7 @@ def names_in(directory: str) -> list[str]:
 
     Raises ``OSError``.
     """
-    fd = open_untouched(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    fd = open_preserving_atime(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         return sorted(names_at(fd))
     finally:
@@ -182,7 +182,7 @@ def open_file(path: str) -> EvidenceFile:
     before = status_of(path)
     if not stat.S_ISREG(before.st_mode):
         raise OSError(errno.EINVAL, "not a regular file")
-    fd = open_untouched(path, FILE_FLAGS)
+    fd = open_preserving_atime(path, FILE_FLAGS)
     after = os.fstat(fd)
     if not stat.S_ISREG(after.st_mode):
         os.close(fd)

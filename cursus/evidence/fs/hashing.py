@@ -47,7 +47,7 @@ def digest_of_hole(size: int) -> bytes:
     return digest.digest()
 
 
-def digests(evidence: Evidence, paths: Iterable[str]) -> Generator[tuple[str, Digest]]:
+def hash_files(evidence: Evidence, paths: Iterable[str]) -> Generator[tuple[str, Digest]]:
     """Yield each path with its digest, in order. Only a few files are read ahead.
 
     Close the generator, because a scan cannot fork while its threads exist.
@@ -96,7 +96,7 @@ def _hash_file(source: OpenSource, stop: Event, *, sparse: bool) -> Digest:
         with source:
             # Is the whole file one hole?
             if sparse and source.data_from(0) >= source.size > 0:
-                progress.count(source.size)
+                progress.count_bytes(source.size)
                 return digest_of_hole(source.size)
             for piece in _read_chunks(source, sparse=sparse):
                 if stop.is_set():
@@ -112,7 +112,7 @@ def _read_chunks(source: ByteSource, *, sparse: bool) -> Iterator[bytes | memory
     position = 0
     while True:
         hole = max(source.data_from(position) - position, 0) if sparse else 0
-        progress.count(hole)
+        progress.count_bytes(hole)
         yield from zeros(hole)
         if not (piece := source.pread(_CHUNK_BYTES, position + hole)):
             return

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from cursus import layout
-from cursus.evidence.fs.files import entries_at, open_untouched
+from cursus.evidence.fs.files import entries_at, open_preserving_atime
 
 #: A broker's directories are two deep. The limit ends the search if the user passes a whole disk.
 _DEPTH: Final = 4
@@ -46,7 +46,7 @@ def _list_directories(top: str, depth: int) -> Iterator[str]:
     if not depth:
         return
     try:
-        descriptor = open_untouched(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        descriptor = open_preserving_atime(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             entries = entries_at(descriptor)
         finally:
@@ -54,5 +54,5 @@ def _list_directories(top: str, depth: int) -> Iterator[str]:
     except OSError:
         return
     for name in (name for name, is_directory in entries.items() if is_directory):
-        is_ignored = depth == _DEPTH and layout.is_litter(name, directory=True)
+        is_ignored = depth == _DEPTH and layout.is_ignored_name(name, directory=True)
         yield from _list_directories(os.path.join(top, name), 0 if is_ignored else depth - 1)

@@ -29,17 +29,17 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from cursus import layout
-from cursus.evidence.fs.entry_findings import report_concurrent_change, unreadable
+from cursus.evidence.fs.entry_findings import report_concurrent_change, report_unreadable
 from cursus.evidence.fs.files import (
     DIRECTORY_FLAGS,
     FILE_FLAGS,
     entry_type,
     names_at,
-    open_untouched,
+    open_preserving_atime,
     status_of,
 )
 from cursus.findings import Finding, finding
-from cursus.layout import FileKind, Name
+from cursus.layout import FileKind, ParsedName
 from cursus.replay.interfaces import Entry
 from cursus.system import raise_descriptor_limit
 
@@ -104,7 +104,7 @@ def take_listing(log_dir: int, *, hold: bool, topic: str | None = None) -> Listi
         listing.release()
 
 
-def _make_entry(path: str, name: Name | Entry, status: os.stat_result) -> Entry:
+def _make_entry(path: str, name: ParsedName | Entry, status: os.stat_result) -> Entry:
     """Create the entry at ``path`` from its ``name`` and its ``lstat`` result."""
     return Entry(
         path=path,
@@ -155,7 +155,9 @@ class _Walk:
         path = "/".join(parts)
         listing = Listing()
         try:
-            fd = open_untouched("." if parts == self.top else parts[-1], DIRECTORY_FLAGS, parent)
+            fd = open_preserving_atime(
+                "." if parts == self.top else parts[-1], DIRECTORY_FLAGS, parent
+            )
         except FileNotFoundError:
             changed = report_concurrent_change(path, "removed")
             return Listing(findings=[changed], is_consistent=False)
@@ -208,7 +210,7 @@ class _Walk:
     def _hold_open(self, directory: int, entry: Entry, prefix: str, listing: Listing) -> Entry:
         """Open a file and keep it open. Return its entry."""
         try:
-            fd = open_untouched(entry.path.removeprefix(prefix), FILE_FLAGS, directory)
+            fd = open_preserving_atime(entry.path.removeprefix(prefix), FILE_FLAGS, directory)
         except OSError as error:
             if error.errno in {errno.EMFILE, errno.ENFILE}:
                 self.free_slots = 0
@@ -230,13 +232,13 @@ def _stat_entry(
     except FileNotFoundError:
         return None  # removed after it was listed; the next listing will show this
     except OSError as error:
-        listing.findings.append(unreadable(path, error))
+        listing.findings.append(report_unreadable(path, error))
         return None
     return _make_entry(path, layout.classify(parts, directory=stat.S_ISDIR(status.st_mode)), status)
 
 
 def _report_unlistable(parts: tuple[str, ...], error: OSError) -> Finding:
-    return unreadable("/".join(parts), error, layout.classify(parts, directory=True).kind)
+    return report_unreadable("/".join(parts), error, layout.classify(parts, directory=True).kind)
 
 
 def _reading_order(entry: Entry) -> int:

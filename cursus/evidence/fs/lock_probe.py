@@ -10,7 +10,7 @@ import stat
 from typing import Final
 
 from cursus import layout
-from cursus.evidence.fs.files import open_untouched, status_of
+from cursus.evidence.fs.files import open_preserving_atime, status_of
 
 #: Inode of the initial PID namespace (linux/proc_ns.h). Other namespaces do not list all locks.
 _INITIAL_PID_NAMESPACE: Final = 0xEFFFFFFC
@@ -62,7 +62,7 @@ def is_in_use(log_dir: int) -> bool | None:
 def is_path_in_use(log_dir: str) -> bool | None:
     """Call :func:`is_in_use` for a path. Return ``None`` if the directory cannot be opened."""
     try:
-        fd = open_untouched(log_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        fd = open_preserving_atime(log_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError:
         return None
     try:

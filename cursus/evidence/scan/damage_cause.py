@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from cursus.catalogue import FINDINGS
-from cursus.console.terminal import counted, spanned
+from cursus.console.terminal import format_quantity, format_range
 from cursus.findings import FormatError, Lost
 from cursus.formats import crlf
 from cursus.formats.segment.later_records import decode
@@ -169,7 +169,7 @@ def explain_decode_error(error: FormatError) -> str:
         case "record_field_truncated", {"field": field}:
             return f"its field {field} runs past the end of the record"
         case "record_trailing_bytes", {"trailing": int(count)}:
-            return f"{counted(count, 'byte')} follow its last field"
+            return f"{format_quantity(count, 'byte')} follow its last field"
         case code, _ if code.endswith("_out_of_range"):
             return f"its {error.message}"
         case "record_checksum_mismatch", _:
@@ -195,8 +195,8 @@ def _describe_damaged_records(region: DamagedRegion) -> str:
     if len(region.damaged_ranges) > _MAX_LISTED_RANGES:
         first, _ = region.damaged_ranges[0]
         _, last = region.damaged_ranges[-1]
-        return f"{counted(count, 'record')} between offsets {first} and {last} are damaged"
-    ranges = [spanned("record", *bounds) for bounds in region.damaged_ranges]
+        return f"{format_quantity(count, 'record')} between offsets {first} and {last} are damaged"
+    ranges = [format_range("record", *bounds) for bounds in region.damaged_ranges]
     return f"{' and '.join(ranges)} {'is' if count == 1 else 'are'} damaged"
 
 
@@ -206,9 +206,9 @@ def _describe_readable_records(region: DamagedRegion) -> str:
         return ""
     count = sum(run.records for run in region.runs)
     first, last = region.runs[0].first_offset, region.runs[-1].last_offset
-    what = counted(count, "complete record") + " after it"
+    what = format_quantity(count, "complete record") + " after it"
     if last - first + 1 == count and region.offsets_in_order:
-        what = spanned("record", first, last)
+        what = format_range("record", first, last)
     return f"{what} can still be read, but no broker will read {'it' if count == 1 else 'them'}"
 
 

@@ -15,8 +15,8 @@ from typing import Final
 
 from cursus.evidence.scan.damage_cause import DAMAGE_ADVICE
 from cursus.findings import Effect, Finding, Lost, Severity, finding
-from cursus.formats.segment.compaction_marker import follows
-from cursus.replay.finding_limits import Limit
+from cursus.formats.segment.compaction_marker import is_valid_next_offset
+from cursus.replay.finding_limits import FindingLimit
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.verdicts import startup_step_of_log
 
@@ -30,7 +30,7 @@ class ScanFindings:
     def __init__(self, ref: SegmentRef) -> None:
         self.ref = ref
         self.items: list[Finding] = []
-        self._limit = Limit()
+        self._limit = FindingLimit()
         # For each code, the byte position of the first finding that was only counted.
         self._first_omitted_position: dict[str, int] = {}
 
@@ -104,7 +104,7 @@ class ScanFindings:
         """Compare an offset with the previous one, or at the first record with the file name."""
         base, gaps = self.ref.base, self.ref.gaps_allowed
         if previous_offset == NO_OFFSET:
-            if not follows(base - 1, offset, gaps=gaps):
+            if not is_valid_next_offset(base - 1, offset, gaps_allowed=gaps):
                 self._add_limited(
                     "segment_first_offset_mismatch",
                     position,
@@ -113,7 +113,7 @@ class ScanFindings:
                     base=base,
                     found=offset,
                 )
-        elif not follows(previous_offset, offset, gaps=gaps):
+        elif not is_valid_next_offset(previous_offset, offset, gaps_allowed=gaps):
             self._add_limited(
                 "record_offset_not_contiguous",
                 position,

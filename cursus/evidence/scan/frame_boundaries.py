@@ -52,8 +52,8 @@ class Tuning:
 
     window: int = 4 << 20
     records: int = 32_768
-    lanes: int = MAX_CHAINS
-    plain_below: int = 32 << 10
+    max_chains: int = MAX_CHAINS
+    min_vectorized_bytes: int = 32 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ def walk(
     guesses: Int64s | None = None,
     frame_bytes: int = 0,
     max_chains: int = MAX_CHAINS,
-    least: int = MIN_RECORD_BYTES,
+    min_length: int = MIN_RECORD_BYTES,
 ) -> FrameRun:
     """Follow the frames of ``buffer[:filled]`` from its first byte onwards.
 
@@ -93,18 +93,18 @@ def walk(
         max_chains, filled // max(frame_bytes * _MIN_FRAMES_PER_CHAIN, 4 * MIN_RECORD_BYTES)
     )
     if chain_count < 2 * _FEW_CHAINS:
-        return _walk_sequentially(buffer, 0, filled, least)
+        return _walk_sequentially(buffer, 0, filled, min_length)
     while True:
         chain_starts = _guess_chain_starts(buffer, filled, record_prefix, guesses, chain_count)
         if len(chain_starts) < 2 * _FEW_CHAINS:
-            return _walk_sequentially(buffer, 0, filled, least)
-        proven, covers_window = _walk_in_lockstep(buffer, data, filled, chain_starts, least)
+            return _walk_sequentially(buffer, 0, filled, min_length)
+        proven, covers_window = _walk_in_lockstep(buffer, data, filled, chain_starts, min_length)
         if covers_window:
             return proven
         if guesses is None:
             break
         guesses = None  # the index does not match this file, so search instead
-    rest = _walk_sequentially(buffer, proven.stop, filled, least)
+    rest = _walk_sequentially(buffer, proven.stop, filled, min_length)
     return FrameRun(
         np.concatenate((proven.starts, rest.starts)), rest.stop, rest.invalid_length_follows
     )

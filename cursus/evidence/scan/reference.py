@@ -38,7 +38,7 @@ from typing import Final, Literal
 
 import numpy as np
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.read_buffer import ShortReadError, Window
 from cursus.evidence.scan.damage_cause import (
     MAX_EXAMINED_BYTES,
@@ -388,7 +388,7 @@ class Scan:
         if remaining < 4:
             return self._report_torn_tail(
                 "torn_record_length",
-                f"the file ends after {counted(remaining, 'byte')} "
+                f"the file ends after {format_quantity(remaining, 'byte')} "
                 "of the 4-byte length of a record",
             )
         (length,) = _U32.unpack_from(self.window.get(position, 4), 0)
@@ -396,7 +396,8 @@ class Scan:
             self._search_after_damage(position + 1)
             return self._report_damage(
                 "record_length_invalid",
-                f"the length field says {counted(length, 'byte')}, which no record can have",
+                f"the length field says {format_quantity(length, 'byte')}, "
+                "which no record can have",
                 {"found_length": length},
             )
         if length + 4 > remaining:

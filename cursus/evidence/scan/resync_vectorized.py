@@ -67,7 +67,7 @@ class RunReader:
         else:
             is_supported = implied_offset < MAX_IMPLIED_OFFSET
         # Below this size, array operations are slower than the frame-by-frame search.
-        if window_bytes < self._tuning.plain_below or not is_supported:
+        if window_bytes < self._tuning.min_vectorized_bytes or not is_supported:
             return
         typical_length = frame.length
         may_continue = True
@@ -118,9 +118,9 @@ class RunReader:
             window.buffer.data,
             window.filled,
             record_prefix=magic + self._topic_and_partition,
-            least=min_length,
+            min_length=min_length,
             frame_bytes=typical_length,
-            max_chains=self._tuning.lanes,
+            max_chains=self._tuning.max_chains,
         )
         return (
             boundaries.starts,

@@ -35,7 +35,7 @@ from cursus.evidence.scan.reference import MAX_REPORTED_TOPIC_BYTES, Scan, Visit
 from cursus.evidence.scan.resync_vectorized import MAX_IMPLIED_OFFSET, RunReader
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES
 from cursus.formats.segment.columns import MAGICS, RecordColumns, decode_frames, decode_older
-from cursus.formats.segment.compaction_marker import follows
+from cursus.formats.segment.compaction_marker import is_valid_next_offset
 from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.formats.segment.older_records import MIN_OLDER_BYTES, OlderLayout
 from cursus.formats.segment.older_records import A as LAYOUT_A
@@ -43,7 +43,7 @@ from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
 from cursus.replay.batches import ColumnBatch
 from cursus.replay.interfaces import ByteSource, SegmentRef, SegmentScan, Visit
 
-DEFAULT: Final = Tuning()
+DEFAULT_TUNING: Final = Tuning()
 
 Rows = NDArray[np.intp]
 NO_ROWS: Final[Rows] = np.empty(0, np.intp)
@@ -59,7 +59,7 @@ def scan_segment(
     *,
     on_bytes: OnBytes | None = None,
     on_hole: OnHole | None = None,
-    tuning: Tuning = DEFAULT,
+    tuning: Tuning = DEFAULT_TUNING,
     resume_from: SegmentScan | None = None,
 ) -> SegmentScan:
     """Scan ``ref`` from byte 0, and pass its records to ``visit`` in batches.
@@ -135,7 +135,7 @@ class _ColumnScan(Scan):
         # Lets the search after damage read long series of valid frames by columns, too.
         self.after_damage.fast_path = RunReader(source, ref, self.record_prefix, tuning)
         # So few bytes remain that the reference scan is faster than array operations.
-        self.is_small = ref.size - self.position < tuning.plain_below
+        self.is_small = ref.size - self.position < tuning.min_vectorized_bytes
         self.frame_bytes = 0  # approximate frame length in the last window
 
     def run(self) -> SegmentScan:
@@ -248,10 +248,10 @@ class _ColumnScan(Scan):
             window.buffer.data,
             window.filled,
             record_prefix=self._topic_and_partition if self.older_layout else self.record_prefix,
-            least=self._min_record_bytes,
+            min_length=self._min_record_bytes,
             guesses=guesses,
             frame_bytes=self.frame_bytes,
-            max_chains=self.tuning.lanes,
+            max_chains=self.tuning.max_chains,
         )
 
     def _decode_window(self, boundaries: FrameRun) -> int:
@@ -395,5 +395,5 @@ class _ColumnScan(Scan):
         if not gaps:
             # The offsets are unsigned. The line above has already found offsets that wrap around.
             jumps[1:] |= offset[1:] != offset[:-1] + np.uint64(1)
-        jumps[0] = not follows(previous_offset, int(offset[0]), gaps=gaps)
+        jumps[0] = not is_valid_next_offset(previous_offset, int(offset[0]), gaps_allowed=gaps)
         return np.flatnonzero(jumps)

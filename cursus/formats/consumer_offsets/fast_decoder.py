@@ -77,7 +77,10 @@ def read(payload: bytes) -> RecordDocument | None:
     if not _is_valid_timestamp(document.timestamp):
         return None
     # Brokers escape a few characters that msgspec does not.
-    if _encode(document) == payload or canonical_json.compact(_to_builtins(document)) == payload:
+    if (
+        _encode(document) == payload
+        or canonical_json.encode_compact(_to_builtins(document)) == payload
+    ):
         return document
     return None
 

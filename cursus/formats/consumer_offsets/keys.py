@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Final
 
 from cursus.formats.fnv1a import fnv1a64
-from cursus.layout import name_order
+from cursus.layout import name_sort_key
 
 REGISTRATION: Final = "group_registration"
 SNAPSHOT: Final = "offset_snapshot"
@@ -40,7 +40,7 @@ class OffsetItem:
 
 
 def _key(prefix: str, *parts: str | bytes) -> str:
-    data = b"\0".join(item if isinstance(item, bytes) else name_order(item) for item in parts)
+    data = b"\0".join(item if isinstance(item, bytes) else name_sort_key(item) for item in parts)
     return prefix + hashlib.sha256(data).hexdigest()
 
 
@@ -70,7 +70,7 @@ def partition_of(key: str | bytes, count: int) -> int:
     return fnv1a64(key if isinstance(key, bytes) else key.encode()) % count
 
 
-def internal_partitions(groups: int) -> int:
+def count_internal_partitions(groups: int) -> int:
     """Return the number of partitions that ``__consumer_offsets`` needs for ``groups`` groups."""
     # One partition for every ten groups, but at least 4 and at most 50.
     return min(max(groups // 10, INTERNAL_PARTITIONS), 50)

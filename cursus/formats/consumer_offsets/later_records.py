@@ -200,9 +200,9 @@ class GroupRecord(_StrictStruct, frozen=True):
             offsets=_to_offset_items(self.offsets),
             initial_offsets=tuple(initial),
             timestamp=self.written_at,
-        ).canonical()
+        ).to_canonical()
 
-    def items(self) -> Iterator[PartitionMention]:
+    def list_partitions(self) -> Iterator[PartitionMention]:
         """Yield every partition that the record mentions."""
         for item in (self.lifecycle or self).topic_partitions:
             yield PartitionMention("subscribed", item.topic, item.partition)
@@ -257,7 +257,7 @@ def decode(payload: bytes) -> GroupRecord:
         raise FormatError("invalid_json", shorten(str(error))) from None
     if record.version not in TYPES:
         raise FormatError("unsupported_record_version", f"version {record.version} is unknown")
-    numbers = [item.offset or 0 for item in record.items()]
+    numbers = [item.offset or 0 for item in record.list_partitions()]
     numbers += (item.revision for item in record.initial_offsets)
     if max(record.epoch, record.revision, *numbers) > UINT64[1]:
         raise FormatError("invalid_field_type", "a number is above 2^64-1")
@@ -337,7 +337,7 @@ def _check_reservations(record: GroupRecord) -> str | None:
     if not record.revision:
         return "the revision is missing"
     transactional_ids = [item.transactional_id for item in record.reservations]
-    partitions = [(item.topic, item.partition) for item in record.items()]
+    partitions = [(item.topic, item.partition) for item in record.list_partitions()]
     if not (_are_unique(transactional_ids) and _are_unique(partitions)):
         return "a transactional ID or a partition appears twice"
     return None

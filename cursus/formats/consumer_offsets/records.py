@@ -24,7 +24,7 @@ offset to read. Compaction keeps the newest record of each key::
 
 The partition of a record is the FNV-1a-64 hash of its key modulo the number of partitions. Two
 records are equal if their canonical encodings differ only in the timestamp
-(:meth:`ConsumerRecord.identity`).
+(:meth:`ConsumerRecord.encode_without_timestamp`).
 
 Records without a version (from older builds) and records of later versions are recognised, but they
 never change the state.
@@ -60,7 +60,7 @@ from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.canonical import INT64, JsonError, JsonValue, Number
 from cursus.formats.json.schema import Member, Reader, Table, to_json_object
 from cursus.formats.topic_pattern import topic_matches
-from cursus.layout import name_order
+from cursus.layout import name_sort_key
 
 VERSION: Final = 1
 
@@ -95,7 +95,7 @@ class ConsumerRecord:
     version: int = VERSION
     timestamp_text: str = field(default="", compare=False)
 
-    def canonical(self) -> ConsumerRecord:
+    def to_canonical(self) -> ConsumerRecord:
         """Sort the offsets by partition, and the initial offsets by the bytes of the topic name."""
         if not self.initial_offsets and _partitions_ascend(self.offsets):
             return self
@@ -104,14 +104,14 @@ class ConsumerRecord:
             offsets=tuple(sorted(self.offsets)),
             initial_offsets=tuple(
                 TopicSnapshot(item.topic, item.revision, tuple(sorted(item.offsets)))
-                for item in sorted(self.initial_offsets, key=lambda item: name_order(item.topic))
+                for item in sorted(self.initial_offsets, key=lambda item: name_sort_key(item.topic))
             ),
         )
 
-    def identity(self) -> bytes:
+    def encode_without_timestamp(self) -> bytes:
         """Return the canonical encoding with a zero timestamp. It is the same for equal records."""
-        record = replace(self.canonical(), timestamp=timestamps.ZERO)
-        return canonical_json.compact(to_json_object(record, _RECORD))
+        record = replace(self.to_canonical(), timestamp=timestamps.ZERO)
+        return canonical_json.encode_compact(to_json_object(record, _RECORD))
 
     def key(self) -> str:
         """Return the key of the disk record."""
@@ -124,7 +124,7 @@ def _partitions_ascend(items: tuple[OffsetItem, ...]) -> bool:
     return all(left.partition < right.partition for left, right in itertools.pairwise(items))
 
 
-def quoted(name: str) -> str:
+def quote_name(name: str) -> str:
     """Quote a name for a message, with the same escapes as upstream Cursus."""
     short_escapes = {"\a": "\\a", "\b": "\\b", "\f": "\\f", "\n": "\\n", "\r": "\\r", "\t": "\\t",
              "\v": "\\v", '"': '\\"', "\\": "\\\\"}  # fmt: skip
@@ -150,7 +150,7 @@ def quoted(name: str) -> str:
 def _unknown_field_error(name: str, _: Table) -> FormatError:
     if name.lower() == "version":
         return FormatError("version_mismatch", "consumer metadata version mismatch")
-    text = f"json: unknown field {quoted(shorten(name))}"
+    text = f"json: unknown field {quote_name(shorten(name))}"
     return FormatError("unknown_field", text, field=name)
 
 
@@ -205,7 +205,7 @@ def _decode_fast(payload: bytes) -> ConsumerRecord | None:
         tuple([OffsetItem(item.partition, item.offset) for item in document.offsets]),
         timestamp=timestamps.parse(document.timestamp),
         timestamp_text=document.timestamp,
-    ).canonical()
+    ).to_canonical()
     validate(record)
     return record
 
@@ -224,7 +224,7 @@ def _decode_strictly(payload: bytes) -> ConsumerRecord:
         values = _READER.read_object(fields, _RECORD)
         text = fields.get("timestamp") or ""
         record = ConsumerRecord(**{**values, "version": version, "timestamp_text": text})
-        record = record.canonical()
+        record = record.to_canonical()
         validate(record)
     except FormatError as error:
         if version > VERSION:
@@ -286,7 +286,7 @@ def validate(record: ConsumerRecord) -> None:
     else:
         raise FormatError(
             "unsupported_record_type",
-            f"unsupported consumer metadata record type {quoted(record.type)}",
+            f"unsupported consumer metadata record type {quote_name(record.type)}",
         )
 
 
@@ -310,16 +310,16 @@ def _validate_registration(record: ConsumerRecord) -> None:
         if not topic_matches(record.topic, item.topic):
             raise FormatError(
                 "registration_offset_topic_mismatch",
-                f"group registration offset topic {quoted(item.topic)} "
-                f"does not match group topic {quoted(record.topic)}",
+                f"group registration offset topic {quote_name(item.topic)} "
+                f"does not match group topic {quote_name(record.topic)}",
             )
         if item.topic in seen:
             raise FormatError(
                 "registration_duplicate_offset_topic",
-                f"group registration contains duplicate offset topic {quoted(item.topic)}",
+                f"group registration contains duplicate offset topic {quote_name(item.topic)}",
             )
         seen.add(item.topic)
-        message_prefix = f"group registration topic {quoted(item.topic)}: "
+        message_prefix = f"group registration topic {quote_name(item.topic)}: "
         _validate_offsets(item.offsets, record.partition_count, message_prefix)
 
 
@@ -365,10 +365,10 @@ def _validate_offsets(
 
 def encode(record: ConsumerRecord) -> bytes:
     """Encode a record. Raises :class:`FormatError`, for example ``timestamp_out_of_range``."""
-    record = record.canonical()
+    record = record.to_canonical()
     validate(record)
     try:
-        return canonical_json.compact(to_json_object(record, _RECORD))
+        return canonical_json.encode_compact(to_json_object(record, _RECORD))
     except ValueError as error:
         raise FormatError("timestamp_out_of_range", f"timestamp: {error}") from None
 
@@ -413,7 +413,7 @@ class SnapshotWriter:
                 "negative_offset_partition", f"negative offset partition {lowest_partition}"
             )
         try:
-            time_text = timestamps.canonical(timestamp)
+            time_text = timestamps.format_rfc3339(timestamp)
         except ValueError as error:
             raise FormatError("timestamp_out_of_range", f"timestamp: {error}") from None
         offsets_json = ",".join(

@@ -9,8 +9,8 @@ number is checked before the number is converted (docs/spec/README.md, decision 
 The writer produces the same bytes as upstream Cursus, the original broker in Go. It escapes ``"``
 and ``\\`` with a backslash, and uses the short escapes ``\\b \\f \\n \\r \\t``. Other control
 characters, ``<``, ``>``, ``&``, U+2028 and U+2029 become ``\\uXXXX`` in lower case. All other
-characters are written as UTF-8. :func:`compact` adds no whitespace, and :func:`pretty` indents by
-two spaces.
+characters are written as UTF-8. :func:`encode_compact` adds no whitespace, and
+:func:`encode_pretty` indents by two spaces.
 
 All functions run in linear time.
 
@@ -322,12 +322,12 @@ def quote(text: str) -> str:
     return f'"{escaped}"'
 
 
-def compact(value: Writable) -> bytes:
+def encode_compact(value: Writable) -> bytes:
     """Encode a value on one line, without whitespace and without a newline at the end."""
     return try_compact_fast(value) or _write(value, indent=None, line_start="").encode("utf-8")
 
 
-def pretty(value: Writable) -> bytes:
+def encode_pretty(value: Writable) -> bytes:
     """Encode a value with one element on each line, and a newline at the end.
 
     Each level is indented by two spaces. An empty list is ``[]``.
@@ -342,8 +342,8 @@ def try_compact_fast(value: object) -> bytes | None:
     """Encode a value with a faster library, or return ``None`` if this is not possible.
 
     The library cannot encode a :class:`Number`, integers over 64 bits, or text with surrogates. It
-    does not escape some characters that :func:`compact` must escape, so this function escapes them
-    afterwards.
+    does not escape some characters that :func:`encode_compact` must escape, so this function
+    escapes them afterwards.
     """
     try:
         text = msgspec.json.encode(value)
@@ -382,7 +382,7 @@ def _write(value: Writable, indent: str | None, line_start: str) -> str:
     return "[" + ",".join(elements) + (line_start if elements else "") + "]"
 
 
-def object_starts(data: bytes, depth: int) -> Iterator[int]:
+def find_object_starts(data: bytes, depth: int) -> Iterator[int]:
     """Return the positions of all objects at nesting level ``depth``. The outermost level is 1.
 
     The document must be valid. Brackets inside strings do not count.
@@ -392,7 +392,7 @@ def object_starts(data: bytes, depth: int) -> Iterator[int]:
             yield position
 
 
-def document_end(data: bytes) -> int | None:
+def find_document_end(data: bytes) -> int | None:
     """Return the end of the object at the start of ``data``, or ``None`` if it is incomplete.
 
     This function checks only brackets and strings. If there are too many levels of nesting, it

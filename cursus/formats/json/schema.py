@@ -24,7 +24,7 @@ from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.json import base64_text
 from cursus.formats.json.canonical import INT64, UINT64, JsonValue, Number, Writable
-from cursus.layout import name_order
+from cursus.layout import name_sort_key
 
 Kind = Literal["string", "i64", "u64", "u32", "i16", "bool", "time", "base64", "any"]
 RANGES: Final[Mapping[str, tuple[int, int]]] = {
@@ -246,7 +246,7 @@ def _to_json_value(member: Member, value: Any, later: bool) -> Writable:
     if member.nullable and not value:
         return None
     if member.container == "map":
-        ordered = {name: value[name] for name in sorted(value, key=name_order)}
+        ordered = {name: value[name] for name in sorted(value, key=name_sort_key)}
         if not isinstance(kind, Table):
             return ordered
         return {name: to_json_object(item, kind, later=later) for name, item in ordered.items()}
@@ -255,7 +255,7 @@ def _to_json_value(member: Member, value: Any, later: bool) -> Writable:
             return [to_json_object(item, kind, later=later) for item in value]
         return to_json_object(value, kind, later=later)
     if kind == "time":
-        return timestamps.canonical(value)
+        return timestamps.format_rfc3339(value)
     if kind == "base64":
         return None if value is None else base64.b64encode(value).decode("ascii")
     return value  # type: ignore[no-any-return]

@@ -22,7 +22,7 @@ class JsonSyntaxError(NamedTuple):
     position: int
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """The line and column of the error, for a message."""
         line = self.text.count("\n", 0, self.position) + 1
         column = self.position - self.text.rfind("\n", 0, self.position)

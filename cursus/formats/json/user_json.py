@@ -17,24 +17,24 @@ _TRAILING_COMMA: Final = re.compile(r",(?=[ \t]*+\n\s*+[]}])")
 
 
 def decode(
-    data: bytes, result_type: type[_Value], description: str, *, by_lines: bool = False
+    data: bytes, result_type: type[_Value], description: str, *, allow_trailing_comma: bool = False
 ) -> _Value:
     """Decode a JSON file in any common encoding, and convert it to the type ``result_type``.
 
-    ``by_lines`` allows a comma after the last item. It is for a file with one item per line, from
-    which a user may delete the last line. ``description`` describes the expected file: an error is
-    a ``ValueError`` with the text "not ``description``" and the cause.
+    ``allow_trailing_comma`` allows a comma after the last item. It is for a file with one item per
+    line, from which a user may delete the last line. ``description`` describes the expected file:
+    an error is a ``ValueError`` with the text "not ``description``" and the cause.
     """
     try:
         text = decode_user_text(data)
-        if by_lines:
+        if allow_trailing_comma:
             text = _TRAILING_COMMA.sub(" ", text)
         # Unlike msgspec, the json module names the line of an error and shows repeated keys.
         document = json.loads(text, object_pairs_hook=_build_object)
         return msgspec.convert(document, result_type, str_keys=True)
     except json.JSONDecodeError as error:
         syntax_error = normalize_error(error)
-        cause = f"{syntax_error.place}: {_explain_syntax_error(syntax_error)}"
+        cause = f"{syntax_error.location}: {_explain_syntax_error(syntax_error)}"
     except MemoryError:
         raise ValueError(TOO_LITTLE_MEMORY) from None
     except RecursionError:

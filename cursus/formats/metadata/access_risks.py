@@ -22,7 +22,7 @@ from typing import Final, Literal
 import msgspec
 
 from cursus import layout
-from cursus.console.name_lists import listed
+from cursus.console.name_lists import format_names
 from cursus.formats.metadata.manifest import Policy, TopicDefinition
 
 Kind = Literal["wider_access", "unknown_settings", "open_by_expectations", "lost_compaction"]
@@ -57,12 +57,14 @@ def policies_by_topic(definitions: Iterable[TopicDefinition]) -> dict[str, Polic
 
 
 def find_risks(
-    new_policies: Policies, sources: Mapping[str, Policies], unknown: Collection[str] = ()
+    new_policies: Policies,
+    sources: Mapping[str, Policies],
+    topics_without_settings: Collection[str] = (),
 ) -> tuple[Risk, ...]:
     """Compare new policies with those of each source. ``sources`` has the source names as keys.
 
-    ``unknown`` are the topics whose stored settings are lost. A damaged manifest is a source that
-    can deny access, but it does not make settings known.
+    ``topics_without_settings`` are the topics whose stored settings are lost. A damaged manifest is
+    a source that can deny access, but it does not make settings known.
     """
     topic_risks = []
     for topic, policy in sorted(new_policies.items()):
@@ -75,9 +77,9 @@ def find_risks(
         )
         if denying_sources:
             topic_risks.append(Risk(topic, "wider_access", is_open, denying_sources))
-        if topic in unknown and EXPECTATIONS not in source_policies:
+        if topic in topics_without_settings and EXPECTATIONS not in source_policies:
             topic_risks.append(Risk(topic, "unknown_settings", is_open))
-        elif topic in unknown and is_open:
+        elif topic in topics_without_settings and is_open:
             # The operator may have passed on a draft without correcting it.
             topic_risks.append(Risk(topic, "open_by_expectations", is_open))
         compacting_sources = tuple(
@@ -88,7 +90,7 @@ def find_risks(
     return tuple(topic_risks)
 
 
-def risk_warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
+def format_risk_warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
     """Yield the warnings that begin a command's output. They are unescaped, without full stops."""
     by_kind: defaultdict[Kind, list[Risk]] = defaultdict(list)
     for risk in topic_risks:
@@ -115,7 +117,7 @@ def risk_warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
 
 
 def _format_topics(risks: Iterable[Risk]) -> str:
-    return listed([risk.topic for risk in risks])
+    return format_names([risk.topic for risk in risks])
 
 
 def _format_sources(risks: Iterable[Risk]) -> str:
@@ -150,10 +152,14 @@ def describe_logins(logins: Mapping[str, Collection[str]]) -> str:
             return " (nobody may read it)"
         if _ANY_LOGIN in names:
             return " (as any user)"
-        return f" (as one of {listed(names)})" if len(names) > 1 else f" (as {listed(names)})"
+        return (
+            f" (as one of {format_names(names)})"
+            if len(names) > 1
+            else f" (as {format_names(names)})"
+        )
 
     notes = {topic: describe(names) for topic, names in logins.items()}
-    return listed(logins, notes)
+    return format_names(logins, notes)
 
 
 def _allowed_logins(policy: Policy, action: str) -> frozenset[str]:

@@ -62,24 +62,27 @@ class AggregateIndexEntry:
 
 @dataclass(frozen=True, slots=True)
 class AggregateKey:
-    """A key and its hash in the index. ``at`` is the byte position of the record in the file."""
+    """A key and its hash in the index.
+
+    ``position`` is the byte position of the record in the file.
+    """
 
     key_hash: int
     key: bytes
-    at: int = 0
+    position: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class AggregateSnapshot:
     """The saved state of an aggregate.
 
-    ``at`` is the byte position of the record in the file, and ``length`` is its size.
+    ``position`` is the byte position of the record in the file, and ``length`` is its size.
     """
 
     key: bytes
     version: int
     payload: bytes
-    at: int = 0
+    position: int = 0
     length: int = 0
 
 

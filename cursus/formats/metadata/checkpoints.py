@@ -41,7 +41,7 @@ from cursus.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.canonical import UINT64, JsonError, JsonValue, Number
 from cursus.formats.json.schema import Member, Reader, Table
-from cursus.layout import name_order
+from cursus.layout import name_sort_key
 
 #: Maximum size of a file that contains one number. The rest of a longer file is not read.
 MAX_NUMBER_BYTES: Final = 256
@@ -212,8 +212,8 @@ def _decode_versioned(value: Mapping[str, JsonValue]) -> ProducerCheckpoint:
 
 def encode_producers(producers: Mapping[str, ProducerEntry]) -> bytes:
     """Encode the epoch and sequence of each producer, sorted by the bytes of the producer IDs."""
-    ordered = sorted(producers.items(), key=lambda item: name_order(item[0]))
+    ordered = sorted(producers.items(), key=lambda item: name_sort_key(item[0]))
     members = {
         producer_id: {"epoch": entry.epoch, "seq": entry.sequence} for producer_id, entry in ordered
     }
-    return canonical_json.compact(members) + b"\n"
+    return canonical_json.encode_compact(members) + b"\n"

@@ -205,7 +205,7 @@ class Transaction(msgspec.Struct, frozen=True):
     def partitions(self) -> list[tuple[str, int]]:
         """The partitions with staged records, sorted by topic name and partition number."""
         partitions = {(item.topic, item.partition) for item in self.messages}
-        return sorted(partitions, key=lambda item: (layout.name_order(item[0]), item[1]))
+        return sorted(partitions, key=lambda item: (layout.name_sort_key(item[0]), item[1]))
 
 
 _SNAPSHOT: Final = Table(
@@ -383,7 +383,7 @@ def _build_envelope(
     return Envelope(version, "snapshot", transaction=transaction, unknown_members=unknown_members)
 
 
-def merge(latest: Mapping[str, Transaction], delta: Values) -> Transaction:
+def apply_delta(latest: Mapping[str, Transaction], delta: Values) -> Transaction:
     """Apply a delta to the last state of its ID (docs/spec/journal.md, section 1.5)."""
     metadata: Transaction = delta["metadata"]
     base = latest.get(metadata.id)
@@ -411,14 +411,14 @@ def merge(latest: Mapping[str, Transaction], delta: Values) -> Transaction:
     return structs.replace(metadata, **merged)
 
 
-def records_in(envelope: Envelope) -> Sequence[StagedRecord]:
+def list_records_of_frame(envelope: Envelope) -> Sequence[StagedRecord]:
     """Return the records that one frame contains, followed by the events of a later release."""
     events = _staged_items(envelope, "streams")
     records = _staged_items(envelope, "messages")
     return [*records, *map(_event_to_record, events)] if events else records
 
 
-def topics_besides_records(envelope: Envelope) -> list[str]:
+def list_offset_and_participant_topics(envelope: Envelope) -> list[str]:
     """Return the topics for which one frame has offsets or participants."""
     offsets = _staged_items(envelope, "offsets")
     participants = _staged_items(envelope, "participants")
@@ -539,7 +539,7 @@ def encode_payload(state: Transaction) -> bytes:
     if state.messages:
         members["messages"] = list(state.messages)
     data = canonical_json.try_compact_fast({"version": VERSION, "transaction": members})
-    data = data or canonical_json.compact(
+    data = data or canonical_json.encode_compact(
         {"version": VERSION, "transaction": snapshot_members(state)}
     )
     if len(data) > MAX_PAYLOAD_BYTES:
@@ -557,7 +557,9 @@ def staged_size(items: Sequence[StagedRecord] | Sequence[StagedOffset]) -> int:
     table = _MESSAGES if isinstance(items[0], StagedRecord) else _OFFSETS
     data = canonical_json.try_compact_fast(list(items))
     if data is None:
-        data = canonical_json.compact([json_schema.to_json_object(item, table) for item in items])
+        data = canonical_json.encode_compact(
+            [json_schema.to_json_object(item, table) for item in items]
+        )
     return len(data) - 1
 
 
@@ -635,7 +637,7 @@ def decode_manifest(data: bytes) -> JournalManifest:
             "journal_manifest_json_invalid", error.message, position=error.position
         ) from None
     stored_checksum = values.pop("checksum")
-    checksummed = canonical_json.compact({**values, "checksum": 0})
+    checksummed = canonical_json.encode_compact({**values, "checksum": 0})
     return JournalManifest(
         **values, checksum_ok=stored_checksum == google_crc32c.value(checksummed)
     )

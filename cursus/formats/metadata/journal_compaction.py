@@ -27,13 +27,13 @@ class JournalCopy:
     positions: Mapping[str, int]
     lengths: Mapping[str, int]
 
-    def frames(self, pread: Callable[[int, int], bytes]) -> Iterator[tuple[str, bytes]]:
+    def encode_frames(self, pread: Callable[[int, int], bytes]) -> Iterator[tuple[str, bytes]]:
         """Yield each ID with its frame, in the order of the new file.
 
         ``pread(length, position)`` reads from the old file. Raises :class:`FormatError`, and the
         errors of ``pread``.
         """
-        for transactional_id in sorted(self.states, key=layout.name_order):
+        for transactional_id in sorted(self.states, key=layout.name_sort_key):
             state = self.states[transactional_id]
             require_writable_times(state)
             if state.state in journal.FINISHED and state.messages:

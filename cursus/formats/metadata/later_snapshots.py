@@ -81,7 +81,7 @@ def read(
                 f"a snapshot of version {version} contradicts an earlier one "
                 f"of version {last_version}"
             )
-            yield _damaged_error(text, snapshot.at, snapshot.length)
+            yield _damaged_error(text, snapshot.position, snapshot.length)
 
 
 def _read_snapshot(

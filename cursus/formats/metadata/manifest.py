@@ -31,7 +31,8 @@ The file contains one JSON object in UTF-8, with two-space indentation and one n
 
 The maximum size is 16 MiB. A broker refuses unknown fields, known fields with different
 capitalisation, duplicate keys, numbers with a fraction, and content after the object. If a
-manifest has version 1 or 2, only its topic names can be read (:func:`topic_names`).
+manifest has version 1 or 2, only its topic names can be read
+(:func:`read_version_and_topic_names`).
 
 In an *event-sourcing* topic, the records of each key are numbered events, which are all kept. The
 *internal topic* is ``__consumer_offsets``. *Upstream* Cursus is the original broker in Go.
@@ -356,7 +357,7 @@ def _with_topic_position(
         if isinstance(items[index], dict):
             earlier_objects = sum(isinstance(item, dict) for item in items[:index])
             # Topics are at nesting level 3: in the list ``topics`` of the outermost object.
-            starts = canonical_json.object_starts(data, depth=3)
+            starts = canonical_json.find_object_starts(data, depth=3)
             position = next(islice(starts, earlier_objects, None), None)
         text = f"topics[{index}]: {error.message}"
         raise FormatError(error.code, text, position=position, **error.detail) from None
@@ -404,7 +405,7 @@ def _parse_first_value(data: bytes) -> tuple[JsonValue, int]:
         raise error.with_code("manifest_json_invalid") from None
 
 
-def topic_names(data: bytes) -> tuple[int | None, tuple[str, ...]]:
+def read_version_and_topic_names(data: bytes) -> tuple[int | None, tuple[str, ...]]:
     """Return the version and the topic names of a manifest of any version.
 
     Use this function for a manifest that :func:`decode` refuses. It ignores unreadable parts and
@@ -429,7 +430,7 @@ def topic_names(data: bytes) -> tuple[int | None, tuple[str, ...]]:
         for item in (topics if isinstance(topics, list) else [])
         if isinstance(item, dict) and isinstance(name := item.get("name"), str)
     }
-    return version, tuple(sorted(names, key=layout.name_order))
+    return version, tuple(sorted(names, key=layout.name_sort_key))
 
 
 #: Later upstream releases also write these members under version 3.
@@ -438,12 +439,12 @@ _LATER_MEMBER: Final = re.compile(
 )
 
 
-def later_format(data: bytes) -> str | None:
+def describe_later_format(data: bytes) -> str | None:
     """Say what shows that a later release wrote this manifest, or return ``None``.
 
     Source: docs/spec/later-generations.md, section 2.
     """
-    version, _ = topic_names(data)
+    version, _ = read_version_and_topic_names(data)
     if version is not None and version != VERSION:
         return f"manifest version {version}" if version > VERSION else None
     member = _LATER_MEMBER.search(data)
@@ -461,7 +462,7 @@ def encode(definitions: Iterable[TopicDefinition]) -> bytes:
     checked: dict[str, TopicDefinition] = {}
     for definition in definitions:
         validate_and_add(definition, checked, whole_definition_rules=True)
-    data = canonical_json.pretty(
+    data = canonical_json.encode_pretty(
         {
             "version": VERSION,
             "topics": [to_json_object(checked[name], DEFINITION) for name in sorted(checked)],

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from cursus.console.name_lists import listed
+from cursus.console.name_lists import format_names
 from cursus.formats.json import user_json
 from cursus.formats.metadata.manifest import Policy
 
@@ -113,5 +113,5 @@ def _refuse_conflicting_entries(noun: str, entries: Iterable[tuple[str, object]]
         plural = "s" if len(conflicting) > 1 else ""
         raise ValueError(
             f"not a file of expectations: its entries contradict each other for the {noun}"
-            f"{plural} {listed(conflicting)}; keep one entry for each {noun}"
+            f"{plural} {format_names(conflicting)}; keep one entry for each {noun}"
         )

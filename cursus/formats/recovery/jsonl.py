@@ -60,7 +60,7 @@ _ENCODER: Final = msgspec.json.Encoder()
 _ENCODING_ADVICE: Final = "save the file with the encoding UTF-8"
 
 
-def data(value: bytes) -> Data:
+def to_json_data(value: bytes) -> Data:
     """Convert bytes to a JSON string, or to Base64 if they are not valid UTF-8."""
     try:
         return value.decode()
@@ -68,7 +68,7 @@ def data(value: bytes) -> Data:
         return Base64(b64encode(value).decode())
 
 
-def raw(value: Data) -> bytes:
+def from_json_data(value: Data) -> bytes:
     """Convert a JSON value back to bytes. Raises ``ValueError``."""
     if isinstance(value, str):
         return value.encode("utf-8", "surrogatepass")
@@ -93,7 +93,7 @@ def decode(line: bytes) -> RecordLine:
         raise ValueError(str(error)) from None
 
 
-def as_written(block: bytes) -> list[RecordLine] | None:
+def decode_if_canonical(block: bytes) -> list[RecordLine] | None:
     """Decode many lines at once, if they have exactly the bytes that :func:`encode` gives them."""
     try:
         lines = _DECODER.decode_lines(block)
@@ -102,7 +102,9 @@ def as_written(block: bytes) -> list[RecordLine] | None:
     return lines if encode_all(lines) == block else None
 
 
-def plain_decoder(topic: str, partition: int) -> Callable[[bytes], list[RecordLine] | None]:
+def make_text_only_decoder(
+    topic: str, partition: int
+) -> Callable[[bytes], list[RecordLine] | None]:
     """Return a function that decodes and checks many lines of one partition at once.
 
     Its result is ``None`` unless all fields are text that certainly fits into a record.

@@ -32,7 +32,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from cursus.console.name_lists import listed
+from cursus.console.name_lists import format_names
 from cursus.formats.json import user_json
 
 FILE_NAME: Final = "positions.json"
@@ -77,20 +77,21 @@ class Positions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     last_records: tuple[LastRecord, ...] | None = None
 
 
-def dated_name(date: str) -> str:
+def format_dated_file_name(date: str) -> str:
     """The name of the file with the earlier positions of groups that have no exact ones."""
     # Keep only characters that are safe in a file name, and only the length of YYYY-MM-DD.
     return f"positions-{re.sub('[^0-9a-z-]', '', date)[:10]}.json"
 
 
-def warn_of_new_records(
+def format_new_records_warning(
     topics: Collection[str],
     remedy: str = "first remove the topic's lines from the file, and all its groups read it again",
 ) -> str:
     """The warning that goes with offsets in topics that have lost the end of a log."""
     which = "it" if len(topics) == 1 else "one of them"
     return (
-        f"Groups had read beyond the end of {listed(topics)}. If producers may have written to "
+        f"Groups had read beyond the end of {format_names(topics)}. "
+        "If producers may have written to "
         f"{which} since the loss, these offsets skip the new records. In that case, {remedy}"
     )
 
@@ -116,7 +117,7 @@ def _format_array(items: Iterable[msgspec.Struct]) -> str:
 
 def decode(data: bytes) -> Positions:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
-    content = user_json.decode(data, Positions, "a file of positions", by_lines=True)
+    content = user_json.decode(data, Positions, "a file of positions", allow_trailing_comma=True)
     by_partition: dict[tuple[str, str, int], Position] = {}
     for item in content.positions:
         first = by_partition.setdefault((item.group, item.topic, item.partition), item)

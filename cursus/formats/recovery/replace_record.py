@@ -36,7 +36,7 @@ class ReplaceRecord:
     archive: str
     source: str | None = None
 
-    def command(self, log_dir: str, config: str | None = None) -> str:
+    def format_command(self, log_dir: str, config: str | None = None) -> str:
         """Format the command that finishes the replacement.
 
         ``log_dir`` is the current path of the directory, which can differ from the recorded one.

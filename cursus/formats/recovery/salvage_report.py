@@ -59,7 +59,7 @@ class Gap(msgspec.Struct, frozen=True):
         return self.reason not in {"expired", "compacted"}
 
 
-class Filled(msgspec.Struct, frozen=True):
+class FilledRange(msgspec.Struct, frozen=True):
     """Offsets from ``first`` to ``last`` that come from the backup ``origin``.
 
     ``records`` is their number without transaction markers.
@@ -147,7 +147,7 @@ class Salvaged(msgspec.Struct, frozen=True):
     #: The number of records that were only in segments that retention had removed.
     from_deleted: int = 0
     #: The ranges that come from backups, and the reasons why a backup did not fill a gap.
-    filled: tuple[Filled, ...] = ()
+    filled: tuple[FilledRange, ...] = ()
     unfilled: tuple[str, ...] = ()
     #: Those ``undecided`` records that may have been committed, because their decision is lost.
     unresolved: int = 0
@@ -158,7 +158,7 @@ class Salvaged(msgspec.Struct, frozen=True):
     differing_file: str | None = None
 
     @property
-    def unchosen(self) -> tuple[Difference, ...]:
+    def unresolved_differences(self) -> tuple[Difference, ...]:
         """The differences from a backup for which nothing shows which record is right."""
         return tuple(item for item in self.differences if not item.replaced)
 
@@ -176,7 +176,7 @@ class Salvaged(msgspec.Struct, frozen=True):
         """Is the partition incomplete for another reason than ``harmless_problems``?"""
         left_out = self.unread_bytes or self.skipped or self.doubtful or self.undecoded
         problems = set(self.problems).difference(harmless_problems)
-        return bool(left_out or self.lost or self.unchosen or problems)
+        return bool(left_out or self.lost or self.unresolved_differences or problems)
 
 
 class SavedTopic(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -292,21 +292,21 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         of_partitions = (item for part in self.partitions for item in part.differences)
         return (*self.group_differences, *of_partitions)
 
-    def risks(
-        self, restored: Policies, more: Mapping[str, Policies] = MappingProxyType({})
+    def find_access_risks(
+        self, restored: Policies, other_sources: Mapping[str, Policies] = MappingProxyType({})
     ) -> tuple[Risk, ...]:
         """Return the topics that the ``restored`` policies open to more clients than before.
 
-        ``more`` has further sources of earlier policies.
+        ``other_sources`` has further sources of earlier policies.
         """
         saved = policies_by_topic(item.definition for item in self.topics if item.definition)
         unknown = {item.topic for item in self.topics if item.definition is None}
         return find_risks(
-            restored, {"the old storage": saved, **self.other_policies, **more}, unknown
+            restored, {"the old storage": saved, **self.other_policies, **other_sources}, unknown
         )
 
     @property
-    def with_positions(self) -> tuple[SavedGroup, ...]:
+    def groups_with_exact_offsets(self) -> tuple[SavedGroup, ...]:
         """The groups whose offsets can be carried over."""
         exact = set(self.exact_groups)
         return tuple(item for item in self.groups if self.offsets_replayed or item.group in exact)

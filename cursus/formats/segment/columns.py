@@ -128,13 +128,13 @@ class RecordColumns:
                 columns[item.name] = value[selected]
         return type(self)(**columns)
 
-    def by_offset(self) -> Self:
+    def sort_by_offset(self) -> Self:
         """Return the rows in the order of their offsets."""
         if (self.offset[1:] >= self.offset[:-1]).all():
             return self
         return self.rows(np.argsort(self.offset, kind="stable"))
 
-    def transaction_runs(
+    def split_by_transaction(
         self, selected: NDArray[np.intp]
     ) -> tuple[NDArray[np.intp], Iterator[tuple[bytes, int]]]:
         """Divide the given rows into *runs*: consecutive rows with one transactional ID and epoch.
@@ -142,9 +142,9 @@ class RecordColumns:
         A commit or abort marker is a run of its own. Returns where in ``selected`` each run begins,
         and the ID and epoch of each run.
         """
-        distinct_ids, id_codes = self.transactional_id.rows(selected).distinct()
+        distinct_ids, id_codes = self.transactional_id.rows(selected).factorize()
         epochs = self.epoch[selected]
-        is_marker = self.transaction_marker.present[selected]
+        is_marker = self.transaction_marker.is_nonempty[selected]
         key_changes = (id_codes[1:] != id_codes[:-1]) | (epochs[1:] != epochs[:-1])
         starts_run = np.ones(len(selected), np.bool_)
         starts_run[1:] = is_marker[1:] | is_marker[:-1] | key_changes
@@ -157,7 +157,7 @@ class RecordColumns:
         """For each of the given rows: are its transactional ID and epoch among ``keys``?"""
         if not keys:
             return np.zeros(len(selected), np.bool_)
-        run_starts, run_keys = self.transaction_runs(selected)
+        run_starts, run_keys = self.split_by_transaction(selected)
         run_matches = np.fromiter(map(keys.__contains__, run_keys), np.bool_, len(run_starts))
         run_lengths = np.diff(run_starts, append=len(selected))
         return np.repeat(run_matches, run_lengths)
@@ -450,7 +450,9 @@ class _ColumnDecoder:
             )
         elif "event_id" in columns:
             # These two fields were written only if one of them had a value.
-            self._require(columns.pop("event_id").present | columns.pop("payload_digest").present)
+            self._require(
+                columns.pop("event_id").is_nonempty | columns.pop("payload_digest").is_nonempty
+            )
         columns["topic"], columns["partition"] = self._columns_from_prefix(prefix, magic_bytes=0)
         absent: dict[str, Any] = dict.fromkeys(VARIABLE_FIELDS, self.empty_column)
         absent |= {
@@ -468,7 +470,7 @@ class _ColumnDecoder:
         Where A has its 32-bit size field, B has the 16-bit length of the producer ID and 2 more
         bytes. Without a producer ID, those are the top 16 bits of the sequence number.
         """
-        has_producer = producer_id.present
+        has_producer = producer_id.is_nonempty
         high_half_matches = (size_in_layout_a >> 16) == producer_id.length
         self._require(~(has_producer & high_half_matches))
         sequence_top_bits = (sequence >> 48).astype(np.int64)

@@ -31,10 +31,10 @@ def encode() -> bytes:
     return CONTENT
 
 
-def follows(last: int, offset: int, *, gaps: bool) -> bool:
+def is_valid_next_offset(last: int, offset: int, *, gaps_allowed: bool) -> bool:
     """Can ``offset`` be the next offset after ``last``, in one segment or between two segments?
 
-    ``gaps`` is True if a marker permits gaps. For the first record of a segment, ``last`` is the
-    base offset minus 1.
+    ``gaps_allowed`` is True if a marker permits gaps. For the first record of a segment, ``last``
+    is the base offset minus 1.
     """
-    return offset > last if gaps else offset == last + 1
+    return offset > last if gaps_allowed else offset == last + 1

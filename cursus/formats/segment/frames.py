@@ -45,7 +45,7 @@ class RecordFrames:
         position = _BEFORE_OFFSET + int.from_bytes(frame[_TOPIC_LENGTH_FIELD], "big")
         return int.from_bytes(frame[position : position + 8], "big")
 
-    def number(self, first_offset: int) -> None:
+    def assign_offsets(self, first_offset: int) -> None:
         """Write consecutive offsets into the frames."""
         if not len(self):
             return
@@ -55,9 +55,9 @@ class RecordFrames:
         sliding_view(self.data, width=8)[field_positions] = offsets.astype(">u8").view("V8")
 
 
-def frames_in(data: bytes) -> RecordFrames:
+def find_complete_frames(data: bytes) -> RecordFrames:
     """Find the complete frames at the start of ``data``, which was read from a segment."""
-    return RecordFrames(np.frombuffer(data, np.uint8), item_starts(data))
+    return RecordFrames(np.frombuffer(data, np.uint8), find_item_starts(data))
 
 
 def sliding_view(data: Bytes, width: int) -> NDArray[Any]:
@@ -69,7 +69,7 @@ def sliding_view(data: Bytes, width: int) -> NDArray[Any]:
     return np.ndarray((len(data) - width + 1,), f"V{width}", data, strides=(1,))
 
 
-def item_starts(data: bytes, position: int = 0, max_items: int = sys.maxsize) -> Int64s:
+def find_item_starts(data: bytes, position: int = 0, max_items: int = sys.maxsize) -> Int64s:
     """Return the start of each item, and the end of the last item.
 
     Each item begins with a length field of 4 bytes. The function stops at the end of ``data`` or

@@ -40,18 +40,18 @@ class IndexPrefix:
 
     These are rules 1 and 2 of docs/spec/segments.md, section 5.
 
-    ``not_increasing`` is the byte position of the first entry that is not above the previous entry.
-    ``stray`` is the byte position of the first non-zero byte after the end of the list.
-    Rule 3 (the position is inside the log) is not checked here, because it needs the log.
+    ``disorder_position`` is the byte position of the first entry that is not above the previous
+    entry. ``stray`` is the byte position of the first non-zero byte after the end of the list. Rule
+    3 (the position is inside the log) is not checked here, because it needs the log.
     """
 
     offsets: array[int]
     positions: array[int]
-    not_increasing: int | None
-    stray: int | None
+    disorder_position: int | None
+    stray_byte_position: int | None
 
 
-def valid_prefix(data: bytes) -> IndexPrefix:
+def decode_valid_prefix(data: bytes) -> IndexPrefix:
     """Return the valid entries. Runs in linear time and never raises an error."""
     count = len(data) // ENTRY_BYTES
     all_entries = np.frombuffer(data, ">u8", 2 * count).reshape(count, 2)
@@ -64,15 +64,17 @@ def valid_prefix(data: bytes) -> IndexPrefix:
         return IndexPrefix(
             _to_array(offsets[:valid_count]),
             _to_array(positions[:valid_count]),
-            not_increasing=valid_count * ENTRY_BYTES,
-            stray=None,
+            disorder_position=valid_count * ENTRY_BYTES,
+            stray_byte_position=None,
         )
     stray = None
     if used_count < count:
         is_nonzero = np.frombuffer(data, np.uint8, offset=used_count * ENTRY_BYTES) != 0
         if is_nonzero.any():
             stray = used_count * ENTRY_BYTES + int(np.argmax(is_nonzero))
-    return IndexPrefix(_to_array(offsets), _to_array(positions), not_increasing=None, stray=stray)
+    return IndexPrefix(
+        _to_array(offsets), _to_array(positions), disorder_position=None, stray_byte_position=stray
+    )
 
 
 def _count_used_entries(all_entries: NDArray[Any]) -> int:
@@ -93,7 +95,7 @@ def _to_array(column: NDArray[np.uint64]) -> array[int]:
     return numbers
 
 
-def without_entries_from(data: bytes, log_bytes: int) -> bytes:
+def clear_entries_from(data: bytes, log_bytes: int) -> bytes:
     """Overwrite entries with zeros if they point beyond the end of the log.
 
     This affects the first entry with a position of at least ``log_bytes``, and all later entries.

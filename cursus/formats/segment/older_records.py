@@ -121,7 +121,7 @@ def decode(
     return None
 
 
-def decode_alone(data: bytes) -> tuple[OlderLayout, Record] | None:
+def decode_for_any_partition(data: bytes) -> tuple[OlderLayout, Record] | None:
     """Like :func:`decode`, but for a record of an unknown file. It must name a valid topic."""
     topic_end = 2 + int.from_bytes(data[:2], "big")
     topic = data[2:topic_end]

@@ -53,7 +53,7 @@ class TextColumn:
         return len(self.start)
 
     @property
-    def present(self) -> Mask:
+    def is_nonempty(self) -> Mask:
         """Return a mask of the rows with a non-empty value."""
         present: Mask = self.length > 0
         return present
@@ -116,7 +116,7 @@ class TextColumn:
             matches &= word == other
         return matches
 
-    def distinct(self) -> tuple[list[bytes], Int64s]:
+    def factorize(self) -> tuple[list[bytes], Int64s]:
         """Return the distinct values in order of first appearance, and a code for each row.
 
         ``values[codes[row]]`` is the value of ``row``. This method is faster if all values are
@@ -196,7 +196,7 @@ class TextColumn:
 
     def _find_data_range(self) -> tuple[int, int]:
         """Return the start and end of the part of ``data`` that contains the values."""
-        present = self.present
+        present = self.is_nonempty
         if not present.any():
             return 0, 0
         starts = self.start[present]

@@ -23,7 +23,7 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.console.display import shorten
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import FormatError
 from cursus.formats import record as record_format
 from cursus.formats.consumer_offsets.keys import SNAPSHOT, OffsetItem
@@ -33,9 +33,14 @@ from cursus.formats.metadata.journal import StagedRecord, Transaction
 from cursus.formats.record import Record
 from cursus.formats.segment import control_record
 from cursus.formats.topic_pattern import topic_matches
-from cursus.replay.changes.storage_state import LogAppend, PartitionKey, StorageState, raised
+from cursus.replay.changes.storage_state import (
+    LogAppend,
+    PartitionKey,
+    StorageState,
+    increment_counter,
+)
 from cursus.replay.checks.consumer_state import GroupState
-from cursus.replay.checks.idempotence import Idempotence, rejected
+from cursus.replay.checks.idempotence import Idempotence, is_rejection
 from cursus.replay.checks.transaction_records import TransactionIndex
 
 
@@ -81,7 +86,7 @@ def staged_offsets(transaction: Transaction) -> dict[tuple[str, str, int], dict[
     return by_group
 
 
-def due_records(records: Sequence[Record], producers: Idempotence) -> list[Record]:
+def admit_new_records(records: Sequence[Record], producers: Idempotence) -> list[Record]:
     """Return the ``records`` that are not yet in the partition, and add them to ``producers``.
 
     Raises :class:`FormatError` if the partition rejects a record.
@@ -95,8 +100,10 @@ def _admit_record(record: Record, producers: Idempotence, *, strict: bool = True
     With ``strict``, raises :class:`FormatError` if the partition rejects the record.
     """
     name = record.producer_id.decode("utf-8", "surrogateescape")
-    result = producers.check(name, record.epoch, record.sequence, active=True, force=True)
-    if rejected(result) and strict:
+    result = producers.check(
+        name, record.epoch, record.sequence, idempotent=True, require_sequence=True
+    )
+    if is_rejection(result) and strict:
         raise FormatError(
             result,
             f"partition {record.partition} of {record.topic.decode('utf-8', 'replace')} refuses "
@@ -104,11 +111,13 @@ def _admit_record(record: Record, producers: Idempotence, *, strict: bool = True
         )
     if result == "duplicate":
         return False
-    producers.appended(name, record.epoch, record.sequence, active=True, force=True)
+    producers.record_append(
+        name, record.epoch, record.sequence, idempotent=True, require_sequence=True
+    )
     return True
 
 
-def missing_reference(
+def describe_missing_reference(
     transaction: Transaction,
     declared: Mapping[str, int] | None,
     groups: Mapping[str, object] | None,
@@ -137,7 +146,7 @@ def missing_reference(
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class LogContents:
     """What a log already contains: its transactions, and the last sequence of each producer."""
 
     transactions: TransactionIndex
@@ -172,7 +181,7 @@ class CommitPlanner:
     def __init__(
         self,
         storage: StorageState,
-        written: Mapping[PartitionKey, Written],
+        written: Mapping[PartitionKey, LogContents],
         as_of: int,
         *,
         groups_known: bool = True,
@@ -185,7 +194,7 @@ class CommitPlanner:
         self._broker_running = live
         self._producers: dict[PartitionKey, Idempotence] = {}
 
-    def writes(self, transaction: Transaction) -> CommitWrites:
+    def plan_commit(self, transaction: Transaction) -> CommitWrites:
         """Plan one commit. Raises :class:`FormatError` with the code of the first problem."""
         appends = [
             self._plan_append(transaction, key, staged)
@@ -195,7 +204,7 @@ class CommitPlanner:
         finished = structs.replace(
             transaction,
             state="committed",
-            revision=raised(transaction.revision, "the revision of the transaction"),
+            revision=increment_counter(transaction.revision, "the revision of the transaction"),
             # The clock may have been set back. A broker refuses to start if `updated_at` is before
             # `created_at`.
             updated_at=max(self._as_of, transaction.updated_at),
@@ -258,7 +267,9 @@ class CommitPlanner:
                 merged[partition] = max(offset, current.get(partition, 0))
             if merged == current:
                 continue
-            revision = raised(group.revisions.get(topic, 0), f'the offset revision of "{name}"')
+            revision = increment_counter(
+                group.revisions.get(topic, 0), f'the offset revision of "{name}"'
+            )
             record = ConsumerRecord(
                 SNAPSHOT,
                 name,
@@ -307,7 +318,8 @@ def _require_group(
         if not 0 <= partition < group.partition_count:
             raise FormatError(
                 "invalid_partition",
-                f'group "{short_name}" has {counted(group.partition_count, "partition")}, so '
+                f'group "{short_name}" has '
+                f"{format_quantity(group.partition_count, 'partition')}, so "
                 f"partition {partition} does not exist",
             )
     return group

@@ -42,22 +42,22 @@ PartitionKey = tuple[str, int]
 class LogState:
     """The state of the log of one partition.
 
-    ``bases`` contains the base offsets of the segments, in ascending order. ``gaps`` contains the
-    base offsets of compacted segments. ``size`` is the size of the active segment in bytes. ``hwm``
-    is the value in the high-watermark checkpoint, or ``None``. ``forgotten_producers`` have their
-    last record below that value, but are not in the producer checkpoint. A crash between the two
-    checkpoints can also cause this.
+    ``bases`` contains the base offsets of the segments, in ascending order. ``compacted_bases``
+    contains the base offsets of compacted segments. ``size`` is the size of the active segment in
+    bytes. ``hwm`` is the value in the high-watermark checkpoint, or ``None``.
+    ``forgotten_producers`` have their last record below that value, but are not in the producer
+    checkpoint. A crash between the two checkpoints can also cause this.
     """
 
     topic: str
     partition: int
     bases: tuple[int, ...] = (0,)
-    gaps: frozenset[int] = frozenset()
+    compacted_bases: frozenset[int] = frozenset()
     next_offset: int = 0
     size: int = 0
     hwm: int | None = 0
     producers: dict[str, ProducerEntry] = field(default_factory=dict)
-    unlisted: frozenset[str] = frozenset()
+    forgotten_producers: frozenset[str] = frozenset()
 
     @classmethod
     def of(
@@ -80,16 +80,18 @@ class LogState:
             log.topic,
             log.partition,
             bases=tuple(scan.segment.base for scan in log.segments),
-            gaps=frozenset(scan.segment.base for scan in log.segments if scan.segment.gaps_allowed),
+            compacted_bases=frozenset(
+                scan.segment.base for scan in log.segments if scan.segment.gaps_allowed
+            ),
             next_offset=log.next_offset,
-            size=active.segment.size if log.cut is None else log.cut.position,
+            size=active.segment.size if log.torn_tail is None else log.torn_tail.position,
             hwm=hwm,
             producers=producers,
-            unlisted=forgotten,
+            forgotten_producers=forgotten,
         )
 
     @property
-    def active(self) -> str:
+    def active_path(self) -> str:
         """The path of the active segment."""
         return layout.topic_file(self.topic, layout.segment_log(self.partition, self.bases[-1]))
 
@@ -126,7 +128,7 @@ class JournalState:
     def of(cls, replay: JournalReplay) -> JournalState:
         """Create the state of the journal after its torn tail has been removed."""
         lengths = {frame.transactional_id: frame.length for frame in replay.frames}
-        size = replay.cut.position if replay.cut is not None else replay.size
+        size = replay.torn_tail.position if replay.torn_tail is not None else replay.size
         original = JournalCopy(replay.transactions, replay.positions, dict(lengths))
         states, positions = dict(replay.transactions), dict(replay.positions)
         return cls(states, lengths, len(replay.frames), size, positions, original)
@@ -151,7 +153,7 @@ class JournalState:
         """
         copy, digest = replace(self.original, states=states), hashlib.sha256()
         lengths, positions, size = {}, {}, 0
-        for name, frame in copy.frames(pread):
+        for name, frame in copy.encode_frames(pread):
             digest.update(frame)
             lengths[name], positions[name] = len(frame), size
             size += len(frame)
@@ -216,7 +218,7 @@ class StorageState:
         self.logs[key] = replace(
             log, next_offset=log.next_offset + len(records), size=log.size + len(data)
         )
-        return LogAppend(log.active, log.size, stored, data)
+        return LogAppend(log.active_path, log.size, stored, data)
 
     def note_producers(self, key: PartitionKey, records: Iterable[Record]) -> None:
         """Update the producer state after an append. A lower epoch or sequence has no effect."""
@@ -253,7 +255,7 @@ class StorageState:
         ]
 
 
-def raised(counter: int, what: str) -> int:
+def increment_counter(counter: int, what: str) -> int:
     """Return ``counter`` + 1. ``what`` names the counter in the error message.
 
     Raises :class:`FormatError` ``counter_exhausted`` at the highest value.

@@ -34,7 +34,7 @@ from typing import Final, cast
 import numpy as np
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.metadata import aggregate_files, later_snapshots
@@ -81,7 +81,7 @@ class SnapshotRow:
     current: bool
     later_path: str | None = None
     #: False if zeros may have overwritten this snapshot or an earlier one.
-    sound: bool = True
+    is_intact: bool = True
 
     @property
     def payload_position(self) -> int:
@@ -92,7 +92,7 @@ class SnapshotRow:
 
 
 @dataclass(frozen=True, slots=True)
-class FoundEvents:
+class ScannedEvents:
     """All events from the offset ``start`` to ``end``, so that a broker need not read them again.
 
     ``entries`` has three numbers for each event: the hash of its key, its version and its offset.
@@ -122,9 +122,9 @@ class AggregateFiles:
     gaps: int
     snapshots: tuple[SnapshotRow, ...]
     findings: tuple[Finding, ...]
-    _untaken_events: list[FoundEvents] = field(default_factory=list, repr=False, compare=False)
+    _untaken_events: list[ScannedEvents] = field(default_factory=list, repr=False, compare=False)
 
-    def take_events(self) -> FoundEvents | None:
+    def take_events(self) -> ScannedEvents | None:
         """Return the events of an intact log, once. A plan that is kept then no longer has them."""
         return self._untaken_events.pop() if self._untaken_events else None
 
@@ -302,14 +302,14 @@ class AggregateIndex:
         """Would a broker that reads the log find the same events, and no error?"""
         return self.event_sourcing and not (self._gap_count or log.damaged or log.gap)
 
-    def _collect_events(self, log: CheckedLog, rows: Iterable[SnapshotRow]) -> FoundEvents:
+    def _collect_events(self, log: CheckedLog, rows: Iterable[SnapshotRow]) -> ScannedEvents:
         """Collect the events for the broker, so that it need not read the log again."""
         versions = self._versions
         entries = self._entries
         stale = (row.key for row in rows if row.current and row.version > versions.get(row.key, 0))
         # The events of the commits that startup completes follow the end of the log.
         end = max(log.next_offset, entries[-1] + 1 if entries else 0)
-        return FoundEvents(log.log_start, end, tuple(versions), entries, frozenset(stale))
+        return ScannedEvents(log.log_start, end, tuple(versions), entries, frozenset(stale))
 
     def _path(self, kind: FileKind) -> str:
         return layout.aggregate_path(self.topic, self.partition, kind)
@@ -319,7 +319,7 @@ class AggregateIndex:
     ) -> Iterable[Finding]:
         """Report snapshots with a higher version than the last event of the same key in the log."""
         versions = self._versions
-        current = (row for row in rows if row.current and row.sound)
+        current = (row for row in rows if row.current and row.is_intact)
         ahead = [row for row in current if row.version > versions.get(row.key, 0)]
         for row in ahead[:MAX_PER_CODE]:
             last = versions.get(row.key, 0)
@@ -335,7 +335,10 @@ class AggregateIndex:
                 key=row.key,
             )
         if len(ahead) > MAX_PER_CODE:
-            text = f"the file has {counted(len(ahead) - MAX_PER_CODE, 'more snapshot')} like these"
+            text = (
+                f"the file has {format_quantity(len(ahead) - MAX_PER_CODE, 'more snapshot')} "
+                "like these"
+            )
             yield finding("aggregate_snapshot_ahead_of_log", path, message=text)
 
     def _list_gap_findings(self) -> list[Finding]:
@@ -347,7 +350,7 @@ class AggregateIndex:
             findings.append(
                 replace(
                     last,
-                    message=f"the log skips versions in {counted(more, 'more place')}",
+                    message=f"the log skips versions in {format_quantity(more, 'more place')}",
                     detail={"repeated": more},
                 )
             )
@@ -568,7 +571,8 @@ def _read_snapshots(file: _BufferedFile, findings: list[Finding]) -> list[Snapsh
                 file.path,
                 position=position,
                 length=left,
-                message=f"the last snapshot is unfinished: {counted(left, 'byte')} of it were "
+                message="the last snapshot is unfinished: "
+                f"{format_quantity(left, 'byte')} of it were "
                 "written",
                 lost=Lost(bytes=left),
             )
@@ -601,11 +605,11 @@ def _mark_zeroed_snapshots(
                 position=end,
                 length=file.size - end,
                 message="zeros have replaced snapshots, so the last "
-                f"{counted(file.size - end, 'byte')} of the file cannot be trusted",
+                f"{format_quantity(file.size - end, 'byte')} of the file cannot be trusted",
                 only_zeros_follow=not any(data.strip(b"\0") for data in rest),
             )
         )
-    return [*intact, *(replace(row, sound=False) for row in rows[len(intact) :])]
+    return [*intact, *(replace(row, is_intact=False) for row in rows[len(intact) :])]
 
 
 def _read_later_snapshots(file: _BufferedFile, findings: list[Finding]) -> Iterator[SnapshotRow]:
@@ -618,7 +622,7 @@ def _read_later_snapshots(file: _BufferedFile, findings: list[Finding]) -> Itera
                 item.key,
                 item.version,
                 size,
-                item.at,
+                item.position,
                 item.length,
                 current=True,
                 later_path=file.path,

@@ -26,7 +26,7 @@ from dataclasses import dataclass, replace
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats.metadata import checkpoints
 from cursus.replay.checks.segments import CheckedLog
@@ -62,19 +62,19 @@ class HwmCheckpoint:
     @classmethod
     def for_unopened_log(cls, log: CheckedLog) -> HwmCheckpoint:
         """Return an empty result, for a partition that the broker does not open."""
-        path = layout.topic_file(log.topic, layout.hwm(log.partition))
+        path = layout.topic_file(log.topic, layout.hwm_file_name(log.partition))
         return cls(
             log.topic, log.partition, path, present=False, stored=None, effective=None, findings=()
         )
 
 
-def judge_hwm(evidence: Evidence, log: CheckedLog, *, openable: bool) -> HwmCheckpoint:
+def check_hwm(evidence: Evidence, log: CheckedLog, *, openable: bool) -> HwmCheckpoint:
     """Compare the high watermark of a partition with its log.
 
     If ``openable`` is False, the broker cannot open the log. The checkpoint is then read, but not
     compared with the log.
     """
-    path = layout.topic_file(log.topic, layout.hwm(log.partition))
+    path = layout.topic_file(log.topic, layout.hwm_file_name(log.partition))
     effective = log.next_offset if openable else None
     entry = evidence.get(path)
     if entry is None:
@@ -127,15 +127,15 @@ def explain_torn_tail(log: CheckedLog, hwm: HwmCheckpoint) -> tuple[list[Finding
     """
     findings = list(log.findings)
     lost = next((item.lost for item in hwm.findings if item.lost is not None), None)
-    if log.cut is None or lost is None:
+    if log.torn_tail is None or lost is None:
         return findings, hwm
-    path, end, size = log.cut
+    path, end, size = log.torn_tail
     for index, item in enumerate(findings):
         if (item.path, item.position, item.effect) == (path, end, "repairs"):
             findings[index] = replace(
                 item,
                 message=f"{item.message}. The high watermark was {hwm.stored}, so "
-                f"the log has lost {counted(lost.records or 0, 'record')}",
+                f"the log has lost {format_quantity(lost.records or 0, 'record')}",
                 lost=replace(lost, bytes=size),
                 action=FINDINGS["hwm_checkpoint_ahead_of_log"].action,
             )
@@ -197,7 +197,7 @@ def _compare_with_log_end(
         text += ". The broker had acknowledged every record below the checkpoint"
         return _make_finding("internal_metadata_tail_lost", log, path, text, lost, hwm=stored)
     ahead = _make_finding("hwm_checkpoint_ahead_of_log", log, path, text, lost, hwm=stored)
-    if log.cut is not None:
+    if log.torn_tail is not None:
         return replace(ahead, effect="recovers", message=f"{text}, because the log was cut off")
     return ahead
 

@@ -32,9 +32,9 @@ from cursus.findings import FormatError
 from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.foreign_records import LaterRecord, UnversionedRecord
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS, TOMBSTONE, offset_key
-from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
+from cursus.formats.consumer_offsets.records import ConsumerRecord, quote_name
 from cursus.formats.fnv1a import fnv1a64
-from cursus.layout import MAX_OFFSET, name_order
+from cursus.layout import MAX_OFFSET, name_sort_key
 from cursus.replay.checks.consumer_history import (
     History,
     HistoryKey,
@@ -212,7 +212,7 @@ class ConsumerReplay:
         code, offset = "record_offset_not_increasing", item.address.offset
         if isinstance(item, Run):
             stored = self._store_run(item, "live", replayed=False)
-            self._snapshots.own[stored.order] = ("rejected", code)
+            self._snapshots.individual_outcomes[stored.order] = ("rejected", code)
         else:
             row = self._add_row(item, "live")
             self._decode_only(row, item.payload)
@@ -263,7 +263,7 @@ class ConsumerReplay:
                 location,
                 "newer_record_version",
                 f"a later release wrote this record: version {row.later.version}, "
-                f"type {quoted(row.later.type)}",
+                f"type {quote_name(row.later.type)}",
                 version=row.later.version,
                 type=row.later.type,
                 group=row.later.group,
@@ -305,7 +305,7 @@ class ConsumerReplay:
             previous.disposition, row.disposition = "lifecycle_superseded", "lifecycle_current"
         elif record.epoch < previous.record.epoch:
             row.disposition = "lifecycle_stale"
-        elif record.identity() == previous.record.identity():
+        elif record.encode_without_timestamp() == previous.record.encode_without_timestamp():
             row.disposition = "lifecycle_duplicate"
         else:
             row.disposition, row.code = "rejected", "lifecycle_conflict"
@@ -314,7 +314,7 @@ class ConsumerReplay:
             return
         self._tracker.count_orphan(location)
 
-    def adopt(self, records: tuple[ConsumerRecord, ...]) -> None:
+    def add_migrated_records(self, records: tuple[ConsumerRecord, ...]) -> None:
         """After the last batch, add lifecycle records that an older release kept in a file."""
         self._migrated_records = records
         for record in records:
@@ -342,7 +342,7 @@ class ConsumerReplay:
 
     def _check_repeated_revisions(self) -> None:
         """Mark duplicate and conflicting snapshots of one revision. The first one read counts."""
-        outcomes = self._snapshots.own
+        outcomes = self._snapshots.individual_outcomes
         conflicts: list[tuple[RecordLocation, HistoryKey, int]] = []
         for history_key, history in self._snapshots.histories.items():
             if history.ascending:
@@ -419,15 +419,15 @@ class ConsumerReplay:
                 findings += check_group(group, declared, bounds or {})
         return ConsumerResult(
             groups=groups,
-            epochs=dict(sorted(epochs.items(), key=lambda item: name_order(item[0]))),
+            epochs=dict(sorted(epochs.items(), key=lambda item: name_sort_key(item[0]))),
             deleted=deleted,
-            floors=next_epochs,
+            next_epochs=next_epochs,
             others=tuple(self._non_snapshot_rows),
             snapshots=self._snapshots,
             status=status,
             failure=failure,
             findings=tuple(findings),
-            historical=self._unversioned_offsets,
+            unversioned_offsets=self._unversioned_offsets,
             adopted=self._migrated_records,
             superseded=superseded,
         )
@@ -447,7 +447,7 @@ class ConsumerReplay:
         """Return the existing groups, and the epoch of each deleted group."""
         groups: dict[str, GroupState] = {}
         deleted: dict[str, int] = {}
-        for name in sorted(self._defining_rows, key=name_order):
+        for name in sorted(self._defining_rows, key=name_sort_key):
             record = self._defining_rows[name].record
             assert record is not None
             if record.type == TOMBSTONE:
@@ -473,17 +473,17 @@ class ConsumerReplay:
                 for same_revision in snapshots.histories[key].by_revision(_was_replayed)
             )
             if group is not None and epoch == group.epoch:
-                snapshots.usual[key] = "snapshot_superseded"
+                snapshots.default_dispositions[key] = "snapshot_superseded"
                 self._apply_runs(CommittedOffsets(group, topic), runs)
                 continue
             count = sum(stored.run.count for stored in runs)
             self._tracker.count_unused(count)
             if name in self._defining_rows:  # the group was registered again, or deleted
-                snapshots.usual[key] = (
+                snapshots.default_dispositions[key] = (
                     "snapshot_fenced_epoch" if group else "snapshot_fenced_deleted"
                 )
             else:
-                snapshots.usual[key] = "snapshot_no_lifecycle"
+                snapshots.default_dispositions[key] = "snapshot_no_lifecycle"
                 if count:
                     orphans.add((name, topic))
         return orphans
@@ -496,7 +496,7 @@ class ConsumerReplay:
                 committed.apply(stored.run)
                 current = stored
                 continue
-            for single in stored.singles():
+            for single in stored.split_into_snapshots():
                 if self._check_snapshot(committed, single):
                     committed.apply(single.run)
                     current = single
@@ -504,7 +504,7 @@ class ConsumerReplay:
             committed.store()
             run = current.run
             position = run.last_position or run.address.position
-            self._snapshots.own[current.segment_index, position] = _CURRENT
+            self._snapshots.individual_outcomes[current.segment_index, position] = _CURRENT
             self._snapshots.committed_at[run.group, run.topic] = run.ended
 
     def _check_snapshot(self, committed: CommittedOffsets, stored: StoredRun) -> bool:
@@ -513,7 +513,7 @@ class ConsumerReplay:
         problem = committed.find_problem(run)
         if problem is None:
             return True
-        self._snapshots.own[stored.order] = (problem.disposition, problem.code)
+        self._snapshots.individual_outcomes[stored.order] = (problem.disposition, problem.code)
         if problem.code is None:
             self._tracker.count_unused(1)
         else:
@@ -541,7 +541,7 @@ def _key_belongs(partitions: int, key: bytes, partition: int) -> bool:
 
 def _history_order(key: HistoryKey) -> tuple[bytes, bytes, int]:
     group, topic, epoch = key
-    return name_order(group), name_order(topic), epoch
+    return name_sort_key(group), name_sort_key(topic), epoch
 
 
 def _was_replayed(stored: StoredRun) -> bool:

@@ -47,9 +47,9 @@ class StoredRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Sorts runs in the order in which a broker reads their first snapshots."""
         return self.segment_index, self.run.address.position
 
-    def singles(self) -> Iterator[StoredRun]:
+    def split_into_snapshots(self) -> Iterator[StoredRun]:
         """Split the run into one run for each snapshot."""
-        for run in self.run.singles():
+        for run in self.run.split_into_snapshots():
             yield StoredRun(
                 run, self.segment_index, self.records_before_batch, self.state, self.replayed
             )
@@ -110,7 +110,7 @@ def _split_overlapping(overlapping: list[StoredRun]) -> Iterator[list[StoredRun]
         yield overlapping
         return
     singles = heapq.merge(
-        *(stored.singles() for stored in overlapping),
+        *(stored.split_into_snapshots() for stored in overlapping),
         key=lambda stored: (stored.run.revision, stored.order),
     )
     for _, same_revision in groupby(singles, key=lambda stored: stored.run.revision):

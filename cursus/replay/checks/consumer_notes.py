@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, finding
-from cursus.formats.consumer_offsets.records import quoted
-from cursus.layout import INTERNAL_TOPIC, name_order
+from cursus.formats.consumer_offsets.records import quote_name
+from cursus.layout import INTERNAL_TOPIC, name_sort_key
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.verdicts import CONSUMERS_STEP
 
@@ -44,10 +44,10 @@ def report_orphan_offsets(
     ``orphans`` contains pairs of group and topic. ``next_epochs`` contains the lowest epoch that
     each group has never used.
     """
-    for name, topic in sorted(orphans, key=lambda pair: tuple(map(name_order, pair))):
+    for name, topic in sorted(orphans, key=lambda pair: tuple(map(name_sort_key, pair))):
         yield _make_finding(
             "offsets_without_registration",
-            f"group {quoted(name)} has committed offsets for topic {quoted(topic)} but no "
+            f"group {quote_name(name)} has committed offsets for topic {quote_name(topic)} but no "
             "registration, so the broker does not load the group when it starts. If the group is "
             f"registered again below epoch {next_epochs[name]}, these old offsets return",
             group=name,
@@ -66,7 +66,7 @@ def check_group(
     # A group can subscribe to a pattern, which names no single topic.
     if declared is not None and "*" not in group.topic and "?" not in group.topic:
         yield from _check_topic(group, declared.get(group.topic))
-    for topic in sorted(group.offsets, key=name_order):
+    for topic in sorted(group.offsets, key=name_sort_key):
         offsets = group.offsets[topic]
         for partition in sorted(offsets):
             offset = offsets[partition]
@@ -75,8 +75,8 @@ def check_group(
                 continue
             yield _make_finding(
                 "committed_offset_out_of_range",
-                f"group {quoted(group.name)} committed offset {offset} in partition "
-                f"{partition} of topic {quoted(topic)}, whose log "
+                f"group {quote_name(group.name)} committed offset {offset} in partition "
+                f"{partition} of topic {quote_name(topic)}, whose log "
                 + (f"begins at {start}" if offset < start else f"ends at {end}"),
                 group=group.name,
                 topic=topic,
@@ -92,7 +92,7 @@ def _check_topic(group: GroupState, count: int | None) -> Iterator[Finding]:
     if count is None:
         yield _make_finding(
             "group_topic_missing",
-            f"group {quoted(group.name)} consumes topic {quoted(group.topic)}, which the "
+            f"group {quote_name(group.name)} consumes topic {quote_name(group.topic)}, which the "
             "manifest does not declare",
             group=group.name,
             topic=group.topic,
@@ -100,8 +100,9 @@ def _check_topic(group: GroupState, count: int | None) -> Iterator[Finding]:
     elif count != group.partition_count:
         yield _make_finding(
             "group_partition_count_differs",
-            f"group {quoted(group.name)} was registered for "
-            f"{counted(group.partition_count, 'partition')} of topic {quoted(group.topic)}, "
+            f"group {quote_name(group.name)} was registered for "
+            f"{format_quantity(group.partition_count, 'partition')} "
+            f"of topic {quote_name(group.topic)}, "
             f"which now has {count:,}",
             group=group.name,
             topic=group.topic,

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import le
 
-from cursus.formats.consumer_offsets.records import quoted
+from cursus.formats.consumer_offsets.records import quote_name
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.checks.consumer_state import Disposition, GroupState
 from cursus.replay.rows.snapshot_runs import Run
@@ -61,8 +61,8 @@ class CommittedOffsets:
         group, topic = self.group, self.topic
         if not self._is_subscribed:
             text = (
-                f"offset snapshot topic {quoted(topic)} does not match "
-                f"group {quoted(group.name)} topic {quoted(group.topic)}"
+                f"offset snapshot topic {quote_name(topic)} does not match "
+                f"group {quote_name(group.name)} topic {quote_name(group.topic)}"
             )
             return SnapshotProblem("rejected", "snapshot_topic_mismatch", text)
         if run.revision < self.revision:
@@ -71,7 +71,7 @@ class CommittedOffsets:
             partition = next(number for number in run.partitions if number >= group.partition_count)
             text = (
                 f"offset snapshot partition {partition} exceeds "
-                f"group {quoted(group.name)} partition count {group.partition_count}"
+                f"group {quote_name(group.name)} partition count {group.partition_count}"
             )
             facts = {"partition": partition}
             return SnapshotProblem("rejected", "snapshot_partition_out_of_range", text, facts)

@@ -144,15 +144,15 @@ class Snapshots:
 
     segments: list[SegmentRef] = field(default_factory=list)
     histories: dict[HistoryKey, History] = field(default_factory=dict)
-    usual: dict[HistoryKey, Disposition] = field(default_factory=dict)
-    own: dict[tuple[int, int], Outcome] = field(default_factory=dict)
+    default_dispositions: dict[HistoryKey, Disposition] = field(default_factory=dict)
+    individual_outcomes: dict[tuple[int, int], Outcome] = field(default_factory=dict)
     committed_at: dict[tuple[str, str], int] = field(default_factory=dict)
 
     def rows(self) -> Iterator[ConsumerRow]:
         """Unpack every snapshot."""
         for key, history in self.histories.items():
             for run in history:
-                yield from (self._make_row(key, stored) for stored in run.singles())
+                yield from (self._make_row(key, stored) for stored in run.split_into_snapshots())
 
     def _make_row(self, key: HistoryKey, stored: StoredRun) -> ConsumerRow:
         record = stored.run.record()
@@ -161,7 +161,10 @@ class Snapshots:
         row.decoded = record
         row.record = record if stored.replayed or stored.state != "live" else None
         if stored.state == "live":
-            row.disposition, row.code = self.own.get(stored.order) or (self.usual[key], None)
+            row.disposition, row.code = self.individual_outcomes.get(stored.order) or (
+                self.default_dispositions[key],
+                None,
+            )
         return row
 
 
@@ -230,13 +233,13 @@ class ConsumerResult:
     groups: dict[str, GroupState]
     epochs: dict[str, int]
     deleted: dict[str, int]
-    floors: dict[str, int]
+    next_epochs: dict[str, int]
     others: tuple[ConsumerRow, ...]
     snapshots: Snapshots = field(compare=False)
     status: RecoveryStatus
     failure: Failure | None
     findings: tuple[Finding, ...]
-    historical: dict[tuple[str, str, int], int]
+    unversioned_offsets: dict[tuple[str, str, int], int]
     adopted: tuple[ConsumerRecord, ...] = field(default=(), kw_only=True)
     superseded: frozenset[str] = field(default=frozenset(), kw_only=True)
 
@@ -250,7 +253,7 @@ class ConsumerResult:
     @property
     def highest_epochs(self) -> dict[str, int]:
         """The highest epoch of each group in any record, including snapshots and tombstones."""
-        highest = {name: floor - 1 for name, floor in self.floors.items()}
+        highest = {name: floor - 1 for name, floor in self.next_epochs.items()}
         for name, epoch in self.epochs.items():
             highest[name] = max(epoch, highest.get(name, 0))
         return highest

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from cursus.console.display import shorten
 from cursus.findings import Finding, finding
 from cursus.replay.checks.consumer_state import Failure, RecoveryStatus
-from cursus.replay.finding_limits import Limit
+from cursus.replay.finding_limits import FindingLimit
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.rows.snapshot_runs import Address
 from cursus.replay.verdicts import CONSUMERS_STEP
@@ -86,7 +86,7 @@ class StatusTracker:
         self._lifecycles: list[_SortKey] = []
         self._orphans: list[_SortKey] = []
         self._findings: list[tuple[_SortKey, Finding]] = []
-        self._limit = Limit()
+        self._limit = FindingLimit()
 
     def count_lifecycle(self, location: RecordLocation) -> None:
         """Count a registration or a tombstone."""

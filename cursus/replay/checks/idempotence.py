@@ -22,16 +22,18 @@ class Idempotence:
 
     state: MutableMapping[str, ProducerEntry] = field(default_factory=dict)
 
-    def check(self, producer: str, epoch: int, sequence: int, *, active: bool, force: bool) -> str:
+    def check(
+        self, producer: str, epoch: int, sequence: int, *, idempotent: bool, require_sequence: bool
+    ) -> str:
         """Check a record. Returns ``append``, ``duplicate`` or the code of the rejection.
 
         With ``idempotent``, records that have a sequence number are checked. ``require_sequence``
         also rejects those that have none. With neither, every record is accepted.
         """
-        if not (active or force) or not producer:
+        if not (idempotent or require_sequence) or not producer:
             return "append"
         if sequence == 0:
-            return "sequence_required" if force else "append"
+            return "sequence_required" if require_sequence else "append"
         last = self.state.get(producer)
         if last is None:
             return "append" if sequence == 1 else "first_sequence_not_one"
@@ -43,11 +45,11 @@ class Idempotence:
             return "duplicate"
         return "append" if sequence == last.sequence + 1 else "sequence_gap"
 
-    def appended(
-        self, producer: str, epoch: int, sequence: int, *, active: bool, force: bool
+    def record_append(
+        self, producer: str, epoch: int, sequence: int, *, idempotent: bool, require_sequence: bool
     ) -> None:
         """Store the epoch and sequence of a record that was appended."""
-        if (active or force) and producer:
+        if (idempotent or require_sequence) and producer:
             self.state[producer] = ProducerEntry(epoch, sequence)
 
     def checkpoint(self) -> dict[str, ProducerEntry]:
@@ -55,6 +57,6 @@ class Idempotence:
         return {name: item for name, item in self.state.items() if item.sequence}
 
 
-def rejected(result: str) -> bool:
+def is_rejection(result: str) -> bool:
     """Is this result of :meth:`Idempotence.check` a rejection?"""
     return result not in {"append", "duplicate"}

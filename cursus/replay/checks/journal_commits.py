@@ -48,7 +48,7 @@ class GroupCommits:
     position: int = 0
     offsets: dict[tuple[str, int], int] = field(default_factory=dict)
 
-    def apply_to(self, name: str, consumers: ConsumerResult) -> bool:
+    def are_valid_for(self, name: str, consumers: ConsumerResult) -> bool:
         """Do these commits apply to the group ``name``, as ``__consumer_offsets`` shows it?"""
         if group := consumers.groups.get(name):
             return commit_applies(self.epoch, group.epoch)

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from cursus.console.display import shorten
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import FormatError
 from cursus.formats import crlf, timestamps
 from cursus.formats.json import canonical as canonical_json
@@ -169,7 +169,7 @@ def _read_length(source: ByteSource, size: int, position: int) -> int | JournalP
     """Read the length field at ``position``, and check that the frame is complete."""
     remaining = size - position
     if remaining < 4:
-        text = f"the journal ends after {counted(remaining, 'byte')} of a length field"
+        text = f"the journal ends after {format_quantity(remaining, 'byte')} of a length field"
         return JournalProblem("journal_frame_truncated", position, text, repair=True)
     length = int.from_bytes(_read_exactly(source, 4, position), "big")
     if not 0 < length <= journal_format.MAX_PAYLOAD_BYTES:
@@ -180,7 +180,7 @@ def _read_length(source: ByteSource, size: int, position: int) -> int | JournalP
         return JournalProblem(code, position, text, repair=ends_file, found_length=length)
     if journal_format.OVERHEAD + length > remaining:
         text = (
-            f"the length field says {counted(length, 'byte')}, but only {remaining - 4:,} "
+            f"the length field says {format_quantity(length, 'byte')}, but only {remaining - 4:,} "
             "remain in the file"
         )
         return JournalProblem(
@@ -238,7 +238,7 @@ def _apply_frame(
     transaction = envelope.transaction
     if envelope.kind == "delta" and envelope.delta is not None:
         # Not packed, because the next delta would have to unpack all records again.
-        transaction = journal_format.merge(scan.latest, envelope.delta)
+        transaction = journal_format.apply_delta(scan.latest, envelope.delta)
     elif transaction is not None:
         transaction = (
             journal_format.summarize_finished(transaction)
@@ -316,7 +316,7 @@ def _check_torn_tail(source: ByteSource, scan: JournalScan, profile: Profile) ->
     reason = ""
     if scan.salvage:
         first = scan.salvage[0].position
-        frames = counted(len(scan.salvage), "complete frame")
+        frames = format_quantity(len(scan.salvage), "complete frame")
         reason = f"{frames} can be read after this point, the first at byte {first}"
     elif not scan.searched_to_end:
         reason = "The rest of the file could not be searched completely, so a cut could lose frames"
@@ -344,7 +344,7 @@ def _explain_why_not_torn(data: bytes, length: int) -> str:
     start = journal_format.PAYLOAD_START
     if data[: len(start)] != start[: len(data)]:
         return "The bytes after the length field are not the beginning of a frame"
-    end = canonical_json.document_end(data)
+    end = canonical_json.find_document_end(data)
     if end is not None and end != length:
         return f"The frame is complete and has {end:,} bytes, so only its length field is wrong"
     return ""
@@ -428,7 +428,7 @@ def _salvage_frame(
     return _describe_frame(envelope, envelope.transaction, position, length, salvage=True)
 
 
-def import_problem(
+def find_transaction_problem(
     transaction: Transaction, profile: Profile = THIS_RELEASE
 ) -> tuple[str, str] | None:
     """Check whether a broker can load a transaction.
@@ -483,5 +483,5 @@ def _format_timestamp(value: int) -> str:
     if value == timestamps.ZERO:
         return "at no time"
     if timestamps.is_writable(value):
-        return timestamps.canonical(value)
+        return timestamps.format_rfc3339(value)
     return "in the year 10000" if value > 0 else "before the year 0"

@@ -31,9 +31,9 @@ from cursus.findings import FormatError
 from cursus.formats.consumer_offsets import later_records as later_consumer_records
 from cursus.formats.consumer_offsets.keys import REGISTRATION, SNAPSHOT
 from cursus.formats.consumer_offsets.later_records import LIFECYCLE, RESERVATIONS, GroupRecord
-from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
+from cursus.formats.consumer_offsets.records import ConsumerRecord, quote_name
 from cursus.formats.segment import control_record
-from cursus.layout import MAX_PARTITION, name_order
+from cursus.layout import MAX_PARTITION, name_sort_key
 from cursus.replay.checks.consumer_groups import ConsumerReplay
 from cursus.replay.checks.consumer_history import StoredRun
 from cursus.replay.checks.consumer_offsets import CommittedOffsets, SnapshotProblem
@@ -89,7 +89,7 @@ class LaterReplay(ConsumerReplay):
 
     def __init__(self, partitions: int) -> None:
         super().__init__(partitions)
-        self.refused = False
+        self.uses_later_rules = False
         # The records of later versions, by (path, byte position).
         self._later_rows: dict[tuple[str, int], LaterRow] = {}
         #: The partitions of each group that has no partition count. ``None`` allows all.
@@ -124,7 +124,7 @@ class LaterReplay(ConsumerReplay):
         later_row = self._later_rows.get((row.path, row.position))
         if later_row is None:
             return record
-        self.refused = True
+        self.uses_later_rules = True
         later_record = later_row.valid_record
         if later_record is not None and later_record.type == SNAPSHOT:
             self._store_run(_to_run(later_record, location), "live", replayed=True)
@@ -150,12 +150,12 @@ class LaterReplay(ConsumerReplay):
     def _build_groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:
         """Add the groups that a later release creates without a registration."""
         groups, deleted = super()._build_groups()
-        if not self.refused:
+        if not self.uses_later_rules:
             return groups, deleted
         self._apply_later_registrations(groups)
         self._add_unregistered_groups(groups, deleted)
         groups |= self._build_unversioned_groups()
-        return {name: groups[name] for name in sorted(groups, key=name_order)}, deleted
+        return {name: groups[name] for name in sorted(groups, key=name_sort_key)}, deleted
 
     def _apply_later_registrations(self, groups: Mapping[str, GroupState]) -> None:
         """Note the partitions that a later registration lists in place of a partition count."""
@@ -231,7 +231,7 @@ class LaterReplay(ConsumerReplay):
     ) -> ConsumerResult:
         """Return a :class:`LaterResult` if anything shows a later release."""
         result = super().finish(declared=declared, bounds=bounds, storage_failure=storage_failure)
-        if not (self.refused or self._later_rows):
+        if not (self.uses_later_rules or self._later_rows):
             return result
         # Most findings about a group assume one topic and a partition count. These groups differ.
         exempt_groups = {
@@ -283,7 +283,7 @@ class LaterReplay(ConsumerReplay):
         for row in self._non_snapshot_rows:
             if row.state == "live" and (reason := self._explain_rejection(row, groups)):
                 yield f"{row.path} at byte {row.position}: {reason}"
-        for (segment, position), (disposition, code) in self._snapshots.own.items():
+        for (segment, position), (disposition, code) in self._snapshots.individual_outcomes.items():
             if disposition == "rejected":
                 yield f"{self._snapshots.segments[segment].path} at byte {position}: {code}"
 
@@ -316,8 +316,8 @@ class _ListedPartitionOffsets(CommittedOffsets):
             for partition in run.partitions:
                 if (self.topic, partition) not in self._allowed_partitions:
                     text = (
-                        f"group {quoted(self.group.name)} does not list partition {partition} "
-                        f"of topic {quoted(self.topic)}"
+                        f"group {quote_name(self.group.name)} does not list partition {partition} "
+                        f"of topic {quote_name(self.topic)}"
                     )
                     return SnapshotProblem("rejected", "snapshot_partition_out_of_range", text)
         return super().find_problem(run)

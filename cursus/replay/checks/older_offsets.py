@@ -21,7 +21,7 @@ from itertools import islice, pairwise
 from typing import Final, NamedTuple
 
 from cursus import layout
-from cursus.console.terminal import spanned
+from cursus.console.terminal import format_range
 from cursus.findings import Finding, Lost, finding
 from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import SegmentRef, SegmentScan
@@ -131,7 +131,7 @@ def _report_gaps_and_overlaps(
         elif (
             is_live and first <= last_repeated and not _any_compacted(scan, live[index_of_highest])
         ):
-            text = f"the log has {spanned('offset', first, last_repeated)} more than once"
+            text = f"the log has {format_range('offset', first, last_repeated)} more than once"
             code = "record_offset_not_contiguous" if in_same_segment else "segment_offsets_overlap"
             yield _make_finding(code, ref, text, first=first, previous_last=last_repeated)
         expected = max(expected, last + 1)
@@ -160,7 +160,7 @@ def _report_gap(ref: SegmentRef, start: int, end: int, *, in_same_segment: bool)
     """Report that the offsets from ``start`` up to, but without, ``end`` are missing."""
     lost = Lost(records=end - start, first_offset=start, last_offset=end - 1)
     verb = "is" if lost.records == 1 else "are"
-    text = f"{spanned('record', start, end - 1)} {verb} missing"
+    text = f"{format_range('record', start, end - 1)} {verb} missing"
     if in_same_segment:
         return _make_finding(
             "record_offset_not_contiguous", ref, text, lost, expected=start, found=end

@@ -27,7 +27,7 @@ from cursus.findings import Finding, FormatError, finding
 from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.replay.checks.segments import CheckedLog
-from cursus.replay.finding_limits import describe_wrong_type, listed
+from cursus.replay.finding_limits import describe_wrong_type, format_names
 from cursus.replay.interfaces import Evidence, RowBatch, UnreadableError
 from cursus.replay.verdicts import CHECKPOINTS_STEP
 
@@ -55,7 +55,7 @@ class ProducerState:
     @classmethod
     def for_unopened_log(cls, log: CheckedLog) -> ProducerState:
         """Return an empty result, for a partition that the broker does not open."""
-        path = layout.topic_file(log.topic, layout.producers(log.partition))
+        path = layout.topic_file(log.topic, layout.producers_file_name(log.partition))
         return cls(
             log.topic,
             log.partition,
@@ -127,7 +127,7 @@ class ProducerIndex:
         If ``openable`` is False, the broker cannot open this partition. The end of its log is then
         unknown, so the function does not check whether the checkpoint is ahead of the log.
         """
-        path = layout.topic_file(self.topic, layout.producers(self.partition))
+        path = layout.topic_file(self.topic, layout.producers_file_name(self.partition))
         entry = evidence.get(path)
         findings: list[Finding] = []
         checkpoint: ProducerCheckpoint | None = None
@@ -211,7 +211,8 @@ def _report_ahead_of_log(
     return finding(
         "producer_checkpoint_ahead_of_log",
         path,
-        message=f"the checkpoint names records of {listed(names, last)} that the log does not "
+        message="the checkpoint names records of "
+        f"{format_names(names, last)} that the log does not "
         f"hold. The log ends at offset {end}",
         producers=tuple(names),
     )

@@ -22,9 +22,9 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from cursus import layout
-from cursus.console.terminal import spanned
+from cursus.console.terminal import format_range
 from cursus.findings import Finding, Lost, Step, finding
-from cursus.formats.segment.compaction_marker import follows
+from cursus.formats.segment.compaction_marker import is_valid_next_offset
 from cursus.formats.segment.older_records import OlderLayout
 from cursus.replay.checks.older_offsets import check_older_offsets, has_older_segments
 from cursus.replay.interfaces import SegmentScan
@@ -63,7 +63,7 @@ class CheckedLog:
     segments: tuple[SegmentScan, ...]
     deleted: tuple[SegmentScan, ...]
     findings: tuple[Finding, ...]
-    cut: TornTail | None
+    torn_tail: TornTail | None
     readable: bool
     damaged: bool
 
@@ -98,12 +98,12 @@ class CheckedLog:
         return any(scan.segment.gaps_allowed for scan in self.segments)
 
     @property
-    def is_whole(self) -> bool:
+    def has_full_history(self) -> bool:
         """Is the log complete, with no records removed by retention or compaction?"""
         return self.log_start == 0 and not self.was_compacted
 
 
-def judge_partition(surveyed: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
+def check_partition(surveyed: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
     """Check all segments of a partition. ``reports`` contains one report per segment, in order."""
     step = startup_step_of_log(surveyed.internal)
     findings = list(surveyed.findings)
@@ -130,12 +130,12 @@ def judge_partition(surveyed: SurveyedPartition, reports: Sequence[SegmentReport
 
 def _report_indexes_without_log(surveyed: SurveyedPartition, step: Step) -> Iterable[Finding]:
     """Report each index whose log is missing, and whether a crash explains that."""
-    log_bases = {entry.base for entry in surveyed.files.logs}
+    log_bases = {entry.base for entry in surveyed.listing.logs}
     # A crash can interrupt retention, or the first start before it writes the manifest.
-    deleted_bases = {entry.base for entry in surveyed.files.deleted}
+    deleted_bases = {entry.base for entry in surveyed.listing.deleted}
     broker_opens_partition = surveyed.live
     never_created = surveyed.internal and not broker_opens_partition
-    for base, entry in sorted(surveyed.files.indexes.items()):
+    for base, entry in sorted(surveyed.listing.indexes.items()):
         if base not in log_bases:
             explained = never_created or base in deleted_bases
             yield finding("index_without_log", entry.path, step=step, explained=explained)
@@ -254,7 +254,8 @@ def _report_short_segments(scans: Sequence[SegmentScan], step: Step) -> Iterable
         first, last = scan.expected_next, following.segment.base - 1
         if scan.end == "clean" and not scan.segment.gaps_allowed and first <= last:
             text = (
-                f"the segment has no compaction marker, but lacks {spanned('offset', first, last)}"
+                "the segment has no compaction marker, "
+                f"but lacks {format_range('offset', first, last)}"
             )
             yield finding("segment_ends_early", scan.segment.path, message=text, step=step)
 
@@ -269,7 +270,7 @@ def find_gap_or_overlap(last: int, first: int, *, gaps: bool) -> str | None:
 
     Returns the code of the problem, or ``None``.
     """
-    if follows(last, first, gaps=gaps):
+    if is_valid_next_offset(last, first, gaps_allowed=gaps):
         return None
     return "segment_offsets_overlap" if first <= last else "segment_offsets_gap"
 
@@ -303,7 +304,7 @@ def _check_boundary(
             last_offset=first_offset - 1,
         )
         verb = "is" if lost.records == 1 else "are"
-        records = spanned("record", previous_offset + 1, first_offset - 1)
+        records = format_range("record", previous_offset + 1, first_offset - 1)
         text = f"{records} {verb} missing before this segment"
     yield finding(
         code,
@@ -360,7 +361,7 @@ def _combine_scans(
         segments=tuple(scans),
         deleted=tuple(deleted),
         findings=tuple(findings),
-        cut=torn_tail,
+        torn_tail=torn_tail,
         readable=all(scan.end != "unreadable" for scan in scans),
         damaged=any(scan.end == "damaged" for scan in scans),
     )

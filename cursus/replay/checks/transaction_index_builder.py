@@ -39,7 +39,7 @@ _EPOCH_LIMIT: Final = 1 << EPOCH_BITS
 _NO_EPOCH: Final = -1
 
 
-def named_epochs(journal: JournalReplay) -> dict[bytes, set[int]]:
+def list_journal_epochs(journal: JournalReplay) -> dict[bytes, set[int]]:
     """The epochs that the journal names for each transactional ID, also for expired ones."""
     return {
         name.encode("utf-8", "surrogateescape"): {
@@ -90,7 +90,7 @@ class TransactionIndexBuilder:
         """
         index = self._index
         name, epoch = key
-        records = index.open.get(key)
+        records = index.data_records.get(key)
         if records is None or key in index.reused or not index.is_committed(key):
             return
         marker = index.markers[key]
@@ -104,7 +104,7 @@ class TransactionIndexBuilder:
             0 <= epoch < _EPOCH_LIMIT and max(last_sequence, marker.offset) < NUMBER_LIMIT
         )
         if is_regular and fits_columns:
-            del index.open[key], index.markers[key]
+            del index.data_records[key], index.markers[key]
             self._packed_rows.extend(
                 (
                     self._encode_id(name),
@@ -158,7 +158,7 @@ class TransactionIndexBuilder:
         in_journal = ((name, epoch) for name in codes for epoch in journal_epochs.get(name, ()))
         needed_keys = [
             codes[name] << EPOCH_BITS | epoch
-            for keys in (in_journal, index.open, index.markers, index.unindexed)
+            for keys in (in_journal, index.data_records, index.markers, index.unindexed)
             for name, epoch in keys
             if name in codes and 0 <= epoch < _EPOCH_LIMIT
         ]

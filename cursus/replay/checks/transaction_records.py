@@ -7,11 +7,11 @@ For each (transactional ID, epoch), this module finds the records with the trans
 ``open``, and the last marker. Together with the journal, they determine which records
 read-committed consumers receive.
 
-A *marker* is the commit or abort record of a transaction. A data record keeps the state ``open``
-for ever, so here *open* does not mean unfinished. A transaction is *decided* in a log if a marker
-follows its last record. It is *settled* if that is a single commit marker and the journal no longer
-names it, so that its details can be dropped. *Staged* records are those that the journal holds for
-a transaction. A *finding* is a reported problem.
+A *marker* is the commit or abort record of a transaction. A data record keeps the state
+``open`` for ever, so here *open* does not mean unfinished. A transaction is *decided* in a
+log if a marker follows its last record. It is *settled* if that is a single commit marker and the
+journal no longer names it, so that its details can be dropped. *Staged* records are those that the
+journal holds for a transaction. A *finding* is a reported problem.
 
 Source: docs/spec/journal.md, sections 3.1 and 5.
 """
@@ -28,7 +28,7 @@ from typing import Final
 import numpy as np
 
 from cursus.console.display import shorten
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, Severity, finding
 from cursus.formats.record import Record
 from cursus.formats.segment.text_column import UInt64s
@@ -63,7 +63,7 @@ class Marker:
 
 
 @dataclass(slots=True)
-class OpenRecords:
+class DataRecords:
     """The records of one (transactional ID, epoch) with the state ``open``.
 
     ``addresses`` has the path, position, length and offset of the first records. ``sequences`` has
@@ -77,7 +77,7 @@ class OpenRecords:
     decided: bool = False  # True if a marker follows the last record
     batch_number: int = 0  # of the last record
 
-    def holds(self, sequences: Iterable[int]) -> set[int]:
+    def select_present(self, sequences: Iterable[int]) -> set[int]:
         """Return the ``sequences`` that exist in the log."""
         # Merge overlapping ranges, so that a binary search finds the only possible one.
         starts: list[int] = []
@@ -109,7 +109,7 @@ _CONTRADICTS: Final = {
 class TransactionIndex:
     """The transactional records and markers of one partition (docs/spec/journal.md, section 5).
 
-    In a plan, ``data_records`` and ``markers`` lack the settled transactions: those that have one
+    In a plan, ``open`` and ``markers`` lack the settled transactions: those that have one
     commit marker after their records, and that the journal does not name. Only the offsets of their
     markers and the highest epoch of each ID remain.
     """
@@ -117,12 +117,12 @@ class TransactionIndex:
     def __init__(self, topic: str, partition: int) -> None:
         self.topic = topic
         self.partition = partition
-        self.open: dict[TransactionKey, OpenRecords] = {}
+        self.data_records: dict[TransactionKey, DataRecords] = {}
         self.markers: dict[TransactionKey, Marker] = {}
         #: The keys with several markers. Only other brokers use an epoch again.
         self.reused: set[TransactionKey] = set()
-        # Records with a transaction field that are neither markers nor ``open`` with an ID. This
-        # broker writes none.
+        # Records with a transaction field that are neither markers nor ``open`` with an ID.
+        # This broker writes none.
         self.unindexed: dict[TransactionKey, UnindexedRun] = {}
         #: The offsets of the markers of settled transactions, in ascending order.
         self.settled_offsets = _NO_OFFSETS
@@ -184,16 +184,16 @@ class TransactionIndex:
                 kind, row.offset, row.coordinator_epoch, path, row.position, batch_number
             )
             self.markers[key] = marker
-        if records := self.open.get(key):
+        if records := self.data_records.get(key):
             records.addresses.clear()  # not needed after a marker
             records.decided |= batch_number >= records.batch_number
 
     def _add_open_run(
         self, key: TransactionKey, row: OpenRun, path: str, batch_number: int
     ) -> None:
-        records = self.open.get(key)
+        records = self.data_records.get(key)
         if records is None:
-            records = self.open[key] = OpenRecords(row.first_offset)
+            records = self.data_records[key] = DataRecords(row.first_offset)
         records.first_offset = min(records.first_offset, row.first_offset)
         records.count += row.count
         if batch_number >= records.batch_number:
@@ -206,7 +206,7 @@ class TransactionIndex:
     @property
     def has_records(self) -> bool:
         """Does the log have a record with the state ``open``?"""
-        return bool(self.open or self.settled_epochs)
+        return bool(self.data_records or self.settled_epochs)
 
     @property
     def is_empty(self) -> bool:
@@ -231,7 +231,7 @@ class TransactionIndex:
         """The highest epoch of each ID. With ``committed``, only those with a commit marker."""
         highest = dict(self.settled_epochs)
         committed_keys = (key for key, marker in self.markers.items() if marker.kind == "commit")
-        for name, epoch in committed_keys if committed else chain(self.open, self.markers):
+        for name, epoch in committed_keys if committed else chain(self.data_records, self.markers):
             highest[name] = max(epoch, highest.get(name, epoch))
         return highest
 
@@ -239,7 +239,7 @@ class TransactionIndex:
         """Is this record of the log, whose state is ``open``, part of a settled transaction?"""
         transactional_id, _ = key
         return (
-            key not in self.open
+            key not in self.data_records
             and transactional_id in self.settled_epochs
             and offset < int(self.settled_offsets[-1])
         )
@@ -252,9 +252,9 @@ class TransactionIndex:
             key = (record.transactional_id, record.epoch)
             staged_sequences.setdefault(key, []).append(record.sequence)
         in_log = {
-            key: open_records.holds(sequences)
+            key: open_records.select_present(sequences)
             for key, sequences in staged_sequences.items()
-            if (open_records := self.open.get(key)) is not None
+            if (open_records := self.data_records.get(key)) is not None
         }
         return [
             record
@@ -265,7 +265,7 @@ class TransactionIndex:
 
     def is_committed(self, key: tuple[bytes, int]) -> bool:
         """Is there a commit marker after the last record of this (transactional ID, epoch)?"""
-        marker, records = self.markers.get(key), self.open.get(key)
+        marker, records = self.markers.get(key), self.data_records.get(key)
         decided = records is None or records.decided
         return marker is not None and marker.kind == "commit" and decided
 
@@ -293,11 +293,11 @@ class TransactionIndex:
                 )
         if not journal.complete:
             return  # the unreadable part may contain the decision
-        for (name, epoch), records in sorted(self.open.items()):
+        for (name, epoch), records in sorted(self.data_records.items()):
             yield from self._report_unresolved(name, epoch, records, journal)
 
     def _report_unresolved(
-        self, name: bytes, epoch: int, records: OpenRecords, journal: JournalReplay
+        self, name: bytes, epoch: int, records: DataRecords, journal: JournalReplay
     ) -> Iterable[Finding]:
         """Report the records of a transaction that has no marker and is no longer in progress."""
         id_text = name.decode("utf-8", "surrogateescape")
@@ -337,7 +337,8 @@ class TransactionIndex:
                 path,
                 position=position,
                 length=length,
-                message=f"this transaction has {counted(omitted, 'more record')} without a marker",
+                message=f"this transaction has {format_quantity(omitted, 'more record')} "
+                "without a marker",
                 severity=severity,
                 step=JOURNAL_STEP,
                 repeated=omitted,
@@ -372,7 +373,7 @@ def last_stable_offset(
     Source: docs/spec/journal.md, section 5.
     """
     stable = high
-    for key, records in index.open.items():
+    for key, records in index.data_records.items():
         offset = records.first_offset
         if offset >= high:
             continue

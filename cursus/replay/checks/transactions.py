@@ -22,7 +22,7 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.console.display import shorten
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats.json.canonical import UINT64
 from cursus.formats.metadata import journal as journal_format
@@ -32,7 +32,7 @@ from cursus.replay.checks.journal_scan import (
     LATER_RELEASES,
     JournalFrame,
     JournalScan,
-    import_problem,
+    find_transaction_problem,
     scan_journal,
 )
 from cursus.replay.finding_limits import describe_wrong_type
@@ -44,7 +44,7 @@ from cursus.replay.verdicts import JOURNAL_STEP
 NEVER: Final = 2**127
 _MAX_REVISION: Final = max(UINT64)
 #: States of unfinished transactions. Their topics and groups are still needed.
-UNDER_WAY: Final = frozenset({"open", "committing"})
+UNFINISHED_STATES: Final = frozenset({"open", "committing"})
 
 
 class TornJournalTail(NamedTuple):
@@ -72,7 +72,7 @@ class JournalReplay:
     salvage: tuple[JournalFrame, ...]
     transactions: dict[str, Transaction]
     findings: tuple[Finding, ...]
-    cut: TornJournalTail | None
+    torn_tail: TornJournalTail | None
     positions: dict[str, int] = field(default_factory=dict)
     later_versions: tuple[int, ...] = ()
     broker_running: bool = False
@@ -118,7 +118,7 @@ def _make_empty_replay(read_problem: Finding | None = None) -> JournalReplay:
         salvage=(),
         transactions={},
         findings=() if read_problem is None else (read_problem,),
-        cut=None,
+        torn_tail=None,
     )
 
 
@@ -162,14 +162,14 @@ def _build_replay(
     if scan.problem is not None and scan.problem.repair and evidence.in_use:
         findings.append(_report_write_in_progress(scan))
     elif scan.problem is not None:
-        findings.append(problem_finding(scan))
+        findings.append(report_scan_problem(scan))
         if scan.problem.repair:
             torn_tail = TornJournalTail(scan.problem.position, scan.size - scan.problem.position)
     findings.extend(_report_unknown_fields(furthest_scan.frames))
     if later_scan is not None:
         if later_scan.problem is not None:
             # This broker never reads this far, so it does not repair anything.
-            findings.append(replace(problem_finding(later_scan), effect="refuses"))
+            findings.append(replace(report_scan_problem(later_scan), effect="refuses"))
         findings.extend(_check_manifest_file(evidence, later_scan))
     findings.extend(_check_states(scan))
     complete = scan.problem is None or scan.problem.repair
@@ -182,7 +182,7 @@ def _build_replay(
         salvage=tuple(furthest_scan.salvage),
         transactions=dict(sorted(furthest_scan.latest.items())),
         findings=tuple(findings),
-        cut=torn_tail,
+        torn_tail=torn_tail,
         positions=scan.positions,
         later_versions=tuple(sorted({f.version for f in frames if f.version != 1})),
         broker_running=bool(evidence.in_use),
@@ -201,7 +201,7 @@ def _stopped_at_later_version(scan: JournalScan) -> bool:
     )
 
 
-def problem_finding(scan: JournalScan) -> Finding:
+def report_scan_problem(scan: JournalScan) -> Finding:
     """Return the finding about the problem that stopped a scan of the journal."""
     problem = scan.problem
     assert problem is not None
@@ -213,7 +213,9 @@ def problem_finding(scan: JournalScan) -> Finding:
         facts["later_format"] = f"journal version {problem.version}"
     message = problem.message
     if scan.salvage and not problem.repair and problem.code != "journal_corrupt_non_tail":
-        message += f". {counted(len(scan.salvage), 'complete frame')} can be read after this point"
+        message += (
+            f". {format_quantity(len(scan.salvage), 'complete frame')} can be read after this point"
+        )
     if problem.code == "file_changed_while_reading":
         return finding(problem.code, layout.JOURNAL, position=problem.position, step=JOURNAL_STEP)
     item = finding(
@@ -315,8 +317,8 @@ def check_journal_manifest(
 
 def _check_states(scan: JournalScan) -> Iterable[Finding]:
     """Report each transaction whose last state is invalid."""
-    for name in sorted(scan.latest, key=layout.name_order):
-        problem = import_problem(scan.latest[name])
+    for name in sorted(scan.latest, key=layout.name_sort_key):
+        problem = find_transaction_problem(scan.latest[name])
         if problem is not None:
             code, text = problem
             yield finding(
@@ -341,7 +343,7 @@ def expire(
     remaining = dict(states)
     changed = []
     tombstone_fields = {"messages": [], "offsets": [], "ready": False, "expired": True}
-    for name in sorted(states, key=layout.name_order):
+    for name in sorted(states, key=layout.name_sort_key):
         transaction = states[name]
         if now < expires_at(transaction, expiration_ms):
             continue

@@ -97,7 +97,7 @@ class Settled(msgspec.Struct, frozen=True, array_like=True):
 NONE_SETTLED: Final = Settled()
 
 
-def split(columns: RecordColumns) -> tuple[RecordColumns, Settled]:
+def split_off_settled(columns: RecordColumns) -> tuple[RecordColumns, Settled]:
     """Separate the settled transactions from a batch.
 
     Returns columns that include the records of all other transactions, and the settled
@@ -106,8 +106,8 @@ def split(columns: RecordColumns) -> tuple[RecordColumns, Settled]:
     marker, state = columns.transaction_marker, columns.transaction_state
     if marker.all_empty:
         return columns, NONE_SETTLED
-    has_id, is_marker = columns.transactional_id.present, marker.present
-    transactional = np.flatnonzero(has_id | is_marker | state.present)
+    has_id, is_marker = columns.transactional_id.is_nonempty, marker.is_nonempty
+    transactional = np.flatnonzero(has_id | is_marker | state.is_nonempty)
     # ``rows`` lists the row numbers transaction by transaction. The two bounds index into it.
     ids, rows, id_indexes, group_first = group_transactions(columns, transactional)
     group_last = np.append(group_first[1:], len(rows)) - 1

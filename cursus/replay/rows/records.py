@@ -164,7 +164,7 @@ class AggregateEvents:
 # -- from records --------------------------------------------------------------------------
 
 
-def transaction_rows_of(items: Iterable[ScannedRecord]) -> list[TransactionRow]:
+def transaction_rows_from_records(items: Iterable[ScannedRecord]) -> list[TransactionRow]:
     """Create the transaction rows from single records."""
     rows: list[TransactionRow] = []
     runs: dict[tuple[bytes, int], OpenRun] = {}
@@ -230,7 +230,7 @@ class _ProducerRun(msgspec.Struct, gc=False):
     last_row: int
 
 
-def producer_runs_of(items: Iterable[ScannedRecord]) -> ProducerRuns:
+def producer_runs_from_records(items: Iterable[ScannedRecord]) -> ProducerRuns:
     """Create producer runs from single records."""
     runs: list[_ProducerRun] = []
     current: dict[tuple[bytes, int], _ProducerRun] = {}
@@ -270,7 +270,7 @@ def producer_runs_of(items: Iterable[ScannedRecord]) -> ProducerRuns:
     )
 
 
-def aggregate_events_of(items: Iterable[ScannedRecord]) -> AggregateEvents:
+def aggregate_events_from_records(items: Iterable[ScannedRecord]) -> AggregateEvents:
     """Create events of aggregates from single records."""
     keys: dict[bytes, int] = {}
     events = [item for item in items if item.record.key and item.record.aggregate_version]
@@ -287,8 +287,8 @@ def aggregate_events_of(items: Iterable[ScannedRecord]) -> AggregateEvents:
 
 #: Empty results, for records that follow a damaged part of a file, and for records in deleted
 #: segments.
-NO_PRODUCERS: Final = producer_runs_of(())
-NO_EVENTS: Final = aggregate_events_of(())
+NO_PRODUCERS: Final = producer_runs_from_records(())
+NO_EVENTS: Final = aggregate_events_from_records(())
 
 
 # -- from columns --------------------------------------------------------------------------
@@ -299,11 +299,11 @@ def transaction_rows(columns: RecordColumns) -> list[TransactionRow]:
     marker, state = columns.transaction_marker, columns.transaction_state
     if marker.all_empty and state.all_empty and columns.transactional_id.all_empty:
         return []
-    has_id = columns.transactional_id.present
-    indexed = marker.present | (state.equals(b"open") & has_id)
+    has_id = columns.transactional_id.is_nonempty
+    indexed = marker.is_nonempty | (state.equals(b"open") & has_id)
     return [
         *_build_markers_and_open_runs(columns, np.flatnonzero(indexed)),
-        *_build_unindexed_runs(columns, np.flatnonzero((has_id | state.present) & ~indexed)),
+        *_build_unindexed_runs(columns, np.flatnonzero((has_id | state.is_nonempty) & ~indexed)),
     ]
 
 
@@ -314,7 +314,7 @@ def group_transactions(
 
     Returns the IDs, the sorted rows, the index of each row's ID, and the start of each group.
     """
-    ids, codes = columns.transactional_id.rows(selection).distinct()
+    ids, codes = columns.transactional_id.rows(selection).factorize()
     order, group_starts = group_rows(codes, columns.epoch[selection])
     return ids, selection[order], codes[order], group_starts
 
@@ -349,7 +349,7 @@ def _build_markers_and_open_runs(
         return []
     ids, rows, codes, group_starts = group_transactions(columns, selection)
     # Each marker is a part of its own, and so are the records of a transaction between two markers.
-    marker_mask = columns.transaction_marker.present[rows]
+    marker_mask = columns.transaction_marker.is_nonempty[rows]
     follows_marker = np.append(True, marker_mask[:-1])
     begins_part = marker_mask | follows_marker
     begins_part[group_starts] = True
@@ -427,11 +427,11 @@ def producer_runs(columns: RecordColumns) -> ProducerRuns:
     """Create the same runs as :func:`producer_runs_from_records`, but from columns."""
     if columns.producer_id.all_empty:
         return NO_PRODUCERS
-    mask: Mask = columns.producer_id.present & (columns.sequence > 0)
+    mask: Mask = columns.producer_id.is_nonempty & (columns.sequence > 0)
     selection = np.flatnonzero(mask)
     if not len(selection):
         return NO_PRODUCERS
-    producers, codes = columns.producer_id.rows(selection).distinct()
+    producers, codes = columns.producer_id.rows(selection).factorize()
     epochs, sequences = columns.epoch[selection], columns.sequence[selection]
     # Sort by producer and epoch. A run then begins with each group, and at each jump in sequence.
     order, group_starts = group_rows(codes, epochs)
@@ -461,10 +461,10 @@ def producer_runs(columns: RecordColumns) -> ProducerRuns:
 
 def aggregate_events(columns: RecordColumns) -> AggregateEvents:
     """Create the same events as :func:`aggregate_events_from_records`, but from columns."""
-    selection = np.flatnonzero((columns.aggregate_version > 0) & columns.key.present)
+    selection = np.flatnonzero((columns.aggregate_version > 0) & columns.key.is_nonempty)
     if not len(selection):
         return NO_EVENTS
-    keys, codes = columns.key.rows(selection).distinct()
+    keys, codes = columns.key.rows(selection).factorize()
     return AggregateEvents(
         tuple(keys),
         codes,

@@ -63,7 +63,7 @@ class Steps(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lengths: list[int]
     offsets: list[int]
     times: list[str]
-    moves: list[int]
+    commit_deltas: list[int]
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -115,16 +115,16 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """The time of the last snapshot, which is the latest time in the run."""
         return timestamps.parse(self.last_time) if self.last_time else self.began
 
-    def steps(self) -> Steps:
+    def unpack_steps(self) -> Steps:
         """Unpack the later snapshots. Raises ``ValueError`` if the run has been changed."""
         return _STEPS.decode(_decompress(self.packed))
 
-    def singles(self) -> Iterator[Run]:
+    def split_into_snapshots(self) -> Iterator[Run]:
         """Split the run into one run for each snapshot."""
         if self.count == 1:
             yield self
             return
-        steps = self.steps()
+        steps = self.unpack_steps()
         start = self.address
         partition_count = len(self.first)
         addresses = map(
@@ -139,7 +139,9 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
             zip(addresses, [self.time, *steps.times], strict=True)
         ):
             if index:
-                commit_deltas = steps.moves[(index - 1) * partition_count : index * partition_count]
+                commit_deltas = steps.commit_deltas[
+                    (index - 1) * partition_count : index * partition_count
+                ]
                 offsets = list(map(add, offsets, commit_deltas))
             yield Run(
                 self.group,
@@ -193,7 +195,9 @@ class ConsumerBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def in_file_order(self, runs: Iterable[Run]) -> list[Run | OtherRecord]:
         """The other records, together with each single snapshot of ``runs``."""
-        records: list[Run | OtherRecord] = [single for run in runs for single in run.singles()]
+        records: list[Run | OtherRecord] = [
+            single for run in runs for single in run.split_into_snapshots()
+        ]
         records += self.others
         return sorted(records, key=_ROW)
 
@@ -243,7 +247,7 @@ def _omit_if_dense(partitions: list[int]) -> list[int] | None:
 
 def compress_columns(columns: RecordColumns) -> ConsumerBatch:
     """Reduce a batch of columns."""
-    return reduce(
+    return compress_batch(
         columns.position.tolist(),
         columns.length.tolist(),
         columns.offset.tolist(),
@@ -252,7 +256,7 @@ def compress_columns(columns: RecordColumns) -> ConsumerBatch:
     )
 
 
-def reduce(
+def compress_batch(
     positions: Sequence[int],
     lengths: Sequence[int],
     log_offsets: Sequence[int],

@@ -23,7 +23,7 @@ from cursus.replay.interfaces import Evidence, UnreadableError
 CODE: Final = "replace_interrupted"
 
 
-def interrupted_replace(evidence: Evidence) -> Finding | None:
+def find_interrupted_replace(evidence: Evidence) -> Finding | None:
     """Return a finding if the directory has a guard. Any of its files may then be missing.
 
     The details are ``role`` (``log_dir`` or ``archive``), ``log_dir``, ``source``, ``archive`` and
@@ -39,7 +39,7 @@ def interrupted_replace(evidence: Evidence) -> Finding | None:
         path = layout.topic_file(layout.GUARD, layout.GUARD_RECORD)
         record = replace_record.decode(evidence.read(path, replace_record.MAX_BYTES))
     in_archive = record is not None and record.role != "log_dir"
-    command = None if record is None or in_archive else record.command(evidence.log_dir)
+    command = None if record is None or in_archive else record.format_command(evidence.log_dir)
     text = "`cursus replace` has not finished, so this directory may hold only a part of the data"
     if record is not None and in_archive:
         text = f"this archive of {record.log_dir} is unfinished, so files may be missing"
@@ -56,6 +56,6 @@ def interrupted_replace(evidence: Evidence) -> Finding | None:
     return replace(item, action=f"Finish it with: {command}") if command else item
 
 
-def refusal(item: Finding) -> str:
+def format_refusal(item: Finding) -> str:
     """Return the error message of a command that rejects a directory because of this finding."""
     return f"{item.message}. {item.action}"

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, FormatError, finding
 from cursus.formats.json.canonical import INT64
 from cursus.formats.metadata import later_manifest
@@ -36,7 +36,7 @@ class ManifestReplay:
     present: bool
     version: int | None
     definitions: tuple[TopicDefinition, ...] | None
-    names_as_evidence: tuple[str, ...]
+    names_in_rejected_manifest: tuple[str, ...]
     findings: tuple[Finding, ...]
     later: LaterManifest | None = None
 
@@ -72,12 +72,16 @@ def replay_manifest(evidence: Evidence) -> ManifestReplay:
                     "manifest_missing_with_persisted_topics",
                     layout.MANIFEST,
                     message="there is no topic manifest, but the logs of "
-                    f"{counted(len(names), 'topic')} are here: {shown}",
+                    f"{format_quantity(len(names), 'topic')} are here: {shown}",
                     topics=names,
                 ),
             )
         return ManifestReplay(
-            present=False, version=None, definitions=(), names_as_evidence=(), findings=findings
+            present=False,
+            version=None,
+            definitions=(),
+            names_in_rejected_manifest=(),
+            findings=findings,
         )
     if entry.type != "file":
         # A broker follows a link, but this program never does. So the effect of a link is unknown.
@@ -131,15 +135,15 @@ def _decode(data: bytes) -> ManifestReplay:
         present=True,
         version=topic_manifest.VERSION,
         definitions=manifest.definitions,
-        names_as_evidence=(),
+        names_in_rejected_manifest=(),
         findings=tuple(findings),
     )
 
 
 def _read_rejected_manifest(data: bytes, problem: Finding) -> ManifestReplay:
     """Recover the topic names, and from the manifest of a later release also the definitions."""
-    version, names = topic_manifest.topic_names(data)
-    later_format = topic_manifest.later_format(data)
+    version, names = topic_manifest.read_version_and_topic_names(data)
+    later_format = topic_manifest.describe_later_format(data)
     if not later_format:
         return _reject_manifest(problem, version, names)
     problem = replace(problem, detail={**problem.detail, "later_format": later_format})
@@ -161,7 +165,7 @@ def _reject_manifest(
         present=True,
         version=version,
         definitions=None,
-        names_as_evidence=names,
+        names_in_rejected_manifest=names,
         findings=(problem,),
     )
 
@@ -202,6 +206,6 @@ def list_topics_with_logs(evidence: Evidence) -> tuple[str, ...]:
 def _is_persisted_log(entry: Entry) -> bool:
     if entry.type == "directory":
         return False
-    number = layout.persisted_partition(entry.path.rpartition("/")[2])
+    number = layout.parse_log_partition(entry.path.rpartition("/")[2])
     _, highest = INT64
     return number is not None and 0 <= int(number) <= highest

@@ -35,14 +35,14 @@ def segment_number(entry: Entry) -> int | None:
     """Return the segment number in the name of a regular file, or ``None``."""
     if entry.kind is not FileKind.NONCANONICAL_LOG or entry.type != "file":
         return None
-    numbers = layout.numbered_segment(entry.path)
+    numbers = layout.parse_numbered_segment(entry.path)
     if numbers is None:
         return None
     _partition, number = numbers
     return number
 
 
-def older_names(evidence: Evidence) -> dict[str, str]:
+def classify_older_logs(evidence: Evidence) -> dict[str, str]:
     """Return the logs that an older release has named, each as ``numbered`` or ``undecoded``.
 
     Only ``numbered`` logs are segments. Builds before layout A used the same names, so a record of
@@ -114,11 +114,11 @@ def assign_base_offsets_cached(evidence: Evidence, refs: _Refs) -> _Refs:
     """Cache :func:`assign_base_offsets`, since a command can survey several times."""
     cache = _BASES_CACHE.setdefault(evidence, {})
     if refs not in cache:
-        cache[refs] = tuple(with_bases(refs, evidence.scan))
+        cache[refs] = tuple(assign_base_offsets(refs, evidence.scan))
     return cache[refs]
 
 
-def with_bases(
+def assign_base_offsets(
     refs: Sequence[SegmentRef], scan_segment: Callable[[SegmentRef], SegmentScan]
 ) -> Iterator[SegmentRef]:
     """Give each of the live segments of a partition the offset at which it begins.

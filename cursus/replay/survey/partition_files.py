@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, Step, finding
 from cursus.formats import crlf
 from cursus.formats.segment import compaction_marker
@@ -68,7 +68,7 @@ class SurveyedPartition:
     internal: bool
     live: bool
     aggregates: bool
-    files: PartitionListing
+    listing: PartitionListing
     segments: tuple[SegmentFiles, ...]
     findings: tuple[Finding, ...]
 
@@ -179,7 +179,9 @@ def _check_markers(
                 continue
             reason = "its log is gone"
             if log is not None:
-                reason = f"its log has {counted(log.size, 'byte')} now, not {marker.number:,}"
+                reason = (
+                    f"its log has {format_quantity(log.size, 'byte')} now, not {marker.number:,}"
+                )
             findings.append(
                 finding(
                     "compaction_marker_stale",

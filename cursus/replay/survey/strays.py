@@ -43,7 +43,7 @@ def report_vanished_log(
     """
     if files.logs:
         return
-    hwm_path = layout.topic_file(topic, layout.hwm(partition))
+    hwm_path = layout.topic_file(topic, layout.hwm_file_name(partition))
     # The file that shows how far the log reached: the high watermark, or else the last index.
     source, log_end = hwm_path, 0
     with suppress(UnreadableError, FormatError):
@@ -53,7 +53,7 @@ def report_vanished_log(
         source, log_end = files.indexes[base].path, base
         with suppress(UnreadableError):
             data = evidence.read(source, _INDEX_BYTES)[:_INDEX_BYTES]
-            log_end = max(offset_index.valid_prefix(data).offsets, default=base - 1) + 1
+            log_end = max(offset_index.decode_valid_prefix(data).offsets, default=base - 1) + 1
     if log_end:
         is_loss_known = not manifest.present and source == hwm_path
         yield finding(
@@ -78,7 +78,9 @@ def report_nested_logs(evidence: Evidence, manifest: ManifestReplay) -> Iterator
             continue
         *parents, topic, _ = entry.path.split("/")
         # Volume snapshots beside real topics are normal, but logs in lost+found are not.
-        is_ignorable = layout.is_litter(parents[0], directory=True) and parents[0] != "lost+found"
+        is_ignorable = (
+            layout.is_ignored_name(parents[0], directory=True) and parents[0] != "lost+found"
+        )
         if topic == layout.INTERNAL_TOPIC or (is_ignorable and has_topics):
             continue
         directory = "/".join(parents)
@@ -100,4 +102,4 @@ def _is_nested_log(entry: Entry) -> bool:
         return False
     name = entry.path.rpartition("/")[2]
     kind = layout.classify(("topic", name), directory=False).kind
-    return kind is FileKind.SEGMENT_LOG or layout.numbered_segment(name) is not None
+    return kind is FileKind.SEGMENT_LOG or layout.parse_numbered_segment(name) is not None

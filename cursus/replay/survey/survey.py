@@ -16,10 +16,10 @@ from dataclasses import dataclass, replace
 
 from cursus import layout
 from cursus.replay.interfaces import Evidence
-from cursus.replay.survey.guard import interrupted_replace
+from cursus.replay.survey.guard import find_interrupted_replace
 from cursus.replay.survey.manifest import ManifestReplay, replay_manifest
 from cursus.replay.survey.partition_files import SegmentFiles, SurveyedPartition, survey_partition
-from cursus.replay.survey.topics import TopicsReplay, TopicStorage, judge_topics
+from cursus.replay.survey.topics import TopicsReplay, TopicStorage, check_topics
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +44,9 @@ class Survey:
 def survey(evidence: Evidence) -> Survey:
     """Read the manifest, and compare it with the names in the log directory."""
     manifest = replay_manifest(evidence)
-    topics = judge_topics(evidence, manifest)
+    topics = check_topics(evidence, manifest)
     # The guard is the directory that marks an unfinished ``cursus replace``.
-    if (guard := interrupted_replace(evidence)) and layout.GUARD not in manifest.by_name:
+    if (guard := find_interrupted_replace(evidence)) and layout.GUARD not in manifest.by_name:
         # An unfinished `cursus replace` explains whatever else is wrong, so it is reported first.
         manifest = replace(manifest, findings=(guard, *manifest.findings))
         others = (

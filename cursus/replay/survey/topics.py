@@ -26,7 +26,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, FormatError, finding
 from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata.manifest import TopicDefinition
@@ -34,7 +34,7 @@ from cursus.layout import FileClass, FileKind
 from cursus.replay.finding_limits import describe_wrong_type
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.survey.manifest import ManifestReplay, list_topics_with_logs
-from cursus.replay.survey.numbered import older_names, segment_number
+from cursus.replay.survey.numbered import classify_older_logs, segment_number
 from cursus.replay.survey.partition_files import PartitionListing
 from cursus.replay.survey.strays import report_nested_logs, report_vanished_log
 from cursus.replay.verdicts import CONSUMERS_STEP
@@ -79,7 +79,7 @@ class TopicStorage:
     state: str
     partitions: dict[int, PartitionListing] = field(default_factory=dict)
     marker_epoch: int | None = None
-    #: The logs that an older release has named. See :func:`older_names`.
+    #: The logs that an older release has named. See :func:`classify_older_logs`.
     older_names: dict[str, str] = field(default_factory=dict)
 
 
@@ -105,7 +105,7 @@ class TopicsReplay:
         return replace(item, action=f"The manifest does not declare this topic. {action}")
 
 
-def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
+def check_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
     """Compare the manifest with the topic directories (docs/spec/manifest.md, section 4)."""
     findings: list[Finding] = []
     topics: dict[str, TopicStorage] = {}
@@ -118,7 +118,7 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
     findings.extend(map(_report_undeclared_topic, undeclared))
     # The logs that an older upstream release has named: "numbered" if they can be read, otherwise
     # "undecoded".
-    older_name_forms = older_names(evidence)
+    older_name_forms = classify_older_logs(evidence)
     for entry in evidence.children(""):
         if entry.type == "symlink" and layout.is_topic_name(entry.path):
             if entry.path not in declared and entry.kind is FileKind.UNKNOWN:
@@ -132,7 +132,7 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
         _collect_files(evidence, topic, older_name_forms)
         if name in declared or topic.partitions or topic.older_names:
             topics[name] = topic
-    unreadable_paths = unreadable_entries(evidence)
+    unreadable_paths = find_unreadable_entries(evidence)
     for name in sorted(declared):
         max_reported = MAX_MISSING if len(findings) < MAX_MISSING_IN_ALL else 1
         check = _DeclaredTopicCheck(
@@ -168,7 +168,7 @@ def _check_topic_without_definition(
             yield from report_vanished_log(evidence, manifest, topic.name, partition, files)
 
 
-def unreadable_entries(evidence: Evidence) -> dict[str, str]:
+def find_unreadable_entries(evidence: Evidence) -> dict[str, str]:
     """Return the paths that the walk could not read or list, each with the reason.
 
     A directory also counts if only the names in it could be read, as with mode 444.
@@ -195,7 +195,7 @@ def is_leftover(kind: FileKind, type: str, inside: Iterable[FileKind] = ()) -> b
     return kind is FileKind.LIFECYCLE_EPOCH or layout.file_class(kind) in _REMOVABLE
 
 
-def leftovers(
+def find_leftovers(
     evidence: Evidence, name: str, partitions: range | None = None
 ) -> tuple[list[Entry], Entry | None]:
     """Return the files to remove before creating partitions of topic ``name``.
@@ -224,7 +224,7 @@ def report_blocking_file(
     evidence: Evidence, name: str, partitions: range | None = None
 ) -> Iterable[Finding]:
     """Report a file that prevents the broker from creating partitions of topic ``name``."""
-    _, blocking = leftovers(evidence, name, partitions)
+    _, blocking = find_leftovers(evidence, name, partitions)
     if blocking is not None:
         text = f"it is in the place where the broker has to create topic {name}"
         if partitions is not None:
@@ -318,7 +318,8 @@ class _DeclaredTopicCheck:
                 "declared_topic_storage_missing",
                 name,
                 message=f'the manifest declares topic "{name}" with '
-                f"{counted(definition.partitions, 'partition')}, but its directory is missing",
+                f"{format_quantity(definition.partitions, 'partition')}, "
+                "but its directory is missing",
                 topic=name,
             )
             return
@@ -432,7 +433,7 @@ def _check_log_file(entry: Entry, topic: str, declared_partitions: int | None) -
         yield finding(
             "declared_topic_partition_out_of_range",
             entry.path,
-            message=f"the manifest declares {counted(declared_partitions, 'partition')} "
+            message=f"the manifest declares {format_quantity(declared_partitions, 'partition')} "
             f'for topic "{topic}", so partition {partition} should not exist',
             **facts,  # type: ignore[arg-type]
         )

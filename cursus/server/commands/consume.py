@@ -41,8 +41,8 @@ from cursus.wire.arguments import parse_signed, parse_unsigned
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.columnar.stored_frames import (
     MIN_COLUMNAR_RECORDS,
-    batch_of_columns,
-    columns_of_frames,
+    decode_frames_to_columns,
+    encode_columns_as_batch,
 )
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Payload
@@ -438,7 +438,9 @@ async def encode_records(
 
 def _encode_blocks(head: BatchHead, blocks: Sequence[RecordFrames]) -> Payload:
     if sum(map(len, blocks)) >= MIN_COLUMNAR_RECORDS:
-        return batch_of_columns(head, [columns_of_frames(block) for block in blocks if len(block)])
+        return encode_columns_as_batch(
+            head, [decode_frames_to_columns(block) for block in blocks if len(block)]
+        )
     records = []
     for block in blocks:
         data = block.data.tobytes()

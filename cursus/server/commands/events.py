@@ -237,7 +237,7 @@ async def _read_events(
             **extra_fields,
         }
         return TwoFrames(
-            canonical_json.compact(header),
+            canonical_json.encode_compact(header),
             await encode_records(services, topic, partition_number, blocks),
         )
     except (StoreError, OSError) as error:
@@ -269,7 +269,7 @@ def save_snapshot(call: Call) -> Outcome:
     except UnicodeEncodeError:
         raise refuse("snapshot_save_failed", reason="the snapshot is not valid UTF-8") from None
     may_be_too_large = len(payload) * _LONGEST_ESCAPE > MAX_FETCH_BYTES
-    if may_be_too_large and len(canonical_json.compact(message)) > MAX_FETCH_BYTES:
+    if may_be_too_large and len(canonical_json.encode_compact(message)) > MAX_FETCH_BYTES:
         text = f"the snapshot has more than {MAX_FETCH_BYTES} bytes as JSON text"
         raise refuse("snapshot_save_failed", reason=text)
     return _run_with_partition(
@@ -320,7 +320,7 @@ async def _read_snapshot(call: Call, key: bytes, partition: Partition) -> bytes:
     except StoreError as error:
         raise refuse("snapshot_read_failed", reason=error.message) from error
     require_readable(call.services, call.session, partition)
-    return b"OK snapshot=" + canonical_json.compact(
+    return b"OK snapshot=" + canonical_json.encode_compact(
         _snapshot_document(*snapshot) if snapshot else None
     )
 

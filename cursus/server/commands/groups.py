@@ -89,7 +89,7 @@ def _membership_response(
     call: Call, group: GroupState, member: Member, **extra_fields: object
 ) -> bytes:
     """Format the response with a member's generation and partitions."""
-    generation = call.services.members.of(group).generation
+    generation = call.services.members.members_of(group).generation
     assignments = _format_assignments(member.partitions)
     return ok(generation=generation, member=member.id, assignments=assignments, **extra_fields)
 
@@ -139,13 +139,13 @@ async def _register_on_topic(call: Call, topic: str, group: str) -> GroupState:
     if state is None:
         raise refuse("register_group_failed", reason="the group was deleted at the same time")
     # This counts as activity of the group.
-    services.members.touch(state)
+    services.members.note_registration(state)
     return state
 
 
 def list_groups(call: Call) -> bytes:
     """Return the names of all groups."""
-    names = sorted(call.services.storage.groups.states, key=layout.name_order)
+    names = sorted(call.services.storage.groups.states, key=layout.name_sort_key)
     return ok(count=len(names), groups=",".join(names))
 
 
@@ -154,8 +154,8 @@ def status(call: Call) -> bytes:
     group_name, group = _look_up_group(call)
     if group is None:
         raise refuse("group_status_failed", reason=f"group '{group_name}' not found")
-    members = call.services.members.of(group)
-    return canonical_json.compact(
+    members = call.services.members.members_of(group)
+    return canonical_json.encode_compact(
         {
             "status": "OK",
             "group_name": group_name,
@@ -165,7 +165,7 @@ def status(call: Call) -> bytes:
             "member_count": len(members.by_id),
             "partition_count": group.partition_count,
             "members": _members_document(members),
-            "last_rebalance": timestamps.canonical(members.rebalanced),
+            "last_rebalance": timestamps.format_rfc3339(members.rebalanced),
         }
     )
 
@@ -174,7 +174,7 @@ def _members_document(members: Members) -> list[Any]:
     return [
         {
             "member_id": member.id,
-            "last_heartbeat": timestamps.canonical(member.heartbeat),
+            "last_heartbeat": timestamps.format_rfc3339(member.heartbeat),
             "assignments": list(member.partitions),
         }
         for member in members.sorted_by_id()
@@ -233,7 +233,7 @@ def sync(call: Call) -> bytes:
 def heartbeat(call: Call) -> bytes:
     """Record that a member is alive."""
     group, member = _record_heartbeat(call)
-    return ok(member=member.id, generation=call.services.members.of(group).generation)
+    return ok(member=member.id, generation=call.services.members.members_of(group).generation)
 
 
 def _record_heartbeat(call: Call) -> tuple[GroupState, Member]:
@@ -273,7 +273,7 @@ def fetch_offset(call: Call) -> Outcome:
     if group is None:
         raise refuse("group_not_found", group=group_name)
     topic = resolve_group_topic(call, group, topic)
-    committing_ids = call.services.storage.transactions.committing_offsets(
+    committing_ids = call.services.storage.transactions.find_ids_committing_offset(
         group_name, topic, partition
     )
     if committing_ids:

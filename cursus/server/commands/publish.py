@@ -47,8 +47,8 @@ from cursus.wire.batch import BatchHead, decode_head
 from cursus.wire.columnar.stored_frames import (
     MIN_COLUMNAR_RECORDS,
     PublishedBatch,
+    convert_batch_to_frames,
     decode_small_batch,
-    frames_of_batch,
 )
 from cursus.wire.error_codes import ErrorClass
 from cursus.wire.error_reply import ErrorReply
@@ -198,7 +198,7 @@ def _decode_records(data: bytes, decoded_head: _DecodedHead) -> PublishedBatch |
     try:
         if count < MIN_COLUMNAR_RECORDS:
             return decode_small_batch(data, decoded_head)
-        return frames_of_batch(data, decoded_head)
+        return convert_batch_to_frames(data, decoded_head)
     except WireError as error:
         raise refuse("batch_decode_failed", reason=error.message) from error
     except FormatError as error:
@@ -403,8 +403,8 @@ def _format_acknowledgement(batch: PublishedBatch | Sequence[Record], accepted: 
     """Format the JSON acknowledgement of a PUBLISH."""
     if isinstance(batch, PublishedBatch):
         producer_info = batch.producer_info
-        first_sequence = producer_info.first
-        last_sequence = producer_info.last
+        first_sequence = producer_info.first_sequence
+        last_sequence = producer_info.last_sequence
         producer = producer_info.producer
         epoch = producer_info.epoch
     else:

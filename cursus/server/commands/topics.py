@@ -326,7 +326,7 @@ def describe(call: Call) -> bytes:
         "partitions": partitions,
         "policy": to_json_object(definition.policy, manifest.POLICY),
     }
-    return canonical_json.pretty(document)
+    return canonical_json.encode_pretty(document)
 
 
 def metadata(call: Call) -> bytes:

@@ -193,7 +193,7 @@ async def end(call: Call) -> Response | AfterDisk:
     owner = _parse_owner(call, _require_transactional_id(call))
     try:
         # The latest state of the ID. This fails if another producer or epoch owns it.
-        transaction = call.services.storage.coordinator.owned(owner)
+        transaction = call.services.storage.coordinator.require_owned_state(owner)
     except StoreError as error:
         return _refuse_when_durable(call, owner.id, "transaction_not_found", error)
     result = call.get("result") or call.get("action") or call.get("state") or "commit"

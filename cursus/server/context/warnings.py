@@ -13,7 +13,7 @@ from typing import Final
 
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.server.logs import LogThrottle
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.frame import Command
@@ -94,7 +94,7 @@ class GroupWarnings:
                 topic,
                 partition,
                 end,
-                counted(offset - end, "record"),
+                format_quantity(offset - end, "record"),
             )
 
     def check_all_offsets(self) -> None:
@@ -127,8 +127,8 @@ class GroupWarnings:
     def report_added_partitions(self, topic: str, partitions: int) -> None:
         """Warn about the groups that do not get the new partitions of a topic."""
         groups = self._storage.groups
-        # ``may_refer`` gives the groups that may have offsets for the topic.
-        states = (groups.get(name) for name in sorted(groups.may_refer(topic)))
+        # ``find_groups_matching`` gives the groups that may have offsets for the topic.
+        states = (groups.get(name) for name in sorted(groups.find_groups_matching(topic)))
         names = [state.name for state in states if state and state.partition_count < partitions]
         if names:
             _group_log.warning(

@@ -29,7 +29,7 @@ _ALLOWED_METHODS: Final = ("GET", "HEAD")
 
 def live_body() -> bytes:
     """The body of ``/live``."""
-    return canonical_json.compact({"status": "live"}) + b"\n"
+    return canonical_json.encode_compact({"status": "live"}) + b"\n"
 
 
 def ready_body(checks: Mapping[str, str]) -> tuple[bool, bytes]:
@@ -38,7 +38,7 @@ def ready_body(checks: Mapping[str, str]) -> tuple[bool, bytes]:
     document: dict[str, canonical_json.Writable] = {"status": "ready" if ready else "not_ready"}
     if checks:
         document["checks"] = {name: checks[name] for name in sorted(checks)}
-    return ready, canonical_json.compact(document) + b"\n"
+    return ready, canonical_json.encode_compact(document) + b"\n"
 
 
 class _ReadOnlyEndpoint:

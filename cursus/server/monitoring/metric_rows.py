@@ -154,7 +154,7 @@ def _measure_lag(storage: Storage, key: Key, offset: int) -> tuple[int, int, int
 
 
 def _add_group_rows(rows: Rows, services: Services, group: GroupState) -> None:
-    members = services.members.of(group)
+    members = services.members.members_of(group)
     definition = services.storage.topics.definitions.get(group.topic)
     if definition is None and "*" not in group.topic and "?" not in group.topic:
         rows.groups_without_topic.append((group.topic, group.name))

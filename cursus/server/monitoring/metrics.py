@@ -212,15 +212,15 @@ def _storage_metrics(storage: Storage) -> Iterator[Metric]:
     warning = manifest.durability_warning is not None
     yield _single_gauge("cursus_topic_metadata_durability_warning", warning)
     yield _single_counter("cursus_topic_metadata_durability_warnings", manifest.durability_warnings)
-    # ``holding`` is the set of partitions that have open files.
-    yield _single_gauge("cursus_storage_handlers", len(storage.open_logs.holding))
+    # ``with_open_files`` is the set of partitions that have open files.
+    yield _single_gauge("cursus_storage_handlers", len(storage.open_logs.with_open_files))
     with suppress(OSError):  # the next metric reports that the free space cannot be read
         files = storage.machine.files
         log_dir = storage.log_dir
         yield _single_gauge("cursus_storage_filesystem_free_bytes", files.free_bytes(log_dir))
         yield _single_gauge("cursus_storage_filesystem_total_bytes", files.total_bytes(log_dir))
     yield _single_gauge(
-        "cursus_storage_filesystem_headroom_ready", storage.space.shortage() is None
+        "cursus_storage_filesystem_headroom_ready", storage.space.describe_shortage() is None
     )
     yield _single_counter("cursus_storage_filesystem_refused_writes", storage.space.refusals)
     yield from _transaction_metrics(storage)

@@ -114,7 +114,7 @@ def _storage_problems(services: Services) -> Iterator[str]:
             )
         elif (stalled := partition.log.stalled) is not None:
             yield stalled
-    if (shortage := services.storage.space.shortage()) is not None:
+    if (shortage := services.storage.space.describe_shortage()) is not None:
         yield shortage
 
 

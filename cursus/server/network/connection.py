@@ -113,7 +113,7 @@ class Connection(asyncio.BufferedProtocol):
         self._receiver = self._wire.receiver
         self.session = Session("")
         self._transport: asyncio.Transport | None = None
-        self._slots: deque[_PendingRequest] = deque()
+        self._pending_requests: deque[_PendingRequest] = deque()
         #: A large request that has not reached its handler.
         self._large_request: LargeRequest | None = None
         #: A small request that has to wait for earlier requests.
@@ -132,7 +132,7 @@ class Connection(asyncio.BufferedProtocol):
         self._eof_received = False
         #: True if no more requests will be handled.
         self._closing = False
-        #: Prevents :meth:`_advance` from being re-entered.
+        #: Prevents :meth:`_process_input` from being re-entered.
         self._advancing = False
         self._decompressing = False
         #: ``None`` while the transport has no unsent data.
@@ -166,7 +166,7 @@ class Connection(asyncio.BufferedProtocol):
         """Called when the transport has received bytes."""
         self._receiver.buffer_updated(nbytes)
         self._bytes_in += nbytes
-        self._advance()
+        self._process_input()
 
     def eof_received(self) -> bool:
         """Called when the client has closed its side.
@@ -177,7 +177,7 @@ class Connection(asyncio.BufferedProtocol):
         if self._stream_task is not None:
             return False
         self.session.mark_input_closed()
-        self._advance()
+        self._process_input()
         return self._transport is not None
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -194,7 +194,7 @@ class Connection(asyncio.BufferedProtocol):
         if self._large_request is not None and not self._decompressing:
             self._large_request.abandon()
             self._large_request = None
-        for pending in self._slots:
+        for pending in self._pending_requests:
             if pending.task is None or pending.awaits_disk:
                 continue
             if not has_acks_0(pending.request):  # with acks 0, the sender need not stay
@@ -215,7 +215,9 @@ class Connection(asyncio.BufferedProtocol):
         self._release_unsent()
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
-        self._loop.call_soon(self._advance)  # a transport must not be closed inside this callback
+        self._loop.call_soon(
+            self._process_input
+        )  # a transport must not be closed inside this callback
 
     def _release_unsent(self) -> None:
         """Give the bytes of unsent responses back to the broker's memory budget for responses."""
@@ -225,7 +227,7 @@ class Connection(asyncio.BufferedProtocol):
 
     # -- requests --------------------------------------------------------------------------
 
-    def _advance(self) -> None:
+    def _process_input(self) -> None:
         """Handle as many of the received requests as possible."""
         if self._advancing or self._decompressing or self._stream_task is not None:
             return
@@ -245,7 +247,7 @@ class Connection(asyncio.BufferedProtocol):
             self._advancing = False
         if self._closing or self._eof_received:
             self._close_if_done()
-        if self._reading != self._receiver.has_room or self._large_request is not None:
+        if self._reading != self._receiver.has_free_space or self._large_request is not None:
             self._update_reading()
 
     def _handle_next_event(self) -> bool:
@@ -271,14 +273,14 @@ class Connection(asyncio.BufferedProtocol):
         if self._transport is None and self._large_request is not None:
             self._large_request.abandon()
             self._large_request = None
-        self._advance()
+        self._process_input()
 
     def _handle_event(self, event: ServerEvent | None) -> bool:
         """Handle an event. Return False if there is none, or if it has to wait."""
         if event is None:
             return False
         if isinstance(event, Request):
-            if self._slots and not self._can_pipeline(event.command):
+            if self._pending_requests and not self._can_pipeline(event.command):
                 self._deferred_request = event
                 return False
             self._begin_request(event)
@@ -307,7 +309,7 @@ class Connection(asyncio.BufferedProtocol):
         """Count the received bytes of a large request. Return whether it has been admitted."""
         if large_request.admitted:
             return True
-        if self._slots and not self._can_pipeline(large_request.header.command):
+        if self._pending_requests and not self._can_pipeline(large_request.header.command):
             return False
         length = large_request.header.encoded_length
         if length > SMALL_BUFFER_BYTES and not self._payload_allocated:
@@ -315,7 +317,7 @@ class Connection(asyncio.BufferedProtocol):
             self._payload_allocated = large_request.try_count_received(0)
             if not self._payload_allocated:
                 return False
-            self._receiver.payload()  # allocates the buffer; its pages use no memory until filled
+            self._receiver.read_payload()  # allocates the buffer; unfilled pages use no memory
         received = self._count_received_payload(length)
         if not large_request.try_count_received(received) or received != length:
             return False
@@ -338,16 +340,20 @@ class Connection(asyncio.BufferedProtocol):
             )
 
     def _schedule_advance(self) -> None:
-        self._loop.call_soon(self._advance)
+        self._loop.call_soon(self._process_input)
 
     def _can_pipeline(self, command: Command) -> bool:
         """Can a command be handled while earlier requests wait for the disk?"""
-        last = self._slots[-1]
+        last = self._pending_requests[-1]
         # A snapshot is checked against durable events, so it follows only other snapshots.
         pipelined = (
             {Command.SAVE_SNAPSHOT} if last.request.command == Command.SAVE_SNAPSHOT else _PIPELINED
         )
-        return command in pipelined and last.awaits_disk and len(self._slots) < MAX_PIPELINED
+        return (
+            command in pipelined
+            and last.awaits_disk
+            and len(self._pending_requests) < MAX_PIPELINED
+        )
 
     def _begin_request(self, request: Request) -> None:
         """Call the handler of a request, and send or queue its response."""
@@ -358,20 +364,20 @@ class Connection(asyncio.BufferedProtocol):
         if large_request is not None:
             self._clients.admission.end_handling()
         if isinstance(outcome, AfterDisk):
-            self._slots.append(pending)
+            self._pending_requests.append(pending)
             self._wait_for_disk(pending, outcome)
         elif isinstance(outcome, Streaming):
             self._begin_stream(pending, outcome)
         elif isinstance(outcome, Coroutine):
-            self._slots.append(pending)
+            self._pending_requests.append(pending)
             pending.task = self._loop.create_task(self._await_and_encode(request, outcome))
             # Close the coroutine, because the task may be cancelled before it starts.
             pending.task.add_done_callback(lambda _: outcome.close())
             pending.task.add_done_callback(partial(self._on_handler_done, pending))
         else:
             pending.response = outcome
-            if self._slots:
-                self._slots.append(pending)
+            if self._pending_requests:
+                self._pending_requests.append(pending)
             else:
                 self._finish(pending)
 
@@ -430,7 +436,7 @@ class Connection(asyncio.BufferedProtocol):
             outcome = task.result()
             if isinstance(outcome, AfterDisk):
                 self._wait_for_disk(pending, outcome)
-                self._advance()
+                self._process_input()
                 return
             pending.response = outcome
         self._flush()
@@ -439,14 +445,14 @@ class Connection(asyncio.BufferedProtocol):
 
     def _flush(self) -> None:
         """Send the responses that are ready, in order."""
-        queue = self._slots
+        queue = self._pending_requests
         while queue and queue[0].response is not None:
             self._finish(queue.popleft())
         has_pending_input = (
             self._receiver.in_frame or self._deferred_request is not None or not self._reading
         )
         if has_pending_input or self._closing or self._eof_received:
-            self._advance()
+            self._process_input()
 
     def _finish(self, pending: _PendingRequest) -> None:
         """Count a finished request, release its memory, and send its response."""
@@ -538,7 +544,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _close_if_done(self) -> None:
         """Close the connection if no response is outstanding."""
-        has_work = self._slots or self._decompressing or self._stream_task is not None
+        has_work = self._pending_requests or self._decompressing or self._stream_task is not None
         if has_work or self._transport is None:
             return
         waits_to_continue = self._write_paused_since is not None or (
@@ -566,7 +572,7 @@ class Connection(asyncio.BufferedProtocol):
         paused = self._decompressing or (
             self._large_request is not None and self._large_request.is_paused
         )
-        may_read = not paused and self._receiver.has_room
+        may_read = not paused and self._receiver.has_free_space
         if may_read and not self._reading and not self._closing:
             self._reading = True
             self._transport.resume_reading()
@@ -584,7 +590,7 @@ class Connection(asyncio.BufferedProtocol):
     @property
     def is_busy(self) -> bool:
         """Is a request still unanswered?"""
-        return bool(self._slots)
+        return bool(self._pending_requests)
 
     def check_timeouts(self, now: float) -> None:
         """Close the connection if it exceeds a time limit."""
@@ -599,7 +605,7 @@ class Connection(asyncio.BufferedProtocol):
             return
         if self._stream_task is not None:
             return
-        if self._slots:
+        if self._pending_requests:
             self._check_request_timeouts(now)
             return
         if self._wire.state is State.NEGOTIATING:
@@ -636,7 +642,7 @@ class Connection(asyncio.BufferedProtocol):
     def _check_request_timeouts(self, now: float) -> None:
         """Enforce the time limits of the oldest unfinished request."""
         limits = self._clients.timeouts
-        oldest = self._slots[0]
+        oldest = self._pending_requests[0]
         age = now - oldest.started
         if oldest.request.command == Command.PUBLISH and limits.publish and age > limits.publish:
             # The client would mistake a late response for the response to its next request.

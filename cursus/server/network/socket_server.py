@@ -1,7 +1,7 @@
 """Connect an open storage engine to the client port.
 
-The broker process creates a :class:`Serving` after its startup check. This module also derives the
-storage's settings from the configuration, and registers the configured (static) groups.
+The broker process creates a :class:`SocketServer` after its startup check. This module also derives
+the storage's settings from the configuration, and registers the configured (static) groups.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Final, Self
 from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.findings import FormatError
 from cursus.server.context.services import Services
 from cursus.server.network import listener
@@ -41,7 +41,7 @@ class StaticGroupError(Exception):
     """A configured group does not match the existing topics."""
 
 
-class Serving:
+class SocketServer:
     """The network side of an open storage engine.
 
     :meth:`open` binds the port, and :meth:`accept` starts to accept clients.
@@ -94,12 +94,12 @@ class Serving:
             self._socket.close()
         await self.clients.close()
 
-    def release(self) -> None:
+    def stop_threads(self) -> None:
         """Stop the threads. Call this method after closing the storage."""
         self._codec_threads.close()
 
 
-def storage_settings(config: Config) -> Settings:
+def build_storage_settings(config: Config) -> Settings:
     """The settings that the storage needs."""
     values = {key: getattr(config, key) for key in SETTINGS}
     values["min_free_bytes"] = config.storage_min_free_bytes
@@ -141,7 +141,7 @@ def _warn_if_retention_still_applies(config: Config, storage: Storage) -> None:
     if names and "delete" not in config.log_cleanup_policy:
         log.warning(
             "log_cleanup_policy applies only to new topics; retention still applies to %s: %s",
-            counted(len(names), "topic"),
+            format_quantity(len(names), "topic"),
             safe_text(", ".join(names), 200),
         )
 

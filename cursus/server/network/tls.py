@@ -18,7 +18,7 @@ import select
 from contextlib import suppress
 from typing import Final
 
-from cursus.settings.certificate import context
+from cursus.settings.certificate import load_tls_context
 from cursus.settings.table import Config, ConfigError
 
 log = logging.getLogger("cursus.server.tls")
@@ -28,7 +28,7 @@ _PIPE_SECONDS: Final = 2.0
 _STDIN: Final = 0
 
 
-def require_regular(*paths: str) -> None:
+def require_regular_files(*paths: str) -> None:
     """Raise :class:`ConfigError` for a pipe or a terminal, which a reload would wait for."""
     for path in paths:
         if os.path.exists(path) and not os.path.isfile(path):
@@ -40,7 +40,7 @@ class Certificate:
 
     def __init__(self, config: Config) -> None:
         self._pass_phrase = b""
-        self.context = context(config, self._read_pass_phrase) if config.use_tls else None
+        self.context = load_tls_context(config, self._read_pass_phrase) if config.use_tls else None
 
     def _read_pass_phrase(self) -> bytes:
         """Read the pass phrase from the terminal or from standard input, and keep it."""
@@ -56,8 +56,8 @@ class Certificate:
         if self.context is None:
             return
         try:
-            require_regular(config.tls_cert_path, config.tls_key_path)
-            self.context = context(config, lambda: self._pass_phrase)
+            require_regular_files(config.tls_cert_path, config.tls_key_path)
+            self.context = load_tls_context(config, lambda: self._pass_phrase)
         except ConfigError as error:
             log.error("the old certificate stays in use: %s", error)
         else:

@@ -125,7 +125,7 @@ class Cut:
 
     # -- for the broker --------------------------------------------------------------------
 
-    def before(self, full_path: str, change: Change) -> None:
+    def prepare_for_change(self, full_path: str, change: Change) -> None:
         """Save what a change would destroy. This never raises."""
         path = full_path.removeprefix(self._root)
         with self._lock:
@@ -189,7 +189,7 @@ class Cut:
 
     # -- for the reader --------------------------------------------------------------------
 
-    def listing(self) -> dict[str, FileStatus]:
+    def list_entries(self) -> dict[str, FileStatus]:
         """List all files, directories and other entries. Call this once, before :meth:`take`.
 
         Raises ``OSError`` and :class:`CutLostError`.
@@ -260,7 +260,7 @@ class Cut:
             assert status is not None
             return CutFile(path, status, content)
 
-    def copied(self, paths: Collection[str]) -> None:
+    def confirm_copied(self, paths: Collection[str]) -> None:
         """Confirm that these files were intact until now. Raises :class:`CutLostError`."""
         with self._lock:
             self._require_not_lost()
@@ -279,11 +279,11 @@ def _is_deleted_but_open(path: str, status: FileStatus) -> bool:
 
 def _is_ignored(path: str) -> bool:
     """Is this a directory that the broker ignores, such as ``lost+found``?"""
-    return layout.is_litter(path, directory=True)
+    return layout.is_ignored_name(path, directory=True)
 
 
 def _has_segment_file(names: list[str]) -> bool:
-    return any(map(layout.persisted_partition, names))
+    return any(map(layout.parse_log_partition, names))
 
 
 class _CurrentJob(local):
@@ -334,7 +334,7 @@ class _WatchedFiles:
 
     def prepare_for_change(self, path: str, change: Change) -> None:
         for cut in self._job.cuts:
-            cut.before(path, change)
+            cut.prepare_for_change(path, change)
 
     def create(self, path: str) -> WritableFile:
         self.prepare_for_change(path, "status")

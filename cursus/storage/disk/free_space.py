@@ -105,7 +105,7 @@ class FreeSpaceGuard:
         total = self._fs.total_bytes(self._log_dir)
         return reserve_bytes(total, self._min_bytes, self._min_percent)
 
-    def shortage(self) -> str | None:
+    def describe_shortage(self) -> str | None:
         """Read the free space. Return the reason why usual writes are refused, or ``None``."""
         try:
             self._read_free_space(self._clock())

@@ -39,12 +39,12 @@ class OpenLogs:
         self._tasks: set[asyncio.Task[None]] = set()
         #: The partitions that have open files now. Jobs change this set in their own threads,
         #: because many jobs can end before the event loop is notified.
-        self.holding: set[object] = set()
+        self.with_open_files: set[object] = set()
 
     @property
     def is_over_limit(self) -> bool:
         """Are more logs open than the limit permits? A job then closes the files that it opened."""
-        return len(self.holding) > self.limit
+        return len(self.with_open_files) > self.limit
 
     def __len__(self) -> int:
         return len(self._last_used)

@@ -135,10 +135,10 @@ class LogQueue(Generic[Item]):
         self._loop = loop
         self._executor = executor
         self._write = write
-        self._unavailable = make_error
+        self._make_error = make_error
         self._after_job = after_job
         self._continues_after_failure = continues_after_failure
-        self.confirmed = confirmed
+        self.synced_since_startup = confirmed
         self._entries: deque[_Entry | _Write[Item]] = deque()
         #: The queued write that still accepts items.
         self._open_write: _Write[Item] | None = None
@@ -175,7 +175,7 @@ class LogQueue(Generic[Item]):
         if not is_on_loop(self._loop, self._executor):
             require_owner(self._loop, self._executor)
         if self.failure is not None or self.closed or self._truncating:
-            raise self._unavailable(self.failure, nothing_written=True)
+            raise self._make_error(self.failure, nothing_written=True)
         if self.stalled is not None:
             raise _copy_error(self.stalled)
 
@@ -222,11 +222,11 @@ class LogQueue(Generic[Item]):
         """
         if not is_on_loop(self._loop, self._executor):
             require_owner(self._loop, self._executor)
-        if end <= self.durable and self.confirmed:
+        if end <= self.durable and self.synced_since_startup:
             self._loop.call_soon(callback, None)
             return
         if self.failure is not None:
-            self._loop.call_soon(callback, self._unavailable(self.failure, nothing_written=False))
+            self._loop.call_soon(callback, self._make_error(self.failure, nothing_written=False))
             return
         if end <= self.durable and self.stalled is not None:
             self._loop.call_soon(callback, _copy_error(self.stalled))
@@ -371,7 +371,7 @@ class LogQueue(Generic[Item]):
     def _advance(self, end: int) -> None:
         """Record that everything below ``end`` is on disk, and notify the waiting callers."""
         self.durable = end
-        self.confirmed = True
+        self.synced_since_startup = True
         self._after_job()
         while self._waiting and _end_of(self._waiting[0]) <= end:
             _, callback = self._waiting.popleft()
@@ -389,7 +389,7 @@ class LogQueue(Generic[Item]):
         can_retry = self._stalls_on_open_failure and isinstance(error, OpenFailedError)
         if error is not None and entry.fatal and not can_retry:
             self._fail(error)
-            error = self._unavailable(error, nothing_written=False)
+            error = self._make_error(error, nothing_written=False)
         else:
             self._after_job()
         resolve_future(entry.future, result, error)
@@ -417,10 +417,10 @@ class LogQueue(Generic[Item]):
             if isinstance(entry, _Entry) and entry.closes:
                 self._entries.append(entry)
         for _, callback in waiting:
-            self._notify(callback, self._unavailable(error, nothing_written=False))
+            self._notify(callback, self._make_error(error, nothing_written=False))
         for entry in entries:
             if isinstance(entry, _Entry) and not entry.closes:
-                resolve_future(entry.future, None, self._unavailable(error, nothing_written=False))
+                resolve_future(entry.future, None, self._make_error(error, nothing_written=False))
 
     def _notify(self, callback: DurableCallback, error: Exception | None) -> None:
         """Notify a caller. An exception in its callback must not stop the log."""

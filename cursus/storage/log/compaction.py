@@ -233,9 +233,9 @@ class RewrittenSegment:
 def _temporary_paths(paths: PartitionPaths, base: int, size: int) -> tuple[str, str, str]:
     """Return the temporary paths of a segment's new log, index and marker."""
     return (
-        layout.compacting(paths.log(base)),
-        layout.compacting(paths.index(base)),
-        layout.compacting(paths.marker(base, size)),
+        layout.compacting_file_name(paths.log(base)),
+        layout.compacting_file_name(paths.index(base)),
+        layout.compacting_file_name(paths.marker(base, size)),
     )
 
 
@@ -471,7 +471,9 @@ def _remove_files(fs: FileSystem, paths: PartitionPaths, files: Sequence[str]) -
 def remove_temporaries(fs: FileSystem, paths: PartitionPaths, base: int) -> None:
     """Remove the files of an unfinished compaction of this segment."""
     log = layout.segment_log(paths.partition, base)
-    index = layout.compacting(layout.segment_index(paths.partition, base))
+    index = layout.compacting_file_name(layout.segment_index(paths.partition, base))
     for name in fs.list_directory(paths.directory):
-        if name == index or (name.startswith(log) and name.endswith(layout.compacting(""))):
+        if name == index or (
+            name.startswith(log) and name.endswith(layout.compacting_file_name(""))
+        ):
             fs.unlink(paths.file(name))

@@ -10,8 +10,8 @@ again, because a broker can have more partitions than file descriptors. If a fil
 or created, no data is in doubt. The job then raises :class:`OpenFailedError` and can be run again.
 
 A segment is identified by its *base* offset, and the last segment is *active*. A *frame* is a
-stored record with its length. ``open_logs.holding`` is the broker's set of partitions with open
-files.
+stored record with its length. ``open_logs.with_open_files`` is the broker's set of partitions with
+open files.
 
 Source: docs/spec/segments.md, sections 6 to 9, 12, 13, 15 and 17.
 """
@@ -116,7 +116,7 @@ class PartitionFiles:
         self._roll_unfinished = False
         state = state or LogState(paths.topic, paths.partition)
         #: The base offsets of all segments, and of the compacted ones, whose offsets can have gaps.
-        self._bases, self._compacted_bases = state.bases, state.gaps
+        self._bases, self._compacted_bases = state.bases, state.compacted_bases
         #: The offset of the next record, and the size of the active log in bytes.
         self._next, self._active_bytes = state.next_offset, state.size
         #: When the active segment began, or ``None`` until it is first opened. A file system may
@@ -187,7 +187,7 @@ class PartitionFiles:
                 active.close()
             self._release_lock()
             raise
-        self._open_logs.holding.add(self)
+        self._open_logs.with_open_files.add(self)
 
     @contextmanager
     def _retryable(self, error_numbers: Collection[int]) -> Iterator[None]:
@@ -236,7 +236,7 @@ class PartitionFiles:
         return open_segment(self.fs, self.paths, base, self.sizes)
 
     def _release_lock(self) -> None:
-        self._open_logs.holding.discard(self)
+        self._open_logs.with_open_files.discard(self)
         lock, self._lock = self._lock, None
         if lock is not None:
             lock.close()

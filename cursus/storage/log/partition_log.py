@@ -33,13 +33,13 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from cursus import layout
-from cursus.console.terminal import counted
+from cursus.console.terminal import format_quantity
 from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.segment.frames import RecordFrames
 from cursus.formats.segment.offset_index import ENTRY_BYTES
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
-from cursus.replay.retention_rules import has_to_close
+from cursus.replay.retention_rules import is_roll_due
 from cursus.storage.disk.durable import FileSystem
 from cursus.storage.disk.executor import Executor, Job, inline_executor, run_job
 from cursus.storage.disk.free_space import FreeSpaceGuard
@@ -332,7 +332,9 @@ class PartitionLog:
         if unreported and not (self._closing or self.closed):
             self._reported_missing.update(unreported)
             first_path, *later_paths = unreported
-            more = f" and {counted(len(later_paths), 'later segment')}" if later_paths else ""
+            more = (
+                f" and {format_quantity(len(later_paths), 'later segment')}" if later_paths else ""
+            )
             _logger.error(
                 "another program has deleted %s%s, so consumers that need these records fail. "
                 "Stop the broker, and run `inspect-db verdict` with --config, and with "
@@ -388,7 +390,7 @@ class PartitionLog:
         """
         if self._queue.closed:
             raise self._make_unavailable_error(None, nothing_written=True)
-        await self.confirm()
+        await self.sync_existing_records()
         limit = self.hwm if end is None else min(end, self.hwm)
         self._readers += 1
         try:
@@ -420,12 +422,12 @@ class PartitionLog:
             and current.compacted_bases == extent.compacted_bases
         )
 
-    async def confirm(self) -> None:
+    async def sync_existing_records(self) -> None:
         """Sync the records that are in the log, before a consumer reads any of them.
 
         A killed process may have left records unsynced.
         """
-        if not self._queue.confirmed:
+        if not self._queue.synced_since_startup:
             await self._queue.until_durable(self.hwm)
 
     async def run_concurrently(self, job: Job) -> Any:
@@ -441,7 +443,7 @@ class PartitionLog:
     async def open(self) -> None:
         """Open the files now instead of at first use. Raises an error if this fails."""
         await self._queue.run_exclusive(self._files.open, fatal=True)
-        self._queue.confirmed = True
+        self._queue.synced_since_startup = True
 
     async def release_files(self) -> None:
         """Close the files until they are needed again."""
@@ -471,7 +473,7 @@ class PartitionLog:
         began_ns: int = await self.run_concurrently(self._files.began_ns)
         size = self.extent.active_bytes
         age = self._context.clock() - began_ns
-        return has_to_close(self._settings, size, age) and await self.roll()
+        return is_roll_due(self._settings, size, age) and await self.roll()
 
     async def retain(self, below: int | None = None) -> RetentionResult:
         """Run one retention pass (``cursus.storage.log.retention``).

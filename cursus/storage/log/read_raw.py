@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.formats.record import MIN_RECORD_BYTES
-from cursus.formats.segment.frames import RecordFrames, frames_in, sliding_view
+from cursus.formats.segment.frames import RecordFrames, find_complete_frames, sliding_view
 from cursus.formats.segment.text_column import UInt64s
 from cursus.storage.disk.durable import FileSystem, ReadableFile
 from cursus.storage.errors import ReadError
@@ -114,7 +114,7 @@ def read_raw(
             raise LargeRecordError(oversized_frame_bytes)
         return runs
     frames = read(fs, paths, extent, offset, end, max_records=max_records, max_bytes=max_bytes)
-    return [frames_in(b"".join(frame.data for frame in frames))] if frames else []
+    return [find_complete_frames(b"".join(frame.data for frame in frames))] if frames else []
 
 
 def read_at(
@@ -161,7 +161,7 @@ def read_at(
         pieces.append(_join_rows(run, rows[:fitting_count]))
         index = next_index
         bytes_left -= int(cumulative_bytes[-1])
-    return [frames_in(b"".join(pieces))] if pieces else []
+    return [find_complete_frames(b"".join(pieces))] if pieces else []
 
 
 def _join_rows(run: RecordFrames, rows: NDArray[np.int64]) -> memoryview:
@@ -230,7 +230,7 @@ def _read_enough(
     length = max_records * _TYPICAL_RECORD_BYTES * 2 + _INDEX_SLACK_BYTES
     while True:
         data = log.pread(min(length, max_length), position)
-        frames = frames_in(data)
+        frames = find_complete_frames(data)
         if length >= max_length or _count_from(frames, offset) >= max_records:
             return data, frames
         estimate = length * (max_records + 1) // max(len(frames), 1) + _INDEX_SLACK_BYTES

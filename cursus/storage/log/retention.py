@@ -112,23 +112,23 @@ def remove_segment(
             fs.change_mode(path, FILE_MODE)
     has_index = fs.status(index) is not None
     if has_index:
-        fs.rename(index, layout.deleted(index))
+        fs.rename(index, layout.deleted_file_name(index))
     has_log = fs.status(log) is not None  # another program may have deleted it
     try:
         if has_log:
-            fs.rename(log, layout.deleted(log))
+            fs.rename(log, layout.deleted_file_name(log))
     except OSError:
         if has_index:
-            fs.rename(layout.deleted(index), index)
+            fs.rename(layout.deleted_file_name(index), index)
         raise
     on_removed(base)
     fs.sync_directory(paths.directory)
     for name in list_compaction_markers(fs, paths, base):
         fs.unlink(paths.file(name))
     if has_index:
-        fs.unlink(layout.deleted(index))
+        fs.unlink(layout.deleted_file_name(index))
     if has_log:
-        fs.unlink(layout.deleted(log))
+        fs.unlink(layout.deleted_file_name(log))
     fs.sync_directory(paths.directory)
 
 

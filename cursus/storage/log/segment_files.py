@@ -303,7 +303,7 @@ def _find_valid_entries(
             position += len(piece)
             if not piece.strip(b"\0"):
                 break  # the entries end at the first zeros, or at the end of a truncated file
-    prefix = offset_index.valid_prefix(b"".join(pieces))
+    prefix = offset_index.decode_valid_prefix(b"".join(pieces))
     positions = prefix.positions
     count = len(positions)
     # Drop the entries that point beyond the end of the log.

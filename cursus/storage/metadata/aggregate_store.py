@@ -261,7 +261,7 @@ class AggregateFiles:
         self._snapshot_name_durable = False
         self._latest = {}
         self._live_bytes = 0
-        discard(self._fs, layout.temporary(path))
+        discard(self._fs, layout.temporary_file_name(path))
         if self._fs.status(path) is None:
             self._snapshots_end = 0
             return
@@ -317,7 +317,7 @@ class AggregateFiles:
     def _rewrite(self) -> None:
         """Replace the snapshot file with the last record of each key. Raises ``OSError``."""
         path = self._path(FileKind.AGGREGATE_SNAPSHOTS)
-        temporary = layout.temporary(path)
+        temporary = layout.temporary_file_name(path)
         generation = _Generation()
         discard(self._fs, temporary)
         try:

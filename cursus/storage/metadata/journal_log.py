@@ -33,7 +33,7 @@ from types import MappingProxyType
 from cursus import layout
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.segment import control_record
-from cursus.replay.checks.transactions import UNDER_WAY, refers_to
+from cursus.replay.checks.transactions import UNFINISHED_STATES, refers_to
 from cursus.storage.disk.executor import Executor
 from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.disk.loop_affinity import require_owner
@@ -191,12 +191,12 @@ class Journal:
         They are sorted by the bytes of their IDs.
         """
         states = [state for state in self._unfinished.values() if state.state == "committing"]
-        return sorted(states, key=lambda state: layout.name_order(state.id))
+        return sorted(states, key=lambda state: layout.name_sort_key(state.id))
 
     def find_unfinished_ids(self, topic: str) -> list[str]:
         """IDs of unfinished transactions that refer to ``topic`` and prevent its deletion."""
         ids = {state.id for state in self._unfinished_states() if refers_to(state, topic)}
-        return sorted(ids, key=layout.name_order)
+        return sorted(ids, key=layout.name_sort_key)
 
     def find_committing_ids(self, groups: Collection[str]) -> list[str]:
         """IDs of committing transactions that contain an offset for one of ``groups``."""
@@ -205,7 +205,7 @@ class Journal:
             for state in self._unfinished_states()
             if state.state == "committing" and any(item.group in groups for item in state.offsets)
         }
-        return sorted(ids, key=layout.name_order)
+        return sorted(ids, key=layout.name_sort_key)
 
     def unfinished_producers(self) -> set[str]:
         """The producer IDs in the records and markers of unfinished transactions."""
@@ -258,7 +258,7 @@ class Journal:
         """Wait until everything up to ``end`` is on disk."""
         await self._queue.until_durable(end)
 
-    async def decided(self, transactional_id: str) -> Transaction:
+    async def wait_for_latest_state(self, transactional_id: str) -> Transaction:
         """Wait until the latest state of an ID is on disk, and return it.
 
         Raises :class:`StoreError` if the write fails.
@@ -330,7 +330,7 @@ class Journal:
 
 
 def _is_unfinished(state: Transaction) -> bool:
-    return state.state in UNDER_WAY and not state.expired
+    return state.state in UNFINISHED_STATES and not state.expired
 
 
 def _make_unavailable_error(cause: BaseException | None, nothing_written: bool) -> StoreError:

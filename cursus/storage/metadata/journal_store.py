@@ -41,10 +41,10 @@ from cursus.formats.metadata.journal import Transaction
 from cursus.formats.metadata.journal_compaction import JournalCopy
 from cursus.formats.timestamps import TimestampClock
 from cursus.replay.changes.storage_state import JournalState
-from cursus.replay.checks.journal_scan import import_problem
+from cursus.replay.checks.journal_scan import find_transaction_problem
 from cursus.replay.checks.transactions import (
     NEVER,
-    UNDER_WAY,
+    UNFINISHED_STATES,
     expire,
     expires_at,
     refers_to,
@@ -187,8 +187,8 @@ class JournalStore:
         """IDs of unfinished transactions that refer to ``topic`` and prevent its deletion."""
         return [
             name
-            for name in sorted(self._states, key=layout.name_order)
-            if self._states[name].state in UNDER_WAY
+            for name in sorted(self._states, key=layout.name_sort_key)
+            if self._states[name].state in UNFINISHED_STATES
             and not self._states[name].expired
             and refers_to(self._states[name], topic)
         ]
@@ -301,7 +301,7 @@ class JournalStore:
         changed = [name for name, state in states.items() if state is not self._states[name]]
         if changed or self._rename_uncertain:
             self._rewrite(states)
-        return tuple(sorted(changed, key=layout.name_order))
+        return tuple(sorted(changed, key=layout.name_sort_key))
 
     def _expire_quietly(self) -> None:
         """Expire transactions after a successful append. Log an error instead of raising it."""
@@ -382,7 +382,7 @@ class JournalStore:
         copy = JournalCopy(states, self._positions, self._lengths)
         try:
             with self._files.open_read(self._path) as old, self._files.create(temporary) as file:
-                for name, frame in copy.frames(old.pread):
+                for name, frame in copy.encode_frames(old.pread):
                     file.append(frame)
                     lengths[name] = len(frame)
                 file.fsync()
@@ -404,7 +404,7 @@ class JournalStore:
 
 def encode_checked(state: Transaction) -> bytes:
     """Encode a state as a frame. Raises :class:`FormatError` if startup would refuse the state."""
-    problem = import_problem(state)
+    problem = find_transaction_problem(state)
     if problem is not None:
         code, text = problem
         raise FormatError(code, f'transaction "{state.id}": {text}')

@@ -131,12 +131,12 @@ class ManifestStore:
         return MappingProxyType(self._definitions)
 
     @property
-    def pending(self) -> frozenset[str]:
+    def truncating_topics(self) -> frozenset[str]:
         """Topics whose truncation is unfinished."""
         return frozenset(self._pending)
 
     @property
-    def leftover(self) -> frozenset[str]:
+    def leftover_directories(self) -> frozenset[str]:
         """Deleted topics whose directory still exists."""
         return frozenset(self._leftover)
 
@@ -244,9 +244,9 @@ class ManifestStore:
         """Remove a topic from the manifest.
 
         The topic counts as deleted as soon as the manifest no longer lists it. Returns False if the
-        directory of the manifest could not be synced. :attr:`leftover` then contains the topic. The
-        caller closes the files of the topic and calls :meth:`remove_leftover`. After a
-        :class:`StoreError`, nothing has changed.
+        directory of the manifest could not be synced. :attr:`leftover_directories` then contains
+        the topic. The caller closes the files of the topic and calls :meth:`remove_leftover`. After
+        a :class:`StoreError`, nothing has changed.
         """
         if name == layout.INTERNAL_TOPIC:
             raise StoreError(
@@ -319,7 +319,7 @@ class ManifestStore:
             raise
         self._pending.add(name)
 
-    def empty_pending(self, name: str) -> None:
+    def empty_truncating_topic(self, name: str) -> None:
         """Delete all files of a topic that is being truncated, and create new empty logs.
 
         The caller closes the files first. Raises :class:`StoreError` with ``topic_not_found`` if no
@@ -337,7 +337,7 @@ class ManifestStore:
         except (OSError, StoreError, FormatError) as error:
             raise unfinished_truncation(name, error) from error
 
-    def seal_pending(self, name: str) -> TopicDefinition:
+    def finish_truncation(self, name: str) -> TopicDefinition:
         """Complete a truncation. The caller first removes everything that refers to the topic."""
         try:
             self._directories.finish_truncation(name)

@@ -108,14 +108,14 @@ def archive_orphan(
     dry_run: bool,
     take_inventory: Callable[[str], InventoryView],
     result: ArchiveResult,
-    take_held: Callable[[str], InventoryView] | None = None,
+    take_inventory_under_lock: Callable[[str], InventoryView] | None = None,
     copy: Callable[[str, str, bool], None] | None = None,
 ) -> None:
     """Move ``log_dir/topic`` to ``archive_dir/topic``, and update ``result`` after each step.
 
-    ``take_held`` takes the second inventory, and must not mistake our own lock for a broker.
-    ``copy`` replaces the rename. It gets the source, the destination and ``dry_run``, and decides
-    whether an existing destination is its own.
+    ``take_inventory_under_lock`` takes the second inventory, and must not mistake our own lock for
+    a broker. ``copy`` replaces the rename. It gets the source, the destination and ``dry_run``, and
+    decides whether an existing destination is its own.
 
     Raises :class:`ArchiveError`, ``FormatError`` for the topic name, and the errors of
     ``take_inventory``.
@@ -154,7 +154,7 @@ def archive_orphan(
         source_fd = _open_directory(stack, log_dir, "archive_rename_failed")
         target_fd = _open_directory(stack, archive_dir, "archive_dir_not_real_directory")
         _check_not_inside(target_fd, source_fd, archive_dir, log_dir)
-        if (take_held or take_inventory)(log_dir) != inventory:
+        if (take_inventory_under_lock or take_inventory)(log_dir) != inventory:
             raise ArchiveError(
                 "storage_changed_during_validation",
                 f"{log_dir} changed while it was being examined; stop every writer first",
@@ -184,7 +184,7 @@ def _check_orphan(inventory: InventoryView, topic: str) -> None:
 
 def _absolute(path: str) -> str:
     try:
-        return layout.absolute(path)
+        return layout.to_absolute_path(path)
     except OSError as error:
         raise ArchiveError(
             "archive_dir_unresolvable", f"{path}: {error.strerror or error}"

@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.formats.segment.columns import RecordColumns
-from cursus.formats.segment.frames import item_starts
+from cursus.formats.segment.frames import find_item_starts
 from cursus.formats.segment.text_column import Bytes, Mask, TextColumn, UInt64s
 from cursus.wire import record as wire_record
 from cursus.wire.batch import BatchHead
@@ -89,7 +89,7 @@ def read_records(
     records, if a record is invalid, or if a record has a different topic or partition than the
     batch.
     """
-    start = item_starts(data, position, count)
+    start = find_item_starts(data, position, count)
     if not count or len(start) != count + 1 or start[-1] != len(data):
         return None
     try:
@@ -141,7 +141,7 @@ class _Reader(Cursor):
         self.finish()
         for bit, (name, allowed) in _ALLOWED_VALUES.items():
             if bits_in_use & bit:
-                values, _ = columns[name].distinct()
+                values, _ = columns[name].factorize()
                 if not allowed.issuperset(values):
                     raise UnsupportedRecordError
         return RecordColumns(

@@ -5,11 +5,11 @@ A batch to publish arrives in the format ``CBV2`` and is stored as ``CDM2`` fram
 batches as columns, without creating an object for each record. The offsets are written to the
 finished frames, because the log assigns them last::
 
-    published = frames_of_batch(payload)             # in any thread
+    published = convert_batch_to_frames(payload)  # in any thread
     published.frames.number(first_offset)            # in the thread that owns the log
 
-    columns = columns_of_frames(frames_in(data))     # then select the visible records
-    payload = batch_of_columns(head, [columns.rows(visible)])
+    columns = decode_frames_to_columns(find_complete_frames(data))
+    payload = encode_columns_as_batch(head, [columns.rows(visible)])
 
 For fewer than :data:`MIN_COLUMNAR_RECORDS` records, it is faster to use
 :func:`cursus.wire.batch.decode_batch` and :func:`cursus.wire.batch.encode_batch`.
@@ -44,7 +44,7 @@ from cursus.formats.record import (
 )
 from cursus.formats.record_fields import FIELDS
 from cursus.formats.segment.columns import PADDING_BYTES, RecordColumns, decode_frames, from_records
-from cursus.formats.segment.frames import RecordFrames, item_starts
+from cursus.formats.segment.frames import RecordFrames, find_item_starts
 from cursus.formats.segment.text_column import TextColumn
 from cursus.wire.batch import BatchHead, decode_batch, decode_head, encode_head
 from cursus.wire.columnar.reader import Cursor, UnsupportedRecordError
@@ -103,8 +103,8 @@ class PublishedBatch:
     @cached_property
     def events(self) -> list[tuple[bytes, int, int]]:
         """The key, the aggregate version and the index in the batch of each event."""
-        columns = columns_of_frames(self.frames)
-        rows = np.flatnonzero(columns.key.present & (columns.aggregate_version != 0))
+        columns = decode_frames_to_columns(self.frames)
+        rows = np.flatnonzero(columns.key.is_nonempty & (columns.aggregate_version != 0))
         keys = columns.key.rows(rows).values()
         versions = columns.aggregate_version[rows]
         return list(zip(keys, versions.tolist(), rows.tolist(), strict=True))
@@ -116,7 +116,7 @@ class PublishedBatch:
         return [decode(data, begin + _LENGTH_BYTES, end) for begin, end in pairwise(start)]
 
 
-def frames_of_batch(
+def convert_batch_to_frames(
     data: bytes, decoded_head: tuple[BatchHead, int, int] | None = None
 ) -> PublishedBatch:
     """Convert the records of a batch to frames with offset 0.
@@ -139,7 +139,7 @@ def frames_of_batch(
         frames = _write_frames(columns, presence_bits, head.topic, head.partition)
         if frames is not None:
             return PublishedBatch(head, frames, _summarize_producers(columns))
-    return frames_record_by_record(data)
+    return convert_record_by_record(data)
 
 
 def decode_small_batch(data: bytes, decoded_head: tuple[BatchHead, int, int]) -> Sequence[Record]:
@@ -154,15 +154,15 @@ def decode_small_batch(data: bytes, decoded_head: tuple[BatchHead, int, int]) ->
     return records
 
 
-def frames_record_by_record(data: bytes) -> PublishedBatch:
-    """Do the same as :func:`frames_of_batch`, but convert one record at a time."""
+def convert_record_by_record(data: bytes) -> PublishedBatch:
+    """Do the same as :func:`convert_batch_to_frames`, but convert one record at a time."""
     batch = decode_batch(data)
     _, count, position = decode_head(data)
-    record_starts = item_starts(data, position, count)
+    record_starts = find_item_starts(data, position, count)
     records = [to_stored(record, offset=0) for record in batch.records]
     columns = from_records(records, record_starts[:-1], np.diff(record_starts))
     frames = b"".join(map(encode_frame, records))
-    start = item_starts(frames)
+    start = find_item_starts(frames)
     stored = RecordFrames(np.frombuffer(bytearray(frames), np.uint8), start)
     return PublishedBatch(batch.head, stored, _summarize_producers(columns))
 
@@ -174,21 +174,21 @@ def _summarize_producers(columns: RecordColumns) -> BatchProducerInfo:
             producers=frozenset(),
             producer=b"",
             epoch=0,
-            first=0,
-            last=0,
-            one_producer=False,
+            first_sequence=0,
+            last_sequence=0,
+            has_one_producer=False,
             is_consecutive=False,
             transactional=False,
         )
     sequence, epoch = columns.sequence, columns.epoch
-    producers, _ = columns.producer_id.distinct()
+    producers, _ = columns.producer_id.factorize()
     return BatchProducerInfo(
         producers=frozenset(producers),
         producer=columns.producer_id.at(-1),
         epoch=int(epoch[-1]),
-        first=int(sequence[0]),
-        last=int(sequence[-1]),
-        one_producer=len(producers) == 1 and bool((epoch == epoch[0]).all()),
+        first_sequence=int(sequence[0]),
+        last_sequence=int(sequence[-1]),
+        has_one_producer=len(producers) == 1 and bool((epoch == epoch[0]).all()),
         is_consecutive=are_consecutive(sequence),
         transactional=not all(columns.text(name).all_empty for name in _TRANSACTION_FIELDS),
     )
@@ -264,7 +264,7 @@ def _plan_frame_layout(presence_bits: int) -> Sequence[tuple[str, str] | bytes]:
     return layout
 
 
-def batch_of_columns(head: BatchHead, runs: Sequence[RecordColumns]) -> Payload:
+def encode_columns_as_batch(head: BatchHead, runs: Sequence[RecordColumns]) -> Payload:
     """Encode all records as the payload of one batch.
 
     The records are encoded with the topic and partition of ``head``. If ``first_sequence`` or
@@ -291,7 +291,7 @@ def batch_of_columns(head: BatchHead, runs: Sequence[RecordColumns]) -> Payload:
     return data
 
 
-def columns_of_frames(frames: RecordFrames) -> RecordColumns:
+def decode_frames_to_columns(frames: RecordFrames) -> RecordColumns:
     """Decode frames with the fastest codec that can read them.
 
     Raises :class:`cursus.findings.FormatError` for an invalid frame.

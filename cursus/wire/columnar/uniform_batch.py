@@ -1,7 +1,7 @@
 """Convert a *uniform* batch, whose records all have the same size and fields, to stored frames.
 
-This is the fastest path of :func:`cursus.wire.columnar.stored_frames.frames_of_batch`. A frame is a
-record with its length field, as a segment file stores it.
+This is the fastest path of :func:`cursus.wire.columnar.stored_frames.convert_batch_to_frames`. A
+frame is a record with its length field, as a segment file stores it.
 
 Producers often send records of the same size, with the same producer ID and epoch. Such records
 differ only in payload, sequence and key, and the distance from each record to the next is always
@@ -56,9 +56,9 @@ class BatchProducerInfo(msgspec.Struct, frozen=True):
     producers: frozenset[bytes]
     producer: bytes
     epoch: int
-    first: int
-    last: int
-    one_producer: bool
+    first_sequence: int
+    last_sequence: int
+    has_one_producer: bool
     is_consecutive: bool
     transactional: bool
 
@@ -157,9 +157,9 @@ def encode_uniform_frames(
         producers=frozenset({record.producer_id}),
         producer=record.producer_id,
         epoch=record.epoch,
-        first=first,
-        last=last,
-        one_producer=True,
+        first_sequence=first,
+        last_sequence=last,
+        has_one_producer=True,
         is_consecutive=is_consecutive,
         transactional=False,
     )

@@ -34,7 +34,7 @@ from cursus.replay.rows.records import (
     TransactionRow,
 )
 from cursus.replay.rows.snapshot_runs import ConsumerBatch
-from cursus.replay.scan import Scanned, SegmentReport
+from cursus.replay.scan import ScannedSegment, SegmentReport
 from cursus.replay.survey.partition_files import SegmentFiles
 from inspect_db.offsets.offset_runs import OffsetRuns
 
@@ -261,11 +261,11 @@ class ScanResults:
         _, _, report = self._by_path[files.ref.path]
         return report
 
-    def scans(self, segments: Iterable[SegmentFiles]) -> Iterator[Scanned]:
+    def scans(self, segments: Iterable[SegmentFiles]) -> Iterator[ScannedSegment]:
         """The scan results of ``segments``. Reading their rows can raise :class:`CacheError`."""
         for files in segments:
             file_id, _, report = self._by_path[files.ref.path]
-            yield Scanned(report, self.read_batches(file_id, files.ref))
+            yield ScannedSegment(report, self.read_batches(file_id, files.ref))
 
     def read_batches(self, file_id: int, ref: SegmentRef, first: int = 0) -> Iterator[RowBatch]:
         """The batches of a segment from number ``first`` onwards. Raises :class:`CacheError`."""

@@ -88,7 +88,7 @@ class BlockDigester:
                 self._digests.append(self._block.digest())
                 self._block = hashlib.sha256()
 
-    def zeros(self, length: int) -> None:
+    def add_zeros(self, length: int) -> None:
         """Add the bytes of a hole, which all have the value 0."""
         if self._whole is None:
             # Complete the current block. Whole blocks of zeros then need no hashing.
@@ -151,7 +151,7 @@ class DigestingDirectory(LogDirectory):
                 on_bytes(position, part)
 
         def hash_hole(position: int, length: int) -> None:
-            digester.zeros(length)
+            digester.add_zeros(length)
             if on_hole is not None:
                 on_hole(position, length)
 
@@ -192,11 +192,11 @@ def digest_up_to(source: EvidenceFile, end: int, digester: BlockDigester) -> boo
     """
     # Both methods find the end of a hole. The first skips holes only in the kinds of file
     # that may have them.
-    skip_hole = source.copied_from if digester.hashes_whole_file else source.data_from
+    skip_hole = source.skip_hole_for_copy if digester.hashes_whole_file else source.data_from
     while digester.position < end:
         hole = min(skip_hole(digester.position), end) - digester.position
         if hole:
-            digester.zeros(hole)
+            digester.add_zeros(hole)
             continue
         data = source.pread(min(BLOCK_BYTES, end - digester.position), digester.position)
         if not data:

@@ -84,7 +84,7 @@ def scan_in_parallel(
     """
     headers = RecordHeaders(step=jobs)
     headers.load_existing(connection)
-    handles = evidence.handles()
+    handles = evidence.export_handles()
     setups = [
         WorkerSetup(
             log_dir=evidence.location,

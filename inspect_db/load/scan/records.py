@@ -23,7 +23,7 @@ from cursus.formats.segment.columns import ExtendedColumns, RecordColumns
 from cursus.formats.segment.text_column import Int64s, TextColumn, UInt64s
 from cursus.replay.interfaces import SegmentRef
 from inspect_db.load.bulk import Column, insert_lists, to_sql_unsigned
-from inspect_db.values import SqlName, name, name_or_none
+from inspect_db.values import SqlName, to_sql_name, to_sql_name_or_none
 
 #: Maximum number of combinations in memory. If there are more, some are written twice.
 MAX_HEADERS: Final = 50_000
@@ -194,7 +194,7 @@ def _unsigned_or_none(values: UInt64s) -> Column:
 
 def _encode_names(column: TextColumn) -> Column:
     """Convert names to their stored form. Empty names become null."""
-    present = column.present
+    present = column.is_nonempty
     if not present.any():
         return None
     values = column.values()
@@ -202,9 +202,9 @@ def _encode_names(column: TextColumn) -> Column:
     try:
         stored = list(map(bytes.decode, values))
     except UnicodeDecodeError:
-        return [name_or_none(value) for value in values]
+        return [to_sql_name_or_none(value) for value in values]
     if b"\0" in b"".join(values):
-        return [name_or_none(value) for value in values]
+        return [to_sql_name_or_none(value) for value in values]
     for index in np.flatnonzero(~present).tolist():
         stored[index] = None
     return stored
@@ -227,7 +227,7 @@ def _encode_payloads(column: TextColumn, max_bytes: int) -> list[Any]:
 
 def to_sql_truncated_payload(start: bytes, length: int) -> SqlName:
     """The stored form of the ``start`` of a payload that has ``length`` bytes."""
-    return name(_strip_partial_character(start) if length > len(start) else start)
+    return to_sql_name(_strip_partial_character(start) if length > len(start) else start)
 
 
 def _strip_partial_character(data: bytes) -> bytes:
@@ -248,7 +248,7 @@ def _find_shared_keys(columns: RecordColumns) -> _Codes | None:
 
     The key of an offset snapshot is four times as long as the rest of its row.
     """
-    values, codes = columns.key.distinct()
+    values, codes = columns.key.factorize()
     return (codes, len(values)) if len(values) * _MIN_RECORDS_PER_KEY <= len(columns) else None
 
 
@@ -303,7 +303,7 @@ def _field_codes(columns: RecordColumns) -> Iterator[_Codes]:
     for field in (*_TEXTS, "topic"):
         column = columns.text(field)
         if not column.all_empty:
-            values, codes = column.distinct()
+            values, codes = column.factorize()
             yield codes, len(values)
     for field in (*_NUMBERS, "partition"):
         numbers = getattr(columns, field)
@@ -335,6 +335,6 @@ def _header_values(
 
 def _encode_repeated_names(column: TextColumn, omitted: bytes = b"") -> list[SqlName | None]:
     """Convert each distinct name to its stored form only once. ``omitted`` becomes null."""
-    values, codes = column.distinct()
-    stored = [None if value == omitted else name_or_none(value) for value in values]
+    values, codes = column.factorize()
+    stored = [None if value == omitted else to_sql_name_or_none(value) for value in values]
     return [stored[code] for code in codes.tolist()]

@@ -104,7 +104,7 @@ class _Summariser:
         self._track_largest(columns, estimated=batch.estimated)
         # Brokers of older releases wrote records out of order.
         self._runs.add_batch(
-            columns.by_offset() if batch.older else columns, reachable=batch.reachable
+            columns.sort_by_offset() if batch.older else columns, reachable=batch.reachable
         )
         if self._with_sequences and not batch.reachable:
             summary.unreachable_sequences.append(replay_rows.producer_runs(columns))

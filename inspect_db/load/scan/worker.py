@@ -97,7 +97,7 @@ class _Worker:
         with DigestingDirectory.at(self.setup.log_dir, walk=False) as evidence:
             # Use the parent's directory entries, so that a file that was replaced since is
             # detected.
-            evidence.know(entries, self.setup.handles)
+            evidence.add_entries(entries, self.setup.handles)
             evidence.hashes = options.hashes
             loader = SegmentLoader(self._new_shard(), evidence, options, self.headers)
 

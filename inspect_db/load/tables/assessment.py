@@ -25,7 +25,7 @@ from cursus.host.room import DiskSpace
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.check.assessment import Assessment, Impact
-from inspect_db.incident.verdict import assessment
+from inspect_db.incident.verdict import compute_assessment
 from inspect_db.load.tables.findings import load_assessment
 from inspect_db.load.tables.orphans import load_orphans
 from inspect_db.load.writer import Writer
@@ -57,7 +57,7 @@ def update_assessment(
         return
     for table in TABLES:
         connection.execute(f"delete from {table}")
-    result = assessment(evidence, plan, config)
+    result = compute_assessment(evidence, plan, config)
     load_assessment(writer, result)
     orphans_compared = load_orphans(writer, evidence, plan)
     # Without an incident, the assessment costs nothing.
@@ -100,7 +100,7 @@ def _host_facts(evidence: LogDirectory) -> Iterator[object]:
 
     Their commands name new files, and depend on free space and on what this user may do.
     """
-    from inspect_db.bootstrap.steps import new_paths
+    from inspect_db.bootstrap.steps import find_unused_paths
     from inspect_db.incident import output_folder
 
     log_dir = os.path.realpath(evidence.log_dir)
@@ -111,12 +111,12 @@ def _host_facts(evidence: LogDirectory) -> Iterator[object]:
         with suppress(OSError):
             # Free space changes all the time, but matters only while some recovery procedure does
             # not fit.
-            disk_space = DiskSpace.at(folder)
+            disk_space = DiskSpace.measure(folder)
             yield (
                 folder,
                 output_folder.why_unsuitable(folder, log_dir),
                 min(disk_space.free, needed_bytes + disk_space.reserve()),
             )
             yield output_folder.can_rename(log_dir, folder)
-            prefix = os.path.basename(new_paths(log_dir, folder, [""])[0])
+            prefix = os.path.basename(find_unused_paths(log_dir, folder, [""])[0])
             yield [name for name in names_in(folder) if name.startswith(prefix)]

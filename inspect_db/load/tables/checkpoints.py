@@ -18,7 +18,7 @@ from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db.check.aggregate_gaps import PartitionGaps, find_gaps
 from inspect_db.load.writer import Row, Writer
-from inspect_db.values import difference
+from inspect_db.values import to_sql_difference
 
 
 def load_checkpoints(writer: Writer, plan: Plan) -> None:
@@ -78,7 +78,7 @@ def _comparison_columns(stored: int | None, actual: int | None) -> Row:
     """Return the columns that compare a value in a checkpoint with the actual value."""
     if stored is None or actual is None:
         return {"stored": stored, "actual": actual}
-    return {"stored": stored, "actual": actual, "difference": difference(stored, actual)}
+    return {"stored": stored, "actual": actual, "difference": to_sql_difference(stored, actual)}
 
 
 def load_aggregates(writer: Writer, evidence: Evidence, plan: Plan) -> None:

@@ -56,13 +56,13 @@ def replay_all(
     if all(item.live for item in partitions) and not any(r.scan.unreachable for r in reports):
         return broker_result
     replay = LaterReplay(max((item.partition for item in partitions), default=0) + 1)
-    # ``refused`` means that this broker refuses the directory because of a later format.
-    replay.refused = isinstance(broker_result, LaterResult)
+    # ``uses_later_rules`` means that this broker refuses the directory because of a later format.
+    replay.uses_later_rules = isinstance(broker_result, LaterResult)
     for scanned in segments.scans(files for item in partitions for files in item.segments):
         for batch in scanned.rows:
             replay.visit(replace(batch, reachable=True))
     # Add the lifecycle records from the migration file of an older release.
-    replay.adopt(broker_result.adopted)
+    replay.add_migrated_records(broker_result.adopted)
     return replace(replay.finish(), status=broker_result.status, failure=broker_result.failure)
 
 
@@ -110,7 +110,7 @@ def load_consumers(
         "historical_offsets",
         (
             {"group_name": group, **_offset_columns(topic, partition, offset, logs.offsets)}
-            for (group, topic, partition), offset in sorted(result.historical.items())
+            for (group, topic, partition), offset in sorted(result.unversioned_offsets.items())
         ),
     )
     disputed = summaries.disputed_topics
@@ -215,14 +215,17 @@ def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summarie
     )
     connection.executemany(
         "update _histories set disposition = ? where (group_name, topic, epoch) = (?, ?, ?)",
-        ((usual, *to_sql_history_key(history)) for history, usual in snapshots.usual.items()),
+        (
+            (usual, *to_sql_history_key(history))
+            for history, usual in snapshots.default_dispositions.items()
+        ),
     )
     ids = [writer.ids[segment.path] for segment in snapshots.segments]
     connection.executemany(
         "update _consumer_records set disposition = ?, code = ? where file_id = ? and position = ?",
         (
             (disposition, code, ids[segment], position)
-            for (segment, position), (disposition, code) in snapshots.own.items()
+            for (segment, position), (disposition, code) in snapshots.individual_outcomes.items()
         ),
     )
     connection.executemany(
@@ -293,7 +296,7 @@ def _load_groups(
             "state": "conflict" if (group, epoch) in conflicting_epochs else state,
             "disputed": group in disputed_groups,
             # The lowest epoch that a new registration of the group may have.
-            "next_epoch": result.floors.get(group),
+            "next_epoch": result.next_epochs.get(group),
             "doubt": unverified_reasons.get(group),
         }
 

@@ -20,7 +20,7 @@ from inspect_db.load.scan.cache import ScanResults
 from inspect_db.load.tables.sequences import count_sequences
 from inspect_db.load.tables.stale_rows import LowestEpochs, OutdatedRows
 from inspect_db.load.writer import Writer
-from inspect_db.values import SqlName, SqlNumber, name, number
+from inspect_db.values import SqlName, SqlNumber, to_sql_name, to_sql_number
 
 _FROM_PARTITION: Final = "from producer_runs where topic = ? and partition = ?"
 
@@ -57,7 +57,7 @@ def load_runs(
 
 def _to_sql_key(key: PartitionKey) -> tuple[SqlName, SqlNumber]:
     topic, partition = key
-    return name(topic), number(partition)
+    return to_sql_name(topic), to_sql_number(partition)
 
 
 def _insert_runs(

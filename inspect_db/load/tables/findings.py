@@ -19,7 +19,7 @@ from cursus.catalogue import FINDINGS
 from cursus.findings import Finding, finding
 from cursus.formats import timestamps
 from cursus.replay.plan import Plan
-from cursus.replay.verdict_text import Judged
+from cursus.replay.verdict_text import CheckResult
 from inspect_db.check.assessment import Assessment
 from inspect_db.db.database import SCHEMA_VERSION
 from inspect_db.incident.verdict import assessment_json, finding_row, outcome_json
@@ -27,7 +27,7 @@ from inspect_db.load.options import BuildOptions, config_text
 from inspect_db.load.writer import Row, Writer
 
 
-def load_findings(writer: Writer, plan: Judged) -> None:
+def load_findings(writer: Writer, plan: CheckResult) -> None:
     """Write the catalogue, the steps and actions of the plan, and every finding."""
     writer.insert(
         "finding_codes",
@@ -112,7 +112,7 @@ def load_changes(
 def load_build(
     writer: Writer,
     options: BuildOptions,
-    plan: Judged,
+    plan: CheckResult,
     inventory: bytes | None,
     inventory_error: str | None,
     changed_count: int,

@@ -171,8 +171,8 @@ def _read_contents(read: _FrameReader, transaction: JournalTransaction) -> None:
             covered_length = frame.length + _LENGTH_TOLERANCE
         if finished and not _transaction_state(envelope).expired:
             transaction.end = frame
-        transaction.topics.update(tj.topics_besides_records(envelope))
-        for item, record in enumerate(tj.records_in(envelope)):
+        transaction.topics.update(tj.list_offset_and_participant_topics(envelope))
+        for item, record in enumerate(tj.list_records_of_frame(envelope)):
             # A repeated request is staged twice, but a commit appends its record once.
             identity = (record.topic, record.partition, record.message)
             if identity not in seen:

@@ -62,7 +62,7 @@ def _record_row(later_row: LaterRow, state: str) -> Row:
 
 
 def _item_rows(later_row: LaterRow) -> Iterator[Row]:
-    for number, item in enumerate(later_row.record.items() if later_row.record else ()):
+    for number, item in enumerate(later_row.record.list_partitions() if later_row.record else ()):
         yield {
             "file_id": later_row.row.path,
             "position": later_row.row.position,

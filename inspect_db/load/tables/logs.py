@@ -20,10 +20,10 @@ from cursus import layout
 from cursus.findings import Finding
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.checks.checkpoints import judge_hwm
+from cursus.replay.checks.checkpoints import check_hwm
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, SegmentScan
-from cursus.replay.losses import keeps_head
+from cursus.replay.losses import never_loses_log_start
 from cursus.replay.plan import Partition, Plan
 from cursus.replay.survey.topics import TopicStorage
 from inspect_db.load.scan.cache import Summary
@@ -148,7 +148,7 @@ def compute_log_offsets(
         log, hwm = partition.log, partition.hwm
         if not partition.live:
             # The broker does not open this partition, but its checkpoint may be readable.
-            hwm = judge_hwm(evidence, log, openable=False)
+            hwm = check_hwm(evidence, log, openable=False)
         logs.hwm[key] = hwm.written
         live = [LiveSegment.of(scan, summaries[scan.segment.path].runs) for scan in log.segments]
         logs.readable_prefixes.update((item.scan.segment.path, item.readable) for item in live)
@@ -164,7 +164,7 @@ def _starts_at_zero(log: CheckedLog, definition: TopicDefinition | None) -> bool
     """Return whether the log must start at offset 0, because retention does not apply to it."""
     # Releases with numbered segments had no retention.
     numbered = bool(log.segments) and log.segments[0].segment.number is not None
-    return numbered or keeps_head(definition, internal=log.internal)
+    return numbered or never_loses_log_start(definition, internal=log.internal)
 
 
 def load_partitions(
@@ -225,7 +225,7 @@ def _partition_row(
         "missing_offsets": offsets.count("missing"),
         "damaged_offsets": offsets.count("damaged"),
         # The byte at which a starting broker truncates a torn tail.
-        "cut_position": log.cut[1] if log.cut else None,
+        "cut_position": log.torn_tail[1] if log.torn_tail else None,
         "readable": log.readable,
         # Counted from offset 0, and without control records.
         "data_records": offsets.count_unread(0),

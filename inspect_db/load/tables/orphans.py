@@ -3,8 +3,8 @@
 An *orphan* is a topic directory that the manifest does not declare.
 :mod:`inspect_db.load.tables.assessment` calls this module.
 
-``answer`` is the outcome of the comparison, and ``only_here`` counts the records that the live log
-lacks. ``copy`` is set if the orphan is recognised as a copy of a topic.
+``deletion_advice`` is the outcome of the comparison, and ``unshared_records`` counts the records
+that the live log lacks. ``copy`` is set if the orphan is recognised as a copy of a topic.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _orphan_row(
     except (Failure, OSError):
         reason = "A file changed, or could not be read. Stop the broker, and build again."
         return {**row, "answer": "unknown", "reason": reason}
-    sentences = [comparison.reason, comparison.whereabouts]
+    sentences = [comparison.reason, comparison.unshared_offsets_text]
     if comparison.records > scanned_records:
         sentences.append(
             f"The inventory and orphan_directories miss {comparison.records - scanned_records:,} "
@@ -64,11 +64,13 @@ def _orphan_row(
         )
     return {
         **row,
-        "answer": comparison.answer,
+        "answer": comparison.deletion_advice,
         "named_topic": comparison.topic if comparison.records else None,
         "records": comparison.records,
-        "in_live_log": comparison.records - comparison.only_here,
-        "only_here": None if comparison.answer == "unknown" else comparison.only_here,
+        "in_live_log": comparison.records - comparison.unshared_records,
+        "only_here": None
+        if comparison.deletion_advice == "unknown"
+        else comparison.unshared_records,
         "reason": " ".join(filter(None, sentences)),
     }
 

@@ -42,7 +42,7 @@ def verify_group_offsets(
     broker that starts does use those offsets. If no broker can start, the offsets of the last epoch
     count instead.
     """
-    if plan.release.age != "current" or definitions.doubt_about_offsets(plan) is None:
+    if plan.release.age != "current" or definitions.find_doubt_about_offsets(plan) is None:
         return result, {}
     groups, unverified_reasons = dict(result.groups), {}
     revisions: dict[tuple[str, int], dict[str, int]] = {}

@@ -34,7 +34,7 @@ from cursus.formats.consumer_offsets.keys import SNAPSHOT, offset_key
 from cursus.replay.checks.consumer_history import HistoryKey
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.rows.snapshot_runs import Run
-from inspect_db.values import SqlValue, name, number, time_text
+from inspect_db.values import SqlValue, to_sql_name, to_sql_number, to_sql_time
 
 #: Maximum length of ``moves``. SQLite may copy the whole value for each partition that it reads.
 MAX_DIGITS: Final = 16_384
@@ -60,7 +60,7 @@ def content_digest(content: tuple[object, ...]) -> int:
 def to_sql_history_key(history: HistoryKey) -> tuple[SqlValue, ...]:
     """The group, topic and epoch as the database stores them."""
     group, topic, epoch = history
-    return name(group), name(topic), number(epoch)
+    return to_sql_name(group), to_sql_name(topic), to_sql_number(epoch)
 
 
 class SnapshotLoader:
@@ -85,7 +85,7 @@ class SnapshotLoader:
             digit_counts = _count_digits(full_run)
             fits = sum(digit_counts.values()) <= MAX_DIGITS
             # If ``moves`` would be too long, store each snapshot as a run of its own.
-            for run in (full_run,) if fits else full_run.singles():
+            for run in (full_run,) if fits else full_run.split_into_snapshots():
                 run_digits = digit_counts if fits else {}
                 self.connection.executemany(
                     _INSERT_OFFSETS, _base_offset_rows(file_id, run, run_digits)
@@ -136,9 +136,9 @@ def _base_offset_rows(
     for index, (partition, offset) in enumerate(zip(run.partitions, run.first, strict=True)):
         width = digit_counts.get(index)
         if width is None:  # the offset never moves
-            yield file_id, position, partition, number(offset), None, None
+            yield file_id, position, partition, to_sql_number(offset), None, None
         else:
-            yield file_id, position, partition, number(offset), first_digit, width
+            yield file_id, position, partition, to_sql_number(offset), first_digit, width
             first_digit += width
 
 
@@ -151,33 +151,34 @@ def _snapshot_columns(run: Run, digit_counts: dict[int, int]) -> tuple[Sequence[
     start = run.address
     later_count = run.count - 1
     if not later_count:
-        revision, time = number(run.revision), _stored_time(run.time)
-        row = (start.position, start.length, number(start.offset), revision, time)
+        revision, time = to_sql_number(run.revision), _stored_time(run.time)
+        row = (start.position, start.length, to_sql_number(start.offset), revision, time)
         (content,) = _content_digests(run, [list(map(OffsetEntry, run.partitions, run.first))])
         # A single snapshot has no base and no moves, and its revision is the last one.
         return tuple([value] for value in (*row, content, None, None, revision))
     # ``steps`` has the differences between consecutive snapshots. ``steps.moves`` lists them
     # snapshot by snapshot, so the slice with the step ``partition_count`` belongs to one partition.
-    steps, partition_count = run.steps(), len(run.first)
+    steps, partition_count = run.unpack_steps(), len(run.first)
     # For each partition, its committed offset in every snapshot.
     entries: list[Iterable[OffsetEntry]] = []
     for index, (partition, first) in enumerate(zip(run.partitions, run.first, strict=True)):
         if index in digit_counts:
-            offsets = accumulate(steps.moves[index::partition_count], initial=first)
+            offsets = accumulate(steps.commit_deltas[index::partition_count], initial=first)
             entries.append(map(OffsetEntry, repeat(partition), offsets))
         else:
             entries.append(repeat(OffsetEntry(partition, first), run.count))
     # One zero-padded field for each moving partition, such as b"%02d%01d".
     moves_format = b"".join(b"%%0%dd" % count for count in digit_counts.values())
     distances = zip(
-        *(accumulate(steps.moves[index::partition_count]) for index in digit_counts), strict=True
+        *(accumulate(steps.commit_deltas[index::partition_count]) for index in digit_counts),
+        strict=True,
     )
     nulls = [None] * later_count
     moves = map(moves_format.__mod__, distances) if digit_counts else nulls
     return (
         list(accumulate(steps.positions, initial=start.position)),  # position
         [start.length, *steps.lengths],  # length
-        list(map(number, accumulate(steps.offsets, initial=start.offset))),  # log_offset
+        list(map(to_sql_number, accumulate(steps.offsets, initial=start.offset))),  # log_offset
         range(run.revision, run.revision + run.count),  # revision
         list(map(_stored_time, [run.time, *steps.times])),  # committed_at
         _content_digests(run, zip(*entries, strict=True)),  # content
@@ -198,7 +199,7 @@ def _stored_time(text: str) -> str | None:
     if text[19:20] == "." and text[-1] == "Z":
         # Pad with zeros or truncate to 29 characters, which leaves nine decimal places.
         return f"{text[:-1]:0<29.29}Z"
-    return time_text(timestamps.parse(text) if text else timestamps.ZERO)
+    return to_sql_time(timestamps.parse(text) if text else timestamps.ZERO)
 
 
 def _snapshot_states(

@@ -16,7 +16,7 @@ from inspect_db.load.options import BuildOptions
 from inspect_db.load.scan.records import to_sql_truncated_payload
 from inspect_db.load.tables.journal_history import JournalTransaction
 from inspect_db.load.writer import Writer
-from inspect_db.values import name, name_or_none, number
+from inspect_db.values import to_sql_name, to_sql_name_or_none, to_sql_number
 
 #: The value of ``in_log`` until the records of the partition have been compared one by one.
 _IN_DOUBT: Final = -1
@@ -57,7 +57,10 @@ class StagedRecords:
         # No transaction can write to the internal topic.
         if self._options.records != "all" or not transaction.records:
             return
-        id_and_epoch = name(transaction.frames[0].transactional_id), transaction.frames[0].epoch
+        id_and_epoch = (
+            to_sql_name(transaction.frames[0].transactional_id),
+            transaction.frames[0].epoch,
+        )
         staged_counts: dict[tuple[str, int], int] = {}
         for _, _, record in transaction.records:
             key = record.topic, record.partition
@@ -65,7 +68,7 @@ class StagedRecords:
         in_log = {}
         for (topic, partition), staged in staged_counts.items():
             ((written,),) = self._cursor.execute(
-                _COUNT_WRITTEN, (*id_and_epoch, name(topic), partition)
+                _COUNT_WRITTEN, (*id_and_epoch, to_sql_name(topic), partition)
             )
             if written == staged and transaction.outcome == "committed":
                 in_log[topic, partition] = 1
@@ -80,10 +83,10 @@ class StagedRecords:
             payload = message.payload.encode("utf-8", "surrogatepass")
             row = (
                 *id_and_epoch,
-                name(record.topic),
+                to_sql_name(record.topic),
                 record.partition,
-                number(message.sequence),
-                name_or_none(message.key),
+                to_sql_number(message.sequence),
+                to_sql_name_or_none(message.key),
                 to_sql_truncated_payload(payload[:max_bytes], len(payload)) if max_bytes else None,
                 len(payload),
                 transaction.outcome,

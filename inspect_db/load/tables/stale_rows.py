@@ -25,7 +25,7 @@ from cursus.formats.segment.text_column import Int64s, Mask
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import RowBatch
 from inspect_db.offsets.offset_runs import OffsetRuns
-from inspect_db.values import SIGNED_MAX, SqlName, name
+from inspect_db.values import SIGNED_MAX, SqlName, to_sql_name
 
 
 class LowestEpochs:
@@ -47,11 +47,11 @@ class LowestEpochs:
         lowest = np.full(len(names), SIGNED_MAX, np.int64)
         np.minimum.at(lowest, codes, epochs)
         for code in np.flatnonzero(np.bincount(codes)).tolist():
-            self.add(name(names[code]), lowest.item(code))
+            self.add(to_sql_name(names[code]), lowest.item(code))
 
     def covers(self, names: Sequence[bytes], codes: NDArray[Any], epochs: Int64s) -> Mask:
         """For each ``i``, is the row of ``names[codes[i]]`` and ``epochs[i]`` outdated?"""
-        epoch_by_code = [self._lowest.get(name(item)) for item in names]
+        epoch_by_code = [self._lowest.get(to_sql_name(item)) for item in names]
         mentioned = np.array([epoch is not None for epoch in epoch_by_code], np.bool_)
         lowest = np.array([epoch or 0 for epoch in epoch_by_code], np.int64)
         covered: Mask = mentioned[codes] & (epochs >= lowest[codes])

@@ -26,7 +26,7 @@ from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.formats.json import canonical as canonical_json
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.interfaces import Evidence, SegmentRef
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.load.scan.cache import ScanResults, decode_rows
 from inspect_db.values import from_number
 
@@ -53,25 +53,25 @@ def inventory_to_store(
         document[_RECORDS] = None
         if problems:
             document["problems"] = problems
-    return canonical_json.pretty(document), None
+    return canonical_json.encode_pretty(document), None
 
 
-def add_consumer_records(rows: Rows, stored: bytes) -> bytes:
+def add_consumer_records(rows: SqlConnection, stored: bytes) -> bytes:
     """Add the consumer records to a stored document that lacks them. Raises ``ValueError``.
 
     ``rows`` is a connection to the database.
     """
     document = msgspec.json.decode(stored, type=dict[str, Any])
     document[_RECORDS] = [
-        msgspec.Raw(canonical_json.compact(consumer_entry(entry)))
+        msgspec.Raw(canonical_json.encode_compact(consumer_entry(entry)))
         for entry in in_inventory_order(_read_consumer_entries(rows))
     ]
     if not document[_RECORDS]:
         del document[_RECORDS]
-    return canonical_json.pretty(document)
+    return canonical_json.encode_pretty(document)
 
 
-def _read_consumer_entries(rows: Rows) -> Iterator[ConsumerEntry]:
+def _read_consumer_entries(rows: SqlConnection) -> Iterator[ConsumerEntry]:
     for partition, base, state, data in rows.execute(
         "select s.partition, s.base_offset, s.state, b.data "
         "from segments as s join _batches as b using (file_id) "

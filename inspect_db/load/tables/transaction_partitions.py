@@ -34,7 +34,7 @@ from inspect_db.load.scan.cache import Summary
 from inspect_db.load.tables.stale_rows import LowestEpochs, OutdatedRows
 from inspect_db.load.writer import Row, Writer
 from inspect_db.offsets.offset_runs import OffsetRuns, RecordKind
-from inspect_db.values import from_name, name, number
+from inspect_db.values import from_name, to_sql_name, to_sql_number
 
 _TABLE: Final = "transaction_partitions"
 _Codes = NDArray[np.int32]
@@ -60,7 +60,7 @@ def load_transaction_partitions(
     outdated_epochs = None if outdated is None else outdated.transactions
     if outdated_epochs is not None:
         for state in states.values():
-            outdated_epochs.add(name(state.id), state.epoch)
+            outdated_epochs.add(to_sql_name(state.id), state.epoch)
         delete = f"delete from {_TABLE} where transactional_id = ? and producer_epoch >= ?"
         writer.connection.executemany(delete, outdated_epochs.items())
     staged = _count_staged(states.values())
@@ -160,8 +160,8 @@ def _insert_simple(
             {
                 "transactional_id": to_sql_names(runs.ids, id_index[begins]),
                 "producer_epoch": epoch[begins],
-                "topic": name(topic),
-                "partition": number(partition),
+                "topic": to_sql_name(topic),
+                "partition": to_sql_number(partition),
                 "outcome": "committed" if marker == "commit" else "aborted",
                 "written_records": counts[selected],
                 "first_offset": first[begins],

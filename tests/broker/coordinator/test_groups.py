@@ -21,8 +21,8 @@ from cursus.formats.consumer_offsets.keys import (
     SNAPSHOT,
     TOMBSTONE,
     OffsetItem,
+    count_internal_partitions,
     group_key,
-    internal_partitions,
     offset_key,
     partition_of,
 )
@@ -150,7 +150,7 @@ def test_what_is_not_run_is_what_the_coordinator_decides() -> None:
 
 @pytest.mark.parametrize("vector", VECTORS["internal_partition_count"], ids=str)
 def test_when_the_internal_topic_grows(vector: dict[str, Any]) -> None:
-    assert internal_partitions(vector["groups"]) == vector["partitions"]
+    assert count_internal_partitions(vector["groups"]) == vector["partitions"]
 
 
 # -- what is refused before it is written ----------------------------------------------
@@ -302,12 +302,12 @@ def test_a_deleted_topic_takes_its_groups_along(storage: Storage) -> None:
     storage.register("orders", "exact", 1)
     storage.register("ord*", "pattern", 1)
     storage.register("other", "stays", 1)
-    assert storage.groups.references("orders") == ["exact"]
+    assert storage.groups.find_groups_using("orders") == ["exact"]
     storage.commit("pattern", "orders", 0, 1)
     storage.commit("pattern", "ordinals", 0, 1)
-    assert storage.groups.references("orders") == ["exact", "pattern"]
+    assert storage.groups.find_groups_using("orders") == ["exact", "pattern"]
     assert storage.storage.delete_topic("orders")
-    assert storage.groups.references("orders") == []
+    assert storage.groups.find_groups_using("orders") == []
     types = [json.loads(payload)["type"] for _, _, _, payload in storage.records()]
     assert types.count(TOMBSTONE) == 2
     storage.restart()

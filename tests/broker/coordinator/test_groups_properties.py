@@ -147,7 +147,7 @@ def run(topic: Topic, step: tuple[Any, ...]) -> None:
         case "prepared":
             now(groups.commit_prepared(*args).durable())
         case "forget":
-            found = groups.references(*args)
+            found = groups.find_groups_using(*args)
             groups.require_writable(found)
             for group in found:
                 live(groups, groups.build_tombstone(group))

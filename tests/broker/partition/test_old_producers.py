@@ -62,7 +62,7 @@ def test_a_retry_is_recognised_after_two_crashes_and_a_removal(tmp_path, policy,
         crash(runtime)
     assert producers_of(tmp_path, "prices") == {"early": 4}
     # The crash came between the two checkpoints, so "late" looks like a forgotten producer.
-    (tmp_path / "prices" / layout.hwm(0)).write_text("5\n")
+    (tmp_path / "prices" / layout.hwm_file_name(0)).write_text("5\n")
     with BlockingRuntime.start(str(tmp_path), None, world.machine) as runtime:
         storage, log = runtime.storage, runtime.storage.partition("prices", 0)
         log.roll()

@@ -25,7 +25,7 @@ def sent(name: str, sequence: int, epoch: int = 0) -> Record:
 def accept(producers: Producers, records: list[Record], first: int = 0) -> int:
     """Judge records and add what is due at ``first``; the offset behind them."""
     due = producers.filter_duplicates(records, topic_idempotent=True)
-    producers.added(due, first, active=True)
+    producers.track_records(due, first, idempotent=True)
     return first + len(due)
 
 

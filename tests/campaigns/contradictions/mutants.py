@@ -173,14 +173,14 @@ PLANNERS: Final[dict[str, Mutant]] = {
     ),
     "revision-past-its-end": Mutant(
         "a revision at its end is not raised, and nobody minds",
-        _patch(commit, "raised", _increment_without_error),
+        _patch(commit, "increment_counter", _increment_without_error),
     ),
     "offset-past-its-end": Mutant(
         "a commit is planned for a log that has no offset left", _no_last_offset
     ),
     "any-year": Mutant(
         "times outside the calendar pass",
-        _patch(transactions, "import_problem", lambda _: None),
+        _patch(transactions, "find_transaction_problem", lambda _: None),
     ),
     "truncation-not-blocked": Mutant(
         "a truncation is resumed although an open transaction needs the topic",
@@ -192,7 +192,7 @@ PLANNERS: Final[dict[str, Mutant]] = {
     ),
     "journal-loss-untold": Mutant(
         "nobody compares the epochs of journal and logs",
-        _patch(startup, "journal_behind_logs", _yield_nothing),
+        _patch(startup, "report_journal_behind_logs", _yield_nothing),
     ),
     "commits-not-looked-for": Mutant(
         "nobody looks for committed transactions in logs and groups",

@@ -19,7 +19,7 @@ from support.sources import ByteSourceBase
 
 from campaigns.crash.memory import ROOT, Leaf, Tree
 from cursus import layout
-from cursus.evidence.fs.entry_findings import findings_of_names, unreadable
+from cursus.evidence.fs.entry_findings import report_unreadable, report_unusual_entries
 from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import Finding
 from cursus.formats.segment.offset_index import IndexPrefix
@@ -34,7 +34,7 @@ from cursus.storage.disk.durable import DIRECTORY_MODE
 
 
 @lru_cache(maxsize=65536)
-def _name(path: str, directory: bool) -> layout.Name:
+def _name(path: str, directory: bool) -> layout.ParsedName:
     return layout.classify(tuple(path.split("/")), directory=directory)
 
 
@@ -91,7 +91,7 @@ class MemoryEvidence:
                 self._children.setdefault(path, [])
             self._children[path.rpartition("/")[0]].append(entry)
         self.entries: Sequence[Entry] = list(self._by_path.values())
-        self.walk_findings: Sequence[Finding] = tuple(findings_of_names(self._by_path, in_use))
+        self.walk_findings: Sequence[Finding] = tuple(report_unusual_entries(self._by_path, in_use))
 
     def get(self, path: str) -> Entry | None:
         return self._by_path.get(path)
@@ -104,7 +104,7 @@ class MemoryEvidence:
         if not isinstance(leaf, Leaf):
             code = errno.ENOENT if path not in self._tree else errno.EINVAL
             error = OSError(code, os.strerror(code))
-            raise UnreadableError(str(error), unreadable(path, error))
+            raise UnreadableError(str(error), report_unreadable(path, error))
         return Bytes(leaf.data)
 
     def read(self, path: str, limit: int) -> bytes:

@@ -73,7 +73,7 @@ def _continue_after_failure(queue: LogQueue[Any], error: BaseException) -> None:
     queue._after_job()
     waiting, queue._waiting = queue._waiting, deque()
     for _, callback in waiting:
-        queue._notify(callback, queue._unavailable(error, nothing_written=False))
+        queue._notify(callback, queue._make_error(error, nothing_written=False))
 
 
 def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:

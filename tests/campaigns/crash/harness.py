@@ -392,7 +392,7 @@ def _named(verdict: Plan, changed: set[str]) -> set[str]:
     """Return the files that the actions of the verdict mention."""
     named: set[str] = set()
     for action in verdict.actions:
-        named |= {action.path, layout.temporary(action.path)}
+        named |= {action.path, layout.temporary_file_name(action.path)}
         if action.kind in {"rebuild_aggregate_index", "cut_aggregate_snapshots"}:
             # Opening aggregates builds their index anew, both files of it.
             folder = action.path.rpartition("/")[0]

@@ -146,7 +146,7 @@ class Load:
     async def carts(self, rng: random.Random) -> None:
         key = f"cart-{rng.randrange(5)}".encode()
         partition = self.storage.topics.partition("carts", 0)
-        await partition.events.ready()
+        await partition.events.ensure_loaded()
         version = partition.events.version(key) + 1
         record = Record(
             key=key,

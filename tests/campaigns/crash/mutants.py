@@ -162,7 +162,7 @@ def _intent_late(store: ManifestStore, name: str, revision: int) -> None:
 
 async def _committed_first(transactions: Transactions, name: str) -> Transaction:
     """A commit is journaled as carried out before its records are written."""
-    state = await transactions.journal.decided(name)
+    state = await transactions.journal.wait_for_latest_state(name)
     done = structs.replace(state, state="committed", revision=state.revision + 1)
     await transactions.journal.until_durable(transactions.journal.add(done))
     for accepted in transactions._append_commit(state):

@@ -134,7 +134,7 @@ class Truncate(Operation):
         known = storage.topics.get(self.name)
         revision = known.revision if known is not None else 1
         # Asked again, one that is decided and not finished carries the revision that it began with.
-        pending = self.name in storage.inner.lifecycle.manifest.pending
+        pending = self.name in storage.inner.lifecycle.manifest.truncating_topics
         return storage.truncate_topic(self.name, revision - pending)
 
     def after(self, world: World) -> Stages:
@@ -331,7 +331,7 @@ class SaveTogether(Operation):
             try:
                 for item in self.parts:
                     events = storage.inner.topics.partition(item.topic, item.partition).events
-                    await events.ready()
+                    await events.ensure_loaded()
                     writes.add(events.accept_snapshot(item.key, item.version, item.payload))
             finally:
                 await asyncio.gather(*writes)

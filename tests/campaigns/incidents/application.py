@@ -177,13 +177,13 @@ class Application:
             request = StageRequest(number, item.topic, item.partition, item.key, item.value)
             coordinator.stage_record(owner, request, item.partition)
         coordinator.stage_offsets(owner, "rides", ("billing", "member", 1), offsets)
-        await journal.decided(owner.id)
+        await journal.wait_for_latest_state(owner.id)
         if commit:
             coordinator.decide(owner)
             await engine.transactions.finish(owner.id)
         else:
             coordinator.abort(owner)
-            await journal.decided(owner.id)
+            await journal.wait_for_latest_state(owner.id)
 
     def aggregate(self, key):
         """The partition of an aggregate, and the aggregates of this partition."""

@@ -13,7 +13,7 @@ from campaigns.incidents import laws
 from campaigns.incidents.accidents import Incident
 from campaigns.incidents.history import live, put
 from inspect_db.check.judgement import judge
-from inspect_db.incident.verdict import page
+from inspect_db.incident.verdict import format_page
 from inspect_db.salvage import salvage
 
 PER_HISTORY = 20
@@ -43,7 +43,7 @@ def _healthy(number, work):
     put(history.files, work / "logs")
     found = salvage(str(work / "logs"), str(work / "saved"))
     assert all(item.complete for item in found), (number, found)
-    assert next(page(judge(str(work / "logs")))).startswith("STARTS CLEAN"), number
+    assert next(format_page(judge(str(work / "logs")))).startswith("STARTS CLEAN"), number
     served = laws.served_from(work / "logs")
     assert laws.lines_in(work / "saved") == served, number
     assert {entry for entry in history.ledger if entry[0] in {"orders", "carts"}} <= served.keys()
@@ -55,7 +55,7 @@ def _check(incident, healthy, work):
     put(incident.files, logs)
     with unreadable(work, [logs / name for name in incident.unreadable]):
         found = salvage(str(logs), str(work / "saved"))
-        headline = next(page(judge(str(logs)))).partition(":")[0]
+        headline = next(format_page(judge(str(logs)))).partition(":")[0]
     complete = {(item.topic, item.partition): item.complete for item in found}
     saved = laws.lines_in(work / "saved")
     laws.good_records_were_acknowledged(incident, saved, laws.lines_in(work / "saved/snapshots"))

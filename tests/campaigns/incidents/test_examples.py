@@ -125,7 +125,7 @@ def test_a_frame_inside_a_value_is_no_record(logs, save, torn):
 
 def test_a_group_shows_that_a_topic_is_an_older_copy(logs, save):
     (logs / LOG).write_bytes((logs / LOG).read_bytes()[: 2 * FRAME])
-    (logs / "t" / layout.hwm(0)).write_text("2\n")
+    (logs / "t" / layout.hwm_file_name(0)).write_text("2\n")
     status, said, _ = save()
     assert status == 3
     assert 'ends at offset 2, but the committed offset of group "g" implies 4' in said

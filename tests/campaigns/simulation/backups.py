@@ -148,7 +148,7 @@ class Backups(Bank):
         for directory in self.rng.sample(directories, len(directories)):
             await self._pause(0.003)
             cut._walk(directory)
-        listing = cut.listing()
+        listing = cut.list_entries()
         tree: dict[str, Leaf | None] = dict.fromkeys(listing)
         while (found := cut.take()) is not None:
             await self._pause(0.0005)
@@ -156,13 +156,13 @@ class Backups(Bank):
             if isinstance(content, bytes):
                 self.report.counts["files kept in memory"] += 1
                 content = MemoryReader(File(0, bytearray(content)))
-            cut.copied(())
+            cut.confirm_copied(())
             pieces = copy_files.read_chunks(
                 content, 0, status.size, copy_files.log_bytes(path, listing)
             )
             data = b"".join(piece for _, piece in pieces)
             tree[path] = Leaf(data, status.mode, status.mtime_ns)
-            cut.copied([path])
+            cut.confirm_copied([path])
         return tree
 
     # -- the audit -------------------------------------------------------------------------

@@ -34,5 +34,5 @@ class BrokerSimulation(Simulation):
 def simulate_broker(seed: int) -> Report:
     """Run one seed."""
     # A real broker needs 50 groups before its internal topic grows and the keys move.
-    with patch.object(group_offsets, "internal_partitions", lambda count: max(4, count + 1)):
+    with patch.object(group_offsets, "count_internal_partitions", lambda count: max(4, count + 1)):
         return BrokerSimulation(seed).run()

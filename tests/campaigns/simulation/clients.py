@@ -209,7 +209,7 @@ class Clients:
     async def look(self, topic: str, partition: int, tail: int = 0) -> tuple[range, dict[int, int]]:
         """What consumers see of a partition: its offsets, and the number at each of them."""
         log = self.storage.topics.partition(topic, partition).log
-        await log.confirm()
+        await log.sync_existing_records()
         start, end, found = log.log_start, log.hwm, dict[int, int]()
         at = start = max(start, end - tail) if tail else start
         while at < end:
@@ -400,7 +400,7 @@ class Clients:
         """The next event of an aggregate, and a snapshot now and then."""
         partition = self.storage.topics.partition("carts", 0)
         aggregates = partition.events
-        await self.ask("aggregates", aggregates.ready())
+        await self.ask("aggregates", aggregates.ensure_loaded())
         version = aggregates.version(key)
         check_invariant(
             "there", version >= self.ledger.versions.get(key, 0), f"{key!r} is at {version}"

@@ -63,7 +63,7 @@ def _acknowledge_at_once(queue: LogQueue[Any], _end: int, told: Any) -> None:
 
 
 def _last_first(queue: LogQueue[Any], end: int) -> None:
-    queue.durable, queue.confirmed = end, True
+    queue.durable, queue.synced_since_startup = end, True
     queue._after_job()
     done = [item for item in queue._waiting if item[0] <= end]
     queue._waiting = deque(item for item in queue._waiting if item[0] > end)
@@ -89,7 +89,7 @@ def _go_on_after_failure(queue: LogQueue[Any], error: BaseException) -> None:
     queue._after_job()
     waiting, queue._waiting = queue._waiting, deque()
     for _, told in waiting:
-        queue._notify(told, queue._unavailable(error, False))
+        queue._notify(told, queue._make_error(error, False))
 
 
 def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
@@ -148,10 +148,10 @@ async def _live_at_once(groups: Groups, record: Any) -> None:
         await _WRITE_LIFE(groups, record)
 
 
-def _judge_by_durable(producers: Producers, records: Any, first: int, *, active: bool) -> None:
+def _judge_by_durable(producers: Producers, records: Any, first: int, *, idempotent: bool) -> None:
     """The next request is judged by what is durable, not by what was accepted."""
     before = dict(producers.state)
-    _ADDED(producers, records, first, active=active)
+    _ADDED(producers, records, first, idempotent=idempotent)
     producers.state = before
 
 
@@ -177,7 +177,7 @@ _FAIL = LogQueue._fail
 _WRITE = PartitionFiles.write
 _SNAPSHOT = Groups._add_snapshot
 _WRITE_LIFE = Groups.write_lifecycle_record
-_ADDED = Producers.added
+_ADDED = Producers.track_records
 _CARRIED_OUT = Transactions._append_commit
 _SAVE_SNAPSHOT = AggregateFiles.save_snapshots
 
@@ -228,7 +228,7 @@ MUTANTS: Final = {
     "judged-by-durable": _bug(
         "a request judged by what is durable, not by what was accepted",
         Producers,
-        "added",
+        "track_records",
         _judge_by_durable,
     ),
     "group-before-registration": _bug(

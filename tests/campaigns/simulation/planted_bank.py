@@ -18,7 +18,7 @@ from cursus.client import Consumer, Transaction
 from cursus.server.commands import events, transactions
 
 _added = engine._add_missing
-_check = PartitionAggregates.check
+_check = PartitionAggregates.require_next_version
 
 
 class MutantCase(NamedTuple):
@@ -80,7 +80,9 @@ MUTANTS: Final = (
     _mutant_case(
         "stages before the disk", transactions, "_respond_when_durable", _at_once, 61, "once"
     ),
-    _mutant_case("lets a fenced producer commit", Coordinator, "owned", _any_epoch, 1, "fenced"),
+    _mutant_case(
+        "lets a fenced producer commit", Coordinator, "require_owned_state", _any_epoch, 1, "fenced"
+    ),
     _mutant_case("lets a former member commit", Membership, "require_owner", _anybody, 2, "once"),
     _mutant_case(
         "commits without the offsets", engine, "staged_offsets", _no_offsets, 1, "offsets"
@@ -89,7 +91,14 @@ MUTANTS: Final = (
         "skips a partition", engine, "_add_missing", _without_the_first_partition, 0, "there"
     ),
     _mutant_case("never times out", Coordinator, "abort_overdue", _nothing, 9, "time-out"),
-    _mutant_case("accepts two writers", PartitionAggregates, "check", _durable_version, 0, "there"),
+    _mutant_case(
+        "accepts two writers",
+        PartitionAggregates,
+        "require_next_version",
+        _durable_version,
+        0,
+        "there",
+    ),
     _mutant_case("appends before the disk", events, "AfterDisk", _event_at_once, 0, "answer"),
     _mutant_case("client skips aborted records", Consumer, "rewind", _nothing, 2, "offsets"),
     _mutant_case(

@@ -41,10 +41,10 @@ def _at_once(self: Connection, slot: Any, outcome: AfterDisk) -> None:
 
 def _any_order(self: Connection) -> None:
     """Send whatever is ready."""
-    for slot in [slot for slot in self._slots if slot.response is not None]:
-        self._slots.remove(slot)
+    for slot in [slot for slot in self._pending_requests if slot.response is not None]:
+        self._pending_requests.remove(slot)
         self._finish(slot)
-    self._advance()
+    self._process_input()
 
 
 def _one_further(batch: Any, accepted: Accepted) -> bytes:
@@ -67,7 +67,7 @@ def _everybody(partitions: int, members: int) -> list[range]:
 
 def _anybody(self: Membership, group: str, member: str, generation: int, partitions: Any) -> None:
     """Look at the member, and not at what it owns or in which generation."""
-    self.member(group, member, None)
+    self.require_member(group, member, None)
 
 
 def _never_released(self: Admission) -> None:
@@ -117,8 +117,8 @@ def _not_idempotent(self: Partition, records: Sequence[Any], **__: Any) -> Accep
 
 def _forgotten(self: Connection) -> None:
     """Send one answer, and forget what waits behind it."""
-    if self._slots and self._slots[0].response is not None:
-        self._finish(self._slots.popleft())
+    if self._pending_requests and self._pending_requests[0].response is not None:
+        self._finish(self._pending_requests.popleft())
 
 
 def _overlapping(partitions: int, members: int) -> list[range]:
@@ -173,7 +173,7 @@ MUTANTS: Final = (
     Mutant("skips a record in a stream", ((stream, "fetch_page", _one_less),)),
     Mutant("keeps ended streams", ((stream.Stream, "release", _nothing),)),
     Mutant("keeps silent members", ((Membership, "expire", _nothing),)),
-    Mutant("ignores heartbeats", ((Membership, "heartbeat", Membership.member),)),
+    Mutant("ignores heartbeats", ((Membership, "heartbeat", Membership.require_member),)),
     Mutant("waits for the wrong log", ((Groups, "_add_snapshot", _in_the_new_log),)),
     Mutant("registers for a deleted topic", ((Lifecycle, "register_group", _counted_early),)),
 )

@@ -277,7 +277,7 @@ class Simulation:
         if "carts" not in storage.topics.definitions:
             return
         aggregates = storage.topics.partition("carts", 0).events
-        await aggregates.ready()
+        await aggregates.ensure_loaded()
         for key, version in self.ledger.versions.items():
             held = aggregates.version(key)
             check_invariant("there", held >= version, f"{key!r} is at {held}, not {version}")

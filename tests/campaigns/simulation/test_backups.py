@@ -37,7 +37,7 @@ REQUIRED_EVENTS = {
     *("backups with transfers", "backups with retained segments", "cuts lost"),
     *("backups with compacted segments", "topics deleted", "topics truncated", "topics grown"),
 }
-_before = Cut.before
+_before = Cut.prepare_for_change
 
 
 def _sizes_at_the_listing(self, path, change) -> None:
@@ -47,7 +47,7 @@ def _sizes_at_the_listing(self, path, change) -> None:
 
 
 MUTANTS = [
-    (Mutant("the cut is not atomic", ((Cut, "before", _sizes_at_the_listing),)), 0),
+    (Mutant("the cut is not atomic", ((Cut, "prepare_for_change", _sizes_at_the_listing),)), 0),
     (Mutant("copies later index entries", ((copy_files, "log_bytes", lambda *_: None),)), 0),
 ]
 

@@ -75,5 +75,5 @@ def test_records_that_are_written_before_their_decision_are_noticed() -> None:
     async def undecided(journal: JournalLog, name: str) -> Any:
         return journal.latest(name)
 
-    with patch.object(JournalLog, "decided", undecided):
+    with patch.object(JournalLog, "wait_for_latest_state", undecided):
         assert examined(stop_at=1).violations

@@ -541,7 +541,9 @@ class Visitors(Clients):
             if name not in self.ledger.creating:
                 self.ledger.creating.add(name)
                 try:
-                    if self.storage.groups.references(name):  # a crash interrupted the deletion
+                    if self.storage.groups.find_groups_using(
+                        name
+                    ):  # a crash interrupted the deletion
                         await self.once("DELETE", topic=name, if_exists="true")
                     await self.once("CREATE", topic=name, partitions=1)
                 except Refused:

@@ -32,7 +32,7 @@ def _lose_a_record(self: Partition, records: Any, **options: Any) -> Accepted:
         return _accept(self, records, **options)
     accepted = _accept(self, records[:-1], **options)
     # Otherwise, the broker itself would report the gap in the producer's next batch.
-    self.producers.added(records[-1:], accepted.last, active=True)
+    self.producers.track_records(records[-1:], accepted.last, idempotent=True)
     return Accepted(self.log, accepted.offsets, accepted.end, last=accepted.last + 1)
 
 

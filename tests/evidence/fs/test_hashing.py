@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from cursus.evidence.directory import LogDirectory
-from cursus.evidence.fs.hashing import digests
+from cursus.evidence.fs.hashing import hash_files
 
 MIB = 1 << 20
 #: The size of each file, and where it has data.
@@ -39,7 +39,7 @@ def test_digests_are_those_of_the_content(folder, monkeypatch, threads):
     if not threads:
         monkeypatch.setattr(threading.Thread, "start", refuse)
     with LogDirectory.at(str(folder)) as evidence:
-        *found, (_, error) = digests(evidence, [*FILES, "absent"])
+        *found, (_, error) = hash_files(evidence, [*FILES, "absent"])
     assert found == [(it, hashlib.sha256((folder / it).read_bytes()).digest()) for it in FILES]
     assert isinstance(error, OSError)
 
@@ -48,7 +48,7 @@ def test_no_thread_outlives_an_early_end(folder):
     before = threading.active_count()
     with (
         LogDirectory.at(str(folder)) as evidence,
-        closing(digests(evidence, ["islands"] * 100)) as found,
+        closing(hash_files(evidence, ["islands"] * 100)) as found,
     ):
         next(found)
     assert threading.active_count() == before

@@ -126,7 +126,7 @@ def test_zeros_are_digested_as_if_they_had_been_read(whole: bool) -> None:
             size = chance.choice([0, 1, 77, BLOCK_BYTES - 1, BLOCK_BYTES, 3 * BLOCK_BYTES + 5])
             one.update(data + bytes(size))
             other.update(data)
-            other.zeros(size)
+            other.add_zeros(size)
         assert one.close() == other.close()
 
 

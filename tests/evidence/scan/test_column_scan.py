@@ -139,7 +139,7 @@ def compare_logs(log_dir: Path, tunings: Iterator[Tuning]) -> int:
                 internal=bool(len(data) & 2),
                 gaps_allowed=bool(len(data) & 4),
             )
-            compare(data, segment, offset_index.valid_prefix(content), next(tunings))
+            compare(data, segment, offset_index.decode_valid_prefix(content), next(tunings))
     return count
 
 
@@ -421,7 +421,7 @@ def test_frames_outside_of_the_window_are_not_decoded() -> None:
 def test_batches_that_are_kept_stay_as_they_are() -> None:
     data = log_of(records(3000, random.Random(2)))
     kept: list[RecordBatch] = []
-    tuning = Tuning(window=20_000, plain_below=0)
+    tuning = Tuning(window=20_000, min_vectorized_bytes=0)
     scan_segment(Source(data), ref(len(data)), kept.append, tuning=tuning)
     assert len(kept) > 5
     again = b"".join(encode_frame(item.record) for item in itertools.chain(*kept))

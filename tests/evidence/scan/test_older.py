@@ -294,6 +294,6 @@ def test_the_logs_of_the_first_builds_are_named_but_not_decoded(tmp_path, name):
 
 
 def test_segment_numbers_are_not_offsets():
-    assert layout.numbered_segment("t/partition_2_segment_10.log") == (2, 10)
-    assert layout.numbered_segment(base_offset_name(0)) is None
-    assert layout.numbered_segment("partition_0_segment_01.log") is None
+    assert layout.parse_numbered_segment("t/partition_2_segment_10.log") == (2, 10)
+    assert layout.parse_numbered_segment(base_offset_name(0)) is None
+    assert layout.parse_numbered_segment("partition_0_segment_01.log") is None

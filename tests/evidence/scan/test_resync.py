@@ -26,7 +26,7 @@ def compare(form, damage, seed):
     data, number = damaged_log(form, damage, chance)
     segment = ref(len(data), later_formats=chance.random() < 0.8, number=number)
     expected, records = run_scan(scan_plain, Source(data), segment)
-    for tuning in (replace(TUNINGS[0], lanes=40), chance.choice(TUNINGS[1:])):
+    for tuning in (replace(TUNINGS[0], max_chains=40), chance.choice(TUNINGS[1:])):
         assert run_scan(scan_segment, Source(data), segment, tuning=tuning) == (expected, records)
     again = []
     if revisit(Source(data), expected, lambda it: again.extend((it.estimated, at) for at in it)):

@@ -29,7 +29,7 @@ from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.rows.records import MarkerRow, OpenRun, ScannedRecord
 from cursus.replay.survey.manifest import replay_manifest
-from cursus.replay.survey.topics import judge_topics
+from cursus.replay.survey.topics import check_topics
 
 TOPIC = "orders"
 
@@ -536,7 +536,7 @@ def write(log_dir: Path, logs: dict[int, bytes], topic: str = TOPIC) -> Path:
 
 def judge(log_dir: Path, topic: str = TOPIC) -> CheckedLog:
     with LogDirectory.at(str(log_dir)) as evidence:
-        storage = judge_topics(evidence, replay_manifest(evidence)).topics[topic]
+        storage = check_topics(evidence, replay_manifest(evidence)).topics[topic]
         return scanned_log(evidence, topic, 0, storage.partitions[0])
 
 
@@ -547,7 +547,12 @@ def test_a_partition_of_three_segments(tmp_path: Path) -> None:
     assert found.findings == ()
     assert [scan.segment.active for scan in found.segments] == [False, False, True]
     assert (found.log_start, found.first_offset, found.log_end, found.next_offset) == (0, 0, 12, 12)
-    assert (found.record_count, found.cut, found.readable, found.damaged) == (12, None, True, False)
+    assert (found.record_count, found.torn_tail, found.readable, found.damaged) == (
+        12,
+        None,
+        True,
+        False,
+    )
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ from cursus import layout
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.scan import small_segments
 from cursus.evidence.scan.small_segments import SmallSegments
-from cursus.evidence.scan.vectorized import DEFAULT
+from cursus.evidence.scan.vectorized import DEFAULT_TUNING
 from cursus.formats.record import encode_frame
 from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.layout import FileKind
@@ -207,7 +207,7 @@ def test_good_ones_are_answered_without_a_scan_of_their_own(tmp_path: Path) -> N
         data = good_log(partition, 5, chance)
         write(tmp_path, partition, data[:-1] if partition == 50 else data)
     with LogDirectory.at(str(tmp_path)) as evidence:
-        small = SmallSegments(DEFAULT.plain_below)
+        small = SmallSegments(DEFAULT_TUNING.min_vectorized_bytes)
         entries = logs(evidence)
         small.prefetch(entries)
         answered = [

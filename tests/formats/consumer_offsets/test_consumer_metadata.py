@@ -25,8 +25,8 @@ from cursus.formats.consumer_offsets.keys import (
     SNAPSHOT,
     TOMBSTONE,
     OffsetItem,
+    count_internal_partitions,
     group_key,
-    internal_partitions,
     offset_key,
     partition_of,
 )
@@ -224,7 +224,7 @@ def test_hostile_patterns_do_not_explode() -> None:
 
 @for_each_vector("internal_partition_count")
 def test_internal_partition_count(vector: dict[str, Any]) -> None:
-    assert internal_partitions(vector["groups"]) == vector["partitions"]
+    assert count_internal_partitions(vector["groups"]) == vector["partitions"]
 
 
 @for_each_vector("unversioned_classification")
@@ -329,12 +329,12 @@ def test_later_version_without_new_fields_has_the_code_of_its_version() -> None:
 
 
 def test_names_are_quoted_as_the_reference_does() -> None:
-    assert consumer_records.quoted('a"b\\c\n') == '"a\\"b\\\\c\\n"'
+    assert consumer_records.quote_name('a"b\\c\n') == '"a\\"b\\\\c\\n"'
     assert (
-        consumer_records.quoted("\x00\x7f\x85\u202e\U000e0041")
+        consumer_records.quote_name("\x00\x7f\x85\u202e\U000e0041")
         == '"\\x00\\x7f\\u0085\\u202e\\U000e0041"'
     )
-    assert consumer_records.quoted("Straße 🚚") == '"Straße 🚚"'
+    assert consumer_records.quote_name("Straße 🚚") == '"Straße 🚚"'
 
 
 # -- snapshots as brokers write them, read in one go -------------------------------------------

@@ -71,7 +71,7 @@ def test_mutated_documents_read_the_same_both_ways(
             isinstance(strict[0], consumer_records.ConsumerRecord)
             and strict[0].key().encode() == key
         )
-        runs = snapshot_runs.reduce([0], [1], [0], [key], [payload]).runs()
+        runs = snapshot_runs.compress_batch([0], [1], [0], [key], [payload]).runs()
         assert [(run.record(), run.time) for run in runs] == ([strict] if valid else []), payload
     assert 400 < fast_path_count < 1600
 

@@ -216,10 +216,10 @@ def test_escapes() -> None:
 
 def test_compact_and_pretty() -> None:
     value: Any = {"a": [1, "x", None, True, False], "b": [], "c": {}, "d": {"e": [[2**64 - 1]]}}
-    assert canonical_json.compact(value) == (
+    assert canonical_json.encode_compact(value) == (
         b'{"a":[1,"x",null,true,false],"b":[],"c":{},"d":{"e":[[18446744073709551615]]}}'
     )
-    assert canonical_json.pretty(value) == (
+    assert canonical_json.encode_pretty(value) == (
         b'{\n  "a": [\n    1,\n    "x",\n    null,\n    true,\n    false\n  ],\n  "b": [],\n'
         b'  "c": {},\n  "d": {\n    "e": [\n      [\n        18446744073709551615\n      ]\n'
         b"    ]\n  }\n}\n"
@@ -228,23 +228,24 @@ def test_compact_and_pretty() -> None:
 
 def test_a_number_is_written_as_it_was_read() -> None:
     data = b'{"n":1.50e+07,"m":-0,"k":' + b"7" * 5000 + b"}"
-    assert canonical_json.compact(canonical_json.parse(data)) == data
+    assert canonical_json.encode_compact(canonical_json.parse(data)) == data
 
 
 @pytest.mark.parametrize(
     "value", [None, True, "", '\u2028<&>\\"\b', [[], {}], {"": {"a": ["\x00"]}}, [[[]], [{}]]]
 )
 def test_what_is_written_can_be_read(value: Any) -> None:
-    assert canonical_json.parse(canonical_json.compact(value)) == value
-    assert canonical_json.parse(canonical_json.pretty(value)) == value
-    assert json.loads(canonical_json.pretty(value)) == value
+    assert canonical_json.parse(canonical_json.encode_compact(value)) == value
+    assert canonical_json.parse(canonical_json.encode_pretty(value)) == value
+    assert json.loads(canonical_json.encode_pretty(value)) == value
 
 
 def assert_writers_agree(value: Any) -> None:
     """Compare the output of msgspec with that of the reference writer in pure Python."""
-    assert canonical_json.compact(value) == canonical_json._write(value, None, "").encode()
+    assert canonical_json.encode_compact(value) == canonical_json._write(value, None, "").encode()
     assert (
-        canonical_json.pretty(value) == (canonical_json._write(value, "  ", "\n") + "\n").encode()
+        canonical_json.encode_pretty(value)
+        == (canonical_json._write(value, "  ", "\n") + "\n").encode()
     )
 
 
@@ -291,4 +292,4 @@ def test_any_value_is_written_as_the_definition_has_it(value: Any) -> None:
     ],
 )
 def test_document_end(data: bytes, end: int | None) -> None:
-    assert canonical_json.document_end(data) == end
+    assert canonical_json.find_document_end(data) == end

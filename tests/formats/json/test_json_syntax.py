@@ -41,4 +41,4 @@ def test_the_message_and_the_byte_are_those_of_python_3_11(text, message, byte):
 )
 def test_the_errors_of_later_versions_are_translated(text, said, at, message, place):
     found = syntax_errors.normalize_error(json.JSONDecodeError(said, text, at))
-    assert (found.message, found.place) == (message, "line {}, column {}".format(*place))
+    assert (found.message, found.location) == (message, "line {}, column {}".format(*place))

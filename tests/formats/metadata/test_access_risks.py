@@ -53,7 +53,7 @@ def test_the_first_lines_name_five_topics_and_count_the_rest():
     risks = access_risks.find_risks(
         dict.fromkeys("abcdefgh", Policy()), {"X": dict.fromkeys("abcdefg", CLOSED)}, "h"
     )
-    assert list(access_risks.risk_warnings(risks)) == [
+    assert list(access_risks.format_risk_warnings(risks)) == [
         'OPEN TO EVERYONE: "h", whose settings are unknown',
         'ACCESS WIDENS: "a", "b", "c", "d", "e" and 2 more will admit clients that X denies',
     ]

@@ -55,7 +55,7 @@ def test_policy(vector: dict[str, Any]) -> None:
     if vector["valid"]:
         actual = manifest.normalize_policy(policy_of(vector["input"]))
         assert json.loads(
-            manifest.canonical_json.compact(to_json_object(actual, manifest.POLICY))
+            manifest.canonical_json.encode_compact(to_json_object(actual, manifest.POLICY))
         ) == {**vector["canonical"]}
     else:
         with pytest.raises(FormatError) as error:

@@ -106,8 +106,8 @@ def test_a_column_knows_its_values(values: list[bytes]) -> None:
     assert column.values() == values
     assert [column.at(row) for row in range(len(values))] == values
     assert column.all_empty == (not any(values))
-    assert column.present.tolist() == [bool(value) for value in values]
-    distinct_values, codes = column.distinct()
+    assert column.is_nonempty.tolist() == [bool(value) for value in values]
+    distinct_values, codes = column.factorize()
     assert distinct_values == list(dict.fromkeys(values))
     assert [distinct_values[code] for code in codes.tolist()] == values
     for wanted in {*values, b"absent"}:
@@ -119,7 +119,7 @@ def test_a_column_knows_its_values(values: list[bytes]) -> None:
 def test_values_whose_hashes_collide_are_told_apart(values: list[bytes]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(text_column, "_HASH_FACTORS", np.zeros(2, np.uint64))
-        distinct_values, codes = column_of(values).distinct()
+        distinct_values, codes = column_of(values).factorize()
     assert distinct_values == list(dict.fromkeys(values))
     assert [distinct_values[code] for code in codes.tolist()] == values
 
@@ -143,9 +143,9 @@ def test_a_value_outside_of_the_window_is_not_read() -> None:
 def test_rows_from_columns_are_rows_from_records(records: list[Record]) -> None:
     scanned, columns = as_scanned_records(records), batch_of(records).columns()
     pairs = [
-        (replay_rows.transaction_rows(columns), replay_rows.transaction_rows_of(scanned)),
-        (replay_rows.producer_runs(columns), replay_rows.producer_runs_of(scanned)),
-        (replay_rows.aggregate_events(columns), replay_rows.aggregate_events_of(scanned)),
+        (replay_rows.transaction_rows(columns), replay_rows.transaction_rows_from_records(scanned)),
+        (replay_rows.producer_runs(columns), replay_rows.producer_runs_from_records(scanned)),
+        (replay_rows.aggregate_events(columns), replay_rows.aggregate_events_from_records(scanned)),
     ]
     for fast, slow in pairs:
         assert to_comparable(fast) == to_comparable(slow)
@@ -168,7 +168,10 @@ def replay_batches(batches: list[RecordBatch]) -> Any:
     state, files = finish_index(producers), finish_index(aggregates)
     return to_comparable(
         [
-            {key: (o.first_offset, o.count, o.addresses) for key, o in transactions.open.items()},
+            {
+                key: (o.first_offset, o.count, o.addresses)
+                for key, o in transactions.data_records.items()
+            },
             transactions.markers,
             list(state.from_log.items()),
             sorted(count_runs(batches)),

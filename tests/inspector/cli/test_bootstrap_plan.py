@@ -188,14 +188,14 @@ def test_empty_folders_pipes_and_links_are_foreign(logs, make, name):
 
 def test_only_litter_may_be_unreadable(logs, monkeypatch):
     (logs / "lost+found").mkdir()
-    real = listing.open_untouched
+    real = listing.open_preserving_atime
 
     def denied(name, *rest):
         if name in {"visits", "lost+found"}:
             raise PermissionError(errno.EACCES, "Permission denied")
         return real(name, *rest)
 
-    monkeypatch.setattr(listing, "open_untouched", denied)
+    monkeypatch.setattr(listing, "open_preserving_atime", denied)
     assert plan(str(logs)).dangers == ("visits cannot be read: Permission denied",)
 
 

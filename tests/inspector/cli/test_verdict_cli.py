@@ -23,7 +23,7 @@ from support.fixture_cases import as_ordinary_user, open_directory
 from support.warm_commands import warm_commands
 
 from cursus.catalogue import FINDINGS
-from cursus.console.terminal import display_width, shortened, wrapped
+from cursus.console.terminal import display_width, shorten_to_width, wrap_line
 from cursus.findings import STEP_NAMES
 from inspect_db import fixtures
 from inspect_db.cli import program as cli
@@ -207,15 +207,15 @@ def test_all_shows_what_the_page_sums_up(tmp_path: Path) -> None:
 
 def test_a_long_line_is_wrapped_between_words_only() -> None:
     word = "\u6f22" * 20  # two columns each
-    assert list(wrapped(f"  {word} {word} end", 80)) == [f"  {word}", f"    {word} end"]
-    assert list(wrapped(f"  {word} {word} end", 30)) == [f"  {word}", f"    {word}", "    end"]
+    assert list(wrap_line(f"  {word} {word} end", 80)) == [f"  {word}", f"    {word} end"]
+    assert list(wrap_line(f"  {word} {word} end", 30)) == [f"  {word}", f"    {word}", "    end"]
 
 
 def test_a_long_name_is_shortened_in_its_middle() -> None:
-    assert shortened("orders/partition_0.log", 11) == "order…0.log"
-    assert shortened("orders", 6) == "orders"
+    assert shorten_to_width("orders/partition_0.log", 11) == "order…0.log"
+    assert shorten_to_width("orders", 6) == "orders"
     for width in range(1, 12):
-        assert display_width(shortened("a\u6f22\u6f22\u6f22\u6f22b", width)) <= width
+        assert display_width(shorten_to_width("a\u6f22\u6f22\u6f22\u6f22b", width)) <= width
 
 
 # -- hostile names -----------------------------------------------------------------------

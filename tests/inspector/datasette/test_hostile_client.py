@@ -18,8 +18,8 @@ from support import database_help as help_
 from support.browse_help import Site
 
 from inspect_db.datasette import routes
-from inspect_db.schema import schema_objects, script
-from inspect_db.values import name
+from inspect_db.schema import read_sql_script, schema_objects
+from inspect_db.values import to_sql_name
 
 SMALL = "small-healthy"
 BIDI = "\u202e\u2066\u200f"
@@ -284,12 +284,12 @@ def forged(folder: Path) -> Site:
                 f"select distinct {column} from {item.name} where {column} is not null limit 13"
             ).fetchall()
             for at, (value,) in enumerate(values):
-                hostile = name(NAMES[at % len(NAMES)])
+                hostile = to_sql_name(NAMES[at % len(NAMES)])
                 connection.execute(
                     f"update or ignore {item.name} set {column} = ? where {column} = ?",
                     (hostile, value),
                 )
-    connection.executescript(script("load", "totals.sql"))
+    connection.executescript(read_sql_script("load", "totals.sql"))
     connection.close()
     return Site({"forged": path}, {"forged": folder / "evidence"})
 

@@ -21,7 +21,7 @@ from cursus.formats.record import decode
 from inspect_db import load
 from inspect_db.datasette import filters, offset_chart, urls
 from inspect_db.pages import offset_history, record_list
-from inspect_db.schema import script
+from inspect_db.schema import read_sql_script
 
 SHOP = "shop-killed"
 TRUTH = json.loads((help_.ROOT / SHOP / "expected.json").read_text("utf-8"))
@@ -49,7 +49,7 @@ def stored(topic, partition):
 def changed(tmp_path, name, sql):
     """A site for the database of a fixture, after ``sql`` has changed it."""
     connection = sqlite3.connect(shutil.copy(help_.built(name), tmp_path / "b.db"))
-    connection.executescript(f"{sql}; {script('load', 'totals.sql')}")
+    connection.executescript(f"{sql}; {read_sql_script('load', 'totals.sql')}")
     connection.close()
     return Site({"b": tmp_path / "b.db"})
 

@@ -183,7 +183,7 @@ def test_an_empty_log_gets_its_name_back_only_if_it_was_empty(logs):
     newest = logs / "rides" / layout.segment_log(0, 30)
     newest.rename(f"{newest}.1")
     assert kinds(verdict_document(logs)) == ["renamed"]
-    (logs / "rides" / layout.hwm(0)).write_text("35")
+    (logs / "rides" / layout.hwm_file_name(0)).write_text("35")
     assert kinds(verdict_document(logs)) == ["missing"]
 
 
@@ -365,7 +365,7 @@ def lose_first_commits(logs, group, *, more_rides):
 @pytest.mark.slow
 def test_a_group_that_was_lost_with_a_first_segment_comes_back_from_a_backup(logs, tmp_path):
     backup = lose_first_commits(logs, "notify", more_rides=0)
-    assert next(verdict.page(judge(str(logs)))).startswith("STARTS, BUT DATA MAY BE MISSING")
+    assert next(verdict.format_page(judge(str(logs)))).startswith("STARTS, BUT DATA MAY BE MISSING")
     document = verdict_document(logs)
     assert kinds(document) == ["missing"]
     assert "--fill-from BACKUP" in document["way_out"][0]["text"]
@@ -396,7 +396,7 @@ def test_a_changed_offset_in_a_backup_is_never_a_position(logs, tmp_path):
     assert any(b'"offset":29' in path.read_bytes() for path in backup.glob("*/*.log"))
     for number, (source, copies) in enumerate(((backup, []), (logs, [str(backup)]))):
         report = salvage_with_report(str(source), str(tmp_path / str(number)), fill_from=copies)
-        assert "notify" not in [group.group for group in report.with_positions]
+        assert "notify" not in [group.group for group in report.groups_with_exact_offsets]
         assert not report.has_all_positions
 
 

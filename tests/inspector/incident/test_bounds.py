@@ -90,7 +90,7 @@ def test_an_offset_proves_no_loss_if_its_group_was_deleted_after_the_damage(tmp_
             storage.create_topic("news", {"partitions": 1})
     zero(offsets, hole, hole)
     (logs / "news" / layout.segment_log(0, 0)).write_bytes(b"")
-    (logs / "news" / layout.hwm(0)).write_text("0")
+    (logs / "news" / layout.hwm_file_name(0)).write_text("0")
     lost = [key for key in figures(verdict_document(logs)) if key[0] == "news"]
     assert bool(lost) != deleted
 
@@ -115,7 +115,7 @@ def test_a_byte_order_mark_in_the_manifest_does_not_hide_a_lost_log(logs):
 def test_damage_in_the_middle_gives_a_lost_end_no_upper_bound(logs):
     data = (logs / ACTIVE).read_bytes()
     (logs / ACTIVE).write_bytes(data[: len(data) // 10 * 6])  # rides 26 to 29 are gone
-    (logs / "rides" / layout.hwm(0)).write_text("28")
+    (logs / "rides" / layout.hwm_file_name(0)).write_text("28")
     zero(logs / ACTIVE, 1, 1)
     assert figures(verdict_document(logs))["rides", "destroyed"] == ("at_least", 1 + 2)
 
@@ -146,7 +146,7 @@ def test_lost_offsets_do_not_hide_a_copy_of_a_running_broker(logs, history, acci
         work(runtime.storage, 30, 44)
     swap(logs, history, "rides")
     if running:
-        (logs / "payments" / layout.hwm(0)).write_text("2")
+        (logs / "payments" / layout.hwm_file_name(0)).write_text("2")
     accident(logs)
     document = verdict_document(logs)
     assert ("rides", "possibly_missing") in figures(document)
@@ -157,7 +157,7 @@ def test_lost_offsets_do_not_hide_a_copy_of_a_running_broker(logs, history, acci
 
 
 def is_open_ended(logs):
-    (logs / "carts" / layout.hwm(0)).write_text("2")  # the mark of a broker at work
+    (logs / "carts" / layout.hwm_file_name(0)).write_text("2")  # the mark of a broker at work
     document = verdict_document(logs)
     return "different_times" in kinds(document), (None, "possibly_missing") in figures(document)
 
@@ -211,7 +211,7 @@ def test_a_committed_offset_is_no_upper_bound_of_a_lost_partition(logs):
 
 
 def test_an_upper_bound_includes_the_records_after_a_late_checkpoint(logs):
-    (logs / "payments" / layout.hwm(0)).write_text("24")
+    (logs / "payments" / layout.hwm_file_name(0)).write_text("24")
     (logs / layout.JOURNAL).write_bytes(b"")
     zero(logs / PAYMENTS, 20, 29)  # 5 payments, each with a marker
     precision, most = figures(verdict_document(logs))["payments", "destroyed"]

@@ -7,7 +7,7 @@ from cursus.findings import finding
 from inspect_db.incident import causes
 
 KINDS = ("damaged_bytes", "missing", "different_times", "orphan", "crash", "unknown")
-LOG, HWM = f"t/{layout.segment_log(0, 0)}", f"t/{layout.hwm(0)}"
+LOG, HWM = f"t/{layout.segment_log(0, 0)}", f"t/{layout.hwm_file_name(0)}"
 DAMAGE = finding("corrupt_non_tail", LOG)
 AHEAD = finding("hwm_checkpoint_ahead_of_log", HWM)
 TORN = finding("torn_record_body", f"u/{layout.segment_log(0, 0)}")

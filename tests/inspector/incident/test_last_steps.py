@@ -74,7 +74,10 @@ def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, his
 )
 def test_the_step_says_if_the_address_is_a_guess(settings, ending):
     steps = cutover.list_steps(
-        "/logs", cutover.RecoveryPaths("/new"), settings, cutover.Offsets(exact=1)
+        "/logs",
+        cutover.RecoveryPaths("/new"),
+        settings,
+        cutover.RestorableOffsets(spared_by_exact=1),
     )
     (step,) = (step for step in steps if step.owner)
     assert step.text.endswith(ending)

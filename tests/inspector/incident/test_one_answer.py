@@ -83,7 +83,7 @@ def test_older_offsets_are_neither_ready_nor_clean(older_offsets):
 @pytest.mark.slow
 def test_older_offsets_are_no_exact_positions(older_offsets):
     report = salvage_with_report(str(older_offsets), "saved")
-    assert (list(report.with_positions), report.has_all_positions) == ([], False)
+    assert (list(report.groups_with_exact_offsets), report.has_all_positions) == ([], False)
 
 
 @pytest.mark.slow
@@ -108,7 +108,7 @@ def test_a_group_that_only_the_journal_knows_makes_all_positions_doubtful(logs):
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
     copy(f"early/{layout.INTERNAL_TOPIC}", logs / layout.INTERNAL_TOPIC)
     assert verdict_document(logs)["data_may_be_missing"]
-    assert not salvage_with_report(str(logs), "saved").with_positions
+    assert not salvage_with_report(str(logs), "saved").groups_with_exact_offsets
 
 
 def test_what_retention_removed_before_a_change_to_compaction_is_no_loss(logs):
@@ -145,7 +145,7 @@ def test_a_nested_log_directory_makes_the_salvage_incomplete(logs, history):
 
 
 def test_a_log_that_is_shorter_than_its_checkpoint_is_not_ready(logs):
-    (logs / "rides" / layout.hwm(0)).write_text("35")
+    (logs / "rides" / layout.hwm_file_name(0)).write_text("35")
     assert verdict_document(logs)["verdict"] == "starts_with_repairs"
     assert (is_ready(logs), run(["verdict", "--strict", str(logs)])) == (False, 4)
 

@@ -47,7 +47,7 @@ def test_a_container_that_cannot_see_locks_gets_the_same_route(logs, monkeypatch
 def test_the_folder_above_serves_if_the_working_directory_does_not(
     where, logs, history, tmp_path, monkeypatch
 ):
-    if where == "memory" and mounts.ends_before("/dev/shm", tmp_path) != "in memory":
+    if where == "memory" and mounts.find_shorter_lived_storage("/dev/shm", tmp_path) != "in memory":
         pytest.skip("this machine does not have both a disk and a tmpfs")
     zero(logs / FIRST, 3, 4)
     backup = copy(history / "old", tmp_path / "backup")

@@ -33,7 +33,7 @@ def test_it_moves_only_the_first_registration(logs, registered_again):
     )
     with open_and_check(str(logs)) as (_, plan):
         assert (
-            plan.journal.commits["notify"].apply_to("notify", plan.consumers)
+            plan.journal.commits["notify"].are_valid_for("notify", plan.consumers)
             is not registered_again
         )
 

@@ -378,8 +378,8 @@ def test_models_by_the_example() -> None:
 
 @pytest.mark.parametrize("number", [0, 1, 2**63 - 1, 2**63, 2**64 - 1])
 def test_numbers_both_ways(number: int) -> None:
-    assert values.from_number(values.number(number)) == number
-    assert values.from_number(values.difference(0, number)) == -number
+    assert values.from_number(values.to_sql_number(number)) == number
+    assert values.from_number(values.to_sql_difference(0, number)) == -number
 
 
 def test_numbers_sort_and_names_survive() -> None:
@@ -389,12 +389,12 @@ def test_numbers_sort_and_names_survive() -> None:
     names = [b"a\0b", b"\xff\xfe", "ü".encode(), b"plain", b"\xed\xb2\x80"]
     for number, text in zip(numbers, names, strict=True):
         connection.execute(
-            "insert into t values (?, ?)", (values.number(number), values.name(text))
+            "insert into t values (?, ?)", (values.to_sql_number(number), values.to_sql_name(text))
         )
     found = [values.from_number(row[0]) for row in connection.execute("select a from t order by a")]  # type: ignore[arg-type]
     assert found == sorted(numbers)
     for text in names:
-        ((back,),) = connection.execute("select n from t where n = ?", (values.name(text),))
+        ((back,),) = connection.execute("select n from t where n = ?", (values.to_sql_name(text),))
         assert values.from_name(back).encode("utf-8", "surrogateescape") == text  # type: ignore[arg-type]
 
 

@@ -19,7 +19,7 @@ from inspect_db.db.database import open_database
 from inspect_db.files import inventory
 from inspect_db.incident import verdict
 from inspect_db.schema import hidden_tables, schema_objects
-from inspect_db.values import from_name, from_number, number
+from inspect_db.values import from_name, from_number, to_sql_number
 
 HEALTHY = ["small-healthy", "shop-healthy", "shop-killed"]
 HUGE = "manifest-ten-thousand-topics"
@@ -193,13 +193,16 @@ def test_verdict_findings_and_inventory_are_those_of_the_directory(name: str) ->
     path, plan = str(help_.built(name)), help_.judged(name)
     stored, judged = judgement.judge(path), judgement.Judgement.of(plan)
     with LogDirectory.at(str(help_.log_dir(name))) as evidence:
-        judged = replace(judged, assessment=verdict.assessment(evidence, plan, None))
+        judged = replace(judged, assessment=verdict.compute_assessment(evidence, plan, None))
     assert verdict.verdict_json(stored) == verdict.verdict_json(judged)
     for everything in (False, True):
-        pages = [list(verdict_text.page(item, everything=everything)) for item in (stored, judged)]
+        pages = [
+            list(verdict_text.format_report(item, everything=everything))
+            for item in (stored, judged)
+        ]
         assert pages[0] == pages[1]
     with LogDirectory.at(str(help_.log_dir(name))) as evidence:
-        assert inventory.inventory(path) == list(inventory.entries(evidence))
+        assert inventory.list_files(path) == list(inventory.list_from_directory(evidence))
 
 
 def test_every_object_and_column_has_a_comment() -> None:
@@ -248,7 +251,7 @@ def test_values_at_the_edge_survive_and_sort() -> None:
     wide = facts["groups"]["wide"]
     assert help_.rows(
         path, "select epoch, partition_count from consumer_groups where group_name = 'wide'"
-    ) == [(number(int(wide["epoch"])), int(wide["partition_count"]))]
+    ) == [(to_sql_number(int(wide["epoch"])), int(wide["partition_count"]))]
 
 
 def test_hostile_names_survive() -> None:

@@ -154,7 +154,7 @@ def test_the_scan_by_columns_agrees_with_the_plain_scan(tmp_path, seed):
             accepting = replace(ref, later_formats=True)
             return scan_segment(source, accepting, seen.extend, tuning=tuning), seen
 
-    found = scan(Tuning(window=2000, records=7, plain_below=0))
+    found = scan(Tuning(window=2000, records=7, min_vectorized_bytes=0))
     assert found == scan(Tuning())
     assert len(found[1]) >= 39
 

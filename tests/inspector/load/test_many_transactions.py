@@ -129,7 +129,7 @@ def test_sequences_are_counted_across_segments(reduced_from, tmp_path, monkeypat
         store.roll(0)
     store.append(0, *staged("a", 1, most, 1))
     stored = checkpoints.encode_producers({"pa": checkpoints.ProducerEntry(0, 14)})
-    (store.log_dir / "t" / layout.producers(0)).write_bytes(stored)
+    (store.log_dir / "t" / layout.producers_file_name(0)).write_bytes(stored)
     store.build()
     assert rows(store.database, "select * from producer_runs") == [
         ("t", 0, "pa", 0, 1, 12, 0, 9, 10, 2, 4),
@@ -231,7 +231,7 @@ class History:
 
     def _checkpoint(self, partition: int) -> None:
         entry = checkpoints.ProducerEntry(self.epochs["a"], self.chance.randrange(9))
-        path = self.store.log_dir / "t" / layout.producers(partition)
+        path = self.store.log_dir / "t" / layout.producers_file_name(partition)
         path.write_bytes(checkpoints.encode_producers({"pa": entry}))
 
     def _declare(self, declared: int) -> None:
@@ -240,7 +240,7 @@ class History:
     def _retire(self, partition: int) -> None:
         if older := self.store.logs(partition)[:-1]:
             path = self.chance.choice(older)
-            path.rename(path.with_name(layout.deleted(path.name)))
+            path.rename(path.with_name(layout.deleted_file_name(path.name)))
 
     def _zero(self, partition: int) -> None:
         path = self.chance.choice(self.store.logs(partition))

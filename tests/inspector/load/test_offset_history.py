@@ -134,9 +134,11 @@ def test_an_update_decodes_only_the_new_snapshots(
     commit_histories.append(log_dir, records[:150])
     path, _ = build_database(log_dir)
     commit_histories.append(log_dir, records[150:])
-    decoded, reduce = [], snapshot_runs.reduce
+    decoded, reduce = [], snapshot_runs.compress_batch
     monkeypatch.setattr(
-        snapshot_runs, "reduce", lambda *columns: decoded.extend(columns[0]) or reduce(*columns)
+        snapshot_runs,
+        "compress_batch",
+        lambda *columns: decoded.extend(columns[0]) or reduce(*columns),
     )
     assert not build_database(log_dir, update=True)[1].full
     assert len(decoded) == len(records) - 150
@@ -169,9 +171,11 @@ def test_an_update_forgets_the_marks_of_a_segment_that_is_gone(tmp_path: Path) -
 def test_a_stored_run_that_was_changed_is_refused(change) -> None:
     result = consumer_vectors.replay(commit_histories.steady(30), 4)
     ((held,),) = result.snapshots.histories.values()
-    assert [single.first for single in held.run.singles()] == [[10 * n] for n in range(1, 31)]
+    assert [single.first for single in held.run.split_into_snapshots()] == [
+        [10 * n] for n in range(1, 31)
+    ]
     with pytest.raises(ValueError):
-        msgspec.structs.replace(held.run, packed=change(held.run.packed)).steps()
+        msgspec.structs.replace(held.run, packed=change(held.run.packed)).unpack_steps()
 
 
 def test_a_large_inventory_is_made_on_request(
@@ -180,13 +184,13 @@ def test_a_large_inventory_is_made_on_request(
     monkeypatch.setattr(stored_inventory, "MAX_LISTED_BYTES", 1000)
     log_dir, _ = write_history(tmp_path, 0)
     with LogDirectory.at(str(log_dir)) as evidence:
-        expected = canonical_json.pretty(inventory_document(take_inventory(evidence)))
+        expected = canonical_json.encode_pretty(inventory_document(take_inventory(evidence)))
     with closing(sqlite3.connect(build_database(log_dir)[0])) as connection:
         (stored,) = connection.execute("select inventory from build").fetchone()
         assert json.loads(stored)["consumer_metadata_records"] is None
         assert reference_inventory(connection) == expected
         with pytest.raises(Failure, match="too large"):
-            reference_inventory(connection, most=1000)
+            reference_inventory(connection, max_bytes=1000)
 
 
 @pytest.mark.parametrize("order", [1, -1])

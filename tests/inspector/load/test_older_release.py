@@ -30,7 +30,7 @@ OLDER = "An older release of Cursus wrote this directory"
 
 
 def page(source):
-    return "\n".join(verdict.page(judge(str(source))))
+    return "\n".join(verdict.format_page(judge(str(source))))
 
 
 @pytest.mark.slow

@@ -21,7 +21,7 @@ from inspect_db.cli.program import cli
 from inspect_db.db.database import SCHEMA_VERSION, DatabaseFileError, open_database
 from inspect_db.schema import hidden_tables, schema_objects
 from inspect_db.sql import catalogue, session
-from inspect_db.values import from_number, name, number
+from inspect_db.values import from_number, to_sql_name, to_sql_number
 
 NAMES = ("small-healthy", "values-at-the-edge")
 EDGES = (0, 1, 2**53 + 1, 2**63 - 1, 2**63, 2**63 + 1, 2**64 - 1)
@@ -203,10 +203,10 @@ def test_a_number_at_the_edge_is_found_by_a_parameter(library: str) -> None:
     sql = "select partition from snapshot_offsets where committed_offset = ?"
     for value, partition in ((2**63 - 1, 0), (2**63, 1), (2**64 - 1, 0)):
         if library == "sqlite3":
-            found = database_help.rows(database, sql, number(value))
+            found = database_help.rows(database, sql, to_sql_number(value))
         else:
             with closing(open_database(str(database))) as connection:
-                found = connection.execute(sql, (number(value),)).fetchall()
+                found = connection.execute(sql, (to_sql_number(value),)).fetchall()
         assert found == [(partition,)]
 
 
@@ -247,14 +247,14 @@ def hostile(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_names_survive(hostile: Path) -> None:
     where = "where topic = 'ledger' and partition = 0"
     found = database_help.rows(hostile, f"select key from records {where} order by record_offset")
-    assert [row[0] for row in found[: len(KEYS)]] == [name(key) for key in KEYS]
+    assert [row[0] for row in found[: len(KEYS)]] == [to_sql_name(key) for key in KEYS]
     kinds = database_help.rows(
         hostile, f"select typeof(key) from records {where} order by record_offset"
     )
     assert [row[0] for row in kinds[: len(KEYS)]] == ["text", "text", *["blob"] * 4, "text"]
     for key in KEYS:
         sql = f"select count(*) from records {where} and key = ?"
-        assert database_help.rows(hostile, sql, name(key)) == [(1,)]
+        assert database_help.rows(hostile, sql, to_sql_name(key)) == [(1,)]
     producers = database_help.rows(hostile, f"select distinct producer from records {where}")
     assert producers == [(b"p\0\xff",)]
     paths = database_help.rows(hostile, "select path from files where typeof(path) = 'blob'")
@@ -265,9 +265,9 @@ def test_names_sort_by_their_bytes_text_before_others(hostile: Path) -> None:
     found = database_help.rows(
         hostile, "select distinct key from records where sequence = 1 and key <> 'v' order by key"
     )
-    text = sorted(key for key in KEYS if isinstance(name(key), str))
-    other = sorted(key for key in KEYS if isinstance(name(key), bytes))
-    assert [row[0] for row in found] == [name(key) for key in (*text, *other)]
+    text = sorted(key for key in KEYS if isinstance(to_sql_name(key), str))
+    other = sorted(key for key in KEYS if isinstance(to_sql_name(key), bytes))
+    assert [row[0] for row in found] == [to_sql_name(key) for key in (*text, *other)]
 
 
 @pytest.mark.parametrize("column", ["sequence", "aggregate_version"])

@@ -81,7 +81,7 @@ def remove(path: Path) -> None:
 
 
 def mark_deleted(path: Path) -> None:
-    path.rename(path.with_name(layout.deleted(path.name)))
+    path.rename(path.with_name(layout.deleted_file_name(path.name)))
 
 
 def compact(path: Path) -> None:
@@ -520,8 +520,8 @@ def test_an_interrupted_update_leaves_the_old_database(tmp_path: Path) -> None:
 def assessments(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """One entry for each assessment of a build."""
     calls: list[object] = []
-    real = assessment.assessment
-    monkeypatch.setattr(assessment, "assessment", lambda *it: calls.append(it) or real(*it))
+    real = assessment.compute_assessment
+    monkeypatch.setattr(assessment, "compute_assessment", lambda *it: calls.append(it) or real(*it))
     return calls
 
 

@@ -604,7 +604,7 @@ def test_a_user_namespace_without_the_brokers_account_gets_a_warning(recover, so
 
 @pytest.mark.full_size
 def test_a_result_in_memory_begins_with_a_warning(recover, source):
-    if mounts.ends_before("/dev/shm", source) != "in memory":
+    if mounts.find_shorter_lived_storage("/dev/shm", source) != "in memory":
         pytest.skip("this machine does not have both a disk and a tmpfs")
     (config := source.parent / "small.yaml").write_text("storage_min_free_bytes: 0\n")
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:

@@ -16,7 +16,7 @@ from support.database_help import log_dir
 
 from cursus import layout
 from cursus.formats.record import Record, encode_frame
-from cursus.formats.recovery.jsonl import decode, raw
+from cursus.formats.recovery.jsonl import decode, from_json_data
 from inspect_db.bootstrap import plan
 from inspect_db.cli.bootstrap_check import Checks, check_ready
 from inspect_db.cli.program import run
@@ -89,7 +89,7 @@ def test_records_of_undecided_transactions_are_kept_apart(tmp_path: Path) -> Non
         assert item.undecided_file is not None
         lines = (tmp_path / "saved" / item.undecided_file).read_bytes().splitlines()
         assert len(lines) == item.undecided
-        assert all(raw(decode(line).value) for line in lines)
+        assert all(from_json_data(decode(line).value) for line in lines)
 
 
 @pytest.mark.slow
@@ -112,7 +112,7 @@ def _segment(
         Record(b"t", partition, base + at, payload=payload, event_type=b"\xff")
         for at, payload in enumerate(payloads)
     ]
-    path = directory / "t" / (layout.deleted(name) if deleted else name)
+    path = directory / "t" / (layout.deleted_file_name(name) if deleted else name)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(b"".join(map(encode_frame, records)))
 
@@ -125,7 +125,7 @@ def test_different_records_with_one_offset_are_all_saved(tmp_path: Path) -> None
     assert (found.records, found.conflicting, found.lost) == (3, 1, ())
     lines = [decode(line) for line in (saved / found.file).read_bytes().splitlines()]
     assert [line.value for line in lines] == ["same", "now", "more"]
-    assert {raw(line.event_type) for line in lines} == {b"\xff"}
+    assert {from_json_data(line.event_type) for line in lines} == {b"\xff"}
     assert found.conflicting_file is not None
     assert decode((saved / found.conflicting_file).read_bytes()).value == "before"
 
@@ -153,7 +153,7 @@ def test_the_next_marker_decides_also_in_a_deleted_segment(tmp_path: Path, delet
         (topic / layout.segment_log(0, base)).write_bytes(encode_frame(record) + encode_frame(end))
     if deleted:
         first = layout.segment_log(0, 0)
-        (topic / first).rename(topic / layout.deleted(first))
+        (topic / first).rename(topic / layout.deleted_file_name(first))
     (found,) = salvage(str(topic.parent), str(tmp_path / "saved"))
     assert (found.records, found.undecided) == (1, 1)
     assert decode((tmp_path / "saved" / found.file).read_bytes()).value == "commit"
@@ -255,4 +255,4 @@ def test_the_plan_refuses_an_empty_path() -> None:
 def test_a_wrong_address_of_a_page_is_not_ready(url: str) -> None:
     checks = Checks()
     check_ready(checks, url)
-    assert checks.status == 1
+    assert checks.exit_code == 1

@@ -135,7 +135,7 @@ def save(logs, *copies):
 def get_positions(report):
     return {
         item.group: item.offsets.get(item.topic, {}).get(0, 0)
-        for item in report.with_positions
+        for item in report.groups_with_exact_offsets
         if item.group in GROUPS
     }
 
@@ -205,7 +205,7 @@ def test_the_end_of_a_log_is_filled(ledger, logs, accident):
     else:
         zero(path, size - 700, 700)
     if "checkpoint" in accident:
-        (logs / "rides" / layout.hwm(0)).write_text("3")
+        (logs / "rides" / layout.hwm_file_name(0)).write_text("3")
     report, values = save(logs, ledger.root / "logs")
     assert (values, report.losses) == (ledger.values, ())
 
@@ -321,7 +321,9 @@ def test_a_saved_position_is_the_true_one(ledger, logs, seed):
         path.write_bytes(path.read_bytes()[:start])
     report, _ = save(logs)
     assert get_positions(report).items() <= ledger.read.items()
-    assert all(bool(item.doubt) != (item in report.with_positions) for item in report.groups)
+    assert all(
+        bool(item.doubt) != (item in report.groups_with_exact_offsets) for item in report.groups
+    )
     assert not any(item.offsets for item in report.groups if item.doubt)
     for group, topic in GROUPS.items():
         own = {find_offsets_log(logs, key) for key in (group_key(group), offset_key(group, topic))}

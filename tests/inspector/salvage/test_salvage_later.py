@@ -26,7 +26,7 @@ def test_later_records_after_damage_are_not_damaged(tmp_path, magic, zeroed, gap
                 data += crc32c(data).to_bytes(4)
             frame = len(data).to_bytes(4) + data
             file.write(bytes(len(frame)) if offset == zeroed else frame)
-    (logs / "visits" / layout.hwm(0)).write_text("100\n")
+    (logs / "visits" / layout.hwm_file_name(0)).write_text("100\n")
     found = salvage(str(logs), str(tmp_path / "saved"), "visits")[0]
     assert [(gap.first, gap.last, gap.reason) for gap in found.gaps] == gaps
     assert found.undecoded == undecoded

@@ -12,7 +12,7 @@ from support.saved_records import saved_lines, value_of
 
 from cursus import layout
 from cursus.formats.recovery import salvage_report
-from cursus.formats.recovery.jsonl import raw
+from cursus.formats.recovery.jsonl import from_json_data
 from inspect_db.cli.program import run
 from inspect_db.salvage import extents, salvage_with_report
 
@@ -54,16 +54,18 @@ def test_the_salvage_equals_the_ledger(name, tmp_path, capsys):
     for topic, items in records.items():
         logs = [lines for (other, _), lines in saved.items() if other == topic]
         sent = [value_of(item) for item in items]
-        assert Counter(raw(line.value) for lines in logs for line in lines) == Counter(sent)
+        assert Counter(from_json_data(line.value) for lines in logs for line in lines) == Counter(
+            sent
+        )
         for lines in logs:
-            places = [sent.index(raw(line.value)) for line in lines]
+            places = [sent.index(from_json_data(line.value)) for line in lines]
             assert places == sorted(places)
             offsets = [line.offset for line in lines]
             if topic != "ledger":  # its markers have offsets too
                 assert offsets == list(range(offsets[0], offsets[0] + len(lines)))
             for line, item in zip(lines, (items[at] for at in places), strict=True):
                 keyless = name in WITHOUT_KEYS or (
-                    name == "mar-up-to-aug18" and sent.index(raw(line.value)) < 60
+                    name == "mar-up-to-aug18" and sent.index(from_json_data(line.value)) < 60
                 )
                 assert line.key == ("" if keyless else item["key"])
                 if not keyless:
@@ -72,7 +74,8 @@ def test_the_salvage_equals_the_ledger(name, tmp_path, capsys):
     for place, served in ledger["served_before_stop"].items():
         topic, partition = place.split("/")
         by_offset = {
-            line.offset: raw(line.value) for line in saved.get((topic, int(partition)), ())
+            line.offset: from_json_data(line.value)
+            for line in saved.get((topic, int(partition)), ())
         }
         assert all(by_offset[item["offset"]] == value_of(item) for item in served)
 

@@ -84,7 +84,10 @@ def test_a_preview_counts_what_a_salvage_writes(seed, tmp_path, monkeypatch):
     kept = records[:200] + records[210:]
     logs.write(tmp_path / "logs", kept, journal=logs.journal(random, records, STATES))
     seen = []
-    with open_source(str(tmp_path / "logs")) as source, open_and_check(source.files()) as found:
+    with (
+        open_source(str(tmp_path / "logs")) as source,
+        open_and_check(source.require_files()) as found,
+    ):
         directory = DirectorySalvage(*found)
         counted = directory.preview(directory.read_log(key), lambda *line: seen.append(line))
         saved = directory.save(tmp_path, key, lambda _: None)
@@ -97,7 +100,10 @@ def test_a_preview_counts_what_a_salvage_writes(seed, tmp_path, monkeypatch):
 def test_nothing_is_kept_of_a_committed_transaction(tmp_path):
     records = logs.history(Random(1), 600, reuse=False)
     logs.write(tmp_path, records)
-    with open_source(str(tmp_path)) as source, open_and_check(source.files()) as (evidence, plan):
+    with (
+        open_source(str(tmp_path)) as source,
+        open_and_check(source.require_files()) as (evidence, plan),
+    ):
         log = DirectorySalvage(evidence, plan).read_log((logs.TOPIC, 0))
         journal = Journal(evidence, plan.journal)
         decisions = Decisions(journal, log.key, blocks.read_transaction_entries(log))

@@ -158,7 +158,9 @@ def test_a_changed_commit_is_replaced(logs, monday, tmp_path):
     change(logs / layout.INTERNAL_TOPIC / layout.segment_log(number, 0), b'"offset":50', 9, b"7")
     report, _ = save(logs, tuesday)
     assert [(it.topic, it.replaced) for it in report.differences] == [("__consumer_offsets", True)]
-    assert {it.group: it.offsets for it in report.with_positions}["billing"] == {"orders": {0: 50}}
+    assert {it.group: it.offsets for it in report.groups_with_exact_offsets}["billing"] == {
+        "orders": {0: 50}
+    }
 
 
 def without_checksums(logs, backup):

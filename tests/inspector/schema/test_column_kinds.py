@@ -3,7 +3,7 @@
 import re
 
 from inspect_db.schema import empty_database, schema_objects
-from inspect_db.schema.columns import NUMBERS, kind
+from inspect_db.schema.columns import NUMBERS, column_kind
 
 ADVICE = (
     "Add each name to one of the lists in _LISTED in inspect_db/schema/columns.py. A name has the "
@@ -16,7 +16,7 @@ def test_every_documented_column_has_a_kind():
         f"{item.name}.{column}"
         for item in schema_objects().values()
         for column in item.columns | item.deprecated
-        if kind(column) is None
+        if column_kind(column) is None
     ]
     assert not missing, f"no kind for {', '.join(missing)}. {ADVICE}"
 
@@ -26,7 +26,8 @@ def test_a_column_that_is_described_as_a_time_is_a_time():
         f"{item.name}.{column}"
         for item in schema_objects().values()
         for column, meaning in item.columns.items()
-        if (column.endswith("_at") or re.search(r"\bin UTC\b", meaning)) and kind(column) != "time"
+        if (column.endswith("_at") or re.search(r"\bin UTC\b", meaning))
+        and column_kind(column) != "time"
     ]
     assert not wrong, f'not listed under "time": {", ".join(wrong)}. {ADVICE}'
 
@@ -39,7 +40,7 @@ def test_no_kind_contradicts_a_declared_type():
             for item in schema_objects().values()
             if item.type == "table"
             for column, declared in connection.execute(sql, (item.name,))
-            if (declared == "INTEGER") != (kind(column) in NUMBERS)
+            if (declared == "INTEGER") != (column_kind(column) in NUMBERS)
         }
     released = {"build.records", "lifecycle_records.content"}
     assert wrong == released, ADVICE

@@ -60,7 +60,7 @@ def catch_refusal(path):
 @pytest.mark.parametrize("name", CAPTURES)
 def test_a_capture_has_the_same_verdict_in_a_tarball_and_a_zip(name, tmp_path, capsys):
     folder = help_.log_dir(name)
-    options = ("--json", "--as-of", timestamps.canonical(help_.FIXTURES[name].as_of))
+    options = ("--json", "--as-of", timestamps.format_rfc3339(help_.FIXTURES[name].as_of))
     code, out, _ = run_inspector(capsys, "verdict", folder, *options)
     tarball = write_tar(tmp_path / "logs.tar.gz", {INNER: folder}, "w:gz")
     for archive in (tarball, write_zip(tmp_path / "logs.zip", {INNER: folder})):

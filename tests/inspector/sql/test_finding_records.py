@@ -138,7 +138,7 @@ def test_every_form_of_a_key_or_payload_finds_its_record(seed, tmp_path, size):
     questions = cycle([("records_of_key", "key"), ("payload_search", "text"), (statement, "k")])
     for offset, value in enumerate(values):
         forms = front_ends.printed(f"select key {mine} record_offset = {offset}")
-        consumed = json.loads(jsonl.encode(jsonl.RecordLine(jsonl.data(value))))
+        consumed = json.loads(jsonl.encode(jsonl.RecordLine(jsonl.to_json_data(value))))
         forms |= {json.dumps(consumed["value"]), json.dumps(dump.to_json_value(value))}
         for form in (*sorted(forms), value, repr(value), consumed["value"]):
             for question, parameter in islice(questions, size(1, 3)):

@@ -25,7 +25,7 @@ def inspect(command, *words, stdin=None):
 def execute_typed(connection, sql, given):
     statement = adapt_statement(sql, given)
     columns, rows = execute(connection, statement.sql, given)
-    return statement.named(columns), rows
+    return statement.restore_column_names(columns), rows
 
 
 @pytest.fixture

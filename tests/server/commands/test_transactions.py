@@ -133,7 +133,10 @@ def test_a_commit_wakes_waiting_readers_and_leaves_nothing_in_memory(tmp_path):
         assert payloads(reader.reply()) == ["m1"]
         everything = ["m1", "__cursus_txn_control_marker__"]
         assert read_payloads(client, isolation="read_uncommitted") == everything
-        assert not partition.visibility._waiting.open | partition.visibility._index.open
+        assert (
+            not partition.visibility._unfinished.data_records
+            | partition.visibility._startup_index.data_records
+        )
 
 
 def test_an_unfinished_commit_holds_back_readers_until_it_is_retried(tmp_path):

@@ -18,7 +18,7 @@ from msgspec import structs
 from support.storage_help import judge_log, put_in_order
 
 from cursus.formats.record import Record, decode, encode_frame
-from cursus.formats.segment.frames import frames_in
+from cursus.formats.segment.frames import find_complete_frames
 from cursus.storage.disk.durable import Durable, Operation
 from cursus.storage.disk.executor import ThreadExecutor
 from cursus.storage.disk.locks import lock_partition
@@ -247,7 +247,7 @@ def test_frames_that_are_encoded_already_leave_the_same_files(tmp_path: Path) ->
                     for at in range(10)
                 ]
                 if encoded:
-                    end = log.add_frames(frames_in(b"".join(map(encode_frame, records))))
+                    end = log.add_frames(find_complete_frames(b"".join(map(encode_frame, records))))
                 else:
                     end = log.add(records)
                 await log.until_durable(end)

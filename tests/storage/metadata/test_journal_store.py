@@ -146,7 +146,7 @@ def test_a_journal_is_opened_and_cut(vector: dict[str, Any], tmp_path: Path) -> 
     assert [s["id"] for s in expected["state"]] == sorted(store.transactions)
     append(store, state("later"))
     assert journal(tmp_path) == data[:end] + tj.encode_frame(state("later"))
-    assert plan_of(tmp_path).journal.cut is None
+    assert plan_of(tmp_path).journal.torn_tail is None
 
 
 @pytest.mark.slow

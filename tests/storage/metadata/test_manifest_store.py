@@ -279,9 +279,9 @@ def test_an_error_leaves_memory_and_disk_agreed(name: str, tmp_path: Path) -> No
             assert not (place / layout.MANIFEST_TEMP).exists()
         if error is not None:
             OPERATIONS[name](store)  # the same request again succeeds
-        for left in store.leftover:
+        for left in store.leftover_directories:
             assert store.remove_leftover(left), operation
-        assert not store.pending
+        assert not store.truncating_topics
         assert plan_of(place).verdict == "starts_clean", operation
         assert Topics.opened(place).definitions == store.definitions
     assert seen >= 4
@@ -309,7 +309,7 @@ def test_nothing_is_removed_on_the_strength_of_a_manifest_that_may_be_lost(
     store = Topics.opened(tmp_path, tape)
     assert not store.delete("orders")
     assert (tmp_path / "orders" / LOG).stat().st_size
-    assert store.leftover == {"orders"}
+    assert store.leftover_directories == {"orders"}
     assert store.remove_leftover("orders")
     assert not (tmp_path / "orders").exists()
 
@@ -340,7 +340,7 @@ def test_a_crash_leaves_what_is_documented(name: str, tmp_path: Path) -> None:
             assert refusal_of(place) is None, operation
         store = Topics.opened(place)
         store.sync_earlier_renames()
-        for pending in store.pending:
+        for pending in store.truncating_topics:
             store.resume_truncation(pending)
         assert plan_of(place).verdict == "starts_clean", operation
         now = manifest_of(place)
@@ -371,14 +371,14 @@ def test_a_resumed_truncation_that_crashes_is_resumed_again(tmp_path: Path) -> N
             Topics.opened(place, Tape(9, dead=True)).truncate("orders", 1)
         tape = Tape(number, dead=True)
         store = Topics.opened(place, tape)
-        assert store.pending == {"orders"}
+        assert store.truncating_topics == {"orders"}
         with suppress(StoreError):
             store.resume_truncation("orders")
         if not tape.failed:
             break
         assert refusal_of(place) is None, tape.operations[-1]
         again = Topics.opened(place)
-        for name in again.pending:
+        for name in again.truncating_topics:
             again.resume_truncation(name)
         assert (place / "orders" / LOG).stat().st_size == 0
         assert plan_of(place).verdict == "starts_clean"
@@ -391,12 +391,12 @@ def test_a_truncation_that_is_not_sealed_is_pending(tmp_path: Path) -> None:
     store = Topics.opened(tmp_path)
     store.decide_truncation("orders", 1)
     assert (tmp_path / "orders" / LOG).stat().st_size
-    store.empty_pending("orders")
+    store.empty_truncating_topic("orders")
     assert not (tmp_path / "orders" / layout.LIFECYCLE_EPOCH).exists()
     with pytest.raises(StoreError) as error:
         store.create("orders", {})
     assert error.value.code == "topic_lifecycle_pending"
-    assert Topics.opened(tmp_path).pending == {"orders"}
+    assert Topics.opened(tmp_path).truncating_topics == {"orders"}
     with pytest.raises(StoreError) as error:
         store.truncate("orders", 2)
     assert error.value.code == "topic_revision_conflict"
@@ -410,8 +410,8 @@ def test_a_truncation_that_is_not_sealed_is_pending(tmp_path: Path) -> None:
 def test_what_a_deletion_left_is_cleared_by_the_next_creation(tmp_path: Path) -> None:
     store = fresh(tmp_path)
     directory = tmp_path / "orders"
-    (directory / layout.hwm(0)).write_bytes(b"500\n")
-    (directory / layout.producers(0)).write_bytes(b"{}\n")
+    (directory / layout.hwm_file_name(0)).write_bytes(b"500\n")
+    (directory / layout.producers_file_name(0)).write_bytes(b"{}\n")
     (directory / layout.partition_lock(0)).touch()
     (directory / layout.LIFECYCLE_EPOCH).write_bytes(b"9\n")
     (directory / "partition_0").mkdir()
@@ -430,7 +430,7 @@ def test_what_a_deletion_left_is_cleared_by_the_next_creation(tmp_path: Path) ->
     "name",
     [
         LOG,
-        layout.deleted(LOG),
+        layout.deleted_file_name(LOG),
         "partition_0/partition_0_snapshots.dat",
         "notes.txt",
         "partition_01_segment_0.log",
@@ -442,7 +442,7 @@ def test_what_is_somebodys_data_refuses_a_creation(name: str, tmp_path: Path) ->
     (tmp_path / "orders").mkdir()
     (tmp_path / "orders" / name).parent.mkdir(exist_ok=True)
     (tmp_path / "orders" / name).write_bytes(b"evidence")
-    (tmp_path / "orders" / layout.hwm(0)).write_bytes(b"1\n")
+    (tmp_path / "orders" / layout.hwm_file_name(0)).write_bytes(b"1\n")
     before = tree_of(tmp_path)
     with pytest.raises(StoreError) as error:
         store.create("orders", {})

@@ -120,7 +120,7 @@ def follow(site, backup, *, by_verdict):
     with site.host.shell(terminal=site.terminal) as shell:
         shell.run("cd /tmp")
         page = shell.run(f"inspect-db verdict {LOG_DIR}", 5)
-        if mounts.volatile(str(data)) != "in memory":
+        if mounts.find_volatile_storage(str(data)) != "in memory":
             assert "/tmp is in memory, and /var/lib is not writable" in " ".join(page.split())
             assert printed(page) == []
         shell.run(enter)

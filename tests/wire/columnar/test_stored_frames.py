@@ -14,11 +14,15 @@ from hypothesis import strategies as st
 
 from cursus.findings import FormatError
 from cursus.formats.record import MAX_TEXT, Record, decode, encode_frame
-from cursus.formats.segment.frames import frames_in
+from cursus.formats.segment.frames import find_complete_frames
 from cursus.wire.batch import Batch, BatchHead, decode_batch, encode_batch
 from cursus.wire.columnar import stored_frames
 from cursus.wire.columnar.records import read_records
-from cursus.wire.columnar.stored_frames import batch_of_columns, columns_of_frames, frames_of_batch
+from cursus.wire.columnar.stored_frames import (
+    convert_batch_to_frames,
+    decode_frames_to_columns,
+    encode_columns_as_batch,
+)
 from cursus.wire.columnar.uniform_batch import BatchProducerInfo
 from cursus.wire.errors import WireError
 from cursus.wire.record import WireRecord, from_stored, to_stored
@@ -45,9 +49,9 @@ def summarize_producers(records: Sequence[WireRecord]) -> BatchProducerInfo:
         producers=frozenset(record.producer_id for record in records),
         producer=last.producer_id,
         epoch=last.epoch,
-        first=first.sequence,
-        last=last.sequence,
-        one_producer=len({(record.producer_id, record.epoch) for record in records}) == 1,
+        first_sequence=first.sequence,
+        last_sequence=last.sequence,
+        has_one_producer=len({(record.producer_id, record.epoch) for record in records}) == 1,
         is_consecutive=all(b.sequence == a.sequence + 1 for a, b in pairwise(records)),
         transactional=any(
             r.transactional_id or r.transaction_state or r.transaction_marker or r.control_type
@@ -58,7 +62,11 @@ def summarize_producers(records: Sequence[WireRecord]) -> BatchProducerInfo:
 
 def encode_fetch_response(head: BatchHead, *runs: bytes) -> bytes:
     """The batch that carries the frames of each run."""
-    return bytes(batch_of_columns(head, [columns_of_frames(frames_in(run)) for run in runs]))
+    return bytes(
+        encode_columns_as_batch(
+            head, [decode_frames_to_columns(find_complete_frames(run)) for run in runs]
+        )
+    )
 
 
 @pytest.mark.slow
@@ -66,8 +74,8 @@ def encode_fetch_response(head: BatchHead, *runs: bytes) -> bytes:
 @settings(max_examples=60, deadline=None)
 def test_a_batch_becomes_the_frames_of_its_records(batch: Batch) -> None:
     data = encode_batch(batch)
-    wanted = outcome(stored_frames.frames_record_by_record, data)
-    assert outcome(frames_of_batch, data) == wanted
+    wanted = outcome(stored_frames.convert_record_by_record, data)
+    assert outcome(convert_batch_to_frames, data) == wanted
     if wanted[0] == FormatError:
         assert wanted[1] == "encode_epoch_negative"
     else:
@@ -93,8 +101,8 @@ def parts_of(batch: Batch) -> list[bytes]:
 @given(batches(min_size=1), st.integers(0, 2**64 - 50))
 @settings(max_examples=60, deadline=None)
 def test_frames_are_numbered_and_become_a_batch_again(batch: Batch, first: int) -> None:
-    frames = frames_of_batch(encode_batch(batch)).frames
-    frames.number(first)
+    frames = convert_batch_to_frames(encode_batch(batch)).frames
+    frames.assign_offsets(first)
     raw = frames.data.tobytes()
     stored = [to_stored(record, first + n) for n, record in enumerate(batch.records)]
     assert raw == b"".join(map(encode_frame, stored))
@@ -139,8 +147,8 @@ def test_damaged_batches_fail_alike() -> None:
             data[at] = chance.choice([0, 1, 2, 127, 128, 255, data[at] ^ 1 << chance.randrange(8)])
         if chance.random() < 0.1:
             del data[chance.randrange(len(data)) :]
-        wanted = outcome(stored_frames.frames_record_by_record, bytes(data))
-        assert outcome(frames_of_batch, bytes(data)) == wanted
+        wanted = outcome(stored_frames.convert_record_by_record, bytes(data))
+        assert outcome(convert_batch_to_frames, bytes(data)) == wanted
         codes.add(wanted[1] if isinstance(wanted[0], type) else "")
     assert len(codes) > 12, sorted(codes)
 
@@ -164,9 +172,11 @@ def test_frames_of_several_places_become_one_batch() -> None:
 
 def test_a_consumer_gets_the_rows_that_it_may_see() -> None:
     records = [Record(b"orders", 1, n, payload=b"x" * n) for n in range(9)]
-    columns = columns_of_frames(frames_in(b"".join(map(encode_frame, records))))
+    columns = decode_frames_to_columns(find_complete_frames(b"".join(map(encode_frame, records))))
     visible = columns.offset % np.uint64(3) != 0
-    found = decode_batch(bytes(batch_of_columns(BatchHead(b"orders", 1), [columns.rows(visible)])))
+    found = decode_batch(
+        bytes(encode_columns_as_batch(BatchHead(b"orders", 1), [columns.rows(visible)]))
+    )
     assert [record.offset for record in found.records] == [1, 2, 4, 5, 7, 8]
     assert [len(record.payload) for record in found.records] == [1, 2, 4, 5, 7, 8]
 
@@ -175,9 +185,9 @@ def test_frames_that_were_read_in_part_end_with_the_last_complete_one() -> None:
     one, other = encode_frame(Record(payload=b"a")), encode_frame(Record(payload=b"other"))
     for frames, count in ((one * 3, 3), (one + other + one, 3)):
         for cut in range(1, len(one)):
-            found = frames_in(frames[:-cut])
+            found = find_complete_frames(frames[:-cut])
             assert (len(found), found.start[-1]) == (count - 1, len(frames) - len(one))
-    assert len(frames_in(b"")) == 0
+    assert len(find_complete_frames(b"")) == 0
 
 
 def test_a_damaged_frame_is_never_sent() -> None:
@@ -185,12 +195,12 @@ def test_a_damaged_frame_is_never_sent() -> None:
     bad = bytearray(good * 2)
     bad[len(good) + 4] ^= 1
     with pytest.raises(FormatError) as caught:
-        columns_of_frames(frames_in(bytes(bad)))
+        decode_frames_to_columns(find_complete_frames(bytes(bad)))
     assert caught.value.code == "unsupported_record_format"
     bad = bytearray(good * 2)
     bad[4] ^= 1
     with pytest.raises(FormatError):
-        columns_of_frames(frames_in(bytes(bad)))
+        decode_frames_to_columns(find_complete_frames(bytes(bad)))
 
 
 def test_a_record_that_no_segment_can_hold_is_refused() -> None:
@@ -201,8 +211,10 @@ def test_a_record_that_no_segment_can_hold_is_refused() -> None:
         WireRecord(producer_id=bytes(MAX_TEXT + 1)),
     ):
         with pytest.raises(FormatError):
-            frames_of_batch(encode_batch(Batch(head, [record] * 40)))
-    longest = frames_of_batch(encode_batch(Batch(head, [WireRecord(key=bytes(MAX_TEXT))] * 2)))
+            convert_batch_to_frames(encode_batch(Batch(head, [record] * 40)))
+    longest = convert_batch_to_frames(
+        encode_batch(Batch(head, [WireRecord(key=bytes(MAX_TEXT))] * 2))
+    )
     assert (
         len(decode(longest.frames.data.tobytes(), 4, int(longest.frames.start[1])).key) == MAX_TEXT
     )
@@ -213,5 +225,5 @@ def test_a_length_that_lies_costs_nothing() -> None:
     data = bytearray(encode_batch(Batch(BatchHead(b"orders", 1), [])))
     data[-4:] = (100_000).to_bytes(4, "big")
     with pytest.raises(WireError) as caught:
-        frames_of_batch(bytes(data))
+        convert_batch_to_frames(bytes(data))
     assert (caught.value.code, caught.value.position) == ("truncated", len(data))

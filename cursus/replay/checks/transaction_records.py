@@ -109,7 +109,7 @@ _CONTRADICTS: Final = {
 class TransactionIndex:
     """The transactional records and markers of one partition (docs/spec/journal.md, section 5).
 
-    In a plan, ``open`` and ``markers`` lack the settled transactions: those that have one
+    In a plan, ``data_records`` and ``markers`` lack the settled transactions: those that have one
     commit marker after their records, and that the journal does not name. Only the offsets of their
     markers and the highest epoch of each ID remain.
     """

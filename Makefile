@@ -142,7 +142,7 @@ bench: setup
 	@$(BIN)/python -m bench $(BENCH)
 
 # A hundred thousand disk states that a crash could leave, each started and held
-# to the laws of tests/campaigns/crash/harness.py; half an hour. With FAULTS=8 the disk fails
+# to the invariants of tests/campaigns/crash/harness.py; half an hour. With FAULTS=8 the disk fails
 # instead, at every operation of the named workloads and of eight random ones.
 crash: setup
 	@$(CAMPAIGN) -m campaigns.crash.campaign --jobs $(JOBS) \

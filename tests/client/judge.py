@@ -547,7 +547,7 @@ STEPS = (
 
 
 def judge(programs, runner=Simulated, *, number=0, shrink=True, only=None):
-    """Run so many programs. Raises the error of the first one that breaks a law.
+    """Run so many programs. Raises the error of the first one that breaks an invariant.
 
     ``only`` names the steps of which the programs consist.
     """
@@ -575,7 +575,7 @@ def main():
     for number, done in enumerate(range(0, options.programs, 250), options.seed):
         count = min(250, options.programs - done)
         judge(count, number=number)
-        print(f"seed {number}: {done + count} programs have broken no law", flush=True)
+        print(f"seed {number}: {done + count} programs have broken no invariant", flush=True)
     for warning_reason, count in WARNED.most_common():
         print(f"{count} warnings: {warning_reason}")
 

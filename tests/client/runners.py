@@ -16,9 +16,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from unittest.mock import patch
 
 from campaigns.simulation import bank
+from campaigns.simulation.network_clients import SETTINGS
 from campaigns.simulation.run import Report
 from campaigns.simulation.universe import FaultSchedule, Universe
-from campaigns.simulation.visitors import SETTINGS
 
 from client.help import run_unawaited
 from cursus import client as core

@@ -24,7 +24,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.consumer_vectors import decode_unversioned
 from support.explaining import assess_and_render
-from support.segment_scans import ReferenceScanDirectory, VectorizedScanDirectory, judged_by
+from support.segment_scans import (
+    ReferenceScanDirectory,
+    VectorizedScanDirectory,
+    check_with_scanner,
+)
 from support.sources import ByteSourceBase
 
 from cursus.catalogue import FINDINGS
@@ -202,9 +206,9 @@ EXPLAINED = 7
 
 def both_scans_agree(log_dir: Path) -> None:
     """The same findings, positions and values, however the records are read."""
-    found = judged_by(LogDirectory, log_dir, AS_OF)
-    assert found == judged_by(ReferenceScanDirectory, log_dir, AS_OF)
-    assert found == judged_by(VectorizedScanDirectory, log_dir, AS_OF)
+    found = check_with_scanner(LogDirectory, log_dir, AS_OF)
+    assert found == check_with_scanner(ReferenceScanDirectory, log_dir, AS_OF)
+    assert found == check_with_scanner(VectorizedScanDirectory, log_dir, AS_OF)
 
 
 def spans_of_frame(data: bytes, start: int, internal: bool) -> Iterator[tuple[int, int, str]]:

@@ -10,7 +10,7 @@ from cursus.formats.record import Record
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.disk.durable import Durable, Operation
 from cursus.storage.log_settings import LogSettings
-from support.storage_help import judge_log, put_in_order
+from support.storage_help import apply_startup_repairs, check_partition_log
 
 TOPIC = "orders"
 
@@ -39,9 +39,9 @@ def open_log(
 ) -> BlockingLog:
     """Check and repair the partition in ``place`` as startup does, and open its log."""
     place.mkdir(exist_ok=True)
-    _, found = judge_log(place, topic, 0)
+    _, found = check_partition_log(place, topic, 0)
     files = fs or Durable(observer)
-    state = put_in_order(place, found, settings.log_index_size_bytes, files)
+    state = apply_startup_repairs(place, found, settings.log_index_size_bytes, files)
     return BlockingLog.open(
         files,
         str(place),

@@ -10,53 +10,53 @@ from random import Random
 Accident = Callable[[Random, Path, list[Path]], None]
 
 
-def _flip(dice: Random, path: Path, _: list[Path]) -> None:
+def _flip(rng: Random, path: Path, _: list[Path]) -> None:
     data = bytearray(path.read_bytes())
     if data:
-        data[dice.randrange(len(data))] ^= 1 << dice.randrange(8)
+        data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
         path.write_bytes(data)
 
 
-def _zero(dice: Random, path: Path, _: list[Path]) -> None:
+def _zero(rng: Random, path: Path, _: list[Path]) -> None:
     data = bytearray(path.read_bytes())
     if data:
-        position = dice.randrange(len(data))
-        size = min(dice.choice([4, 64, 512]), len(data) - position)
+        position = rng.randrange(len(data))
+        size = min(rng.choice([4, 64, 512]), len(data) - position)
         data[position : position + size] = bytes(size)
         path.write_bytes(data)
 
 
-def _cut(dice: Random, path: Path, _: list[Path]) -> None:
+def _cut(rng: Random, path: Path, _: list[Path]) -> None:
     data = path.read_bytes()
-    path.write_bytes(data[: dice.randrange(len(data) + 1)])
+    path.write_bytes(data[: rng.randrange(len(data) + 1)])
 
 
-def _remove(dice: Random, path: Path, _: list[Path]) -> None:
+def _remove(rng: Random, path: Path, _: list[Path]) -> None:
     path.unlink()
 
 
-def _append(dice: Random, path: Path, others: list[Path]) -> None:
-    data = dice.choice(others).read_bytes()
-    start = dice.randrange(len(data) + 1)
-    path.write_bytes(path.read_bytes() + data[start : start + dice.choice([3, 50, 5000])])
+def _append(rng: Random, path: Path, others: list[Path]) -> None:
+    data = rng.choice(others).read_bytes()
+    start = rng.randrange(len(data) + 1)
+    path.write_bytes(path.read_bytes() + data[start : start + rng.choice([3, 50, 5000])])
 
 
-def _exchange(dice: Random, path: Path, others: list[Path]) -> None:
-    other = dice.choice(others)
+def _exchange(rng: Random, path: Path, others: list[Path]) -> None:
+    other = rng.choice(others)
     ours, theirs = path.read_bytes(), other.read_bytes()
     path.write_bytes(theirs)
     other.write_bytes(ours)
 
 
-def _copy(dice: Random, path: Path, _: list[Path]) -> None:
+def _copy(rng: Random, path: Path, _: list[Path]) -> None:
     """Copy a segment file to a name with another base offset, as a careless restore might."""
     head, underscore, name = path.name.rpartition("_segment_")
     if underscore:
-        base = int(name[:20]) + dice.randrange(1, 30)
+        base = int(name[:20]) + rng.randrange(1, 30)
         shutil.copyfile(path, path.with_name(f"{head}_segment_{base:020d}{name[20:]}"))
 
 
-def _delete(dice: Random, path: Path, _: list[Path]) -> None:
+def _delete(rng: Random, path: Path, _: list[Path]) -> None:
     if path.suffix == ".log":
         path.rename(path.with_name(f"{path.name}.deleted"))
 
@@ -67,16 +67,16 @@ _ACCIDENTS: tuple[Accident, ...] = (
 )
 
 
-def damage(dice: Random, log_dir: Path) -> list[str]:
+def damage(rng: Random, log_dir: Path) -> list[str]:
     """Inject one to four faults into ``log_dir``, and return a description of each."""
     descriptions = []
-    for _ in range(dice.randint(1, 4)):
+    for _ in range(rng.randint(1, 4)):
         files = sorted(path for path in log_dir.rglob("*") if path.is_file())
         logs = [path for path in files if ".log" in path.name or "journal" in path.name]
         if not logs:
             break
-        path = dice.choice(logs if dice.random() < 0.85 else files)
-        inject_fault = dice.choice(_ACCIDENTS)
-        inject_fault(dice, path, logs)
+        path = rng.choice(logs if rng.random() < 0.85 else files)
+        inject_fault = rng.choice(_ACCIDENTS)
+        inject_fault(rng, path, logs)
         descriptions.append(f"{inject_fault.__name__} {path.relative_to(log_dir)}")
     return descriptions

@@ -67,17 +67,17 @@ def ref(size: int, **changes: Any) -> SegmentRef:
     return SegmentRef(**(values | changes))
 
 
-def judged_by(kind: type[LogDirectory], log_dir: Path, as_of: int = 0) -> Any:
+def check_with_scanner(kind: type[LogDirectory], log_dir: Path, as_of: int = 0) -> Any:
     """Run the startup check with the scanner of ``kind``, and return a comparable result."""
     with kind.at(str(log_dir)) as evidence:
         judged = plan(evidence, as_of=as_of)
     named = list_journal_epochs(judged.journal)
     for partition in judged.partitions.values():
-        settle_the_rest(partition.transactions, named)
+        complete_remaining(partition.transactions, named)
     return plain(judged)
 
 
-def settle_the_rest(index, named):
+def complete_remaining(index, named):
     """A finished transaction stays an object if a batch ends between two of its records."""
     for name, epoch in sorted((index.open.keys() & index.markers.keys()) - index.reused):
         if index.is_committed((name, epoch)) and epoch not in named.get(name, ()):

@@ -22,7 +22,9 @@ from support.plan_help import scanned_log
 LOCKS = (".lock",)
 
 
-def judge_log(log_dir: Path, topic: str, partition: int) -> tuple[list[Finding], CheckedLog | None]:
+def check_partition_log(
+    log_dir: Path, topic: str, partition: int
+) -> tuple[list[Finding], CheckedLog | None]:
     """Run the startup check on one partition. Its result is ``None`` if it has no files."""
     with LogDirectory.at(str(log_dir)) as evidence:
         topics = check_topics(evidence, replay_manifest(evidence))
@@ -33,7 +35,7 @@ def judge_log(log_dir: Path, topic: str, partition: int) -> tuple[list[Finding],
         return list(topics.findings), scanned_log(evidence, topic, partition, files)
 
 
-def put_in_order(
+def apply_startup_repairs(
     log_dir: Path, found: CheckedLog | None, index_bytes: int, files: FileSystem | None = None
 ) -> LogState | None:
     """Apply the startup repairs to one log, and return the state from which it is opened.

@@ -178,22 +178,22 @@ def wander(world, random, steps):
             world.create(topic, random.randint(1, 2))
             continue
         group, count = f"g{random.randrange(5)}", len(world.logs[topic])
-        life, dice = world.live.get(group), random.random()
-        if dice < 0.025:
+        life, rng = world.live.get(group), random.random()
+        if rng < 0.025:
             world.truncate(topic)
-        elif dice < 0.05:
+        elif rng < 0.05:
             world.delete(topic)
-        elif dice < 0.08:
+        elif rng < 0.08:
             world.create(topic, count + 1)
-        elif dice < 0.30:
+        elif rng < 0.30:
             partition = random.randrange(min(count, 2))
             world.send(topic, partition, random.randint(1, 24))
             if random.random() < 0.6:
                 world.retain(topic, partition)
         elif life is None:
             world.register(group, topic)
-        elif dice < 0.34:
+        elif rng < 0.34:
             world.delete_group(group)
         else:
             partition = random.randrange(min(life.partitions, 2))
-            world.read(group, partition, 100 if dice < 0.4 else 3, reset=dice < 0.4)
+            world.read(group, partition, 100 if rng < 0.4 else 3, reset=rng < 0.4)

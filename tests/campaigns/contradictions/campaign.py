@@ -1,10 +1,10 @@
-"""Start many contradicting directories, and print what breaks a law, by kind.
+"""Start many contradicting directories, and print what breaks an invariant, by kind.
 
 ::
 
     cd tests && python -m campaigns.contradictions.campaign 2000
     cd tests && python -m campaigns.contradictions.campaign 100000 --jobs 2
-    cd tests && python -m campaigns.contradictions.campaign 5000 --law told --law finished
+    cd tests && python -m campaigns.contradictions.campaign 5000 --invariant told
     cd tests && python -m campaigns.contradictions.campaign --seed 3-17
 
 One seed is one directory, on any machine and with any number of processes.
@@ -21,13 +21,13 @@ from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from campaigns.contradictions import laws
+from campaigns.contradictions import invariants
 
 #: Directories that one process takes at once.
 CHUNK = 250
 
 
-def kind(complaint: laws.Violation) -> str:
+def kind(complaint: invariants.Violation) -> str:
     """A complaint without its numbers and names."""
     return re.sub(r"b?'[^']*'|b?\"[^\"]*\"|\d+|(?<= at ).*", "#", str(complaint))[:110]
 
@@ -39,9 +39,9 @@ def chunk(number: int, only: frozenset[str]) -> tuple[Counter[str], Counter[str]
     seeds: dict[str, str] = {}
     for position in range(CHUNK):
         seed = f"{number}-{position}"
-        verdict, wrong = laws.examine(laws.directory(seed)[0])
+        verdict, wrong = invariants.examine(invariants.directory(seed)[0])
         verdicts[verdict] += 1
-        for name in {kind(item) for item in wrong if not only or item.law in only}:
+        for name in {kind(item) for item in wrong if not only or item.invariant in only}:
             kinds[name] += 1
             seeds.setdefault(name, seed)
     return verdicts, kinds, seeds
@@ -60,23 +60,25 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("count", type=int, nargs="?", default=2000)
     parser.add_argument("--jobs", type=int, default=1)
-    parser.add_argument("--law", action="append", default=[], help="look at this law only")
+    parser.add_argument(
+        "--invariant", action="append", default=[], help="look at this invariant only"
+    )
     parser.add_argument("--seed", help="examine one directory")
     given = parser.parse_args()
     if given.seed:
-        verdict, failure = laws.check_seed(given.seed)
-        print(failure or f"{verdict}: every law holds")
+        verdict, failure = invariants.check_seed(given.seed)
+        print(failure or f"{verdict}: every invariant holds")
         return int(failure is not None)
     begun = time.monotonic()
     verdicts: Counter[str] = Counter()
     kinds: Counter[str] = Counter()
     seeds: dict[str, str] = {}
-    for each, wrong, examples in _chunks(given.count, given.jobs, frozenset(given.law)):
+    for each, wrong, examples in _chunks(given.count, given.jobs, frozenset(given.invariant)):
         verdicts += each  # type: ignore[arg-type]
         kinds += wrong  # type: ignore[arg-type]
         seeds = examples | seeds  # type: ignore[operator]
     for name, count in kinds.most_common():
-        failure = laws.check_seed(seeds[name])[1]
+        failure = invariants.check_seed(seeds[name])[1]
         print(f"{count:6} {name}\n       {failure}\n")
     print(f"{verdicts.total()} directories in {time.monotonic() - begun:.0f} s: {dict(verdicts)}")
     return int(bool(kinds))

@@ -1,6 +1,6 @@
 """Compare the actions that a verdict announces with what a startup changed on disk.
 
-``laws.py`` and ``test_actions.py`` call :func:`unexplained`.
+``invariants.py`` and ``test_actions.py`` call :func:`unexplained`.
 
 An action lists in ``files`` what becomes of each file (docs/verdict-json.md)::
 

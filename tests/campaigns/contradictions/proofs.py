@@ -1,7 +1,7 @@
 """Find the data losses that the bytes of a directory prove, independently of the product.
 
-``laws.py`` requires the verdict to report each of them. Each function implements one decision of
-docs/spec/README.md, and yields the code and the path of the expected finding. It considers only
+``invariants.py`` requires the verdict to report each of them. Each function implements one decision
+of docs/spec/README.md, and yields the code and the path of the expected finding. It considers only
 simple cases: intact logs of live topics that begin at offset 0 and were never compacted. So every
 loss that it yields is certain, but it can miss losses.
 """
@@ -15,8 +15,8 @@ from functools import cached_property
 from typing import Any, Final
 
 from campaigns.contradictions import encoding
-from campaigns.contradictions.bending import logs
 from campaigns.contradictions.encoding import INTERNAL, JOURNAL, MANIFEST, Record
+from campaigns.contradictions.mutations import logs
 from campaigns.contradictions.scene import Files, Key, segment
 
 Log = list[tuple[int, Record]]

@@ -1,8 +1,8 @@
 """Find the contradictions on which a broker must refuse to start, independently of the product.
 
-``laws.py`` requires the verdict to refuse these directories. Each function implements one decision
-of docs/spec/README.md, and yields the code of the refusal and a reason. As in ``proofs``, only
-simple cases are considered, so an empty result does not mean that a broker can start.
+``invariants.py`` requires the verdict to refuse these directories. Each function implements one
+decision of docs/spec/README.md, and yields the code of the refusal and a reason. As in ``proofs``,
+only simple cases are considered, so an empty result does not mean that a broker can start.
 """
 
 from __future__ import annotations

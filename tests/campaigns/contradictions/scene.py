@@ -1,4 +1,4 @@
-"""Generate a small valid log directory from a seed, which ``bending.py`` then mutates.
+"""Generate a small valid log directory from a seed, which ``mutations.py`` then mutates.
 
 A :class:`Scene` is one history of topics, records, groups, transactions and checkpoints, so all its
 files agree. Each part has its own random generator. Omitting one part to shrink a failure therefore
@@ -89,61 +89,61 @@ def compose(seed: str, without: Iterable[str] = ()) -> Scene:
     return scene
 
 
-def _topics(scene: Scene, dice: Random) -> None:
-    scene.create("orders", dice.choice([1, 1, 2]), idempotent=dice.random() < 0.6)
-    if dice.random() < 0.35:
-        lives = dice.choice([1, 2])
+def _topics(scene: Scene, rng: Random) -> None:
+    scene.create("orders", rng.choice([1, 1, 2]), idempotent=rng.random() < 0.6)
+    if rng.random() < 0.35:
+        lives = rng.choice([1, 2])
         scene.create("plain", 1, lifecycle_epoch=lives, revision=lives)
-    if dice.random() < 0.3:
+    if rng.random() < 0.3:
         scene.create("carts", 1, event_sourcing=True)
-    elif dice.random() < 0.3:
+    elif rng.random() < 0.3:
         scene.create("stock", 1, cleanup="compact")
 
 
-def _records(scene: Scene, dice: Random) -> None:
+def _records(scene: Scene, rng: Random) -> None:
     """Producers and keys; an event-sourcing topic gets events."""
     for key, log in scene.logs.items():
         if key[0] == INTERNAL:
             continue
         last = {b"p": (0, 0), b"q": (0, 0)}
-        for number in range(dice.choice([0, 1, 3, 6])):
-            item = Record(b"%d" % number, dice.choice([b"", b"k", b"l"]))
+        for number in range(rng.choice([0, 1, 3, 6])):
+            item = Record(b"%d" % number, rng.choice([b"", b"k", b"l"]))
             if scene.topics[key[0]].get("event_sourcing"):
-                name = dice.choice([b"k", b"l"])
+                name = rng.choice([b"k", b"l"])
                 item = replace(item, key=name, event=scene.event(key, name))
-            elif dice.random() < 0.6:
-                name = dice.choice([b"p", b"q"])
+            elif rng.random() < 0.6:
+                name = rng.choice([b"p", b"q"])
                 epoch, sequence = last[name]
-                if sequence and dice.random() < 0.15:
+                if sequence and rng.random() < 0.15:
                     epoch, sequence = epoch + 1, 0
                 last[name] = (epoch, sequence + 1)
                 item = replace(item, producer=name, epoch=epoch, sequence=sequence + 1)
             log.append(item)
 
 
-def _groups(scene: Scene, dice: Random) -> None:
-    for name in ("g", "h")[: dice.choice([0, 1, 1, 2])]:
-        topic = dice.choice([topic for topic in scene.topics if topic != INTERNAL] or [""])
+def _groups(scene: Scene, rng: Random) -> None:
+    for name in ("g", "h")[: rng.choice([0, 1, 1, 2])]:
+        topic = rng.choice([topic for topic in scene.topics if topic != INTERNAL] or [""])
         if not topic:
             return
         count = scene.topics[topic]["partitions"]
         scene.groups[name] = (topic, 0, {})
         scene.group("group_registration", name, 1, topic=topic, partition_count=count)
-        for _ in range(dice.choice([0, 1, 2])):
-            partition = dice.randrange(count)
-            scene.commit(name, {partition: dice.randint(0, scene.end((topic, partition)))})
+        for _ in range(rng.choice([0, 1, 2])):
+            partition = rng.randrange(count)
+            scene.commit(name, {partition: rng.randint(0, scene.end((topic, partition)))})
 
 
-def _transactions(scene: Scene, dice: Random) -> None:
-    for name in ("a", "b", "c")[: dice.choice([0, 1, 1, 2, 3])]:
+def _transactions(scene: Scene, rng: Random) -> None:
+    for name in ("a", "b", "c")[: rng.choice([0, 1, 1, 2, 3])]:
         revision = 0
-        for epoch in range(dice.choice([1, 1, 2, 3])):
-            revision, finished = _life(scene, dice, name, epoch, revision)
+        for epoch in range(rng.choice([1, 1, 2, 3])):
+            revision, finished = _life(scene, rng, name, epoch, revision)
             if not finished:
                 break
 
 
-def _life(scene: Scene, dice: Random, name: str, epoch: int, revision: int) -> tuple[int, bool]:
+def _life(scene: Scene, rng: Random, name: str, epoch: int, revision: int) -> tuple[int, bool]:
     """One epoch of a transactional id: its last revision, and may another epoch follow?"""
     producer = f"txn-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
     state: dict[str, Any] = {"id": name, "producer": producer, "epoch": epoch}
@@ -156,14 +156,14 @@ def _life(scene: Scene, dice: Random, name: str, epoch: int, revision: int) -> t
         scene.states.append(state)
 
     scene.states.append(state)
-    items = _staged(scene, dice, name, producer, epoch)
+    items = _staged(scene, rng, name, producer, epoch)
     then(
         state="open",
         ready=False,
         messages=[encoding.staged(*key, item) for key, item in items],
-        offsets=_staged_offsets(scene, dice),
+        offsets=_staged_offsets(scene, rng),
     )
-    end = dice.choice(["open", "aborted", "committing", "committing", "committed", "committed"])
+    end = rng.choice(["open", "aborted", "committing", "committing", "committed", "committed"])
     if end == "aborted":
         then(state="aborted")
     if end in {"open", "aborted"}:
@@ -171,10 +171,10 @@ def _life(scene: Scene, dice: Random, name: str, epoch: int, revision: int) -> t
     then(state="committing")
     markers = [(key, encoding.marker(name, epoch)) for key in sorted({key for key, _ in items})]
     work = [*items, *markers]
-    done = dice.randint(0, len(work)) if end == "committing" else len(work)
+    done = rng.randint(0, len(work)) if end == "committing" else len(work)
     for key, item in work[:done]:
         scene.logs[key].append(item)
-    if end == "committed" or (done == len(work) and dice.random() < 0.5):
+    if end == "committed" or (done == len(work) and rng.random() < 0.5):
         for item in state["offsets"]:
             scene.commit(item["Group"], {item["Partition"]: item["Offset"]})
     if end == "committed":
@@ -183,13 +183,13 @@ def _life(scene: Scene, dice: Random, name: str, epoch: int, revision: int) -> t
 
 
 def _staged(
-    scene: Scene, dice: Random, name: str, producer: str, epoch: int
+    scene: Scene, rng: Random, name: str, producer: str, epoch: int
 ) -> list[tuple[Key, Record]]:
     """What a transaction wants to publish; sequences run on by partition."""
     found: list[tuple[Key, Record]] = []
     places = [key for key in scene.logs if key[0] != INTERNAL]
-    for number in range(dice.choice([0, 1, 1, 2, 3]) if places else 0):
-        key = dice.choice(places)
+    for number in range(rng.choice([0, 1, 1, 2, 3]) if places else 0):
+        key = rng.choice(places)
         sequence = 1 + sum(place == key for place, _ in found)
         item = Record(b"%s%d.%d" % (name.encode(), epoch, number), b"", producer.encode())
         item = replace(item, sequence=sequence, epoch=epoch)
@@ -202,25 +202,25 @@ def _staged(
     return found
 
 
-def _staged_offsets(scene: Scene, dice: Random) -> list[dict[str, Any]]:
-    if not scene.groups or dice.random() < 0.5:
+def _staged_offsets(scene: Scene, rng: Random) -> list[dict[str, Any]]:
+    if not scene.groups or rng.random() < 0.5:
         return []
-    group = dice.choice(sorted(scene.groups))
+    group = rng.choice(sorted(scene.groups))
     topic, _, known = scene.groups[group]
-    partition = dice.randrange(scene.topics[topic]["partitions"])
-    offset = max(known.get(partition, 0), dice.randint(0, scene.end((topic, partition))))
+    partition = rng.randrange(scene.topics[topic]["partitions"])
+    offset = max(known.get(partition, 0), rng.randint(0, scene.end((topic, partition))))
     owner = {"Topic": topic, "Group": group, "Member": "m", "Generation": 1}
     return [owner | {"Partition": partition, "Offset": offset, "registration_epoch": 1}]
 
 
-def _segments(scene: Scene, dice: Random) -> None:
+def _segments(scene: Scene, rng: Random) -> None:
     for key, log in scene.logs.items():
-        if len(log) > 1 and dice.random() < 0.4:
-            count = min(len(log) - 1, dice.choice([1, 2]))
-            scene.bases[key] = sorted(dice.sample(range(1, len(log)), count))
+        if len(log) > 1 and rng.random() < 0.4:
+            count = min(len(log) - 1, rng.choice([1, 2]))
+            scene.bases[key] = sorted(rng.sample(range(1, len(log)), count))
 
 
-def _upkeep(scene: Scene, dice: Random) -> None:
+def _upkeep(scene: Scene, rng: Random) -> None:
     """Retention and compaction, as they leave the closed segments of a log."""
     under_way = {state["id"]: state["state"] for state in scene.states}
     waiting = {name.encode() for name, state in under_way.items() if state == "committing"}
@@ -230,7 +230,7 @@ def _upkeep(scene: Scene, dice: Random) -> None:
             scene.compacted[key] = _superseded(log[: bases[-1]])
         elif (
             not topic.get("event_sourcing")
-            and dice.random() < 0.5
+            and rng.random() < 0.5
             and not any(item.transaction[0] in waiting for item in log[:first])
             and all(
                 known.get(key[1], first) >= first
@@ -253,13 +253,13 @@ def _superseded(closed: list[Record]) -> set[int]:
     }
 
 
-def _snapshots(scene: Scene, dice: Random) -> None:
+def _snapshots(scene: Scene, rng: Random) -> None:
     for key, log in scene.logs.items():
         events = [item for item in log if item.key and item.version]
         versions = {item.key: item.version for item in events}
         for name, version in versions.items():
-            if dice.random() < 0.5:
-                scene.snapshots.setdefault(key, {})[name] = dice.randint(1, version)
+            if rng.random() < 0.5:
+                scene.snapshots.setdefault(key, {})[name] = rng.randint(1, version)
 
 
 PARTS: Final = {

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from campaigns.contradictions import changes, faces, laws
+from campaigns.contradictions import adapter, changes, invariants
 from inspect_db import fixtures
 
 FIXTURES = {item.name: item for item in fixtures.find(Path(__file__).parents[3] / "fixtures")}
@@ -24,14 +24,14 @@ STARTING = [name for name, item in FIXTURES.items() if "starts" in item.case["br
 @pytest.mark.parametrize("name", STARTING)
 def test_a_start_does_what_the_verdict_lists(name: str, tmp_path: Path) -> None:
     log_dir, as_of = fixtures.materialise(FIXTURES[name], tmp_path), FIXTURES[name].case["as_of"]
-    before = faces.read(log_dir)
-    code, verdict = faces.command(log_dir, as_of)
-    assert faces.read(log_dir) == before
-    started = faces.start_on_disk(log_dir, as_of)
+    before = adapter.read(log_dir)
+    code, verdict = adapter.command(log_dir, as_of)
+    assert adapter.read(log_dir) == before
+    started = adapter.start_on_disk(log_dir, as_of)
     assert started.ready, started.failure
     assert code in {0, 3, 4}
     wrong = changes.unexplained(before, started.files, verdict["actions"])
-    wrong += laws.unsettled(verdict, faces.command(log_dir, as_of)[1])
+    wrong += invariants.unsettled(verdict, adapter.command(log_dir, as_of)[1])
     assert not wrong, "\n".join(wrong)
 
 
@@ -47,14 +47,14 @@ def test_what_a_case_expects_after_a_start(name: str, tmp_path: Path) -> None:
 
     def look(storage: Any) -> None:
         ends = {place: _place(place) for place in expected.get("log_end", ())}
-        found["log_end"] = {place: faces.log_end(storage, *ends[place]) for place in ends}
+        found["log_end"] = {place: adapter.log_end(storage, *ends[place]) for place in ends}
         names = expected.get("transactions", ())
-        found["transactions"] = {name: faces.transaction_state(storage, name) for name in names}
+        found["transactions"] = {name: adapter.transaction_state(storage, name) for name in names}
         found["publish"] = [_published(storage, item) for item in expected.get("publish", ())]
 
-    assert faces.start_on_disk(log_dir, case["as_of"]).ready
-    found["verdict"] = faces.command(log_dir, case["as_of"])[1]["verdict"]
-    assert faces.start_on_disk(log_dir, case["as_of"], look).ready
+    assert adapter.start_on_disk(log_dir, case["as_of"]).ready
+    found["verdict"] = adapter.command(log_dir, case["as_of"])[1]["verdict"]
+    assert adapter.start_on_disk(log_dir, case["as_of"], look).ready
     assert {key: value for key, value in found.items() if key in expected} == expected
 
 
@@ -66,10 +66,10 @@ def _place(text: str) -> tuple[str, int]:
 def _published(storage: Any, item: dict[str, Any]) -> dict[str, Any]:
     """Publish as the case says, and say where the record went."""
     place = _place(item["partition"])
-    end = faces.log_end(storage, *place)
-    faces.publish(storage, *place, item["producer"], item["sequence"])
+    end = adapter.log_end(storage, *place)
+    adapter.publish(storage, *place, item["producer"], item["sequence"])
     asked = {name: item[name] for name in ("partition", "producer", "sequence")}
-    appended = faces.log_end(storage, *place) == end + 1
+    appended = adapter.log_end(storage, *place) == end + 1
     return {**asked, "offset": end} if appended else {**asked, "duplicate": True}
 
 

@@ -1,7 +1,7 @@
 """Generate thousands of inconsistent directories, and check verdict and startup on each.
 
 A failure prints the seed and the smallest directory that still violates the same invariant.
-``laws.check_seed(seed)`` reproduces it.
+``invariants.check_seed(seed)`` reproduces it.
 """
 
 from __future__ import annotations
@@ -10,18 +10,20 @@ from collections import Counter
 
 import pytest
 
-from campaigns.contradictions import faces, laws, scene
+from campaigns.contradictions import adapter, invariants, scene
 
 PARTS = 2
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_contradicting_directories_keep_the_laws(part: int, request: pytest.FixtureRequest) -> None:
+def test_contradicting_directories_keep_the_invariants(
+    part: int, request: pytest.FixtureRequest
+) -> None:
     count = request.config.getoption("--contradictions") // PARTS
     verdicts: Counter[str] = Counter()
     failures = []
     for number in range(count):
-        verdict, failure = laws.check_seed(f"{part}-{number}")
+        verdict, failure = invariants.check_seed(f"{part}-{number}")
         verdicts[verdict] += 1
         if failure is not None:
             failures.append(failure)
@@ -29,20 +31,23 @@ def test_contradicting_directories_keep_the_laws(part: int, request: pytest.Fixt
                 break
     assert not failures, "\n\n".join(map(str, failures))
     if count >= 250:
-        # Otherwise the bends lead nowhere, and nothing is proven.
-        assert min(verdicts[name] for name in laws.VERDICTS if name != "undetermined") > count // 50
+        # Otherwise the mutations lead nowhere, and nothing is proven.
+        assert (
+            min(verdicts[name] for name in invariants.VERDICTS if name != "undetermined")
+            > count // 50
+        )
 
 
 def test_directories_that_agree_start_clean() -> None:
-    """What the bends begin with is what an orderly broker leaves: nothing to say about it."""
+    """What the mutations begin with is what an orderly broker leaves: nothing to say about it."""
     for number in range(100):
         files = scene.files(scene.compose(f"whole {number}"))
-        verdict, wrong = laws.examine(files)
+        verdict, wrong = invariants.examine(files)
         assert verdict == "starts_clean", number
         assert not wrong, (number, *map(str, wrong))
-        assert all(item["severity"] == "info" for item in faces.judge(files)["findings"]), number
+        assert all(item["severity"] == "info" for item in adapter.judge(files)["findings"]), number
 
 
 def test_a_seed_is_a_directory() -> None:
-    assert laws.directory("0-7") == laws.directory("0-7")
-    assert laws.directory("0-7") != laws.directory("0-8")
+    assert invariants.directory("0-7") == invariants.directory("0-7")
+    assert invariants.directory("0-7") != invariants.directory("0-8")

@@ -9,13 +9,13 @@ from random import Random
 import pytest
 from support.explaining import assess_and_render
 
-from campaigns.contradictions import bending, encoding, faces, laws, scene
+from campaigns.contradictions import adapter, encoding, invariants, mutations, scene
 from campaigns.contradictions.encoding import INTERNAL, LAST
 from campaigns.contradictions.scene import Files
 from cursus.formats import timestamps
 from inspect_db.salvage import salvage_with_report
 
-AS_OF = timestamps.from_unix_ns(faces.NOW)
+AS_OF = timestamps.from_unix_ns(adapter.NOW)
 
 
 def written(files: Files, log_dir: Path) -> Path:
@@ -30,23 +30,23 @@ def written(files: Files, log_dir: Path) -> Path:
 
 def at_the_edge(seed: str) -> tuple[Files, Files]:
     """A log whose offsets reach an edge of 64 bits, with damage, and a copy without the damage."""
-    dice, files = Random(seed), scene.files(scene.compose(seed))
-    logs = bending.logs(files)
-    internal = dice.random() < 0.6
+    rng, files = Random(seed), scene.files(scene.compose(seed))
+    logs = mutations.logs(files)
+    internal = rng.random() < 0.6
     keys = [key for key in logs if (key[0] == INTERNAL) == internal] or list(logs)
-    key = max(dice.sample(keys, min(3, len(keys))), key=lambda it: len(_records(files, it, logs)))
+    key = max(rng.sample(keys, min(3, len(keys))), key=lambda it: len(_records(files, it, logs)))
     items = _records(files, key, logs)
     stem = scene.segment(key, 0).partition("_segment_")[0]
     files = {path: data for path, data in files.items() if not path.startswith(f"{stem}_segment_")}
-    edge = dice.choice([LAST, LAST, LAST, LAST - 1, LAST - 2, 2**63, 2**63 - 1])
+    edge = rng.choice([LAST, LAST, LAST, LAST - 1, LAST - 2, 2**63, 2**63 - 1])
     # The first ``kept`` records stay at the start of the log.
-    kept = dice.choice([0, 0, dice.randrange(len(items) + 1)])
+    kept = rng.choice([0, 0, rng.randrange(len(items) + 1)])
     start = min(edge + 1 - (len(items) - kept), LAST)
     offsets = [*range(kept), *range(start, start + len(items) - kept)]
     frames = [encoding.frame(*key, at, item) for at, item in zip(offsets, items, strict=True)]
-    if dice.random() < 0.5:
-        files[f"{stem}.hwm"] = b"%d\n" % dice.choice([edge, LAST, start])
-    apart, rolled = dice.random() < 0.5, dice.random() < 0.3
+    if rng.random() < 0.5:
+        files[f"{stem}.hwm"] = b"%d\n" % rng.choice([edge, LAST, start])
+    apart, rolled = rng.random() < 0.5, rng.random() < 0.3
 
     def with_frames() -> Files:
         parts = {0: frames[:kept], start: frames[kept:]} if kept and apart else {}
@@ -55,10 +55,10 @@ def at_the_edge(seed: str) -> tuple[Files, Files]:
         return files | {scene.segment(key, base): b"".join(it) for base, it in parts.items()}
 
     copy = with_frames()
-    for _ in range(dice.randrange(3) if frames else 0):
-        at = dice.choice([-1, -1, len(frames) - 2, dice.randrange(len(frames))])
+    for _ in range(rng.randrange(3) if frames else 0):
+        at = rng.choice([-1, -1, len(frames) - 2, rng.randrange(len(frames))])
         old = frames[at]
-        frames[at] = dice.choice([b"", bytes(len(old)), old[:-9], old.replace(b"{", b"["), old * 2])
+        frames[at] = rng.choice([b"", bytes(len(old)), old[:-9], old.replace(b"{", b"["), old * 2])
     return with_frames(), copy
 
 
@@ -68,7 +68,7 @@ def _records(files, key, logs):
 
 
 def contradicting(seed: str) -> tuple[Files, Files]:
-    return laws.directory(seed)[0], scene.files(scene.compose(seed))
+    return invariants.directory(seed)[0], scene.files(scene.compose(seed))
 
 
 def examine(files: Files, copy: Files | None, place: Path) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from campaigns.contradictions import laws, mutants
+from campaigns.contradictions import invariants, mutants
 
 #: A fault has to show within this many directories.
 MAX_DIRECTORIES = 20_000
@@ -17,7 +17,7 @@ def find_revealing_directory(name: str) -> int | None:
     """Return the number of a directory on which the mutant violates an invariant, or ``None``."""
     with MUTANTS[name].patched():
         for number in [KNOWN_SEEDS.get(name, 0), *range(MAX_DIRECTORIES)]:
-            if laws.examine(laws.directory(f"mutant-{number}")[0])[1]:
+            if invariants.examine(invariants.directory(f"mutant-{number}")[0])[1]:
                 return number
     return None
 
@@ -28,4 +28,4 @@ def test_a_broken_engine_is_found(name: str) -> None:
     number = find_revealing_directory(name)
     assert number is not None, MUTANTS[name].broken
     # The engine that is not broken keeps every invariant there.
-    assert not laws.examine(laws.directory(f"mutant-{number}")[0])[1]
+    assert not invariants.examine(invariants.directory(f"mutant-{number}")[0])[1]

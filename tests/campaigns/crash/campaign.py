@@ -22,10 +22,10 @@ import time
 from collections.abc import Iterator
 from itertools import islice
 
-from campaigns.crash.dice import random_workload
 from campaigns.crash.faults import FaultExamination, faults
 from campaigns.crash.harness import Examination, Report
 from campaigns.crash.model import State, crash_states, fingerprint
+from campaigns.crash.random_workloads import random_workload
 from campaigns.crash.recording import Workload, record
 from campaigns.crash.workloads import WORKLOADS
 
@@ -103,7 +103,7 @@ def fail(count: int, jobs: int) -> Report:
         for task, report, errors in pool.imap_unordered(run_faults, coming):
             total.add(report)
             runs += errors
-            _print_progress(task, report, f"{errors:>6} errors", sum(total.laws.values()))
+            _print_progress(task, report, f"{errors:>6} errors", sum(total.invariants.values()))
     print()
     print(f"{runs} errors, {total.states} states, {time.monotonic() - begun:.0f} s")
     return total
@@ -122,8 +122,8 @@ def main(argv: list[str] | None = None) -> int:
     print("verdicts: " + ", ".join(f"{k} {v}" for k, v in sorted(total.verdicts.items())))
     print("refusals: " + ", ".join(f"{k} {v}" for k, v in sorted(total.refusals.items())))
     print(f"remedies carried out: {total.remedies}")
-    print(f"violations: {sum(total.laws.values())} {dict(total.laws)}")
-    return 1 if total.laws else 0
+    print(f"violations: {sum(total.invariants.values())} {dict(total.invariants)}")
+    return 1 if total.invariants else 0
 
 
 def crash(states: int, jobs: int) -> Report:
@@ -142,7 +142,9 @@ def crash(states: int, jobs: int) -> Report:
                 number += 1
                 if len(seen) < states or number < len(WORKLOADS):
                     running.append(pool.apply_async(run, (next(coming),)))
-                _print_progress(task, report, f"{len(seen):>9} distinct", sum(total.laws.values()))
+                _print_progress(
+                    task, report, f"{len(seen):>9} distinct", sum(total.invariants.values())
+                )
     print()
     print(f"{len(seen)} distinct states of {number} workloads, {time.monotonic() - begun:.0f} s")
     print(f"{total.nested} of the examined ones are crashes inside a start")

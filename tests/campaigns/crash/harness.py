@@ -31,7 +31,7 @@ from io import BytesIO, TextIOWrapper
 from pathlib import Path
 
 from campaigns.crash.evidence import MemoryEvidence
-from campaigns.crash.going_on import run_further_operations
+from campaigns.crash.further_operations import run_further_operations
 from campaigns.crash.memory import ROOT, Event, Leaf, MemoryFileSystem, Tree, replayed
 from campaigns.crash.model import Disk, State, crash_states, fingerprint
 from campaigns.crash.operations import INTERNAL_TAIL, NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
@@ -122,13 +122,13 @@ class Report:
     refusals: Counter[str] = field(default_factory=Counter)
     verdicts: Counter[str] = field(default_factory=Counter)
     violations: list[str] = field(default_factory=list)
-    laws: Counter[str] = field(default_factory=Counter)
+    invariants: Counter[str] = field(default_factory=Counter)
     remedies: int = 0
 
-    def violate(self, law: str, text: str) -> None:
-        self.laws[law] += 1
+    def violate(self, invariant: str, text: str) -> None:
+        self.invariants[invariant] += 1
         if len(self.violations) < 20:
-            self.violations.append(f"{law}: {text}")
+            self.violations.append(f"{invariant}: {text}")
 
     def add(self, other: Report) -> None:
         self.states += other.states
@@ -136,7 +136,7 @@ class Report:
         self.refusals += other.refusals
         self.verdicts += other.verdicts
         self.violations += other.violations
-        self.laws += other.laws
+        self.invariants += other.invariants
         self.remedies += other.remedies
 
 
@@ -229,8 +229,10 @@ class Examination:
             worlds, _ = self.recording.allowed(moment)
             told = [difference(world.started(), seen) for world in worlds]
             if all(text is not None for text in told):
-                law = "acknowledged" if len(worlds) == 1 else "whole"
-                self.report.violate(law, f"{self._where(state)}: {told[-1]}; before it: {told[0]}")
+                invariant = "acknowledged" if len(worlds) == 1 else "whole"
+                self.report.violate(
+                    invariant, f"{self._where(state)}: {told[-1]}; before it: {told[0]}"
+                )
                 return
 
     def _explain(self, state: State, verdict: Plan, before: Tree, after: Tree) -> None:

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from campaigns.crash.dice import random_workload
 from campaigns.crash.memory import replayed
+from campaigns.crash.random_workloads import random_workload
 from campaigns.crash.recording import Workload, record
 from campaigns.crash.workloads import WORKLOADS
 

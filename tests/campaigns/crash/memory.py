@@ -131,7 +131,7 @@ class MemoryFileSystem:
         self._observer = observer
         self._lock = threading.RLock()
         for path in sorted(tree or ()):
-            self._plant(path, (tree or {})[path])
+            self._add_entry(path, (tree or {})[path])
 
     def mark(self, mark: Any) -> None:
         """Note a moment of the workload: something begins, something was acknowledged."""
@@ -295,7 +295,7 @@ class MemoryFileSystem:
     ) -> None:
         self.trace.append(Event(kind, inode, name, position, data, target, child))
 
-    def _plant(self, path: str, leaf: Leaf | None) -> None:
+    def _add_entry(self, path: str, leaf: Leaf | None) -> None:
         """Put something there that stood before the trace begins."""
         directory, name = self._parent(f"{ROOT}/{path}")
         if leaf is None:

@@ -85,13 +85,13 @@ def forgets(kind: str, matches: Callable[[str], bool]) -> Wrap:
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A deliberate bug. ``broken`` describes it, ``workload`` triggers it, and ``law`` names the
-    invariant that must catch it.
+    """A deliberate bug. ``broken`` describes it, ``workload`` triggers it, and ``invariant`` names
+    the invariant that must catch it.
     """
 
     broken: str
     workload: str
-    law: frozenset[str]
+    invariant: frozenset[str]
     wrap: Wrap = lambda system: system
     patched: Callable[[], AbstractContextManager[Any]] = nullcontext
     killed: bool = False

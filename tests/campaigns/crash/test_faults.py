@@ -21,7 +21,7 @@ STRIDE = 60
 
 @pytest.mark.sample(every=5)
 @pytest.mark.parametrize("name", WORKLOADS)
-def test_no_error_of_the_disk_breaks_a_law(name: str) -> None:
+def test_no_error_of_the_disk_breaks_an_invariant(name: str) -> None:
     examination = FaultExamination(WORKLOADS[name]())
     first = list(WORKLOADS).index(name)
     for fault in faults(examination.effects, every=STRIDE, first=first):
@@ -68,18 +68,18 @@ def caught(mutant: Mutant) -> Report:
         )
         for fault in found:
             examination.examine(fault)
-            if examination.report.laws:
+            if examination.report.invariants:
                 break
         return examination.report
 
 
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", FAULT_MUTANTS)
-def test_a_broken_engine_is_caught_by_the_law_that_it_breaks(name: str) -> None:
+def test_a_broken_engine_is_caught_by_the_invariant_that_it_breaks(name: str) -> None:
     mutant = FAULT_MUTANTS[name]
     report = caught(mutant)
-    assert report.laws, f"nobody noticed that {mutant.broken}"
-    assert set(report.laws) <= mutant.law | {"continues"}, report.violations
+    assert report.invariants, f"nobody noticed that {mutant.broken}"
+    assert set(report.invariants) <= mutant.invariant | {"continues"}, report.violations
 
 
 @pytest.mark.sample(every=7)

@@ -20,7 +20,7 @@ def caught(mutant: Mutant) -> Report:
         examination = Examination(recording, wrap=mutant.wrap, real_remedies=0, stop_at=1)
         if mutant.killed:
             for moment in range(len(recording.trace), 0, -1):
-                if examination.killed([moment]).laws:
+                if examination.killed([moment]).invariants:
                     break
             return examination.report
         states = crash_states(recording.trace, seed=3, disk=recording.disk())
@@ -30,11 +30,11 @@ def caught(mutant: Mutant) -> Report:
 
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_broken_engine_is_caught_by_the_law_that_it_breaks(name: str) -> None:
+def test_a_broken_engine_is_caught_by_the_invariant_that_it_breaks(name: str) -> None:
     mutant = MUTANTS[name]
     report = caught(mutant)
-    assert report.laws, f"nobody noticed that {mutant.broken}"
-    assert set(report.laws) <= mutant.law | {"continues"}, report.violations
+    assert report.invariants, f"nobody noticed that {mutant.broken}"
+    assert set(report.invariants) <= mutant.invariant | {"continues"}, report.violations
 
 
 def test_there_are_more_than_twelve_of_them_and_each_breaks_something_else() -> None:

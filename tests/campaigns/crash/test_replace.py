@@ -64,7 +64,7 @@ class Scene:
         self.old = storage(start, "log")
         self.new = storage(start, "source") if source else {}
 
-    def plant(self, tree):
+    def reset_to(self, tree):
         for folder, _, _ in os.walk(self.root):
             os.chmod(folder, 0o700)
         shutil.rmtree(self.root, ignore_errors=True)
@@ -114,9 +114,9 @@ def scene(tmp_path, start, way, monkeypatch):
     monkeypatch.setattr(trees, "can_rename", lambda *_: way == "rename")
     monkeypatch.setattr(os, "fsync", lambda _: None)  # the model decides what is durable
     found = Scene(tmp_path / "disk", start)
-    found.plant(start)
+    found.reset_to(start)
     yield found
-    found.plant({})
+    found.reset_to({})
 
 
 def states_of(mirror, since=0):
@@ -158,7 +158,7 @@ def test_a_power_cut_leaves_the_old_the_new_or_a_refusal(scene, start, source, s
             )
         else:
             assert plan.verdict in {"starts_clean", "starts_with_repairs"}
-        scene.plant(state.tree)
+        scene.reset_to(state.tree)
         scene.finish()
 
 
@@ -169,7 +169,7 @@ def test_a_run_after_a_kill_trusts_nothing_that_was_not_synced(scene, start, siz
     # A kill matters most just before a sync.
     syncs = [n for n, it in enumerate(operations) if it.kind == "sync_directory"]
     for at in random.Random(1).sample(syncs, min(size(1, 15), len(syncs))):
-        scene.plant(start)
+        scene.reset_to(start)
         mirror = Mirror(scene.root)
         with pytest.raises(Killed):
             scene.run(failing(at, Killed, mirror))
@@ -186,7 +186,7 @@ def test_a_full_disk_stops_the_command_and_a_second_run_finishes(scene, start, s
     needing_space = {"create", "write", "mkdir", "rename", "fsync", "truncate"}
     scene.run((operations := []).append)
     for at in range(0, sum(it.kind in needing_space for it in operations), size(17, 1)):
-        scene.plant(start)
+        scene.reset_to(start)
         full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         with pytest.raises(ReplaceError, match="No space left"):
             scene.run(failing(at, full, kinds=needing_space))
@@ -197,7 +197,7 @@ def test_a_full_disk_stops_the_command_and_a_second_run_finishes(scene, start, s
 @WAYS
 @pytest.mark.parametrize("place", ["/archive", "/log", layout.GUARD, "/log/orders", "/disk"])
 @pytest.mark.sample(every=10)
-def test_the_laws_notice_a_missing_sync(scene, place, way):
+def test_the_invariants_notice_a_missing_sync(scene, place, way):
     class Careless(Durable):
         def sync_directory(self, path):
             if not path.endswith(place):
@@ -218,7 +218,7 @@ def test_the_copy_of_an_orphan_loses_no_file(scene, start):
         for path, data in before.items():
             leaves = (state.tree.get(f"{it}/{path}") for it in ("log/orders", "archive"))
             assert data in [leaf.data for leaf in leaves if leaf]
-        scene.plant(state.tree)
+        scene.reset_to(state.tree)
         if "log/orders" in state.tree:
             move_by_copy(*paths, dry_run=False)
         assert {p: it.data for p, it in read_tree(scene.root / "archive").items()} == before

@@ -1,19 +1,19 @@
 """Inject seeded faults into log directories, and check the inspector's salvage and advice.
 
 An *accident* is one injected fault, such as a lost file or zeroed sectors. The *ledger* is the
-test's own record of what the engine acknowledged. The modules with ``laws`` in their names hold the
-invariants.
+test's own record of what the engine acknowledged. The modules with ``invariants`` in their names
+hold the invariants.
 
 For the salvage, ``history`` runs a real engine and keeps a ledger, ``accidents`` damages its
-directory, and ``laws`` compares the salvage with the ledger, the files and a broker::
+directory, and ``invariants`` compares the salvage with the ledger, the files and a broker::
 
     cd tests && python -m campaigns.incidents.campaign --first 0 --count 2000
 
-For the verdict's advice, ``days`` runs the ``application``, ``mishaps`` damages its directory, and
-``traces`` tells whether the files show it. ``recovery`` runs the printed commands with a real
-broker (``service``), and the modules ``*_laws`` compare the result with the ledger. ``witnesses``
-has the incidents beside two backups. ``pairs`` adds further accidents, and compares only the
-verdicts::
+For the verdict's advice, ``days`` runs the ``application``, ``scenarios`` damages its directory,
+and ``traces`` tells whether the files show it. ``recovery`` runs the printed commands with a real
+broker (``service``), and the modules ``*_invariants`` compare the result with the ledger.
+``witnesses`` has the incidents beside two backups. ``pairs`` adds further accidents, and compares
+only the verdicts::
 
     cd tests && python -m campaigns.incidents.advice --first 0 --count 500
     cd tests && python -m campaigns.incidents.advice --first 1000000 --count 500

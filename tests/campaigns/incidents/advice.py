@@ -11,11 +11,17 @@ from itertools import groupby
 from multiprocessing import get_context
 from pathlib import Path
 
-from campaigns.incidents import access_laws, copy_laws, figure_laws, step_laws, witness_laws
-from campaigns.incidents import advice_laws as laws
+from campaigns.incidents import (
+    access_invariants,
+    copy_invariants,
+    figure_invariants,
+    step_invariants,
+    witness_invariants,
+)
+from campaigns.incidents import advice_invariants as invariants
 from campaigns.incidents.days import PER_HISTORY, WITNESSED_FROM, live
-from campaigns.incidents.mishaps import AFTER_A_RECOVERY, WEIGHTS, FaultScenario, is_at
 from campaigns.incidents.recovery import Operator, carry_on, changes_the_broker, recover_and_live_on
+from campaigns.incidents.scenarios import AFTER_A_RECOVERY, WEIGHTS, FaultScenario, is_at
 from campaigns.incidents.witnesses import BackupFaultScenario
 
 RECORDS = ("lost", "recoverable", "missing_versions")
@@ -48,19 +54,19 @@ def run(seeds, show=False, only=WEIGHTS, log=None) -> tuple[Counter, list[str]]:
     """
     total, broken = Counter(), []
     for seed in seeds:
-        mishap, counts = scenario_for_seed(seed, only), Counter()
-        story = f"seed {seed}, {mishap.story}"
+        scenario, counts = scenario_for_seed(seed, only), Counter()
+        story = f"seed {seed}, {scenario.story}"
         with tempfile.TemporaryDirectory() as name:
-            operator = Operator(Path(name), mishap)
+            operator = Operator(Path(name), scenario)
             if show:
                 print(story, operator.verdict(""), sep="\n")
             violations = []
             try:
-                violations += _check(mishap, operator, counts, story)
+                violations += _check(scenario, operator, counts, story)
             except Exception as error:
                 violations.append(f"{error!r:.900}")
-        counts.update({"incidents": 1, "after a recovery": bool(mishap.earlier)})
-        counts["aged"] += mishap.days.aged
+        counts.update({"incidents": 1, "after a recovery": bool(scenario.earlier)})
+        counts["aged"] += scenario.days.aged
         text = "\n    ".join([story, *dict.fromkeys(violations)])
         if violations:
             broken.append(text)
@@ -80,35 +86,37 @@ def _logged(log, seeds):
     return {line["seed"]: line for line in lines if line["seed"] in seeds}
 
 
-def _outcome(mishap, logs):
-    return witness_laws.as_written(mishap, carry_on(logs, mishap.ledger), logs)
+def _outcome(scenario, logs):
+    return witness_invariants.as_written(scenario, carry_on(logs, scenario.ledger), logs)
 
 
-def _check(mishap, operator, counts, story):
+def _check(scenario, operator, counts, story):
     verdict = json.loads(operator.verdict())
-    yield from copy_laws.the_verdict_is_about_the_files(verdict, operator)
-    yield from copy_laws.a_salvage_knows_what_it_lacks(mishap, operator)
-    if witnessed := isinstance(mishap, BackupFaultScenario):
-        witnesses = witness_laws.Witnesses(mishap)
-        operator.has_rotten_backup = mishap.has_rotten_backup
-        yield from witness_laws.each_difference_is_reported(witnesses, verdict, operator, counts)
-        yield from witness_laws.each_lost_key_is_reported(mishap, verdict)
-        yield from witness_laws.no_healthy_directory_is_called_damaged(mishap, verdict)
+    yield from copy_invariants.the_verdict_is_about_the_files(verdict, operator)
+    yield from copy_invariants.a_salvage_knows_what_it_lacks(scenario, operator)
+    if witnessed := isinstance(scenario, BackupFaultScenario):
+        witnesses = witness_invariants.Witnesses(scenario)
+        operator.has_rotten_backup = scenario.has_rotten_backup
+        yield from witness_invariants.each_difference_is_reported(
+            witnesses, verdict, operator, counts
+        )
+        yield from witness_invariants.each_lost_key_is_reported(scenario, verdict)
+        yield from witness_invariants.no_healthy_directory_is_called_damaged(scenario, verdict)
     else:
-        yield from access_laws.a_plan_has_its_doubts(mishap, operator)
-    if mishap.full or mishap.forbidden:
-        yield from copy_laws.the_machine_is_corrected_first(mishap, verdict, operator)
-    if mishap.full and any("no place for new files" in it["text"] for it in verdict["way_out"]):
+        yield from access_invariants.a_plan_has_its_doubts(scenario, operator)
+    if scenario.full or scenario.forbidden:
+        yield from copy_invariants.the_machine_is_corrected_first(scenario, verdict, operator)
+    if scenario.full and any("no place for new files" in it["text"] for it in verdict["way_out"]):
         verdict = json.loads(operator.verdict())  # as the way out says, now that there is room
     impact, named = verdict["impact"], {item["kind"] for item in verdict["incidents"]}
-    hidden = [item for item in mishap.accidents if not item.trace(mishap.traces)]
+    hidden = [item for item in scenario.accidents if not item.trace(scenario.traces)]
     # Only an accident that costs something and leaves no trace excuses a wrong impact.
     excused = not all(accident.harmless for accident in hidden)
-    untrue = list(laws.named_incidents_happened(mishap, named))
+    untrue = list(invariants.named_incidents_happened(scenario, named))
     yield from untrue
-    if not (mishap.changes or mishap.lost_keys):  # the other commands take no backup
-        yield from laws.all_commands_agree(verdict, operator)
-    due = {item.names[0] for item in mishap.accidents if item not in hidden}
+    if not (scenario.changes or scenario.lost_keys):  # the other commands take no backup
+        yield from invariants.all_commands_agree(verdict, operator)
+    due = {item.names[0] for item in scenario.accidents if item not in hidden}
     counts.update(f"no trace: {accident.names[0]}" for accident in hidden)
     counts["excused"] += excused
     if due:
@@ -120,22 +128,28 @@ def _check(mishap, operator, counts, story):
             )
     counts.update(f"figures: {row['precision']}" for row in impact)
     if not excused:
-        yield from laws.no_figure_is_needlessly_unknown(mishap, impact)
-    if mishap.expects and any(" recover " in (it["command"] or "") for it in verdict["way_out"]):
-        counts[f"expectations: {mishap.expects}"] += 1
-        yield from access_laws.expectations_open_nothing_silently(mishap, operator)
+        yield from invariants.no_figure_is_needlessly_unknown(scenario, impact)
+    if scenario.expects and any(" recover " in (it["command"] or "") for it in verdict["way_out"]):
+        counts[f"expectations: {scenario.expects}"] += 1
+        yield from access_invariants.expectations_open_nothing_silently(scenario, operator)
     # Beside an older backup, every verdict has offers, and a second recovery takes long.
     idle = witnessed and not (verdict["incidents"] or verdict["impact"])
-    other = None if idle or mishap.changes else step_laws.recover_instead(mishap, verdict, operator)
+    other = (
+        None
+        if idle or scenario.changes
+        else step_invariants.recover_instead(scenario, verdict, operator)
+    )
     results = operator.follow(verdict["way_out"])
     if witnessed:
-        witness_laws.restore_orphans(mishap, verdict, operator)
-        yield from witness_laws.the_chosen_records_are_served(witnesses, verdict, operator, counts)
-        yield from witness_laws.lost_compaction_is_announced(mishap, verdict, operator)
+        witness_invariants.restore_orphans(scenario, verdict, operator)
+        yield from witness_invariants.the_chosen_records_are_served(
+            witnesses, verdict, operator, counts
+        )
+        yield from witness_invariants.lost_compaction_is_announced(scenario, verdict, operator)
     if operator.recovered:
         counts["recoveries"] += 1
-        yield from step_laws.both_lists_have_the_same_numbers(verdict, operator.recovered)
-        yield from access_laws.a_result_names_what_it_opens(mishap, operator.recovered)
+        yield from step_invariants.both_lists_have_the_same_numbers(verdict, operator.recovered)
+        yield from access_invariants.a_result_names_what_it_opens(scenario, operator.recovered)
     counts.update(filter(None, [operator.killed]))
     offers = [item for item in verdict["offers"] if item["kind"] not in MACHINE]
     counts.update(f"offers: {item['kind']}" for item in verdict["offers"])
@@ -144,40 +158,46 @@ def _check(mishap, operator, counts, story):
         results[True] = operator.work / "unasked"
         subprocess.run(["cp", "-a", operator.logs, results[True]], check=True)
     gains = operator.accept(offers)
-    outcomes = {with_owner: _outcome(mishap, logs) for with_owner, logs in results.items()}
-    yield from figure_laws.the_commands_agree(mishap, verdict, operator, outcomes)
+    outcomes = {with_owner: _outcome(scenario, logs) for with_owner, logs in results.items()}
+    yield from figure_invariants.the_commands_agree(scenario, verdict, operator, outcomes)
     for with_owner, outcome in outcomes.items():
         found = [
-            *laws.nothing_is_invented(mishap, outcome),
-            *laws.snapshots_survive(mishap, outcome),
+            *invariants.nothing_is_invented(scenario, outcome),
+            *invariants.snapshots_survive(scenario, outcome),
         ]
         if not excused:
             # The owner's step says itself what the groups read again without it.
             measures = (*RECORDS, *GROUPS) if with_owner else RECORDS
             if counts["good records replaced"]:  # no file shows that, and ``run`` reports it
                 measures = tuple(name for name in measures if name != "recoverable")
-            found += laws.the_impact_is_true(mishap, outcome, impact, measures)
-            found += laws.each_bound_is_true(mishap, outcome, impact, measures)
+            found += invariants.the_impact_is_true(scenario, outcome, impact, measures)
+            found += invariants.each_bound_is_true(scenario, outcome, impact, measures)
         if not with_owner and not excused:
             step = next(step for step in verdict["way_out"] if step["owner"])
-            found += laws.the_cost_without_the_owner_is_true(mishap, outcome, impact, step)
+            found += invariants.the_cost_without_the_owner_is_true(scenario, outcome, impact, step)
         if with_owner:
             may_repeat = witnessed and witnesses.has_ambiguous_tail("rides")
             counts["repeats after an ambiguous last record"] += bool(
                 may_repeat and outcome.paid_twice
             )
-            found += laws.harmless_accidents_cost_nothing(mishap, outcome, may_repeat)
-            accepted = _outcome(mishap, operator.logs) if changing else outcome
-            found += copy_laws.nothing_in_a_copy_is_lost(mishap, accepted, gains)
-            found += copy_laws.offers_cost_nothing(mishap, outcome, accepted)
-            found += copy_laws.the_way_out_takes_what_is_lost(mishap, outcome, verdict)
-            found += step_laws.the_steps_are_the_best_route(mishap, outcome, accepted, offers)
-            found += step_laws.no_group_skips_a_record(mishap, outcome, verdict, operator.recovered)
-            found += witness_laws.no_offer_repeats_the_steps(mishap, verdict, operator, outcome)
-            found += witness_laws.wanted_orphans_come_back(mishap, outcome)
+            found += invariants.harmless_accidents_cost_nothing(scenario, outcome, may_repeat)
+            accepted = _outcome(scenario, operator.logs) if changing else outcome
+            found += copy_invariants.nothing_in_a_copy_is_lost(scenario, accepted, gains)
+            found += copy_invariants.offers_cost_nothing(scenario, outcome, accepted)
+            found += copy_invariants.the_way_out_takes_what_is_lost(scenario, outcome, verdict)
+            found += step_invariants.the_steps_are_the_best_route(
+                scenario, outcome, accepted, offers
+            )
+            found += step_invariants.no_group_skips_a_record(
+                scenario, outcome, verdict, operator.recovered
+            )
+            found += witness_invariants.no_offer_repeats_the_steps(
+                scenario, verdict, operator, outcome
+            )
+            found += witness_invariants.wanted_orphans_come_back(scenario, outcome)
             if other:
                 counts["compared with a recovery"] += 1
-                found += step_laws.a_recovery_is_no_better(mishap, outcome, other, offers)
+                found += step_invariants.a_recovery_is_no_better(scenario, outcome, other, offers)
         yield from found
 
 
@@ -205,7 +225,7 @@ def main() -> int:
     figures = sum(count for name, count in counts.items() if name.startswith("figures"))
     print(f"{named:6.1%} of the incidents with a trace are named correctly")
     print(f"{counts['figures: exact'] / max(figures, 1):6.1%} of the figures are exact")
-    print(f"{len(broken):6} broke a law")
+    print(f"{len(broken):6} broke an invariant")
     return 1 if broken or (counts["with a trace"] and named < 0.9) else 0
 
 

@@ -12,7 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from campaigns.incidents.laws import consumed
+from campaigns.incidents.invariants import consumed
 from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.broker.topics import partition_of
 from cursus.formats.record import Record

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from itertools import groupby
 from pathlib import Path
 
-from campaigns.incidents import laws
+from campaigns.incidents import invariants
 from campaigns.incidents.accidents import Incident
 from campaigns.incidents.history import live, put
 from inspect_db.check.judgement import judge
@@ -44,8 +44,8 @@ def _healthy(number, work):
     found = salvage(str(work / "logs"), str(work / "saved"))
     assert all(item.complete for item in found), (number, found)
     assert next(format_page(judge(str(work / "logs")))).startswith("STARTS CLEAN"), number
-    served = laws.served_from(work / "logs")
-    assert laws.lines_in(work / "saved") == served, number
+    served = invariants.served_from(work / "logs")
+    assert invariants.lines_in(work / "saved") == served, number
     assert {entry for entry in history.ledger if entry[0] in {"orders", "carts"}} <= served.keys()
     return history, served
 
@@ -57,16 +57,18 @@ def _check(incident, healthy, work):
         found = salvage(str(logs), str(work / "saved"))
         headline = next(format_page(judge(str(logs)))).partition(":")[0]
     complete = {(item.topic, item.partition): item.complete for item in found}
-    saved = laws.lines_in(work / "saved")
-    laws.good_records_were_acknowledged(incident, saved, laws.lines_in(work / "saved/snapshots"))
-    laws.visible_losses_are_reported(incident, healthy, saved, complete)
+    saved = invariants.lines_in(work / "saved")
+    invariants.good_records_were_acknowledged(
+        incident, saved, invariants.lines_in(work / "saved/snapshots")
+    )
+    invariants.visible_losses_are_reported(incident, healthy, saved, complete)
     if not all(complete.values()):
-        doubtful = laws.lines_in(work / "saved/doubtful") if "CLEAN" in headline else {}
-        laws.a_loss_is_not_called_clean(found, headline, doubtful)
+        doubtful = invariants.lines_in(work / "saved/doubtful") if "CLEAN" in headline else {}
+        invariants.a_loss_is_not_called_clean(found, headline, doubtful)
         return f"incomplete, {headline}"
-    served = laws.served_from(logs)
+    served = invariants.served_from(logs)
     if served is not None:
-        laws.a_broker_serves_nothing_more(served, saved)
+        invariants.a_broker_serves_nothing_more(served, saved)
     loss = "an invisible loss" if healthy.keys() - saved.keys() else "no loss"
     return f"complete, {loss}, the broker {'refuses' if served is None else 'starts'}"
 
@@ -98,7 +100,7 @@ def main() -> int:
     options = parser.parse_args()
     outcomes, broken = run(range(options.first, options.first + options.count))
     print(*broken, *(f"{count:6} {name}" for name, count in outcomes.most_common()), sep="\n")
-    print(f"{len(broken):6} broke a law")
+    print(f"{len(broken):6} broke an invariant")
     return 1 if broken else 0
 
 

@@ -1,6 +1,6 @@
 """Run the taxi application for three simulated days, with a backup after each.
 
-The result is the healthy history into which ``mishaps.py`` injects faults. Three more days can
+The result is the healthy history into which ``scenarios.py`` injects faults. Three more days can
 follow a recovery.
 """
 

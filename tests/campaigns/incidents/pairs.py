@@ -1,6 +1,6 @@
 """A further accident must not remove the warning about lost records.
 
-This law needs no broker, so each seed tries many further accidents.
+This invariant needs no broker, so each seed tries many further accidents.
 """
 
 import argparse
@@ -12,10 +12,10 @@ from pathlib import Path
 from support.rides import verdict_document
 
 from campaigns.incidents.advice import history
-from campaigns.incidents.advice_laws import LOST, bounds
+from campaigns.incidents.advice_invariants import LOST, bounds
 from campaigns.incidents.days import PER_HISTORY
 from campaigns.incidents.history import put
-from campaigns.incidents.mishaps import ENDINGS, WEIGHTS, FaultScenario, NoFileError
+from campaigns.incidents.scenarios import ENDINGS, WEIGHTS, FaultScenario, NoFileError
 
 #: The accidents that can lose records.
 FIRST = ["copy_while_running", "old_part", "lose", "lose_topic", "zero_records", "zero_events"]
@@ -54,17 +54,19 @@ def _followed(first, names):
             yield first.followed_by(name)
 
 
-def _gone(mishap):
+def _gone(scenario):
     """The number of records of each partition that neither a file nor a copy has."""
-    everything = (data for files in (mishap.files, *mishap.backups) for data, _ in files.values())
+    everything = (
+        data for files in (scenario.files, *scenario.backups) for data, _ in files.values()
+    )
     left = b"".join(everything)
-    return Counter(it[:2] for it in mishap.ledger.records if it.value.encode() not in left)
+    return Counter(it[:2] for it in scenario.ledger.records if it.value.encode() not in left)
 
 
-def _announced(mishap, backups, gone):
+def _announced(scenario, backups, gone):
     """For each partition, how many of the records in ``gone`` the verdict allows to be lost."""
     with tempfile.TemporaryDirectory() as work:
-        put(mishap.files, Path(work, "logs"))
+        put(scenario.files, Path(work, "logs"))
         impact = verdict_document(Path(work, "logs"), *backups)["impact"]
     most = Counter()
     for row in (row for row in impact if row["measure"] in LOST):
@@ -94,7 +96,7 @@ def main() -> int:
     options = parser.parse_args()
     counts, broken = run(range(options.first, options.first + options.count))
     print(*(f"{counts[name]:6} {name}" for name in sorted(counts)), sep="\n")
-    print(f"{len(broken):6} broke the law")
+    print(f"{len(broken):6} broke the invariant")
     return 1 if broken else 0
 
 

@@ -28,8 +28,8 @@ from support.warm_commands import warm_commands
 from campaigns.incidents.application import AGGREGATES, GROUPS, Application, Entry
 from campaigns.incidents.days import OFFSETS, SETTINGS, Days, live
 from campaigns.incidents.history import copy_of, put
-from campaigns.incidents.laws import MANIFEST
-from campaigns.incidents.mishaps import FaultScenario
+from campaigns.incidents.invariants import MANIFEST
+from campaigns.incidents.scenarios import FaultScenario
 from campaigns.incidents.service import systemctl
 from cursus.broker.blocking import BlockingRuntime
 
@@ -50,19 +50,19 @@ class Operator:
     #: Has a backup changed after its checksums were written?
     has_rotten_backup = False
 
-    def __init__(self, work: Path, mishap):
+    def __init__(self, work: Path, scenario):
         self.work, self.logs = work, work / "logs"
         #: The command that is still to be killed, and how the operator reacts.
-        self.victim, self.asks_again, self.delay = mishap.interruption
+        self.victim, self.asks_again, self.delay = scenario.interruption
         self.killed = None
         #: What `recover` and `replace` have printed, if the recovery steps include them.
         self.recovered, self.plan_of_replace = None, ""
-        self.set_times = partial(mishap.days.set_times, now=int(time.time()))
-        put(mishap.files, self.logs)
-        self.set_times(mishap.files, self.logs)
+        self.set_times = partial(scenario.days.set_times, now=int(time.time()))
+        put(scenario.files, self.logs)
+        self.set_times(scenario.files, self.logs)
         # Beside an older directory, the copy is the other disk, which can go into service as it is.
-        disk = bool(mishap.older.records)
-        self.backups = [self._backup(at, it.files, disk) for at, it in enumerate(mishap.named)]
+        disk = bool(scenario.older.records)
+        self.backups = [self._backup(at, it.files, disk) for at, it in enumerate(scenario.named)]
         self.ports = {name: free_port() for name in ("broker", "health_check", "exporter")}
         settings = {f"{name}_port": port for name, port in self.ports.items()}
         settings |= {"log_dir": str(self.logs), "host": "127.0.0.1"}
@@ -70,9 +70,9 @@ class Operator:
         settings |= {"storage_min_free_bytes": 0, "storage_min_free_percent": 0}
         self.settings = settings
         # To a broker, a disk is full when its reserve is all that is left.
-        self.configure(storage_min_free_bytes=mishap.full << 60)
-        if mishap.forbidden:
-            self._forbid(self.logs / mishap.forbidden)
+        self.configure(storage_min_free_bytes=scenario.full << 60)
+        if scenario.forbidden:
+            self._forbid(self.logs / scenario.forbidden)
         self.environment = os.environ | {
             "PATH": f"{systemctl()}:{warm_commands()}:{os.environ['PATH']}",
             "SERVICE_CONFIG": str(work / "cursus.json"),
@@ -114,8 +114,8 @@ class Operator:
         done = subprocess.run(
             ["sh", "-c", command], capture_output=True, text=True, timeout=300, check=False, **where
         )
-        said = (done.stdout + done.stderr)[-500:]
-        assert done.returncode in allowed, f"{command[:40]} exits with {done.returncode}: {said}"
+        output = (done.stdout + done.stderr)[-500:]
+        assert done.returncode in allowed, f"{command[:40]} exits with {done.returncode}: {output}"
         return done.stdout
 
     @property
@@ -282,15 +282,15 @@ def definitions_in(manifest: bytes) -> list[dict]:
 
 def recover_and_live_on(seed: int, days: Days, work: Path) -> Days:
     """Three more days, after a recovery that follows the steps of its own result."""
-    mishap = FaultScenario(seed, days, chosen=["mark_manifest"])
-    mishap.interruption, mishap.named = (None, False, 0), []
-    operator = Operator(work, mishap)
+    scenario = FaultScenario(seed, days, chosen=["mark_manifest"])
+    scenario.interruption, scenario.named = (None, False, 0), []
+    operator = Operator(work, scenario)
     result = operator.run(f"inspect-db recover {operator.evidence} -o new --allow-missing --json")
     operator.follow(json.loads(result)["steps"])
     # The new log has neither markers nor gaps.
     offsets = defaultdict(count)
-    records = {entry: next(offsets[entry[:2]]) for entry in mishap.ledger.records}
-    return live(seed, operator.logs, days.stops, replace(mishap.ledger, records=records))
+    records = {entry: next(offsets[entry[:2]]) for entry in scenario.ledger.records}
+    return live(seed, operator.logs, days.stops, replace(scenario.ledger, records=records))
 
 
 def carry_on(logs: Path, ledger) -> Outcome:

@@ -12,7 +12,7 @@ from support.database_help import log_dir
 
 from campaigns.incidents.campaign import unreadable
 from campaigns.incidents.history import copy_of, put
-from campaigns.incidents.laws import lines_in
+from campaigns.incidents.invariants import lines_in
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record, encode_frame
@@ -52,9 +52,9 @@ def save(logs, capsys):
     def saved():
         """The exit code, the messages, and the good values of the topic t."""
         status = run(["salvage", str(logs), "-o", str(logs.parent / "saved")])
-        said = " ".join(capsys.readouterr().err.split())
-        assert ("complete:" in said) == (status == 0 and "consumer offsets" not in said)
-        return status, said, values_in(logs.parent / "saved")
+        output = " ".join(capsys.readouterr().err.split())
+        assert ("complete:" in output) == (status == 0 and "consumer offsets" not in output)
+        return status, output, values_in(logs.parent / "saved")
 
     return saved
 
@@ -71,18 +71,18 @@ def flip(path, at, bit=0):
 
 def test_an_absent_topic_is_named(logs, save):
     shutil.rmtree(logs / "u")
-    status, said, values = save()
+    status, output, values = save()
     assert (status, values) == (3, VALUES)
-    assert 'declares topic "u" with 1 partition, but its directory is missing' in said
+    assert 'declares topic "u" with 1 partition, but its directory is missing' in output
 
 
 @pytest.mark.parametrize("name", ["u", f"u/{layout.segment_log(0, 0)}", layout.JOURNAL])
 def test_what_cannot_be_read_is_named(logs, save, name):
     with unreadable(logs.parent, [logs / name]):
-        status, said, values = save()
+        status, output, values = save()
     assert (status, values) == (3, VALUES)
-    assert f"{name}: " in said
-    assert "Permission denied" in said
+    assert f"{name}: " in output
+    assert "Permission denied" in output
 
 
 @pytest.mark.parametrize("offsets", [[0], [2], [4], [1, 2, 4]])
@@ -90,19 +90,19 @@ def test_what_cannot_be_read_is_named(logs, save, name):
 def test_a_record_with_a_wrong_length_is_saved(logs, save, offsets, byte, bit):
     for offset in offsets:
         flip(logs / LOG, offset * FRAME + byte, bit)
-    status, said, values = save()
+    status, output, values = save()
     assert (status, values) == (0, VALUES)
-    assert all(f"saved the record at offset {offset}, although" in said for offset in offsets)
+    assert all(f"saved the record at offset {offset}, although" in output for offset in offsets)
 
 
 @pytest.mark.parametrize("offset", [0, 2, 4])
 @pytest.mark.parametrize("byte", [TOPIC, OFFSET, OFFSET + 7])
 def test_a_record_with_a_wrong_address_is_doubtful(logs, save, offset, byte):
     flip(logs / LOG, offset * FRAME + byte)
-    status, said, values = save()
+    status, output, values = save()
     assert (status, values) == (3, VALUES[:offset] + VALUES[offset + 1 :])
     assert values_in(logs.parent / "saved/doubtful") == [VALUES[offset]]
-    assert f"offset {offset} is damaged" in said
+    assert f"offset {offset} is damaged" in output
 
 
 @pytest.mark.parametrize(("start", "good"), [(2 * FRAME, 2), (2 * FRAME - 41, 1)])
@@ -126,25 +126,25 @@ def test_a_frame_inside_a_value_is_no_record(logs, save, torn):
 def test_a_group_shows_that_a_topic_is_an_older_copy(logs, save):
     (logs / LOG).write_bytes((logs / LOG).read_bytes()[: 2 * FRAME])
     (logs / "t" / layout.hwm_file_name(0)).write_text("2\n")
-    status, said, _ = save()
+    status, output, _ = save()
     assert status == 3
-    assert 'ends at offset 2, but the committed offset of group "g" implies 4' in said
+    assert 'ends at offset 2, but the committed offset of group "g" implies 4' in output
 
 
 def test_a_directory_in_use_is_not_complete(logs, save):
     with BlockingRuntime.start(str(logs)):
-        status, said, values = save()
+        status, output, values = save()
     assert (status, values) == (3, VALUES)
-    assert "a broker is using the directory" in said
+    assert "a broker is using the directory" in output
 
 
 def test_records_of_an_unknown_later_format_are_not_damaged(logs, save):
     frame = later_storage.frame(7, "other", 1, "value")
     (logs / LOG).write_bytes((logs / LOG).read_bytes()[:FRAME] + 4 * frame)
-    status, said, values = save()
+    status, output, values = save()
     assert (status, values) == (3, VALUES[:1])
-    assert said.startswith("a later release wrote")
-    assert "damaged" not in said
+    assert output.startswith("a later release wrote")
+    assert "damaged" not in output
     found = json.loads((logs.parent / "saved/salvage.json").read_bytes())["partitions"][0]
     assert (found["undecoded"], found["unread_bytes"]) == (4, 0)
     assert found["gaps"] == [{"first": 1, "last": 4, "reason": "later_release"}]

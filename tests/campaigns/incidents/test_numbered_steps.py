@@ -7,11 +7,11 @@ import shutil
 
 import pytest
 
-from campaigns.incidents import step_laws
+from campaigns.incidents import step_invariants
 from campaigns.incidents.advice import history
-from campaigns.incidents.advice_laws import facts, nothing_is_invented
-from campaigns.incidents.mishaps import FaultScenario
+from campaigns.incidents.advice_invariants import facts, nothing_is_invented
 from campaigns.incidents.recovery import Operator, carry_on
+from campaigns.incidents.scenarios import FaultScenario
 
 
 def inject_fault(accident, work, day, seed=0):
@@ -19,23 +19,25 @@ def inject_fault(accident, work, day, seed=0):
 
     ``day`` selects the backup that the operator passes to the verdict, or is ``None``.
     """
-    mishap = FaultScenario(seed, days := history(0, False), chosen=[accident])
-    mishap.interruption = None, False, 0
-    mishap.named = mishap.copies = [] if day is None else [days.stops[day]]
-    return mishap, Operator(work, mishap)
+    scenario = FaultScenario(seed, days := history(0, False), chosen=[accident])
+    scenario.interruption = None, False, 0
+    scenario.named = scenario.copies = [] if day is None else [days.stops[day]]
+    return scenario, Operator(work, scenario)
 
 
-def follow(mishap, operator):
+def follow(scenario, operator):
     verdict = json.loads(operator.verdict())
     operator.follow(verdict["way_out"])
-    outcome = carry_on(operator.logs, mishap.ledger)
-    assert set(outcome.served) >= mishap.ledger.records.keys()
-    assert not list(nothing_is_invented(mishap, outcome))
-    assert not facts(mishap, outcome)["never_read"]
+    outcome = carry_on(operator.logs, scenario.ledger)
+    assert set(outcome.served) >= scenario.ledger.records.keys()
+    assert not list(nothing_is_invented(scenario, outcome))
+    assert not facts(scenario, outcome)["never_read"]
     if operator.recovered:
-        assert not list(step_laws.both_lists_have_the_same_numbers(verdict, operator.recovered))
+        assert not list(
+            step_invariants.both_lists_have_the_same_numbers(verdict, operator.recovered)
+        )
     received = {(group, it) for group, entries in outcome.received.items() for it in entries}
-    return verdict, received & mishap.ledger.processed
+    return verdict, received & scenario.ledger.processed
 
 
 def numbers(text):
@@ -46,10 +48,10 @@ def numbers(text):
 
 @pytest.mark.full_size
 def test_lost_offsets_come_from_the_backup(tmp_path):
-    mishap, operator = inject_fault("lose_offsets", tmp_path, day=1)
+    scenario, operator = inject_fault("lose_offsets", tmp_path, day=1)
     announced = numbers(operator.verdict(""))
-    _, again = follow(mishap, operator)
-    since = mishap.ledger.processed - mishap.copies[0].ledger.processed
+    _, again = follow(scenario, operator)
+    since = scenario.ledger.processed - scenario.copies[0].ledger.processed
     # The journal has the commits of billing.
     assert again == {(group, entry) for group, entry in since if group != "billing"}
     assert (numbers(operator.recovered.screen), len(announced)) == (announced, 2)
@@ -57,8 +59,8 @@ def test_lost_offsets_come_from_the_backup(tmp_path):
 
 def test_zeros_after_the_last_commit_repeat_nothing(tmp_path):
     """The scenario is a tail of zeros after the last commit, with the backup of day 1."""
-    mishap, operator = inject_fault("zero_tail", tmp_path, day=1, seed=1)
-    verdict, again = follow(mishap, operator)
+    scenario, operator = inject_fault("zero_tail", tmp_path, day=1, seed=1)
+    verdict, again = follow(scenario, operator)
     (step,) = (item for item in verdict["way_out"] if item["owner"])
     assert (again, "deleted a group, first remove it from the file" in step["text"]) == (
         set(),
@@ -71,21 +73,21 @@ def test_zeros_after_the_last_commit_repeat_nothing(tmp_path):
 
 @pytest.mark.full_size
 def test_a_segment_that_was_deleted_to_free_space_comes_back(tmp_path):
-    mishap, operator = inject_fault("delete_oldest", tmp_path, day=2)
+    scenario, operator = inject_fault("delete_oldest", tmp_path, day=2)
     (backup,) = operator.backups
     if not backup.is_dir():
         shutil.unpack_archive(backup, tmp_path / "unpacked", filter="data")
         operator.backups = [backup := (tmp_path / "unpacked/logs").rename(tmp_path / "backup")]
     for path in operator.logs.rglob("*"):  # a backup keeps the times
         os.utime(backup / path.relative_to(operator.logs), ns=(path.stat().st_mtime_ns,) * 2)
-    verdict, again = follow(mishap, operator)
+    verdict, again = follow(scenario, operator)
     assert (verdict["data_may_be_missing"], again) == (True, set())
 
 
 def test_a_new_host_gets_the_backup_from_a_tar_file(tmp_path):
-    mishap, operator = inject_fault("empty_disk", tmp_path, day=2)
+    scenario, operator = inject_fault("empty_disk", tmp_path, day=2)
     if (backup := operator.backups[0]).is_dir():
         operator.run(f"tar czSf night.tgz '{backup.name}' && rm -r '{backup.name}'")
         operator.backups = [tmp_path / "night.tgz"]
-    verdict, again = follow(mishap, operator)
+    verdict, again = follow(scenario, operator)
     assert (verdict["offers"], again) == ([], set())

@@ -40,7 +40,7 @@ def outrun(logs, history):  # noqa: F811
 
 def operator_of(directory):
     (work := directory.with_name("work")).mkdir()
-    mishap = SimpleNamespace(
+    scenario = SimpleNamespace(
         files={},
         interruption=(None, False, 0),
         older=SimpleNamespace(records=()),
@@ -49,7 +49,7 @@ def operator_of(directory):
         full=False,
         forbidden=None,
     )
-    operator = Operator(work, mishap)
+    operator = Operator(work, scenario)
     copy(directory, operator.logs)  # with the times, which prove the offsets
     return operator
 

@@ -6,12 +6,12 @@
 
 import pytest
 
-from campaigns.incidents import advice, campaign, mishaps, pairs
+from campaigns.incidents import advice, campaign, pairs, scenarios
 from campaigns.incidents.recovery import Operator
 
 #: The seeds below were found with these accidents, and mean something else with more of them.
 KINDS = ("kill", "copy_while", "old_", "leave", "zero", "rename")
-ONLY = {"lose", *(name for name in mishaps.WEIGHTS if name.startswith(KINDS))}
+ONLY = {"lose", *(name for name in scenarios.WEIGHTS if name.startswith(KINDS))}
 
 
 def test_a_salvage_is_true_after_any_incident():
@@ -30,7 +30,7 @@ def test_a_compacted_neighbour_does_not_hide_an_emptied_segment():
 
 
 def test_the_way_out_costs_what_the_verdict_announces(size):
-    """Seeds 0 to 7 inject the common faults that ``mishaps.FIRST`` lists."""
+    """Seeds 0 to 7 inject the common faults that ``scenarios.FIRST`` lists."""
     seeds = [0, 1, 2, 3, 5, 6, 4, 7][: size(6, 8)]
     counts, broken = advice.run(seeds)
     assert broken == []
@@ -92,7 +92,7 @@ def test_if_several_topics_are_behind_any_other_may_be_too():
 
 @pytest.mark.full_size
 @pytest.mark.parametrize("accident", ["diverge", "truncate_topic"])
-def test_the_law_about_copies_notices_an_offer_that_is_not_made(accident, monkeypatch):
+def test_the_invariant_about_copies_notices_an_offer_that_is_not_made(accident, monkeypatch):
     """The invariant must fail if the operator gets no optional steps. ``only`` sets the fault."""
     assert advice.run([10], only={accident})[1] == []
     accept = Operator.accept
@@ -101,7 +101,7 @@ def test_the_law_about_copies_notices_an_offer_that_is_not_made(accident, monkey
 
 
 @pytest.mark.full_size
-def test_the_law_about_copies_notices_an_empty_disk_that_is_not_filled(monkeypatch):
+def test_the_invariant_about_copies_notices_an_empty_disk_that_is_not_filled(monkeypatch):
     """The invariant must fail if the operator gets no recovery steps. ``only`` sets the fault."""
     assert advice.run([10], only={"empty_disk"})[1] == []
     follow = Operator.follow

@@ -44,12 +44,12 @@ def logs(copies):
 
 @pytest.fixture
 def verdict(capsys):
-    def said(path):
+    def run_verdict(path):
         status = run(["verdict", "--all", str(path)])
         text = " ".join(capsys.readouterr().out.split())
         return status, text.partition(":")[0], text
 
-    return said
+    return run_verdict
 
 
 def remove(root, *patterns):

@@ -9,7 +9,7 @@ from collections import defaultdict
 
 from campaigns.incidents.application import TOPICS
 from campaigns.incidents.days import JOURNAL, OFFSETS
-from campaigns.incidents.laws import MANIFEST
+from campaigns.incidents.invariants import MANIFEST
 
 _VALUE = rb"(rides|pay|leg|offers|clicks|drivers|tariffs|wages)-\d+/v+"
 _STAGED = rb'"Group":"billing",[^}]*"Partition":(\d+),"Offset":(\d+)'

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from campaigns.incidents import traces
 from campaigns.incidents.application import Entry
 from campaigns.incidents.days import JOURNAL, OFFSETS, PER_HISTORY, Moment
-from campaigns.incidents.laws import MANIFEST
-from campaigns.incidents.mishaps import (
+from campaigns.incidents.invariants import MANIFEST
+from campaigns.incidents.scenarios import (
     ENDINGS,
     LATER_WEIGHTS,
     NEWEST_WEIGHTS,
@@ -182,7 +182,7 @@ class BackupFaultScenario(FaultScenario):
         return edit, f"{'zeroed' if length > 1 else 'flipped'} the {kind} of {where}"
 
     def _changed(self, story):
-        """``witness_laws`` checks the changed record, and the other invariants check the rest."""
+        """``witness_invariants`` checks the changed record, and the other modules the rest."""
         return Accident(story, ("damaged_bytes",), lambda _: False, harmless=True)
 
     def _edit_backup(self, stop, edit, *, after):

@@ -26,9 +26,9 @@ from typing import Any
 
 from campaigns.simulation.ledger import check_invariant
 from campaigns.simulation.network import Link
+from campaigns.simulation.network_clients import SETTINGS
 from campaigns.simulation.run import BUSY, ROOT
 from campaigns.simulation.universe import FaultSchedule, Universe
-from campaigns.simulation.visitors import SETTINGS
 from cursus.broker.runtime import Runtime
 from cursus.client import Client, Consumer, NotAccepted, OutcomeUnknown, Producer
 from cursus.client.network.address import Address
@@ -58,20 +58,20 @@ class Broker:
         self._life[0] = False  # of a start that was cancelled
         life = self._life = [True]
 
-        def door(job: Job, done: DoneCallback) -> None:
+        def executor(job: Job, done: DoneCallback) -> None:
             """What a dead process has begun has no effect any more."""
             if life[0]:
-                self.universe.door(
+                self.universe.executor(
                     lambda: job() if life[0] else None,
                     lambda result, error: done(result, error) if life[0] else None,
                 )
 
         machine = self.universe.machine()
-        runtime = await Runtime.start(ROOT, BUSY, machine, door=door)
+        runtime = await Runtime.start(ROOT, BUSY, machine, door=executor)
         check_invariant("starts", runtime.storage is not None, str(runtime.plan.first_cause))
         assert runtime.storage is not None
         config, loop = load(SETTINGS).config, self.universe.loop
-        services = Services(config, runtime.storage, loop, door, self.universe.rng)
+        services = Services(config, runtime.storage, loop, executor, self.universe.rng)
         self._server = Server(services)
         self._runtime = runtime
         self.listens = True

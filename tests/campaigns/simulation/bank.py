@@ -32,9 +32,9 @@ from campaigns.simulation.bank_audit import Book, Served, check_with_sql, served
 from campaigns.simulation.bank_clients import Staff, open_bank
 from campaigns.simulation.ledger import InvariantError, check_invariant
 from campaigns.simulation.network import Link
+from campaigns.simulation.network_clients import SETTINGS
 from campaigns.simulation.run import BUSY, Report
 from campaigns.simulation.universe import FaultSchedule, PowerLossError, Universe
-from campaigns.simulation.visitors import SETTINGS
 from cursus.broker.runtime import Runtime
 from cursus.broker.settings import Settings, UpkeepSettings
 from cursus.client import Client
@@ -132,8 +132,10 @@ class Machine:
         for tree in trees:
             if tree is not None:
                 self.install(tree)
-            door = self._new_life()
-            runtime = await Runtime.start(ROOT, self.settings, self.universe.machine(), door=door)
+            executor = self._new_life()
+            runtime = await Runtime.start(
+                ROOT, self.settings, self.universe.machine(), door=executor
+            )
             if runtime.storage is not None:
                 break
             # The specification refuses a torn tail of the internal topic.
@@ -147,21 +149,25 @@ class Machine:
             "there", runtime.plan.verdict != "starts_with_damage", str(runtime.plan.first_cause)
         )
         universe, self.storage = self.universe, runtime.storage
-        self._server = Server(Services(CONFIG, runtime.storage, universe.loop, door, universe.rng))
+        self._server = Server(
+            Services(CONFIG, runtime.storage, universe.loop, executor, universe.rng)
+        )
 
     def _new_life(self) -> Callable[[Job, DoneCallback], None]:
         life = self._life = object()
 
-        def door(job: Job, done: DoneCallback) -> None:
+        def executor(job: Job, done: DoneCallback) -> None:
             """What a dead broker has begun has no effect any more."""
 
             def run() -> object:
                 with suppress(PowerLossError):
                     return job() if self._life is life else None
 
-            self.universe.door(run, lambda *result: done(*result) if self._life is life else None)
+            self.universe.executor(
+                run, lambda *result: done(*result) if self._life is life else None
+            )
 
-        return door
+        return executor
 
     async def dial(self, _address: Address, make_link: Callable[[], ClientLink], _s: float) -> None:
         """Connect an application."""

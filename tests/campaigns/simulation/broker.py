@@ -14,9 +14,9 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from campaigns.simulation.clients import Clients
+from campaigns.simulation.network_clients import NetworkClients
 from campaigns.simulation.run import Report, Simulation
 from campaigns.simulation.universe import Universe
-from campaigns.simulation.visitors import Visitors
 from cursus.broker.coordinator import group_offsets
 from cursus.broker.storage import Storage
 
@@ -28,7 +28,9 @@ class BrokerSimulation(Simulation):
 
     def _clients(self, universe: Universe, storage: Storage) -> Clients:
         report = self.report
-        return Visitors(universe, storage, self.ledger, self.rng, report.counts, report.history)
+        return NetworkClients(
+            universe, storage, self.ledger, self.rng, report.counts, report.history
+        )
 
 
 def simulate_broker(seed: int) -> Report:

@@ -141,7 +141,7 @@ class Simulation:
 
     async def _live(self, universe: Universe) -> Diagnostics | None:
         machine = universe.machine()
-        runtime = await Runtime.start(ROOT, BUSY, machine, door=universe.door)
+        runtime = await Runtime.start(ROOT, BUSY, machine, door=universe.executor)
         if runtime.storage is None:
             assert runtime.diagnostics is not None
             if not universe.failed:

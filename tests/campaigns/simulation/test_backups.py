@@ -21,7 +21,7 @@ from campaigns.simulation.backups import known_before, simulate_backups
 from campaigns.simulation.bank_audit import Book, served
 from campaigns.simulation.bank_clients import open_bank
 from campaigns.simulation.campaign import format_violation
-from campaigns.simulation.planted import Mutant
+from campaigns.simulation.mutants import Mutant
 from campaigns.simulation.test_bank_processes import SETTINGS, Worker, ask
 from cursus.backup import copy_files
 from cursus.backup.staging import back_up
@@ -64,8 +64,8 @@ def test_each_backup_starts_and_has_what_was_acknowledged(size) -> None:
 
 
 @pytest.mark.parametrize(("bug", "seed"), MUTANTS, ids=[bug.broken for bug, _ in MUTANTS])
-def test_a_planted_bug_is_found(bug: Mutant, seed: int) -> None:
-    with bug.planted():
+def test_a_mutant_is_found(bug: Mutant, seed: int) -> None:
+    with bug.applied():
         violations = (simulate_backups(item).violation for item in [seed, *range(MAX_SEEDS)])
         assert any(text and text.startswith("valid:") for text in violations)
 

@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from campaigns.simulation.bank import simulate_bank
+from campaigns.simulation.bank_mutants import MUTANTS, MutantCase
 from campaigns.simulation.campaign import format_violation
-from campaigns.simulation.planted_bank import MUTANTS, MutantCase
 
 SEEDS = 10
 #: If a change of the code has moved a bug away from its seed, this many other seeds are tried.
@@ -38,7 +38,7 @@ def test_a_seed_repeats_itself() -> None:
 
 
 @pytest.mark.parametrize("found", MUTANTS, ids=lambda found: found.bug.broken)
-def test_a_planted_bug_is_found(found: MutantCase) -> None:
-    with found.bug.planted():
+def test_a_mutant_is_found(found: MutantCase) -> None:
+    with found.bug.applied():
         violations = (simulate_bank(seed).violation for seed in [found.seed, *range(EXTRA_SEEDS)])
-        assert any(text and text.startswith(f"{found.law}:") for text in violations)
+        assert any(text and text.startswith(f"{found.invariant}:") for text in violations)

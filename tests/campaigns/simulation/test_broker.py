@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from campaigns.simulation.broker import simulate_broker
-from campaigns.simulation.planted import Mutant
-from campaigns.simulation.planted_server import MUTANTS
+from campaigns.simulation.mutants import Mutant
+from campaigns.simulation.server_mutants import MUTANTS
 
 SEEDS, PARTS = 24, 6
 #: Seeds within which a mutant has to be found.
@@ -40,7 +40,7 @@ def test_a_seed_repeats_itself() -> None:
 
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("bug", MUTANTS, ids=lambda bug: bug.broken)
-def test_a_planted_bug_is_found(bug: Mutant) -> None:
-    with bug.planted():
+def test_a_mutant_is_found(bug: Mutant) -> None:
+    with bug.applied():
         seeds = [KNOWN_SEEDS.get(bug.broken, 0), *range(MAX_SEEDS)]
         assert any(simulate_broker(seed).violation for seed in seeds)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from campaigns.simulation.campaign import format_violation
-from campaigns.simulation.planted import MUTANTS
+from campaigns.simulation.mutants import MUTANTS
 from campaigns.simulation.run import REQUESTS, simulate
 
 #: Fixed seeds, in blocks, so that several processes share them. ``test_broker`` has more, with the
@@ -62,7 +62,7 @@ REQUIRED_EVENTS = {
 @pytest.mark.smoke
 @pytest.mark.sample(every=5)
 @pytest.mark.parametrize("block", range(BLOCKS))
-def test_no_seed_breaks_a_law(block: int) -> None:
+def test_no_seed_breaks_an_invariant(block: int) -> None:
     counts = Counter[str]()
     for seed in range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK):
         report = simulate(seed)
@@ -93,8 +93,8 @@ def test_a_seed_gives_the_same_trace_in_any_process(size) -> None:
 
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_planted_bug_is_found_by_a_law(name: str) -> None:
-    with MUTANTS[name].planted():
+def test_a_mutant_is_found_by_an_invariant(name: str) -> None:
+    with MUTANTS[name].applied():
         seeds = [KNOWN_SEEDS.get(name, 0), *range(MAX_SEEDS)]
         found = next((seed for seed in seeds if simulate(seed).violation), None)
     assert found is not None, f"nobody noticed {MUTANTS[name].broken}"

@@ -107,7 +107,7 @@ class Universe:
             self.history.append(f"{operation.kind} of {operation.path} fails")
             raise OSError(errno.EIO, os.strerror(errno.EIO), operation.path)
 
-    def door(self, job: Job, done: DoneCallback) -> None:
+    def executor(self, job: Job, done: DoneCallback) -> None:
         """Run a job in virtual time; what it does appears when it begins, or when it ends."""
         spent = min(self.rng.expovariate(400), 0.05)
         if self.rng.random() < 0.5:

@@ -1,7 +1,7 @@
 """Mixed load over TLS against a broker process. Run it in ``tests``::
 
     python -m campaigns.soak.campaign                  15 minutes
-    python -m campaigns.soak.campaign --minutes 5 --restarts 0 --plant leak
+    python -m campaigns.soak.campaign --minutes 5 --restarts 0 --mutant leak
 
 In the first third, the broker is restarted with SIGTERM and ``kill -9`` in turn. A restart would
 hide a leak, so the rest is one long life, in which memory, descriptors and threads must stay flat.
@@ -35,7 +35,7 @@ from support.transports import tls_in
 
 from campaigns.simulation import bank_audit
 from campaigns.simulation.ledger import InvariantError, check_invariant
-from campaigns.soak import planted, usage
+from campaigns.soak import mutants, usage
 from campaigns.soak.ledger import SEGMENT_BYTES
 from campaigns.soak.load import PATIENCE, Load, until
 from campaigns.soak.slow_clients import INTERRUPTIONS, SlowClients
@@ -205,12 +205,12 @@ class Run:
 
 
 def soak(
-    folder: Path, seconds: float, restarts: int, seed: int, plant: str | None = None
+    folder: Path, seconds: float, restarts: int, seed: int, mutant: str | None = None
 ) -> Result:
     """Run the load for at least ``seconds``. Raises :class:`InvariantError` or a client's error."""
     broker = BrokerProcess(folder / "logs", tls_in(folder), **SETTINGS)
     # Memory is measured, so the broker must not share any with a process that forked it.
-    broker.program = ["-m", "cursus.cli.main"] if plant is None else [planted.__file__, plant]
+    broker.program = ["-m", "cursus.cli.main"] if mutant is None else [mutants.__file__, mutant]
     run = Run(broker, seconds, restarts, seed)
     with (folder / "broker.log").open("ab") as broker.log, broker:
         asyncio.run(run.run())
@@ -248,7 +248,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=15, help="default: 15")
     parser.add_argument("--restarts", type=int, default=10, help="before the long life")
     parser.add_argument("--seed", type=int, default=1, help="for the choices of the clients")
-    parser.add_argument("--plant", choices=planted.FAULTS, help="a fault that must be noticed")
+    parser.add_argument("--mutant", choices=mutants.FAULTS, help="a fault that must be noticed")
     options = parser.parse_args()
     if not 0 < options.minutes < float("inf") or options.restarts < 0:
         parser.error("--minutes must be above 0, and --restarts at least 0")
@@ -257,7 +257,7 @@ def main() -> int:
     print(f"Mixed load for {options.minutes:g} minutes in {folder}", flush=True)
     began = time.monotonic()
     try:
-        result = soak(folder, options.minutes * 60, options.restarts, options.seed, options.plant)
+        result = soak(folder, options.minutes * 60, options.restarts, options.seed, options.mutant)
         _report(result, time.monotonic() - began)
         judged = len(result.samples) >= usage.FEWEST
         leaks = usage.leaks(result.samples) if judged else []

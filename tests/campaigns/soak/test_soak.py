@@ -29,11 +29,11 @@ def test_every_answer_under_mixed_load_agrees_with_the_ledger(tmp_path: Path) ->
 
 def test_a_lost_record_is_noticed(tmp_path: Path) -> None:
     with pytest.raises(InvariantError, match=r"^(there|back): .*events"):
-        soak(tmp_path, seconds=30, restarts=0, seed=1, plant="record")
+        soak(tmp_path, seconds=30, restarts=0, seed=1, mutant="record")
 
 
 @pytest.mark.parametrize(
-    ("law", "answer"),
+    ("invariant", "answer"),
     [
         ("there", lambda ledger, values: ledger.read(0, 0, 0, values[1])),
         ("there", lambda ledger, values: ledger.read(0, 0, 0, values[0][:-1])),
@@ -52,14 +52,14 @@ def test_a_lost_record_is_noticed(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_the_ledger_refuses_a_wrong_answer(law: str, answer) -> None:
+def test_the_ledger_refuses_a_wrong_answer(invariant: str, answer) -> None:
     ledger, values = Ledger("t", 1, 100, retention_bytes=1 << 20), []
     for offset in range(2):
         number, value = ledger.new_record(producer=0, partition=0)
         ledger.stored(number, 0, offset)
         values.append(value)
     ledger.close()
-    with pytest.raises(InvariantError, match=f"^{law}: "):
+    with pytest.raises(InvariantError, match=f"^{invariant}: "):
         answer(ledger, values)
 
 

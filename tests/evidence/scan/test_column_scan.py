@@ -24,8 +24,8 @@ from support.segment_scans import (
     ReferenceScanDirectory,
     Source,
     VectorizedScanDirectory,
+    check_with_scanner,
     entries_of,
-    judged_by,
     log_of,
     mutations,
     plain,
@@ -157,9 +157,9 @@ def test_every_capture(capture: fixtures.Fixture, tmp_path: Path) -> None:
     """Directories that brokers left behind, healthy, killed and damaged."""
     log_dir = fixtures.materialise(capture, tmp_path)
     assert compare_logs(log_dir, itertools.cycle(LARGER)) > 0
-    plainly = judged_by(ReferenceScanDirectory, log_dir)
-    assert plainly == judged_by(VectorizedScanDirectory, log_dir)
-    assert plainly == judged_by(LogDirectory, log_dir)
+    plainly = check_with_scanner(ReferenceScanDirectory, log_dir)
+    assert plainly == check_with_scanner(VectorizedScanDirectory, log_dir)
+    assert plainly == check_with_scanner(LogDirectory, log_dir)
 
 
 JUDGED = sorted(
@@ -211,9 +211,9 @@ def test_damaged_directories_are_judged_the_same(name: str, tmp_path: Path) -> N
         path.write_bytes(
             changed[: chance.randrange(len(changed) + 1)] if chance.random() < 0.2 else changed
         )
-        plainly = judged_by(ReferenceScanDirectory, log_dir)
-        assert plainly == judged_by(VectorizedScanDirectory, log_dir)
-        assert plainly == judged_by(LogDirectory, log_dir)
+        plainly = check_with_scanner(ReferenceScanDirectory, log_dir)
+        assert plainly == check_with_scanner(VectorizedScanDirectory, log_dir)
+        assert plainly == check_with_scanner(LogDirectory, log_dir)
         path.write_bytes(data)
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from msgspec import structs
-from support.storage_help import judge_log, put_in_order
+from support.storage_help import apply_startup_repairs, check_partition_log
 
 from cursus.formats.record import Record, decode, encode_frame
 from cursus.formats.segment.frames import find_complete_frames
@@ -55,8 +55,8 @@ async def opened(
         compact_copies,
         OpenLogs(loop),
     )
-    found = judge_log(place, TOPIC, 0)[1]
-    state = put_in_order(place, found, settings.log_index_size_bytes)
+    found = check_partition_log(place, TOPIC, 0)[1]
+    state = apply_startup_repairs(place, found, settings.log_index_size_bytes)
     log = PartitionLog(around, TOPIC, 0, settings, state)
     try:
         yield log

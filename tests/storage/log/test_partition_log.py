@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from support.compactable_logs import SMALL, TOPIC, compactable, log_settings, open_log, value
-from support.storage_help import judge_log, put_in_order, tree
+from support.storage_help import apply_startup_repairs, check_partition_log, tree
 
 from cursus import layout
 from cursus.findings import FormatError
@@ -215,7 +215,7 @@ def test_the_timer_rolls_an_old_segment_and_takes_the_queue_with_it(tmp_path: Pa
         store.append(value(3))
     with open_log(tmp_path, settings) as store:
         assert [record.offset for record in store.records()] == [0, 1, 2, 3]
-        assert judge_log(tmp_path, TOPIC, 0)[1].findings == ()  # type: ignore[union-attr]
+        assert check_partition_log(tmp_path, TOPIC, 0)[1].findings == ()  # type: ignore[union-attr]
 
 
 def test_an_oversize_batch_fills_the_index_and_no_more(tmp_path: Path) -> None:
@@ -250,7 +250,7 @@ def test_what_changed_since_it_was_judged_is_not_opened(tmp_path: Path) -> None:
     with open_log(tmp_path) as store:
         for at in range(10):
             store.append(value(at))
-    state = put_in_order(tmp_path, judge_log(tmp_path, TOPIC, 0)[1], 0)
+    state = apply_startup_repairs(tmp_path, check_partition_log(tmp_path, TOPIC, 0)[1], 0)
     last = log_file(tmp_path, store.segments[-1])
     data = last.read_bytes()
     last.write_bytes(data[:-1])
@@ -393,7 +393,7 @@ def test_truncation_drops_the_tail_and_appends_go_on(quick: Path) -> None:
             assert store.leo == offset + 1
             assert not [
                 item
-                for item in judge_log(place, TOPIC, 0)[1].findings  # type: ignore[union-attr]
+                for item in check_partition_log(place, TOPIC, 0)[1].findings  # type: ignore[union-attr]
                 if item.code != "index_missing"
             ]
 

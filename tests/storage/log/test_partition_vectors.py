@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from support.segment_vectors import LOGS, OVERRIDES, SEGMENTS, WRITING
-from support.storage_help import judge_log, put_in_order, tree
+from support.storage_help import apply_startup_repairs, check_partition_log, tree
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
@@ -52,11 +52,11 @@ def settings(case: dict[str, Any]) -> LogSettings:
 
 def open_store(case: dict[str, Any], log_dir: Path) -> BlockingLog:
     """As a broker opens it: what the plan refuses is not opened."""
-    names, found = judge_log(log_dir, case["topic"], case["partition"])
+    names, found = check_partition_log(log_dir, case["topic"], case["partition"])
     for item in names:
         if item.effect == "refuses":
             raise RefusedError(item.code, item.message, path=item.path)
-    state = put_in_order(log_dir, found, settings(case).log_index_size_bytes)
+    state = apply_startup_repairs(log_dir, found, settings(case).log_index_size_bytes)
     return BlockingLog.open(
         real_file_system(),
         str(log_dir),

@@ -1,7 +1,7 @@
-"""Make the files of a valid directory contradict each other. ``laws.py`` calls :func:`bend`.
+"""Make the files of a valid directory contradict each other. See :func:`mutate`.
 
-A *bend* is one mutation: it makes a file older or newer, removes or swaps it, or sets a number to
-its limit. Each bend returns a description of its change, or ``None`` if it does not apply. The
+A mutation makes a file older or newer, removes or swaps it, or sets a number to
+its limit. Each one returns a description of its change, or ``None`` if it does not apply. The
 result still consists of files that some broker could have written, but they do not belong together.
 """
 
@@ -18,7 +18,7 @@ from campaigns.contradictions import encoding
 from campaigns.contradictions.encoding import INTERNAL, JOURNAL, LAST, MANIFEST, Record
 from campaigns.contradictions.scene import Files, Key, Scene, segment
 
-Bend = Callable[[Scene, Files, Random], str | None]
+Mutation = Callable[[Scene, Files, Random], str | None]
 _LOG: Final = re.compile(r"(.+)/partition_(\d+)_segment_(\d{20})\.log")
 #: Times that a journal can hold: long expired, in the future, and out of the calendar.
 _TIMES: Final = (
@@ -44,32 +44,32 @@ def _content(files: Files, path: str) -> bytes:
     return files.get(path) or b""
 
 
-def _a_log(files: Files, dice: Random, *, internal: float = 0.15) -> tuple[Key, list[int]] | None:
+def _a_log(files: Files, rng: Random, *, internal: float = 0.15) -> tuple[Key, list[int]] | None:
     """A partition with records, mostly of an application topic."""
     found = logs(files)
     wanted = [
         (key, bases)
         for key, bases in found.items()
-        if (key[0] == INTERNAL) == (dice.random() < internal)
+        if (key[0] == INTERNAL) == (rng.random() < internal)
         and any(files[segment(key, base)] for base in bases)
     ]
-    return dice.choice(wanted) if wanted else None
+    return rng.choice(wanted) if wanted else None
 
 
 # -- logs --------------------------------------------------------------------------------
 
 
-def older_log(scene: Scene, files: Files, dice: Random) -> str | None:
+def older_log(scene: Scene, files: Files, rng: Random) -> str | None:
     """The last records of a partition are gone, at the border of a frame."""
-    found = _a_log(files, dice)
+    found = _a_log(files, rng)
     if found is None:
         return None
     key, bases = found
-    while len(bases) > 1 and (not files[segment(key, bases[-1])] or dice.random() < 0.4):
+    while len(bases) > 1 and (not files[segment(key, bases[-1])] or rng.random() < 0.4):
         _remove_segment(files, key, bases.pop())
     path = segment(key, bases[-1])
     items = list(encoding.records(_content(files, path)))
-    kept = items[: dice.randint(0, max(0, len(items) - 1))]
+    kept = items[: rng.randint(0, max(0, len(items) - 1))]
     files[path] = b"".join(encoding.frame(*key, offset, item) for offset, item in kept)
     return f"{key} ends at {bases[-1] + len(kept)}"
 
@@ -79,32 +79,32 @@ def _remove_segment(files: Files, key: Key, base: int) -> None:
         files.pop(segment(key, base, ending), None)
 
 
-def segment_gone(scene: Scene, files: Files, dice: Random) -> str | None:
+def segment_gone(scene: Scene, files: Files, rng: Random) -> str | None:
     found = {key: bases for key, bases in logs(files).items() if len(bases) > 1}
     if not found:
         return None
-    key = dice.choice(sorted(found))
-    base = dice.choice([found[key][0], *found[key]])
+    key = rng.choice(sorted(found))
+    base = rng.choice([found[key][0], *found[key]])
     _remove_segment(files, key, base)
     return f"segment {base} of {key} is gone"
 
 
-def torn_log(scene: Scene, files: Files, dice: Random) -> str | None:
-    found = _a_log(files, dice, internal=0.05)
+def torn_log(scene: Scene, files: Files, rng: Random) -> str | None:
+    found = _a_log(files, rng, internal=0.05)
     if found is None:
         return None
     path = segment(found[0], found[1][-1])
     data = _content(files, path)
     if not data:
         return None
-    size = dice.randrange(len(data))
+    size = rng.randrange(len(data))
     files[path] = data[:size]
     return f"{path} is cut to {size} bytes"
 
 
-def last_offsets(scene: Scene, files: Files, dice: Random) -> str | None:
+def last_offsets(scene: Scene, files: Files, rng: Random) -> str | None:
     """A partition ends just below the last offset that there is."""
-    found = _a_log(files, dice)
+    found = _a_log(files, rng)
     if found is None:
         return None
     key, bases = found
@@ -113,23 +113,23 @@ def last_offsets(scene: Scene, files: Files, dice: Random) -> str | None:
     ]
     for base in bases:
         _remove_segment(files, key, base)
-    start = LAST - len(items) - dice.choice([0, 0, 1, 2])
+    start = LAST - len(items) - rng.choice([0, 0, 1, 2])
     files[segment(key, start)] = b"".join(
         encoding.frame(*key, start + number, item) for number, (_, item) in enumerate(items)
     )
     return f"{key} begins at {start}"
 
 
-def foreign_record(scene: Scene, files: Files, dice: Random) -> str | None:
+def foreign_record(scene: Scene, files: Files, rng: Random) -> str | None:
     """A client has published in the name of a commit marker, or of a transaction."""
-    found = _a_log(files, dice, internal=0)
+    found = _a_log(files, rng, internal=0)
     if found is None:
         return None
     key, bases = found
-    name = dice.choice("abc")
-    item = Record(b"x", b"", f"txn-marker:{name}:commit".encode(), dice.choice([1, 1, 2]))
-    if dice.random() < 0.2:
-        item = replace(encoding.marker(name, dice.choice([0, 1, 5])), payload=b"")
+    name = rng.choice("abc")
+    item = Record(b"x", b"", f"txn-marker:{name}:commit".encode(), rng.choice([1, 1, 2]))
+    if rng.random() < 0.2:
+        item = replace(encoding.marker(name, rng.choice([0, 1, 5])), payload=b"")
     path = segment(key, bases[-1])
     items = list(encoding.records(_content(files, path)))
     end = items[-1][0] + 1 if items else bases[-1]
@@ -139,15 +139,15 @@ def foreign_record(scene: Scene, files: Files, dice: Random) -> str | None:
     return f"{item.producer.decode()} sequence {item.sequence} at {key} offset {end}"
 
 
-def odd_names(scene: Scene, files: Files, dice: Random) -> str | None:
+def odd_names(scene: Scene, files: Files, rng: Random) -> str | None:
     """Compaction markers with odd numbers, and what unfinished work leaves."""
-    found = _a_log(files, dice, internal=0.1)
+    found = _a_log(files, rng, internal=0.1)
     if found is None:
         return None
     key, bases = found
-    base = dice.choice(bases)
+    base = rng.choice(bases)
     size = len(_content(files, segment(key, base)))
-    path, content = dice.choice([
+    path, content = rng.choice([
         (segment(key, base, f".log.compacted-{size}"), b"cursus-compaction-v1\n"),
         (segment(key, base, f".log.compacted-{size + 1}"), b"cursus-compaction-v1\n"),
         (segment(key, base, f".log.compacted-+{size}"), b"cursus-compaction-v1\n"),
@@ -168,9 +168,9 @@ def odd_names(scene: Scene, files: Files, dice: Random) -> str | None:
 # -- checkpoints ---------------------------------------------------------------------------
 
 
-def producers_moved(scene: Scene, files: Files, dice: Random) -> str | None:
+def producers_moved(scene: Scene, files: Files, rng: Random) -> str | None:
     """A producer checkpoint is ahead of its log, behind it, or of somebody else."""
-    key = dice.choice(sorted(logs(files)) or [("", 0)])
+    key = rng.choice(sorted(logs(files)) or [("", 0)])
     path = f"{key[0]}/partition_{key[1]}.producers"
     if path not in files:
         return None
@@ -181,16 +181,16 @@ def producers_moved(scene: Scene, files: Files, dice: Random) -> str | None:
         for item in state["messages"]
     ]
     here = [item for topic, partition, item in staged if (topic, partition) == key]
-    if here and dice.random() < 0.5:
+    if here and rng.random() < 0.5:
         # As after a crash that lost the log's end: all of one transaction is known.
-        one = dice.choice(here)
+        one = rng.choice(here)
         same = [item for item in here if item.transaction[0] == one.transaction[0]]
         known[one.producer.decode()] = (one.epoch, max(item.sequence for item in same))
         known[f"txn-marker:{one.transaction[0].decode()}:commit"] = (one.epoch, 1)
     else:
-        name = dice.choice([*known, "p", "new"])
+        name = rng.choice([*known, "p", "new"])
         epoch, sequence = known.get(name, (0, 0))
-        known[name] = dice.choice([
+        known[name] = rng.choice([
             (epoch, sequence + 1), (epoch + 1, 1), (epoch, max(1, sequence - 1)), (epoch, LAST),
             (2**63 - 1, 1),
         ])  # fmt: skip
@@ -207,48 +207,48 @@ def _producers(files: Files, key: Key) -> dict[str, tuple[int, int]]:
     return found
 
 
-def hwm_moved(scene: Scene, files: Files, dice: Random) -> str | None:
+def hwm_moved(scene: Scene, files: Files, rng: Random) -> str | None:
     paths = [path for path in sorted(files) if path.endswith(".hwm")]
     if not paths:
         return None
-    path = dice.choice(paths)
-    files[path] = dice.choice([b"0\n", b"1\n", b"9\n", b"18446744073709551615\n", b"", b"-1\n"])
+    path = rng.choice(paths)
+    files[path] = rng.choice([b"0\n", b"1\n", b"9\n", b"18446744073709551615\n", b"", b"-1\n"])
     return f"{path} says {files[path]!r}"
 
 
-def aggregates_moved(scene: Scene, files: Files, dice: Random) -> str | None:
+def aggregates_moved(scene: Scene, files: Files, rng: Random) -> str | None:
     """A snapshot of an aggregate that is ahead of the log, or files that are torn."""
     paths = [path for path in sorted(files) if path.endswith((".idx", ".dat"))]
     if not paths:
         return None
-    path = dice.choice(paths)
-    if path.endswith("_snapshots.dat") and dice.random() < 0.8:
-        version = dice.choice([1, 21, LAST])
-        key = dice.choice([b"k", b"l", b"a0", b"z"])
+    path = rng.choice(paths)
+    if path.endswith("_snapshots.dat") and rng.random() < 0.8:
+        version = rng.choice([1, 21, LAST])
+        key = rng.choice([b"k", b"l", b"a0", b"z"])
         more = encoding.aggregate_snapshot(key, version, b"later")
         files[path] = _content(files, path) + more
         return f"{path} has a snapshot of {key!r} at version {version}"
-    files[path] = _content(files, path)[: dice.choice([0, 1, 33, -1])]
+    files[path] = _content(files, path)[: rng.choice([0, 1, 33, -1])]
     return f"{path} is cut"
 
 
-def file_gone(scene: Scene, files: Files, dice: Random) -> str | None:
+def file_gone(scene: Scene, files: Files, rng: Random) -> str | None:
     """A file that is no log is missing."""
     paths = [path for path, data in files.items() if data is not None and ".log" not in path]
-    path = dice.choice([*sorted(paths), JOURNAL, JOURNAL])
+    path = rng.choice([*sorted(paths), JOURNAL, JOURNAL])
     return None if files.pop(path, None) is None else f"{path} is gone"
 
 
-def exchanged(scene: Scene, files: Files, dice: Random) -> str | None:
+def exchanged(scene: Scene, files: Files, rng: Random) -> str | None:
     """Two files of one kind have changed places, or one is a copy of the other."""
-    ending = dice.choice([".index", ".hwm", ".producers", ".log", ".dat"])
+    ending = rng.choice([".index", ".hwm", ".producers", ".log", ".dat"])
     paths = [path for path in sorted(files) if path.endswith(ending)]
     if len(paths) < 2:
         return None
-    one, other = dice.sample(paths, 2)
+    one, other = rng.sample(paths, 2)
     if files[one] == files[other]:
         return None
-    swap = dice.random() < 0.5
+    swap = rng.random() < 0.5
     files[one], files[other] = files[other], files[one] if swap else files[other]
     return f"{one} is {'swapped with' if swap else 'a copy of'} {other}"
 
@@ -256,39 +256,39 @@ def exchanged(scene: Scene, files: Files, dice: Random) -> str | None:
 # -- the journal ------------------------------------------------------------------------------
 
 
-def older_journal(scene: Scene, files: Files, dice: Random) -> str | None:
+def older_journal(scene: Scene, files: Files, rng: Random) -> str | None:
     if not scene.states or JOURNAL not in files:
         return None
-    kept = scene.states[: dice.randrange(len(scene.states))]
+    kept = scene.states[: rng.randrange(len(scene.states))]
     files[JOURNAL] = encoding.journal(kept)
     return f"the journal ends after {len(kept)} of {len(scene.states)} frames"
 
 
-def torn_journal(scene: Scene, files: Files, dice: Random) -> str | None:
+def torn_journal(scene: Scene, files: Files, rng: Random) -> str | None:
     data = files.get(JOURNAL)
     if not data:
         return None
-    size = dice.randrange(max(0, len(data) - 400), len(data))
+    size = rng.randrange(max(0, len(data) - 400), len(data))
     files[JOURNAL] = data[:size]
     return f"the journal is cut to {size} bytes"
 
 
 def _a_state(
-    files: Files, dice: Random, wanted: Callable[[Mapping[str, Any]], Any] = bool
+    files: Files, rng: Random, wanted: Callable[[Mapping[str, Any]], Any] = bool
 ) -> dict[str, Any]:
     """The last state of a transactional id, one that is being committed where there is one."""
     found = encoding.transactions(files.get(JOURNAL) or b"")
     fitting = [state for state in found.values() if wanted(state)]
     decided = [state for state in fitting if state["state"] == "committing"]
-    return dice.choice(decided or fitting or [{}])
+    return rng.choice(decided or fitting or [{}])
 
 
-def another_time(scene: Scene, files: Files, dice: Random) -> str | None:
+def another_time(scene: Scene, files: Files, rng: Random) -> str | None:
     """An id was last used long ago, in the future, or outside the calendar."""
-    state = _a_state(files, dice)
+    state = _a_state(files, rng)
     if not state:
         return None
-    time = dice.choice(_TIMES)
+    time = rng.choice(_TIMES)
     _note(files, state, created_at=time, updated_at=time)
     return f"transaction {state['id']} is of {time}"
 
@@ -300,13 +300,13 @@ def _note(files: Files, state: Mapping[str, Any], /, **changes: Any) -> None:
     files[JOURNAL] = (files[JOURNAL] or b"") + encoding.journal([later])
 
 
-def another_state(scene: Scene, files: Files, dice: Random) -> str | None:
+def another_state(scene: Scene, files: Files, rng: Random) -> str | None:
     """The last frame of an id says something else."""
-    state = _a_state(files, dice)
+    state = _a_state(files, rng)
     if not state:
         return None
     epoch = state["epoch"]
-    changes: Mapping[str, Any] = dice.choice([
+    changes: Mapping[str, Any] = rng.choice([
         {"revision": LAST}, {"revision": LAST - 1}, {"epoch": epoch + 1}, {"epoch": 2**31},
         {"epoch": 2**63 - 1}, {"state": "committing"}, {"state": "committing"},
         {"state": "committed"}, {"state": "open"}, {"state": "aborted"},
@@ -316,32 +316,32 @@ def another_state(scene: Scene, files: Files, dice: Random) -> str | None:
     return f"transaction {state['id']} now has {dict(changes)}"
 
 
-def another_message(scene: Scene, files: Files, dice: Random) -> str | None:
+def another_message(scene: Scene, files: Files, rng: Random) -> str | None:
     """A staged record leads elsewhere, or its numbers do not follow."""
-    state = _a_state(files, dice, lambda state: state["messages"])
+    state = _a_state(files, rng, lambda state: state["messages"])
     if not state:
         return None
-    at = dice.randrange(len(state["messages"]))
+    at = rng.randrange(len(state["messages"]))
     topic, partition, item = encoding.unstaged(state["messages"][at])
     kind, schema, version, metadata = item.event
-    what = dice.choice(["topic"] * 3 + ["partition", "version", "sequence", "epoch"])
+    what = rng.choice(["topic"] * 3 + ["partition", "version", "sequence", "epoch"])
     if what == "topic":
-        topic = dice.choice([INTERNAL] * 4 + ["nowhere", *scene.topics])
+        topic = rng.choice([INTERNAL] * 4 + ["nowhere", *scene.topics])
     elif what == "partition":
-        partition = dice.choice([1, 7, -1, 2**31])
+        partition = rng.choice([1, 7, -1, 2**31])
     elif what == "version":
-        item = replace(item, event=(kind, schema, dice.choice([0, version + 1, LAST]), metadata))
+        item = replace(item, event=(kind, schema, rng.choice([0, version + 1, LAST]), metadata))
     else:
-        item = replace(item, **{what: dice.choice([0, getattr(item, what) + 1, 2**63 - 1])})
+        item = replace(item, **{what: rng.choice([0, getattr(item, what) + 1, 2**63 - 1])})
     messages = [encoding.unstaged(message) for message in state["messages"]]
     messages[at] = (topic, partition, item)
     _note(files, state, messages=_numbered(messages) if what == "topic" else _staged(messages))
     return f"message {at} of {state['id']}: another {what}, {topic}/{partition} {item}"
 
 
-def event_skipped(scene: Scene, files: Files, dice: Random) -> str | None:
+def event_skipped(scene: Scene, files: Files, rng: Random) -> str | None:
     """Staged events leave out a version of their aggregate."""
-    state = _a_state(files, dice, _are_events)
+    state = _a_state(files, rng, _are_events)
     if not state:
         return None
     messages = []
@@ -371,11 +371,11 @@ def _numbered(messages: Iterable[tuple[str, int, Record]]) -> list[dict[str, Any
     return _staged(found)
 
 
-def another_offset(scene: Scene, files: Files, dice: Random) -> str | None:
-    state = _a_state(files, dice, lambda state: state["offsets"])
+def another_offset(scene: Scene, files: Files, rng: Random) -> str | None:
+    state = _a_state(files, rng, lambda state: state["offsets"])
     if not state:
         return None
-    changes = dice.choice([
+    changes = rng.choice([
         {"Offset": 0}, {"Offset": LAST}, {"Partition": 5}, {"Group": "nobody"},
         {"registration_epoch": 2}, {"Topic": INTERNAL},
     ])  # fmt: skip
@@ -387,17 +387,17 @@ def another_offset(scene: Scene, files: Files, dice: Random) -> str | None:
 # -- groups and topics --------------------------------------------------------------------------
 
 
-def another_group(scene: Scene, files: Files, dice: Random) -> str | None:
+def another_group(scene: Scene, files: Files, rng: Random) -> str | None:
     """One more record of a group: the last revision, another life, an offset at its edge."""
     if not scene.groups:
         return None
-    name = dice.choice(sorted(scene.groups))
+    name = rng.choice(sorted(scene.groups))
     topic, revision, known = scene.groups[name]
     offsets = [{"partition": p, "offset": known[p]} for p in sorted(known)]
     offsets = offsets or [{"partition": 0, "offset": 0}]
     snapshot = {"topic": topic, "offsets": offsets}
     count = scene.topics[topic]["partitions"]
-    kind, epoch, more = dice.choice([
+    kind, epoch, more = rng.choice([
         ("offset_snapshot", 1, snapshot | {"revision": LAST}),
         ("offset_snapshot", 1, snapshot | {"revision": LAST}),
         ("offset_snapshot", 1, snapshot | {
@@ -419,31 +419,31 @@ def another_group(scene: Scene, files: Files, dice: Random) -> str | None:
     return f"{kind} of {name}: epoch {epoch} {more}"
 
 
-def another_manifest(scene: Scene, files: Files, dice: Random) -> str | None:
+def another_manifest(scene: Scene, files: Files, rng: Random) -> str | None:
     """The manifest is of another day: a topic more or less, other modes, another life."""
     names = [name for name in scene.topics if name != INTERNAL]
     if not names or MANIFEST not in files:
         return None
-    name = dice.choice(names)
+    name = rng.choice(names)
     topics = {each: dict(topic) for each, topic in scene.topics.items()}
-    changes: dict[str, Any] = dice.choice([
+    changes: dict[str, Any] = rng.choice([
         {"event_sourcing": True}, {"cleanup": "compact"}, {"idempotent": True},
         {"revision": LAST}, {"partitions": topics[name]["partitions"] + 1},
         {"lifecycle_epoch": 3},
     ])  # fmt: skip
     topics[name] |= changes
-    if dice.random() < 0.1:
+    if rng.random() < 0.1:
         del topics[name]
     files[MANIFEST] = encoding.manifest(topics.values())
     return f"the manifest has {name} with {changes}" if name in topics else f"{name} is undeclared"
 
 
-def truncation_begun(scene: Scene, files: Files, dice: Random) -> str | None:
+def truncation_begun(scene: Scene, files: Files, rng: Random) -> str | None:
     """A truncation was decided, and the process died before it was carried out."""
     names = [name for name in scene.topics if name != INTERNAL]
     if not names or MANIFEST not in files:
         return None
-    name = dice.choice(names)
+    name = rng.choice(names)
     topic = scene.topics[name]
     epoch = topic.get("lifecycle_epoch", 1) + 1
     topics = {**scene.topics, name: {**topic, "lifecycle_epoch": epoch, "revision": epoch}}
@@ -452,9 +452,9 @@ def truncation_begun(scene: Scene, files: Files, dice: Random) -> str | None:
     return f"a truncation of {name} to epoch {epoch} is to be resumed"
 
 
-def younger_groups(scene: Scene, files: Files, dice: Random) -> str | None:
+def younger_groups(scene: Scene, files: Files, rng: Random) -> str | None:
     """The offsets topic has two partitions yet, or nobody has made it."""
-    count = dice.choice([0, 0, 2])
+    count = rng.choice([0, 0, 2])
     kept = {name: topic for name, topic in scene.topics.items() if count or name != INTERNAL}
     if count:
         kept[INTERNAL] = {**kept[INTERNAL], "partitions": count}
@@ -465,7 +465,7 @@ def younger_groups(scene: Scene, files: Files, dice: Random) -> str | None:
     return f"{INTERNAL} has {count} partitions"
 
 
-BENDS: Final[tuple[Bend, ...]] = (
+MUTATIONS: Final[tuple[Mutation, ...]] = (
     older_log, older_log, segment_gone, torn_log, last_offsets, foreign_record, odd_names,
     producers_moved, producers_moved, hwm_moved, aggregates_moved, file_gone, exchanged,
     older_journal, older_journal, torn_journal, another_state, another_state, another_message,
@@ -474,14 +474,14 @@ BENDS: Final[tuple[Bend, ...]] = (
 )  # fmt: skip
 
 
-def bend(scene: Scene, files: Files, seed: str, keep: frozenset[int] | None = None) -> list[str]:
-    """Bend ``files`` in one to three places; what was done, in words.
+def mutate(scene: Scene, files: Files, seed: str, keep: frozenset[int] | None = None) -> list[str]:
+    """Mutate ``files`` in one to three places, and describe each change.
 
-    ``keep``: numbers of the bends that are carried out, for a smaller failure.
+    ``keep``: numbers of the mutations that are carried out, for a smaller failure.
     """
-    dice = Random(f"{seed}/bends")
+    rng = Random(f"{seed}/bends")
     told = []
-    for number, one in enumerate(dice.choices(BENDS, k=dice.choice([1, 1, 2, 2, 3]))):
+    for number, one in enumerate(rng.choices(MUTATIONS, k=rng.choice([1, 1, 2, 2, 3]))):
         text = None
         if keep is None or number in keep:
             text = one(scene, files, Random(f"{seed}/{number}"))

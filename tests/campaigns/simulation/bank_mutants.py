@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from campaigns.simulation.planted import Mutant
+from campaigns.simulation.mutants import Mutant
 from cursus.broker.coordinator import transaction_state as engine
 from cursus.broker.coordinator.group_membership import Membership
 from cursus.broker.coordinator.transaction_coordinator import Coordinator, Owner
@@ -26,7 +26,7 @@ class MutantCase(NamedTuple):
 
     bug: Mutant
     seed: int
-    law: str
+    invariant: str
 
 
 def _at_once(_call: Any, _name: str, answer: Any) -> Any:
@@ -71,9 +71,9 @@ async def _go_on(self: Transaction, _attempts: Any) -> None:
 
 
 def _mutant_case(
-    broken: str, owner: Any, name: str, replacement: Any, seed: int, law: str
+    broken: str, owner: Any, name: str, replacement: Any, seed: int, invariant: str
 ) -> MutantCase:
-    return MutantCase(Mutant(broken, ((owner, name, replacement),)), seed, law)
+    return MutantCase(Mutant(broken, ((owner, name, replacement),)), seed, invariant)
 
 
 MUTANTS: Final = (

@@ -1,6 +1,6 @@
 """Run ``cursus`` with a deliberate bug, which the soak test must detect::
 
-python planted.py FAULT serve
+python mutants.py FAULT serve
 """
 
 from __future__ import annotations

@@ -34,14 +34,14 @@ def _contents_of(logs):
 class Witnesses:
     """The versions of each changed record in the directory and in the backups of its history."""
 
-    def __init__(self, mishap):
-        self.mishap, self.changes = mishap, mishap.changes
-        logs = [mishap.files, *mishap.backups] if self.changes else [{}]
+    def __init__(self, scenario):
+        self.scenario, self.changes = scenario, scenario.changes
+        logs = [scenario.files, *scenario.backups] if self.changes else [{}]
         self.own, *self.copies = map(records_in, logs)
 
     def others(self, change):
         """Each backup that has the record, with its files."""
-        place, pairs = _place(change), zip(self.copies, self.mishap.backups, strict=True)
+        place, pairs = _place(change), zip(self.copies, self.scenario.backups, strict=True)
         return [it for it in pairs if it[0].get(place) in {change.good, change.bad}]
 
     def differs(self, change):
@@ -93,7 +93,7 @@ class Witnesses:
         place, others = _place(change), self.others(change)
         versions = {records[place] for records, _ in others}
         sealed = [layout.CHECKSUM_LIST in files for _, files in others]
-        rotten = self.mishap.has_rotten_backup
+        rotten = self.scenario.has_rotten_backup
         if versions == {change.good} != {self.own[place]} and self.is_in_last_transaction(change):
             return None  # the journal has a checksum for this record, unless it is damaged too
         if versions != {change.good, change.bad} - {self.own[place]} or not any(sealed):
@@ -122,29 +122,31 @@ def each_difference_is_reported(witnesses, verdict, operator, counts):
         if witnesses.choice(change) not in {None, found["replaced"]}:
             yield f"the rules choose otherwise at {place}: {found}"
     # Zeroed sectors can end inside a value, and then they are a true difference.
-    zeroed = {it.story.split()[1] for it in witnesses.mishap.accidents if "zeroed" in it.story}
+    zeroed = {it.story.split()[1] for it in witnesses.scenario.accidents if "zeroed" in it.story}
     if false := [it for at, it in listed.items() if at not in due and it["path"] not in zeroed]:
         yield f"reports a difference in a record that has not changed: {false[0]}"
     if listed or verdict["lost_keys"]:
         operator.run(f"inspect-db verdict {operator.evidence} --strict", (4, 5))
 
 
-def each_lost_key_is_reported(mishap, verdict):
-    due = {entry.key for entry in mishap.lost_keys}
+def each_lost_key_is_reported(scenario, verdict):
+    due = {entry.key for entry in scenario.lost_keys}
     found = sum(item["keys"] for item in verdict["lost_keys"])
     counted = any(row["topic"] == "tariffs" for row in verdict["impact"])
     if due and not (found or counted):
         yield f"the loss of the keys {sorted(due)} is not reported"
-    if found and not mishap.traces.absent():
+    if found and not scenario.traces.absent():
         yield f"reports lost keys, but none is lost: {verdict['lost_keys'][0]}"
 
 
-def no_healthy_directory_is_called_damaged(mishap, verdict):
-    if all(accident.names[0] in {"healthy", "on purpose"} for accident in mishap.accidents):
-        said = {name: verdict[name] for name in ("incidents", "impact", "differences", "lost_keys")}
+def no_healthy_directory_is_called_damaged(scenario, verdict):
+    if all(accident.names[0] in {"healthy", "on purpose"} for accident in scenario.accidents):
+        reported = {
+            name: verdict[name] for name in ("incidents", "impact", "differences", "lost_keys")
+        }
         # A backup from before a recovery is another log, whose records cannot be compared.
-        if any(said.values()) or (verdict["data_may_be_missing"] and not mishap.earlier):
-            yield f"calls a healthy directory damaged: {said}"
+        if any(reported.values()) or (verdict["data_may_be_missing"] and not scenario.earlier):
+            yield f"calls a healthy directory damaged: {reported}"
 
 
 def the_chosen_records_are_served(witnesses, verdict, operator, counts):
@@ -173,11 +175,11 @@ def the_chosen_records_are_served(witnesses, verdict, operator, counts):
             counts[f"{'good' if had == change.good else 'changed'} records reported and kept"] += 1
 
 
-def as_written(mishap, outcome, logs):
+def as_written(scenario, outcome, logs):
     """Return the outcome with the changed records as first written, to compare with the ledger."""
     written = {
         it.entry._replace(key=it.bad.key.decode(), value=it.bad.payload.decode()): it.entry
-        for it in mishap.changes
+        for it in scenario.changes
     }
 
     def restore(entries):
@@ -185,16 +187,16 @@ def as_written(mishap, outcome, logs):
 
     received = {group: restore(entries) for group, entries in outcome.received.items()}
     found = _contents_of(logs) if written else ()
-    changed = frozenset(it.entry for it in mishap.changes if _content(it.bad) in found)
+    changed = frozenset(it.entry for it in scenario.changes if _content(it.bad) in found)
     served, received = restore(outcome.served), outcome.received | received
     return replace(outcome, served=served, received=received, changed=changed)
 
 
-def no_offer_repeats_the_steps(mishap, verdict, operator, outcome):
+def no_offer_repeats_the_steps(scenario, verdict, operator, outcome):
     """An offer of records must have one that the broker neither serves nor has let expire."""
     names = map(os.path.basename, operator.backups)
-    ledgers = dict(zip(names, (copy.ledger for copy in mishap.named), strict=True))
-    differing = {change.entry.topic for change in mishap.changes}
+    ledgers = dict(zip(names, (copy.ledger for copy in scenario.named), strict=True))
+    differing = {change.entry.topic for change in scenario.changes}
     for offer in verdict["offers"]:
         if offer["kind"] != "more_records" or offer["topic"] in differing:
             continue
@@ -202,24 +204,26 @@ def no_offer_repeats_the_steps(mishap, verdict, operator, outcome):
         (ledger,) = (ledgers[name] for name in offer["copy"].split(os.sep) if name in ledgers)
         lacking = {it for it in ledger.records if it.topic == offer["topic"]} - {*outcome.served}
         undecided = "may have removed" in offer["text"] or "deleted topic" in offer["text"]
-        if not lacking or (lacking <= mishap.ledger.removed and not undecided):
+        if not lacking or (lacking <= scenario.ledger.removed and not undecided):
             yield f"offers records that the steps bring back, or that have expired: {offer['text']}"
 
 
-def lost_compaction_is_announced(mishap, verdict, operator):
-    if operator.recovered and "compact" in mishap.ledger.settings["tariffs"]["cleanup_policy"]:
+def lost_compaction_is_announced(scenario, verdict, operator):
+    if operator.recovered and "compact" in scenario.ledger.settings["tariffs"]["cleanup_policy"]:
         topics = {it["name"]: it["policy"] for it in operator.recovered.definitions}
-        said = (it["text"] for part in ("incidents", "way_out", "offers") for it in verdict[part])
-        warned = any("tariffs" in text and re.search("compact", text) for text in said)
+        reported = (
+            it["text"] for part in ("incidents", "way_out", "offers") for it in verdict[part]
+        )
+        warned = any("tariffs" in text and re.search("compact", text) for text in reported)
         if not warned and "compact" not in topics.get("tariffs", {}).get(
             "cleanup_policy", "compact"
         ):
             yield "the verdict does not say that tariffs is no longer compacted"
 
 
-def restore_orphans(mishap, verdict, operator):
+def restore_orphans(scenario, verdict, operator):
     """Do what the step that saves an orphan tells the operator to do, and then what that prints."""
-    for step in verdict["way_out"] if mishap.wanted_back else ():
+    for step in verdict["way_out"] if scenario.wanted_back else ():
         if "run `cursus restore` on the saved directory" in step["text"]:
             words = shlex.split(step["command"])
             restore = f"cursus restore {shlex.quote(words[words.index('-o') + 1])} --execute"
@@ -232,7 +236,7 @@ def restore_orphans(mishap, verdict, operator):
                 operator.run("systemctl stop cursus")
 
 
-def wanted_orphans_come_back(mishap, outcome):
-    due = {entry for entry in mishap.ledger.records if entry.topic in mishap.wanted_back}
+def wanted_orphans_come_back(scenario, outcome):
+    due = {entry for entry in scenario.ledger.records if entry.topic in scenario.wanted_back}
     if lost := due - set(outcome.served):
         yield f"the printed steps do not bring back {len(lost)} records of the orphan"

@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from campaigns.contradictions import bending, changes, encoding, faces, proofs, refusals, scene
+from campaigns.contradictions import adapter, changes, encoding, mutations, proofs, refusals, scene
 from campaigns.contradictions.scene import Files
 
 #: From best to worst.
@@ -38,11 +38,11 @@ VERDICTS: Final = (
 class Violation:
     """A violated invariant, with a description of the violation."""
 
-    law: str
+    invariant: str
     text: str
 
     def __str__(self) -> str:
-        return f"{self.law}: {self.text}"
+        return f"{self.invariant}: {self.text}"
 
 
 def examine(before: Files) -> tuple[str, list[Violation]]:
@@ -57,7 +57,7 @@ def examine(before: Files) -> tuple[str, list[Violation]]:
 
 def _examine(before: Files) -> tuple[str, list[Violation]]:
     unsent: list[str] = []
-    started = faces.start(
+    started = adapter.start(
         before, lambda storage: unsent.extend(find_rejected_retries(before, storage))
     )
     found = str(started.verdict["verdict"])
@@ -75,7 +75,7 @@ def _examine(before: Files) -> tuple[str, list[Violation]]:
     wrong += [
         Violation("finished", text) for text in find_unfinished_commits(before, started.files)
     ]
-    again = faces.judge(started.files)
+    again = adapter.judge(started.files)
     wrong += [Violation("settled", text) for text in unsettled(started.verdict, again)]
     wrong += [Violation("told", text) for text in find_unreported_losses(before, started.verdict)]
     wrong += [Violation("retried", text) for text in unsent]
@@ -114,10 +114,10 @@ def find_rejected_retries(before: Files, storage: Any) -> list[str]:
     for key, name, (epoch, sequence) in proofs.lost_producers(proofs.Directory(before)):
         if name.startswith("txn-"):
             continue  # only a broker writes in these names
-        end = faces.log_end(storage, *key)
+        end = adapter.log_end(storage, *key)
         if end < encoding.LAST:
-            answer = faces.publish(storage, *key, name, sequence + 1, epoch)
-            if faces.log_end(storage, *key) != end + 1:
+            answer = adapter.publish(storage, *key, name, sequence + 1, epoch)
+            if adapter.log_end(storage, *key) != end + 1:
                 found.append(f"{name} sends {sequence + 1} again to {key}: {answer}, not appended")
     return found
 
@@ -149,12 +149,12 @@ class Failure:
     """A directory that violates an invariant, shrunk as far as possible."""
 
     seed: str
-    bends: tuple[str, ...]
+    applied: tuple[str, ...]
     without: tuple[str, ...]
     complaints: tuple[Violation, ...]
 
     def __str__(self) -> str:
-        lines = [f"seed {self.seed!r}, without {list(self.without)}:", *self.bends]
+        lines = [f"seed {self.seed!r}, without {list(self.without)}:", *self.applied]
         return "\n    ".join([*lines, *map(str, self.complaints)])
 
 
@@ -164,7 +164,7 @@ def directory(
     """Return the mutated directory of a seed, and a description of the mutations."""
     played = scene.compose(seed, without)
     files = scene.files(played)
-    return files, bending.bend(played, files, seed, keep)
+    return files, mutations.mutate(played, files, seed, keep)
 
 
 def check_seed(seed: str) -> tuple[str, Failure | None]:
@@ -175,14 +175,14 @@ def check_seed(seed: str) -> tuple[str, Failure | None]:
 
 def shrink_failure(seed: str, wrong: list[Violation]) -> Failure:
     """Omit parts of the history and mutations for as long as the same invariant fails."""
-    law, without, keep = wrong[0].law, (), frozenset(range(3))
+    invariant, without, keep = wrong[0].invariant, (), frozenset(range(3))
     choices: list[tuple[tuple[str, ...], frozenset[int]]] = []
     for part in reversed(scene.PARTS):
         choices.append(((part,), frozenset()))
     choices += [((), frozenset({number})) for number in range(3)]
-    for parts, bends in choices:
-        fewer = ((*without, *parts), keep - bends)
+    for parts, dropped in choices:
+        fewer = ((*without, *parts), keep - dropped)
         _, found = examine(directory(seed, *fewer)[0])
-        if any(item.law == law for item in found):
+        if any(item.invariant == invariant for item in found):
             (without, keep), wrong = fewer, found
     return Failure(seed, tuple(directory(seed, without, keep)[1]), without, tuple(wrong))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from campaigns.simulation.planted import Mutant
+from campaigns.simulation.mutants import Mutant
 from cursus.broker.coordinator import group_membership
 from cursus.broker.coordinator.group_membership import Members, Membership
 from cursus.broker.coordinator.group_offsets import Groups

@@ -72,16 +72,16 @@ def _word(text: bytes, name: str) -> str:
 class Caller:
     """One connection of a client: a request, and its answer or the end of the connection."""
 
-    def __init__(self, visitors: Visitors) -> None:
-        self.visitors = visitors
-        compression = visitors.rng.choice([Compression.NONE, Compression.NONE, Compression.GZIP])
+    def __init__(self, clients: NetworkClients) -> None:
+        self.clients = clients
+        compression = clients.rng.choice([Compression.NONE, Compression.NONE, Compression.GZIP])
         self._wire = ClientConnection(Offer(compressions=(compression,)))
         self._events: deque[Any] = deque()
         self._waiting: asyncio.Future[None] | None = None
         self._link = Link(
-            visitors.universe.loop,
-            visitors.rng,
-            Connection(visitors.server),
+            clients.universe.loop,
+            clients.rng,
+            Connection(clients.server),
             self._receive,
         )
         self._link.send(self._wire.open())
@@ -108,10 +108,10 @@ class Caller:
     async def event(self, what: str) -> Any:
         """The next event; raises :class:`Unknown` when the connection has ended."""
         if not self._events:
-            self._waiting = self.visitors.universe.loop.create_future()
-            self.visitors.waiting += 1
+            self._waiting = self.clients.universe.loop.create_future()
+            self.clients.waiting += 1
             done, _ = await asyncio.wait([self._waiting], timeout=LONG_ENOUGH)
-            self.visitors.waiting -= 1
+            self.clients.waiting -= 1
             check_invariant("answer", bool(done), f"{what} has no answer after {LONG_ENOUGH} s")
         if self._events[0] is None:
             raise Unknown("cut off")
@@ -119,18 +119,18 @@ class Caller:
 
     async def begin(self) -> None:
         """Agree with the broker, which lets nobody in any more when it ends."""
-        if self.visitors.closing:
+        if self.clients.closing:
             raise Unknown("nobody listens")
         assert isinstance(await self.event("negotiation"), Negotiated)
 
     def send(self, command: Command, payload: CommandPayload | bytes) -> None:
         """Send a request; now and then the connection breaks at some time after it."""
-        rng = self.visitors.rng
-        self.visitors.counts[command.name] += 1
-        self.visitors.history.append(command.name)
+        rng = self.clients.rng
+        self.clients.counts[command.name] += 1
+        self.clients.history.append(command.name)
         self._link.send(b"".join(self._wire.request(command, payload)[1]))
         if rng.random() < 0.03:
-            self.visitors.universe.loop.call_later(rng.expovariate(300), self._link.cut)
+            self.clients.universe.loop.call_later(rng.expovariate(300), self._link.cut)
 
     async def reply(self, what: str) -> bytes:
         """The payload of the next reply; raises :class:`Refused` or :class:`Unknown`."""
@@ -138,13 +138,13 @@ class Caller:
         assert isinstance(reply, Reply)
         if not isinstance(reply.payload, ErrorReply):
             return reply.payload
-        error, visitors = reply.payload, self.visitors
-        visitors.history.append(f"{what}: {error.code}")
-        visitors.counts[f"refused: {error.code}"] += 1
+        error, clients = reply.payload, self.clients
+        clients.history.append(f"{what}: {error.code}")
+        clients.counts[f"refused: {error.code}"] += 1
         text = f"{what}: {error.code} {dict(error.fields)}"
         check_invariant("answer", "internal error" not in text, text)
         if error.code in _UNKNOWN and error.retryable | (error.code != "broker_error"):
-            check_invariant("answer", visitors.broken() or visitors.closing, text)
+            check_invariant("answer", clients.broken() or clients.closing, text)
             raise Unknown(error.code)
         raise Refused(error.code)
 
@@ -153,7 +153,7 @@ class Caller:
         self._link.cut()
 
 
-class Visitors(Clients):
+class NetworkClients(Clients):
     """All clients of one life of the broker; some of the engine's own work beside them."""
 
     def __init__(
@@ -172,7 +172,7 @@ class Visitors(Clients):
             "consumer_heartbeat_check_ms": str(CHECK_MS),
         }
         config = load(SETTINGS | sessions).config
-        self.services = Services(config, storage, universe.loop, universe.door, rng)
+        self.services = Services(config, storage, universe.loop, universe.executor, rng)
         self.server = Server(self.services)
         #: Clients that are waiting for an answer.
         self.waiting = 0

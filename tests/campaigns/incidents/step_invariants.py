@@ -7,7 +7,7 @@ import json
 import re
 import subprocess
 
-from campaigns.incidents.advice_laws import bounds
+from campaigns.incidents.advice_invariants import bounds
 from campaigns.incidents.application import GROUPS
 from campaigns.incidents.recovery import carry_on
 from cursus.formats.recovery.positions import UNPROVEN_RISK
@@ -22,15 +22,17 @@ PRICES = (
 )
 
 
-def _costs(mishap, outcome):
+def _costs(scenario, outcome):
     """The records that the broker does not serve, and the deliveries that it repeats."""
     received = {(group, it) for group, entries in outcome.received.items() for it in entries}
-    return mishap.ledger.records.keys() - set(outcome.served), received & mishap.ledger.processed
+    return scenario.ledger.records.keys() - set(
+        outcome.served
+    ), received & scenario.ledger.processed
 
 
-def _gains(mishap, steps, other):
+def _gains(scenario, steps, other):
     """Repeated records are no fault of the route that is the only one to serve them."""
-    (lost, again), (other_lost, other_again) = _costs(mishap, steps), _costs(mishap, other)
+    (lost, again), (other_lost, other_again) = _costs(scenario, steps), _costs(scenario, other)
     if len(other_lost) < len(lost):
         yield f"loses {len(other_lost)} records, the steps {len(lost)}"
     again = {item for item in again if item[1] not in other_lost}
@@ -42,20 +44,20 @@ def _has_a_price(offers):
     return any(price in offer["text"] for offer in offers for price in PRICES)
 
 
-def the_steps_are_the_best_route(mishap, unasked, accepted, offers):
+def the_steps_are_the_best_route(scenario, unasked, accepted, offers):
     if not _has_a_price(offers):
-        yield from (f"an offer without a price {it}" for it in _gains(mishap, unasked, accepted))
+        yield from (f"an offer without a price {it}" for it in _gains(scenario, unasked, accepted))
 
 
-def recover_instead(mishap, verdict, operator):
+def recover_instead(scenario, verdict, operator):
     """The outcome of ``recover`` and its steps, if the way out keeps a doubtful directory."""
     commands = [step["command"] or "" for step in verdict["way_out"]]
     replaces = any("cursus replace" in command for command in commands)
     # Until conflict copies have left the directory, ``cursus replace`` refuses it.
     if (
         replaces
-        or mishap.conflicts
-        or not (mishap.files and (verdict["impact"] or verdict["offers"]))
+        or scenario.conflicts
+        or not (scenario.files and (verdict["impact"] or verdict["offers"]))
     ):
         return None
     kept = operator.work / "kept"
@@ -63,15 +65,15 @@ def recover_instead(mishap, verdict, operator):
     try:
         command = f"inspect-db recover {operator.evidence} -o instead --allow-missing --json"
         operator.take_all(json.loads(operator.run(command))["steps"])
-        return carry_on(operator.logs, mishap.ledger)
+        return carry_on(operator.logs, scenario.ledger)
     finally:
         subprocess.run(["rm", "-rf", operator.logs, *operator.work.glob("instead*")], check=True)
         kept.rename(operator.logs)
 
 
-def a_recovery_is_no_better(mishap, unasked, recovered, offers):
+def a_recovery_is_no_better(scenario, unasked, recovered, offers):
     if not _has_a_price(offers):
-        yield from (f"a recovery {it}" for it in _gains(mishap, unasked, recovered))
+        yield from (f"a recovery {it}" for it in _gains(scenario, unasked, recovered))
 
 
 def both_lists_have_the_same_numbers(verdict, recovery):
@@ -89,20 +91,20 @@ def both_lists_have_the_same_numbers(verdict, recovery):
         yield f"the verdict has the steps {announced}, but recover has {reported}"
 
 
-def no_group_skips_a_record(mishap, outcome, verdict, recovered):
+def no_group_skips_a_record(scenario, outcome, verdict, recovered):
     """A group gets each record that the broker serves, unless it had processed it.
 
     If a step gives the consumers a new group, the old one does not count. If records were
     published after a loss and the directory is kept, the impact may announce the skip instead.
     """
-    if mishap.accidents[0].names[0] == "another history":
+    if scenario.accidents[0].names[0] == "another history":
         return  # the ledger does not have what groups have read in the other directory
-    steps, may_announce = verdict["way_out"], "and published" in mishap.story and not recovered
+    steps, may_announce = verdict["way_out"], "and published" in scenario.story and not recovered
     replaced = " ".join(step["text"] for step in steps if _NEW_GROUP.search(step["text"]))
     for group, topic in GROUPS.items():
-        real = mishap.ledger.records.keys() | mishap.revived
+        real = scenario.ledger.records.keys() | scenario.revived
         due = {it for it in outcome.served if it.topic == topic and it in real}
-        done = {entry for name, entry in mishap.ledger.processed if name == group}
+        done = {entry for name, entry in scenario.ledger.processed if name == group}
         skipped = due - done - set(outcome.received[group])
         rows = (it for it in verdict["impact"] if it["measure"] == "never_read")
         announced = sum(bounds(it)[1] for it in rows if it["group"] in {None, group})

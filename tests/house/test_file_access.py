@@ -1,4 +1,4 @@
-"""Doors: durable writes go through one module, evidence is read through one package,
+"""Durable writes go through one module, evidence is read through one package,
 and names of files are built and parsed in one module.
 
 Nothing else below ``cursus`` touches a file system. The exceptions stand here by
@@ -26,7 +26,7 @@ GUARDED = sorted(
     )
 )
 EXEMPT = {
-    "cursus/storage/disk/durable.py": "the door itself",
+    "cursus/storage/disk/durable.py": "the module for durable writes",
     "cursus/storage/compaction_child.py": "starts a process and reads its answer from a pipe",
     "cursus/storage/disk/locks.py": "flock needs a descriptor; lock files are never written",
     "cursus/storage/metadata/orphan_archive.py": "moves between two directories that it holds open",
@@ -97,7 +97,7 @@ def touches(source: str) -> set[str]:
 
 
 def reads(source: str) -> set[str]:
-    """Calls and imports of a module that can read evidence behind the back of the door."""
+    """Calls and imports of a module that can read evidence without the evidence package."""
     found = touches(source) & READING
     packaged = "importlib" in source
     for node in nodes(source):
@@ -114,7 +114,7 @@ def findings_by_file(paths: list[Path], check: Callable[[str], set[str]]) -> dic
     return {name: calls for name, calls in found.items() if calls}
 
 
-def test_the_inspector_reads_evidence_through_the_door() -> None:
+def test_the_inspector_reads_evidence_through_one_package() -> None:
     found = findings_by_file(INSPECTOR, reads)
     assert {name: calls for name, calls in found.items() if name not in OTHER_FILES} == {}
     assert OTHER_FILES.keys() - found.keys() == set(), "exemptions that nobody needs"
@@ -127,7 +127,7 @@ def test_the_test_sees_what_reads(source: str) -> None:
     assert reads(source)
 
 
-def test_no_module_but_the_door_touches_files() -> None:
+def test_no_module_but_the_durable_writer_touches_files() -> None:
     found = findings_by_file(GUARDED, touches)
     assert {name: calls for name, calls in found.items() if name not in EXEMPT} == {}
     assert EXEMPT.keys() - found.keys() == set(), "exemptions that nobody needs"

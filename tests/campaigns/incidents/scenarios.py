@@ -1,7 +1,7 @@
 """Inject one or two faults into the taxi application's log directory, for ``advice.py``.
 
 An *accident* is a single injected fault. A seed selects the accidents from ``WEIGHTS``, and the
-backups that the operator has. The other modules call the resulting scenario ``mishap``.
+backups that the operator has.
 """
 
 import copy
@@ -24,7 +24,7 @@ from campaigns.incidents.days import (
     another_day,
     continued,
 )
-from campaigns.incidents.laws import MANIFEST
+from campaigns.incidents.invariants import MANIFEST
 
 #: The accidents of the first seeds, so that few seeds cover the common ones.
 FIRST = [
@@ -183,7 +183,7 @@ class FaultScenario:
         self._finish()
 
     def followed_by(self, name):
-        """The mishap with one more accident and the same copies. Raises :class:`NoFileError`."""
+        """The scenario with one more fault and the same copies. Raises :class:`NoFileError`."""
         more = copy.copy(self)
         more.files, more.touched, more.moves = dict(self.unmoved), {*self.touched}, [*self.moves]
         more.accidents = [*self.accidents, more.happen(name)]

@@ -1,7 +1,7 @@
 """Invariants for ``advice.py``: the verdict's incidents and impact figures must be true.
 
 They are compared with the ledger after the recovery steps have run. Each invariant yields a message
-for each violation. The parameter ``mishap`` has the injected faults and the ledger.
+for each violation. The parameter ``scenario`` has the injected faults and the ledger.
 """
 
 import os
@@ -19,9 +19,9 @@ from inspect_db.salvage import salvage_with_report
 LOST = ("destroyed", "left_out", "possibly_missing")
 
 
-def named_incidents_happened(mishap, named):
-    true = {name for accident in mishap.accidents for name in accident.names}
-    if "different_times" in true and mishap.traces.absent():
+def named_incidents_happened(scenario, named):
+    true = {name for accident in scenario.accidents for name in accident.names}
+    if "different_times" in true and scenario.traces.absent():
         true.add("missing")  # the records that the older part lacks
     for kind in named - true - {"unknown"}:
         yield f"names {kind}, which did not happen"
@@ -46,18 +46,18 @@ def all_commands_agree(verdict, operator):
                 yield "it starts clean without an incident, but its salvage is incomplete"
 
 
-def nothing_is_invented(mishap, outcome):
+def nothing_is_invented(scenario, outcome):
     """Only the accident itself may bring back a record that was removed on purpose."""
-    ledger = mishap.ledger
+    ledger = scenario.ledger
     for entry in outcome.served:
         if entry not in ledger.records:
-            there = entry.value.encode() in mishap.traces.log(f"{entry.topic}/")
-            there |= entry in mishap.older.records
-            if not mishap.files:  # a new disk gets the backup as it is
-                there |= any(entry.value.encode() in it[0] for it in mishap.backups[0].values())
+            there = entry.value.encode() in scenario.traces.log(f"{entry.topic}/")
+            there |= entry in scenario.older.records
+            if not scenario.files:  # a new disk gets the backup as it is
+                there |= any(entry.value.encode() in it[0] for it in scenario.backups[0].values())
             # If a segment is lost with its marker, no file shows that it had been compacted. The
             # order of the records still lets the last value of the key win.
-            there |= bool(mishap.lost_keys) and (entry.topic, entry.key) == ("tariffs", "night")
+            there |= bool(scenario.lost_keys) and (entry.topic, entry.key) == ("tariffs", "night")
             if not (there and entry in ledger.removed):
                 yield f"serves a record that the ledger does not have: {entry}"
     if len(set(outcome.served)) < len(outcome.served):
@@ -67,36 +67,36 @@ def nothing_is_invented(mishap, outcome):
         yield "serves records in another order"
 
 
-def harmless_accidents_cost_nothing(mishap, outcome, may_repeat=False):
-    if all(accident.harmless for accident in mishap.accidents):
-        if lost := mishap.ledger.records.keys() - set(outcome.served):
+def harmless_accidents_cost_nothing(scenario, outcome, may_repeat=False):
+    if all(accident.harmless for accident in scenario.accidents):
+        if lost := scenario.ledger.records.keys() - set(outcome.served):
             yield f"a harmless accident has lost {len(lost)} records"
         if outcome.paid_twice and not may_repeat:
             yield f"a harmless accident has caused {outcome.paid_twice} double payments"
-        if skipped := sum(facts(mishap, outcome)["never_read"].values()):
+        if skipped := sum(facts(scenario, outcome)["never_read"].values()):
             yield f"after a harmless accident, groups skip {skipped} records"
 
 
-def snapshots_survive(mishap, outcome):
+def snapshots_survive(scenario, outcome):
     """An aggregate that has all its events also has its snapshot, if the directory had it."""
-    lost = {entry.key for entry in mishap.ledger.records.keys() - set(outcome.served)}
-    for key, snapshot in mishap.ledger.snapshots.items():
-        due = key not in lost and snapshot[1].encode() in mishap.traces.snapshots
+    lost = {entry.key for entry in scenario.ledger.records.keys() - set(outcome.served)}
+    for key, snapshot in scenario.ledger.snapshots.items():
+        due = key not in lost and snapshot[1].encode() in scenario.traces.snapshots
         if due and outcome.snapshots.get(key) != snapshot:
             yield f"the snapshot of {key} is lost"
 
 
-def facts(mishap, outcome):
+def facts(scenario, outcome):
     """For each measure, the true count of each (group or aggregate, topic, partition)."""
-    ledger, served, found = mishap.ledger, set(outcome.served), defaultdict(Counter)
-    before_renames = _intact(mishap, mishap.unmoved)
+    ledger, served, found = scenario.ledger, set(outcome.served), defaultdict(Counter)
+    before_renames = _intact(scenario, scenario.unmoved)
     # A startup writes the records of a decided commit in any case.
-    due = {entry for entry in mishap.traces.absent() if mishap.traces.is_due(entry)}
+    due = {entry for entry in scenario.traces.absent() if scenario.traces.is_due(entry)}
     for entry in ledger.records.keys() - served:
         found["lost"][None, *entry[:2]] += 1
         if entry.version and entry not in before_renames:
             found["missing_versions"][entry.key, *entry[:2]] += 1
-    kept = _intact(mishap, mishap.files) | due | outcome.changed
+    kept = _intact(scenario, scenario.files) | due | outcome.changed
     for entry in (served & ledger.records.keys()) - kept:
         found["recoverable"][None, *entry[:2]] += 1
     for group, topic in GROUPS.items():
@@ -108,12 +108,12 @@ def facts(mishap, outcome):
     return found
 
 
-def _intact(mishap, files):
+def _intact(scenario, files):
     """The records whose frame is whole in a log of their own topic."""
-    logs = Traces(files, mishap.ledger).log
+    logs = Traces(files, scenario.ledger).log
     logs = {topic: logs(f"{topic}/") for topic in TOPICS}
-    frames = mishap.frames
-    return {entry for entry in mishap.ledger.records if frames[entry.value] in logs[entry.topic]}
+    frames = scenario.frames
+    return {entry for entry in scenario.ledger.records if frames[entry.value] in logs[entry.topic]}
 
 
 def bounds(row):
@@ -130,13 +130,13 @@ def _covers(scope, key):
     return all(wanted in {None, actual} for wanted, actual in zip(scope, key, strict=True))
 
 
-def the_impact_is_true(mishap, outcome, impact, measures):
+def the_impact_is_true(scenario, outcome, impact, measures):
     """Each figure holds for the ledger, and each true count has a figure.
 
     The figures of one subject add up. A figure about a wider subject, such as the whole directory,
     can explain what exceeds an upper bound, but nothing excuses a wrong lower bound.
     """
-    found = facts(mishap, outcome)
+    found = facts(scenario, outcome)
     for measure in measures:
         true, announced = found[measure], defaultdict(lambda: (0, 0))
         for row in impact:
@@ -161,19 +161,19 @@ def the_impact_is_true(mishap, outcome, impact, measures):
                 yield f"{measure} of {scope} is {count}, but announced as {low} to {high}"
         for key, count in true.items() if measure != "recoverable" else ():
             silent = not any(_covers(scope, key) for scope in announced)
-            unnamed = measure == "missing_versions" and _may_be_unnamed(mishap, outcome, key[0])
+            unnamed = measure == "missing_versions" and _may_be_unnamed(scenario, outcome, key[0])
             if silent and not unnamed:
                 yield f"{measure} of {key} is {count}, but not announced"
 
 
-def each_bound_is_true(mishap, outcome, impact, measures):
+def each_bound_is_true(scenario, outcome, impact, measures):
     """Each figure holds by itself: no other figure excuses one that is too low.
 
     A record that a file still has is not destroyed, and neither is one that has expired.
     """
-    found = facts(mishap, outcome)
-    left = set().union(*(_intact(mishap, it) for it in (mishap.unmoved, *mishap.backups)))
-    for entry in mishap.ledger.records.keys() - left - set(outcome.served):
+    found = facts(scenario, outcome)
+    left = set().union(*(_intact(scenario, it) for it in (scenario.unmoved, *scenario.backups)))
+    for entry in scenario.ledger.records.keys() - left - set(outcome.served):
         found["destroyed"][None, *entry[:2]] += 1
     for row in impact:
         measure, (low, high) = row["measure"], bounds(row)
@@ -188,15 +188,18 @@ def each_bound_is_true(mishap, outcome, impact, measures):
             count = 0  # it is about each group, and ``the_impact_is_true`` compares these
         if count > high or (lost if measure == "destroyed" else count) < low:
             yield f"{measure} of {scope} is {count}, but its figure is {low} to {high}"
-        expired = any(entry[:2] == scope[1:] for entry in mishap.ledger.removed)
-        gone = not mishap.traces.log(f"{row['topic']}/partition_{row['partition']}_")
+        expired = any(entry[:2] == scope[1:] for entry in scenario.ledger.removed)
+        gone = not scenario.traces.log(f"{row['topic']}/partition_{row['partition']}_")
         if measure == "destroyed" and expired and gone and not lost:
             yield f"counts records of {scope} as destroyed, but only expired ones are gone"
 
 
-def the_cost_without_the_owner_is_true(mishap, outcome, impact, step):
+def the_cost_without_the_owner_is_true(scenario, outcome, impact, step):
     """The step gives a bound of the repeated records. Skipping it must not hide a record."""
-    found, rows = facts(mishap, outcome), [row for row in impact if row["measure"] == "read_again"]
+    found, rows = (
+        facts(scenario, outcome),
+        [row for row in impact if row["measure"] == "read_again"],
+    )
     bound = re.search(r"up to ([\d,]+) (more )?record", step["without"])
     if bound:
         most = int(bound[1].replace(",", "")) + sum(bounds(row)[1] for row in rows if bound[2])
@@ -209,23 +212,23 @@ def the_cost_without_the_owner_is_true(mishap, outcome, impact, step):
         yield f"without the owner's step, groups never get {skipped} records"
 
 
-def _may_be_unnamed(mishap, outcome, key):
+def _may_be_unnamed(scenario, outcome, key):
     """Only a later event or a snapshot shows whose event is lost. It still counts as a record."""
-    known = _intact(mishap, mishap.unmoved) | set(outcome.served)
-    events = [entry for entry in mishap.ledger.records if entry.key == key]
+    known = _intact(scenario, scenario.unmoved) | set(outcome.served)
+    events = [entry for entry in scenario.ledger.records if entry.key == key]
     shown = [entry.version for entry in events if entry in known]
-    version, state = mishap.ledger.snapshots.get(key, (0, ""))
-    if state.encode() in mishap.traces.snapshots:
+    version, state = scenario.ledger.snapshots.get(key, (0, ""))
+    if state.encode() in scenario.traces.snapshots:
         shown.append(version)
     return all(entry in known for entry in events[: max(shown, default=0)])
 
 
-def no_figure_is_needlessly_unknown(mishap, impact):
+def no_figure_is_needlessly_unknown(scenario, impact):
     """The records in a log limit what a group can read again, and checkpoints limit a hole."""
-    bounded = all(accident.bounded for accident in mishap.accidents)
+    bounded = all(accident.bounded for accident in scenario.accidents)
     for row in impact:
         if (
-            not mishap.traces.has_manifest()
+            not scenario.traces.has_manifest()
             and row["measure"] != "read_again"
             and (row["partition"] is None and row["group"] is None)
         ):

@@ -41,7 +41,7 @@ class _OperationGenerator:
         self.sequences: dict[tuple[str, int, str], int] = {}
         self.clock = NOON
 
-    def throw(self) -> Operation:
+    def next_operation(self) -> Operation:
         """One operation; the world is the one after it."""
         while True:
             makers = [self._publish] * 5 + [self._commit] * 3
@@ -181,5 +181,5 @@ class _OperationGenerator:
 
 def random_workload(seed: int, length: int = 24) -> Workload:
     """Return a workload of ``length`` random operations, which are valid in this order."""
-    dice = _OperationGenerator(seed)
-    return Workload(f"mixed-{seed}", tuple(dice.throw() for _ in range(length)))
+    generator = _OperationGenerator(seed)
+    return Workload(f"mixed-{seed}", tuple(generator.next_operation() for _ in range(length)))

@@ -7,10 +7,10 @@ step. Each function yields a message for each violation.
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from campaigns.incidents import advice_laws
+from campaigns.incidents import advice_invariants
 from campaigns.incidents.application import GROUPS
 from campaigns.incidents.days import OFFSETS
-from campaigns.incidents.laws import MANIFEST
+from campaigns.incidents.invariants import MANIFEST
 from campaigns.incidents.recovery import definitions_in
 from inspect_db.check.judgement import judge
 from inspect_db.salvage import salvage_with_report
@@ -25,25 +25,29 @@ def the_verdict_is_about_the_files(verdict, operator):
         yield "the way out has the command of an offer"
 
 
-def a_salvage_knows_what_it_lacks(mishap, operator):
+def a_salvage_knows_what_it_lacks(scenario, operator):
     """It is complete after a deletion, but not beside a copy that has records of its own."""
-    name = mishap.accidents[0].names[0]
-    if len(mishap.accidents) == 1 and mishap.files and name.startswith(("another", "on purpose")):
+    name = scenario.accidents[0].names[0]
+    if (
+        len(scenario.accidents) == 1
+        and scenario.files
+        and name.startswith(("another", "on purpose"))
+    ):
         with TemporaryDirectory() as folder:
             copies = list(map(str, operator.backups))
             report = salvage_with_report(str(operator.logs), f"{folder}/saved", fill_from=copies)
             saved = b"".join(path.read_bytes() for path in Path(folder).glob("saved/*.jsonl"))
-        lacks = any(entry.value.encode() not in saved for entry in _records(mishap))
+        lacks = any(entry.value.encode() not in saved for entry in _records(scenario))
         # A backup from before a recovery is another log, whose records cannot be compared.
-        if name == "on purpose" and not mishap.earlier and not report.complete:
+        if name == "on purpose" and not scenario.earlier and not report.complete:
             yield "a deliberate removal makes the salvage incomplete"
         if name != "on purpose" and lacks and report.complete:
             yield "the salvage is complete, although it lacks records of a copy"
 
 
-def the_machine_is_corrected_first(mishap, verdict, operator):
+def the_machine_is_corrected_first(scenario, verdict, operator):
     """Also does what is advised, so that the way out can follow."""
-    for kind, due in (("space", mishap.full), ("permissions", bool(mishap.forbidden))):
+    for kind, due in (("space", scenario.full), ("permissions", bool(scenario.forbidden))):
         offers = [offer for offer in verdict["offers"] if offer["kind"] == kind]
         if len(offers) != due:
             yield f"there are {len(offers)} offers about {kind}"
@@ -57,11 +61,11 @@ def the_machine_is_corrected_first(mishap, verdict, operator):
         yield f"the broker still cannot write {paths[0]}"
 
 
-def _records(mishap):
+def _records(scenario):
     """What the copies have, except for what the broker had removed before the accident."""
-    healthy = mishap.accidents[0].names[0] == "healthy"
-    removed = (mishap.ledger if healthy else mishap.days.stops[-1].ledger).removed
-    return {entry for copy in mishap.copies for entry in copy.ledger.records} - removed
+    healthy = scenario.accidents[0].names[0] == "healthy"
+    removed = (scenario.ledger if healthy else scenario.days.stops[-1].ledger).removed
+    return {entry for copy in scenario.copies for entry in copy.ledger.records} - removed
 
 
 def _settings(definition):
@@ -70,66 +74,70 @@ def _settings(definition):
     return definition["name"], policy, *flags
 
 
-def _lost_settings(mishap, definitions):
+def _lost_settings(scenario, definitions):
     """The topics that have neither the settings of a copy, nor those of the last day."""
     kept = list(map(_settings, definitions))
-    last = definitions_in(mishap.days.stops[-1].files[MANIFEST][0])
-    needless = {"trial", *mishap.emptied, *(it["name"] for it in last if _settings(it) in kept)}
-    for files in mishap.backups:
+    last = definitions_in(scenario.days.stops[-1].files[MANIFEST][0])
+    needless = {"trial", *scenario.emptied, *(it["name"] for it in last if _settings(it) in kept)}
+    for files in scenario.backups:
         items = definitions_in(files[MANIFEST][0])
         yield from (
             it["name"] for it in items if it["name"] not in needless and _settings(it) not in kept
         )
 
 
-def _lost_groups(mishap, groups):
+def _lost_groups(scenario, groups):
     due = {
-        group for group, topic in GROUPS.items() if mishap.copies and topic not in mishap.emptied
+        group
+        for group, topic in GROUPS.items()
+        if scenario.copies and topic not in scenario.emptied
     }
     return sorted(due - groups)
 
 
-def nothing_in_a_copy_is_lost(mishap, outcome, gains):
+def nothing_in_a_copy_is_lost(scenario, outcome, gains):
     """After the recovery steps and the offered commands, the owner has all that a copy has.
 
     That includes the records of a topic that was deleted or truncated by mistake.
     """
     found = gains.values | {entry.value for entry in outcome.served}
-    if lost := sorted(entry for entry in _records(mishap) if entry.value not in found):
+    if lost := sorted(entry for entry in _records(scenario) if entry.value not in found):
         yield f"no command gets {len(lost)} records that a copy has, such as {lost[0]}"
-    for topic in _lost_settings(mishap, [*outcome.definitions, *gains.definitions]):
+    for topic in _lost_settings(scenario, [*outcome.definitions, *gains.definitions]):
         yield f"no command gets the settings of {topic}, which a copy has"
-    if groups := _lost_groups(mishap, outcome.groups | gains.groups):
+    if groups := _lost_groups(scenario, outcome.groups | gains.groups):
         yield f"no command gets the groups {groups}, which a copy has"
 
 
-def offers_cost_nothing(mishap, unasked, accepted):
+def offers_cost_nothing(scenario, unasked, accepted):
     """After the offers, the broker serves all that it served before, and no group skips more."""
     if lost := sorted(set(unasked.served) - set(accepted.served)):
         yield f"the offers take {len(lost)} records out of service, such as {lost[0]}"
     if set(unasked.served) == set(accepted.served):
-        before, after = (advice_laws.facts(mishap, it)["never_read"] for it in (unasked, accepted))
+        before, after = (
+            advice_invariants.facts(scenario, it)["never_read"] for it in (unasked, accepted)
+        )
         # The ledger does not have what groups have read in another directory.
-        if after - before and mishap.accidents[0].names[0] != "another history":
+        if after - before and scenario.accidents[0].names[0] != "another history":
             yield f"after the offers, groups skip records: {dict(after - before)}"
 
 
-def the_way_out_takes_what_is_lost(mishap, unasked, verdict):
+def the_way_out_takes_what_is_lost(scenario, unasked, verdict):
     """After a single accident nothing is in doubt, so an offer is not enough."""
-    if len(mishap.accidents) > 1:
+    if len(scenario.accidents) > 1:
         return
-    (accident,) = mishap.accidents
-    due = {entry for entry in _records(mishap) if entry.topic in accident.restores}
+    (accident,) = scenario.accidents
+    due = {entry for entry in _records(scenario) if entry.topic in accident.restores}
     if lost := due - set(unasked.served):
         yield f"the way out does not take {len(lost)} records from a copy"
     if MANIFEST in accident.restores:
-        for topic in _lost_settings(mishap, unasked.definitions):
+        for topic in _lost_settings(scenario, unasked.definitions):
             yield f"the way out loses the settings of {topic}"
     if OFFSETS in accident.restores:
-        if groups := _lost_groups(mishap, unasked.groups):
+        if groups := _lost_groups(scenario, unasked.groups):
             yield f"the way out does not bring back the groups {groups}"
         received = {(group, it) for group, entries in unasked.received.items() for it in entries}
-        done = {item for copy in mishap.copies for item in copy.ledger.processed}
+        done = {item for copy in scenario.copies for item in copy.ledger.processed}
         if again := done & received:
             yield f"after the way out, groups repeat {len(again)} records from before the backup"
     if accident.offer and accident.offer not in {offer["kind"] for offer in verdict["offers"]}:

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from campaigns.crash.dice import random_workload
 from campaigns.crash.harness import Examination, Report
 from campaigns.crash.model import State, crash_states
+from campaigns.crash.random_workloads import random_workload
 from campaigns.crash.recording import Recording, record
 from campaigns.crash.workloads import WORKLOADS
 
@@ -55,15 +55,17 @@ def examined(recording: Recording, quota: int, every: int, seed: int = 0) -> Rep
 
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("name", WORKLOADS)
-def test_no_state_of_a_workload_breaks_a_law(name: str, size) -> None:
+def test_no_state_of_a_workload_breaks_an_invariant(name: str, size) -> None:
     report = examined(record(WORKLOADS[name]()), QUOTAS[name], every=size(5, 1))
-    assert report.verdicts["starts_clean"], "no crash at all would start: the laws prove nothing"
+    assert report.verdicts["starts_clean"], (
+        "no crash at all would start: the invariants prove nothing"
+    )
 
 
 @pytest.mark.smoke
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_state_of_a_random_workload_breaks_a_law(seed: int, size) -> None:
+def test_no_state_of_a_random_workload_breaks_an_invariant(seed: int, size) -> None:
     assert examined(record(random_workload(seed)), MIXED_QUOTA, size(5, 1), seed).verdicts
 
 

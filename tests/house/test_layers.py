@@ -94,7 +94,7 @@ SOURCES = {
 
 
 def part_of(module: str) -> str:
-    """The floor of a module."""
+    """The layer of a module."""
     return "inspect_db" if module.startswith("inspect_db") else ".".join(module.split(".")[:2])
 
 
@@ -136,7 +136,7 @@ def imports(sources: Mapping[str, str]) -> dict[str, set[str]]:
 
 
 def upward(sources: Mapping[str, str]) -> list[tuple[str, str]]:
-    """All imports that the floors do not permit."""
+    """All imports that the layers do not permit."""
     found = []
     for module, imported in imports(sources).items():
         allowed = {part_of(module), "cursus"} | ALLOWED[part_of(module)]

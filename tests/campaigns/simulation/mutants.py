@@ -35,7 +35,7 @@ class Mutant:
     broken: str
     replaced: tuple[tuple[Any, str, Any], ...]
 
-    def planted(self) -> AbstractContextManager[Any]:
+    def applied(self) -> AbstractContextManager[Any]:
         """The engine is broken inside the block."""
         stack = ExitStack()
         for owner, name, replacement in self.replaced:

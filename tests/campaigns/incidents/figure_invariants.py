@@ -6,20 +6,20 @@ It yields a message for each violation.
 import re
 from collections import Counter
 
-from campaigns.incidents.advice_laws import LOST, bounds, facts
+from campaigns.incidents.advice_invariants import LOST, bounds, facts
 
 
-def the_commands_agree(mishap, verdict, operator, outcomes):
+def the_commands_agree(scenario, verdict, operator, outcomes):
     """Yield each count on which the commands disagree.
 
     ``outcomes`` has the result of the recovery steps with the owner's step (True) and without it.
     """
     if operator.recovered:
         report = operator.recovered.report
-        yield from _records_read_again(mishap, verdict["way_out"], report["steps"], outcomes)
+        yield from _records_read_again(scenario, verdict["way_out"], report["steps"], outcomes)
         yield from _lost_records(verdict["impact"], operator.recovered)
         yield from _records_afterwards(operator, outcomes[True])
-        yield from _records_now(mishap, operator.plan_of_replace)
+        yield from _records_now(scenario, operator.plan_of_replace)
 
 
 def _numbers(pattern, text):
@@ -32,13 +32,13 @@ def _spared(steps):
     return sum(_numbers(r"up to ([\d,]+)", " ".join(texts)))
 
 
-def _records_read_again(mishap, way_out, steps, outcomes):
+def _records_read_again(scenario, way_out, steps, outcomes):
     announced, reported = _spared(way_out), _spared(steps)
     if announced != reported:
         yield f"the owner's step saves {announced} records in the verdict, {reported} in recover"
     # After another accident, a group's offset can be above records that it has not processed.
-    if False in outcomes and all(accident.harmless for accident in mishap.accidents):
-        again = {key: facts(mishap, it)["read_again"].total() for key, it in outcomes.items()}
+    if False in outcomes and all(accident.harmless for accident in scenario.accidents):
+        again = {key: facts(scenario, it)["read_again"].total() for key, it in outcomes.items()}
         if (true := again[False] - again[True]) != reported:
             yield f"the owner's step saves {true} records, not {reported}"
 
@@ -73,11 +73,11 @@ def _records_afterwards(operator, outcome):
             yield f"replace counts {count} of {topic}, but the broker serves {served[topic]}"
 
 
-def _records_now(mishap, plan):
+def _records_now(scenario, plan):
     """The old directory cannot have more records than the application has written."""
-    ledger = mishap.ledger
-    left = (it for it in ledger.removed if it.value.encode() in mishap.traces.log(f"{it.topic}/"))
-    written = Counter(entry.topic for entry in {*ledger.records, *mishap.older.records, *left})
+    ledger = scenario.ledger
+    left = (it for it in ledger.removed if it.value.encode() in scenario.traces.log(f"{it.topic}/"))
+    written = Counter(entry.topic for entry in {*ledger.records, *scenario.older.records, *left})
     for topic, count in re.findall(r"^ +(\w+): (\d+) now", plan, re.MULTILINE):
         if int(count) > written[topic]:
             yield f"replace counts {count} records of {topic} now, but only {written[topic]} exist"

@@ -12,7 +12,7 @@ from itertools import product
 import msgspec
 
 from campaigns.incidents.application import OFFICE, TOPICS
-from campaigns.incidents.laws import MANIFEST
+from campaigns.incidents.invariants import MANIFEST
 from inspect_db import bootstrap
 
 PRINCIPALS = ("ads", "hr", "temp", "anybody")
@@ -33,29 +33,31 @@ def _is_weaker(settings, source):
     return bool(_grants(settings) - _grants(source)) or compacts == [False, True]
 
 
-def _own_settings(mishap):
+def _own_settings(scenario):
     """What the manifest of the directory says, or ``None`` if it is lost or damaged."""
-    data = mishap.unmoved.get(MANIFEST, [b""])[0].removeprefix(b"\xef\xbb\xbf")
-    for stop in mishap.days.stops:
+    data = scenario.unmoved.get(MANIFEST, [b""])[0].removeprefix(b"\xef\xbb\xbf")
+    for stop in scenario.days.stops:
         if data == stop.files[MANIFEST][0]:
             return stop.ledger.settings
-    return mishap.ledger.settings if data == mishap.last_manifest else None
+    return scenario.ledger.settings if data == scenario.last_manifest else None
 
 
-def _to_be_named(mishap, result):
+def _to_be_named(scenario, result):
     """``result`` has the settings of each topic. Return the topics that need a warning."""
-    own, left = _own_settings(mishap), mishap.unmoved.get(MANIFEST, [b""])[0]
-    sources = [copy.ledger.settings for copy in mishap.named] + [own or {}]
+    own, left = _own_settings(scenario), scenario.unmoved.get(MANIFEST, [b""])[0]
+    sources = [copy.ledger.settings for copy in scenario.named] + [own or {}]
     unknown = {topic for topic in result if not any(topic in it for it in sources)}
     if own is None:
         # What a damaged manifest still has must be right. If zeros may have destroyed a protection
         # that an older copy lacks, no file shows it.
-        truth = mishap.ledger.settings
+        truth = scenario.ledger.settings
         kept = {topic for topic in truth if f'"{topic}"'.encode() in left}
         sources.append({it: truth[it] for it in (kept & unknown if b"\0" in left else kept)})
         unknown -= kept
     pairs = product(result, sources)
-    return unknown | {it for it, said in pairs if it in said and _is_weaker(result[it], said[it])}
+    return unknown | {
+        it for it, declared in pairs if it in declared and _is_weaker(result[it], declared[it])
+    }
 
 
 def _topics_in(text):
@@ -63,8 +65,8 @@ def _topics_in(text):
     return {*TOPICS, "trial"} & set(re.findall(r"\w+", re.sub(r"\S*/\S*", "", text)))
 
 
-def a_result_names_what_it_opens(mishap, recovery):
-    due = _to_be_named(mishap, {item["name"]: item["policy"] for item in recovery.definitions})
+def a_result_names_what_it_opens(scenario, recovery):
+    due = _to_be_named(scenario, {item["name"]: item["policy"] for item in recovery.definitions})
     warnings = [value for name, value in recovery.report.items() if name not in _NO_WARNINGS]
     if silent := sorted(due - _topics_in(json.dumps(warnings, indent=0))):
         yield f"the JSON of recover has no warning about the settings of {silent}"
@@ -75,10 +77,10 @@ def a_result_names_what_it_opens(mishap, recovery):
         yield f"the first lines of recover do not name {sorted(due - named)}"
 
 
-def expectations_open_nothing_silently(mishap, operator):
+def expectations_open_nothing_silently(scenario, operator):
     """The operator has kept a file from the first day, and may have added today's entries to it."""
-    ledgers = [(mishap.days.earlier or mishap.days.stops)[0].ledger]
-    ledgers += [mishap.days.stops[-1].ledger] * (mishap.expects == "contradictory")
+    ledgers = [(scenario.days.earlier or scenario.days.stops)[0].ledger]
+    ledgers += [scenario.days.stops[-1].ledger] * (scenario.expects == "contradictory")
     topics = [{"topic": topic, **it.settings[topic]} for it in ledgers for topic in OFFICE]
     (operator.work / "kept.json").write_text(json.dumps({"topics": topics}))
     command = f"inspect-db recover {operator.evidence} -o trial/new --expect kept.json"
@@ -87,22 +89,22 @@ def expectations_open_nothing_silently(mishap, operator):
     if not (operator.work / "trial/new").exists():
         if not _topics_in(screen) & set(OFFICE):
             yield f"recover refuses the expectations, and names no topic: {screen}"
-    elif mishap.expects == "contradictory":
+    elif scenario.expects == "contradictory":
         yield "recover accepts expectations whose entries contradict each other"
     else:
-        found = a_result_names_what_it_opens(mishap, operator.recovery(command, screen))
+        found = a_result_names_what_it_opens(scenario, operator.recovery(command, screen))
         yield from (f"with outdated expectations, {text}" for text in found)
 
 
-def a_plan_has_its_doubts(mishap, operator):
+def a_plan_has_its_doubts(scenario, operator):
     """``bootstrap-plan`` has a doubt about each topic whose settings it weakens or cannot know."""
-    sources = (mishap.ledger, *(copy.ledger for copy in mishap.named))
-    if not mishap.files or all(it.settings == _own_settings(mishap) for it in sources):
+    sources = (scenario.ledger, *(copy.ledger for copy in scenario.named))
+    if not scenario.files or all(it.settings == _own_settings(scenario) for it in sources):
         return
     copies = list(map(str, operator.backups))
     plan = bootstrap.plan(str(operator.logs), backup_dir=str(operator.work), fill_from=copies)
     planned = {item.topic: msgspec.to_builtins(item) for item in plan.expectations.topics}
     # The plan keeps the name of a renamed folder, which no source knows.
     planned = {topic: planned[topic] for topic in planned.keys() & {*TOPICS, "trial"}}
-    if silent := sorted(_to_be_named(mishap, planned) - _topics_in(" ".join(plan.doubts))):
+    if silent := sorted(_to_be_named(scenario, planned) - _topics_in(" ".join(plan.doubts))):
         yield f"bootstrap-plan has no doubt about the settings of {silent}"

@@ -1,19 +1,19 @@
 """The two kinds of batches in which a segment scan hands its records to the caller.
 
-:class:`Batch` holds decoded records. :class:`ColumnBatch` holds one array for each field, and
-creates record objects only when a caller iterates over it. The scanners in ``cursus.evidence``
-create them, and the startup check calls ``to_rows`` to keep only a summary of transactions,
-producers, events and group commits. Both kinds give equivalent summaries, but only ``ColumnBatch``
-packs committed transactions into the compact form of ``completed_transactions``.
+:class:`Batch` holds one object for each record. :class:`ColumnBatch` holds one array for each
+field, which is faster for many records. Both have the same flags:
 
-Both kinds have the same flags. ``reachable`` is False for records that follow damage in the file,
-which no broker reads. ``older`` marks records of an older upstream release, which wrote them out of
-order. ``estimated`` means that the offsets are only lower bounds.
+* ``reachable`` is False if the records follow damage in the file, so that no broker reads them.
+* ``older`` means that an older release of upstream Cursus wrote them, possibly out of order.
+* ``estimated`` means that they store no offsets, and that the counted ones may be too low.
 
-The summary is a ``RowBatch``. Deleted segments and unreachable records change no state, so their
-summary has no transactions, producers or events. The *internal* topic is ``__consumer_offsets``.
-*Aggregates* are the event streams of an event-sourcing topic. *Markers* are the commit and abort
-records of transactions.
+The startup check cannot keep all records in memory. It calls ``to_rows``, which reduces a batch to
+a ``RowBatch`` with what the broker's state depends on: transactions, producer sequences, the events
+of event-sourcing topics (``aggregates``), and the records of ``__consumer_offsets`` (the
+``internal`` topic).
+
+Deleted segments and unreachable records change no state. Their summary has only what the inspector
+shows: the records of ``__consumer_offsets``, and counts of records and transaction markers.
 """
 
 from __future__ import annotations
@@ -151,6 +151,7 @@ class ColumnBatch:
                 unreachable_markers=marker_count,
             )
         columns = self._columns.sort_by_offset() if self.older else self._columns
+        # Transactions that begin and commit within this batch are packed, to save memory.
         remaining, completed = completed_transactions.split_off_settled(columns)
         return RowBatch(
             self.segment,

@@ -1,14 +1,17 @@
 """Compare files with each other, to find losses that are not visible in a single file.
 
-``startup`` calls these checks after it has read all files. The transaction journal is compared with
-the logs and the groups. If a log does not start at offset 0, this module checks whether the cleanup
-policy of the topic can explain this. If there is already a finding about the lost data, this module
-adds details to that finding and does not report a new one.
+A file that was restored from an old backup is valid in itself, but disagrees with the others. The
+transaction journal makes this visible, because it holds its own copy of the records and consumer
+offsets of each transaction, the *staged* data. After reading all files, the startup check asks::
 
-A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
-startup. A *marker* is the commit or abort record of a transaction. *Staged* records and offsets are
-those that the journal holds for it. The *epoch* of a group increases each time that it is
-registered. ``as_of`` is the time of the check.
+    report_journal_behind_logs   Do the logs have transactions that the journal lacks?
+    CommittedTransactionCheck    Do the logs or groups lack data of a committed transaction?
+    report_lost_commits          Do the groups lack offsets that any journal entry has committed?
+    check_log_start              Is the start of a log gone, although retention cannot remove it?
+    report_future_times          Is a stored time later than ``as_of``, the time of the check?
+
+Each problem becomes a ``Finding``. Its ``effect`` decides the verdict on the directory:
+``data_missing`` reports a certain loss, and ``ignores`` leaves the verdict as it is.
 
 Source: docs/spec/README.md, decisions 41, 61 and 65.
 """
@@ -136,7 +139,9 @@ class CommittedTransactionCheck:
     ) -> Iterator[Finding]:
         """Report committed transactions whose records, markers or offsets are missing.
 
-        ``reported_gaps`` contains the partitions whose gaps have already been reported.
+        ``reported_gaps`` contains the partitions that already have a finding about missing offsets.
+        Their transactions are only collected in ``transactions_in_gaps``, so that the caller can
+        name them in that finding.
         """
         for name in sorted(journal.transactions, key=layout.name_sort_key):
             transaction = journal.transactions[name]
@@ -184,7 +189,8 @@ class CommittedTransactionCheck:
     def _find_missing_offset(self, transaction: Transaction) -> str:
         """Describe the first committed offset that is missing from its group.
 
-        Groups that were deleted and created again are not checked.
+        Only groups that have always had epoch 1 are checked. Any other group was deleted or created
+        again, which discards its offsets. The result is empty if nothing is missing.
         """
         for (name, topic, _), offsets in staged_offsets(transaction).items():
             group = self._consumers.groups.get(name)
@@ -202,11 +208,12 @@ class CommittedTransactionCheck:
 
 
 def report_lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> Iterator[Finding]:
-    """Report each group that lacks a commit of any frame of the journal.
+    """Report each group that lacks an offset which any entry of the journal has committed.
 
-    This also sees absent groups, and IDs that have begun another transaction since. The finding
-    means possible data loss. Its severity is only ``info``, so that verdicts and stored regression
-    cases stay valid.
+    :class:`CommittedTransactionCheck` sees only the latest transaction of each ID, and only
+    existing groups. This check also covers earlier transactions, and groups that have vanished. Its
+    finding means possible data loss. But it is only a note, so that it does not change the verdicts
+    that users have stored in regression cases.
     """
     epochs = consumers.highest_epochs if journal.commits else {}
     for name in sorted(journal.commits, key=layout.name_sort_key):

@@ -1,15 +1,20 @@
 """The protocols and data classes through which the startup check reads a log directory.
 
 The startup check, also called the *replay*, never opens files itself. The caller passes an
-:class:`Evidence` object, which lists files, reads them and scans segments. ``cursus.evidence``
-implements it for a real directory, and tests can use their own implementation.
+:class:`Evidence` object, a read-only view of the directory. ``cursus.evidence`` implements it for
+real files. The types work together like this::
 
-*Older* and *later* refer to releases of upstream Cursus, whose formats the inspector can also read.
+    evidence.entries            an Entry for each file
+    SegmentRef(...)             the check's description of one segment file
+    evidence.scan(ref, visit)   calls visit(RecordBatch) for all records, and returns a SegmentScan
+    batch.to_rows()             a RowBatch: the small summary that the check keeps of a batch
 
-A *finding* is a reported problem or fact. A *frame* is a 4-byte length field and the record that
-follows it. A *visit* is a call of the function that receives the records of a scan. *Rows* are the
-summaries of transactions, producers and events that the replay keeps in place of whole records.
-*Aggregates* are the event streams of an event-sourcing topic.
+A segment is a series of *frames*, each a 4-byte length and a record. A broker stops at the first
+invalid frame. A scan reports that frame as a ``Finding``, and searches on. The valid records that
+it finds after the damage are called *unreachable*.
+
+A scan can also read the formats of *older* and *later* releases of upstream Cursus, which this
+broker refuses.
 """
 
 from __future__ import annotations
@@ -152,18 +157,7 @@ class OpenSource(ByteSource, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SegmentRef:
-    """A segment file and its role in the partition.
-
-    ``gaps_allowed`` is True if the segment is not active and has a valid compaction marker for its
-    current size. ``internal`` is True for the segments of ``__consumer_offsets``. ``following`` is
-    the base offset of the next segment, or ``None``. With ``later_formats``, a scan continues
-    through the valid records of other releases. Otherwise it ends there, as this broker does.
-
-    ``number`` is set if the name has a segment number, as in older releases. The survey then counts
-    the earlier records to get ``base``. ``estimated`` means that some of them are lost, so that
-    ``base`` is only a lower bound. With ``skips_older``, a scan that ends at an older record does
-    not read the rest of the file.
-    """
+    """A segment file, its role in the partition, and the options for scanning it."""
 
     path: str
     topic: str
@@ -171,14 +165,25 @@ class SegmentRef:
     base: int
     size: int
     active: bool
+    #: Retention has renamed the file for deletion, so it is no longer part of the log.
     deleted: bool
+    #: The segment is closed and was compacted, so its offsets need not be consecutive.
     gaps_allowed: bool
+    #: The segment belongs to ``__consumer_offsets``.
     internal: bool
+    #: A broker is running, so an unfinished last record may be a write in progress.
     in_use: bool | None = None
+    #: The base offset of the next segment. It shows how many records damage has destroyed.
     following: int | None = None
+    #: Read on through valid records of other releases, both later and older. Otherwise the valid
+    #: frames end there, as they do for this broker.
     later_formats: bool = False
+    #: The serial number that the earliest releases put in the file name instead of a base offset.
+    #: ``base`` is then found by counting the records of the earlier files.
     number: int | None = None
+    #: Some of those earlier records are lost, so the counted ``base`` is only a lower bound.
     estimated: bool = False
+    #: If the valid frames end at a record of an older release, do not read the rest of the file.
     skips_older: bool = False
 
 
@@ -217,15 +222,16 @@ class RecordBatch(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RowBatch:
-    """Only those rows of a batch that the replay needs.
+    """The summary of a batch: its transactions, producer sequences, events and group records.
 
-    Implements ``RecordBatch``. It is small and can be pickled, so a process that scans segments can
-    send it to the process that runs the replay. There are no rows if ``reachable`` is False or the
-    segment is deleted.
+    It is small and can be pickled, so a process that scans segments can send it to the process that
+    runs the replay. It can stand in for a ``RecordBatch`` whose receiver only calls
+    :meth:`to_rows`. The records themselves are gone, so iterating and :meth:`columns` raise
+    ``TypeError``.
 
-    ``count`` is the number of records in the original batch. A batch of ``__consumer_offsets``
-    always has ``consumers``, because the inspector shows even the records that no broker reads.
-    Iterating and :meth:`columns` raise ``TypeError``.
+    ``count`` is the number of records in the original batch. ``aggregates`` has the events of an
+    event-sourcing topic, and ``consumers`` the records of ``__consumer_offsets``. For unreachable
+    records and deleted segments, only ``consumers`` and the counts are filled, for the inspector.
     """
 
     segment: SegmentRef

@@ -4,9 +4,14 @@ A *generation* is one of the storage formats that came before the current record
 This broker cannot start on them. ``startup`` identifies them, so that the inspector can say when
 the directory was written and what its files never stored.
 
-``evidence`` gives read-only access to the log directory. A *finding* is a reported problem or fact.
-The generations ``A``, ``B`` and ``unversioned`` are record layouts. ``numbered`` and ``undecoded``
-are known only by their file names, which have no base offset.
+No file names its generation, so :func:`detect_generations` collects clues. They are the keys of
+:data:`GENERATIONS`, and a directory that was upgraded in place has several::
+
+    undecoded, numbered    file names without a base offset; "undecoded" files cannot be read
+    A, B                   the first two record layouts
+    unversioned 0 to 3     the next layout, to which builds added groups of fields
+    manifest 1, 2          earlier versions of the topic manifest
+    consumer metadata 1    current records of consumer groups, together with another clue
 
 Source: docs/spec/older-generations.md.
 """
@@ -95,6 +100,7 @@ def detect_generations(
         generations.add(f"manifest {manifest.version}")
     if generations and versioned_groups:
         generations.add("consumer metadata 1")
+    # These layouts occur in numbered files, and date them more exactly than the name does.
     if generations & {"A", "B"}:
         generations.discard("numbered")
     return tuple(sorted(generations, key=_ORDER.index))
@@ -155,11 +161,17 @@ def report_lost_logs(
     logs: Mapping[tuple[str, int], CheckedLog],
     committed: Mapping[tuple[str, str, int], int],
 ) -> Iterator[Finding]:
-    """Report logs that are lost or truncated, as an older manifest or unversioned commits prove."""
+    """Report the logs of an older directory that are missing or too short.
+
+    The usual checks need a current manifest. Here, a topic must have existed if the older manifest
+    names it, or if a group has committed an offset in it. ``committed`` has the highest offset of
+    each (group, topic, partition).
+    """
     topics_with_logs = {topic for topic, _ in logs}
     # Each topic that must have existed, with the proof.
     missing_topics = dict.fromkeys(manifest.names_in_rejected_manifest, "the manifest declares it")
-    # Where a deletion removed the files, a commit may be from an earlier topic of the same name.
+    # Early generations kept the files of a deleted topic, so a commit without its record proves a
+    # loss. In the others, the topic may simply have been deleted, and perhaps created again.
     deletions_kept_files = all(_DELETIONS in GENERATIONS[name].never_stored for name in generations)
     reliable_commits = committed if deletions_kept_files else {}
     for (group, topic, partition), offset in sorted(reliable_commits.items()):

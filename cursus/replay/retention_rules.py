@@ -6,7 +6,10 @@ last write. So closing it never lets retention remove a record that is younger t
 These rules open no files. The broker, the forecast of ``cursus replace`` and the verdict all use
 them. Times are in nanoseconds since 1970. A limit of 0 or less means no limit.
 
-A segment is *overdue* if it is still active after its roll time.
+The second half of the module writes a warning for upgrades. Retention and compaction never touch
+the active segment, and earlier releases could leave a segment active long after its roll time. This
+broker closes such an *overdue* segment, so records that have survived for months may be removed
+soon after it starts. :func:`describe_overdue` tells the operator which topics are affected.
 
 Source: docs/spec/segments.md, sections 7 and 12; docs/spec/README.md, decision 95.
 """
@@ -48,8 +51,8 @@ class Segment(NamedTuple):
     def began_ns(self) -> int:
         """The earliest time at which the segment is known to have existed.
 
-        A copied file is created after its last write. So if the true time is unknown, the result is
-        later.
+        This is normally the creation time. But a copy of a file gets a new creation time, so its
+        preserved modification time can be the earlier one.
         """
         return self.written_ns if self.born_ns is None else min(self.born_ns, self.written_ns)
 
@@ -110,13 +113,14 @@ class ActiveLog(NamedTuple):
 def describe_overdue(
     logs: Iterable[ActiveLog], revisions: Iterable[Mapping[str, int]], now_ns: int
 ) -> Iterator[tuple[str, str]]:
-    """Return each topic that will lose records when a long overdue segment is closed.
+    """Return (topic, warning) for each topic that loses records when an overdue segment is closed.
 
-    Earlier releases left such segments open, so their records can expire soon after an upgrade.
+    The warning says what a broker that starts at ``now_ns`` does, and when. The caller must escape
+    it for a terminal. The most urgent topics come first, because a reader may see only a few.
 
-    The text says what a broker that starts at ``now_ns`` does, and when. It is not escaped. The
-    most urgent topics come first, because a reader may see only a few. The internal topic counts
-    only if there are earlier commits to lose; ``revisions`` has the latest of each group, by topic.
+    ``revisions`` has one mapping for each consumer group, from a topic to the number of the group's
+    latest commit. If no group has committed twice, compacting ``__consumer_offsets`` removes no
+    history, and that topic gets no warning.
     """
     has_history = any(revision > 1 for group in revisions for revision in group.values())
     topics: dict[str, list[ActiveLog]] = {}

@@ -4,9 +4,9 @@ Each segment gives a report of its problems, and *rows* that summarise its trans
 and group commits. Other parts of the startup check do not read segments. So :func:`scan` can be
 replaced by a pool of processes or by a cache.
 
-A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
-startup. The *internal* topic is ``__consumer_offsets``. ``evidence`` gives read-only access to the
-log directory. The *prefix* of an index is the list of valid entries at its start.
+The bytes are read by ``evidence``, the read-only view of the log directory. This module first loads
+the valid entries at the start of the index (its *prefix*), so that ``evidence.scan`` can compare
+them with the records in the same pass.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18.
 """
@@ -40,7 +40,9 @@ class VerifiedIndex:
 class SegmentReport:
     """The result of scanning a log and its index.
 
-    ``compared`` is set only for an active segment with a valid index.
+    ``index`` has the problems of the index. ``compared`` is set for an active segment with a valid
+    index. When the segment has grown, the inspector uses it to check that the old entries are
+    unchanged, and then scans only the new records.
     """
 
     scan: SegmentScan
@@ -80,8 +82,8 @@ def _scan_to_rows(evidence: Evidence, files: SegmentFiles) -> ScannedSegment:
 def _drop_unneeded_runs(batch: RowBatch) -> RowBatch:
     """Keep at most two runs for each producer: its last one and its highest one.
 
-    A *run* is a series of consecutive sequence numbers. Only the inspector's database shows the
-    others, and each transaction adds two of them.
+    A *run* is a series of consecutive sequence numbers. Every transaction adds runs, so they would
+    use much memory, but the startup check needs only these two.
     """
     runs = batch.producers
     if len(runs) <= 2 * len(runs.producers):

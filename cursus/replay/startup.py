@@ -11,10 +11,14 @@ directory, calls the same function, and makes the planned changes if the verdict
     4 transaction_journal  the journal; transactional records and markers in the logs
     5 checkpoints          high watermarks, producer state, aggregate files
 
-After a problem that prevents startup, the later steps are also checked, so that an operator sees
-all damage at once. These steps are marked ``not_reached``, because a broker would stop before them.
-There are three phases, so that ``inspect-db build`` can scan segments in several processes or reuse
-earlier scans::
+Each step reads files through ``evidence``, a read-only view of the directory, and reports each
+problem as a ``Finding``, whose ``effect`` says what a broker does about it. The worst effect gives
+the verdict. After a problem that prevents startup, the later steps are also checked, so that an
+operator sees all damage at once. These steps are marked ``not_reached``, because a broker would
+stop before them.
+
+The steps give the order of the report. The work itself is split into three functions, so that
+``inspect-db build`` can scan segments in several processes or reuse earlier scans::
 
     survey   read the manifest, and list the topics and segments in the order in which a broker
              reads them
@@ -24,11 +28,8 @@ earlier scans::
 Findings are in the order in which a broker would find them. So the first finding with the effect
 ``refuses`` is the cause that a broker reports.
 
-A *finding* is a reported problem or fact. ``evidence`` gives read-only access to the log directory.
-``as_of`` is the time of the check. A partition is *live* if the broker tries to open it, and
-*openable* if its log also has no problem that stops the broker. *Aggregates* are the event streams
-of an event-sourcing topic. *Openings* are the planned file changes. *Older* and *later* refer to
-releases of upstream Cursus, whose formats this broker refuses.
+This module is ``judge``. It feeds the scans to the checks in ``checks``, and their results to a
+``Planner``, which collects the file changes (``openings``) that the broker must make.
 
 Source: docs/spec/runbook.md; docs/spec/README.md, decisions 22 to 24 and 27 to 29;
 docs/spec/broker.md, section 2.
@@ -101,7 +102,11 @@ from cursus.replay.verdicts import (
 
 
 def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0) -> Plan:
-    """Check all five steps. Damage in the directory never raises an exception."""
+    """Check all five steps. Damage in the directory never raises an exception.
+
+    ``as_of`` is the time of the check, in nanoseconds since 0001-01-01. It decides which
+    transactions have expired.
+    """
     listing = survey(evidence)
     return judge(evidence, listing, scan(evidence, listing.segments), config, as_of)
 
@@ -127,7 +132,13 @@ def judge(
 
 @dataclass(slots=True)
 class _PartitionData:
-    """The data that is collected from the segments of one partition."""
+    """The data that is collected from the segments of one partition.
+
+    ``surveyed.live`` means that the broker tries to open the partition, and ``openable`` that its
+    log also has no problem that stops the broker. Only then is the end of the log known, so that
+    other files can be compared with it. ``aggregates`` collects the events of an event-sourcing
+    topic. ``markers`` counts the transaction markers in each segment.
+    """
 
     surveyed: SurveyedPartition
     log: CheckedLog
@@ -170,6 +181,7 @@ class _StartupCheck:
                 [finding("topic_capacity_exceeded", layout.MANIFEST, message=text)], MANIFEST_STEP
             )
         self._add_findings(topics.findings, TOPICS_STEP)
+        # Rebuilds the consumer groups, also from the records of later upstream releases.
         consumers = LaterReplay(self._count_internal_partitions())
         for surveyed in self.survey.partitions:
             self._check_partition(surveyed, consumers)
@@ -232,7 +244,7 @@ class _StartupCheck:
     # -- steps 2 and 3: the logs -----------------------------------------------------
 
     def _check_partition(self, surveyed: SurveyedPartition, consumers: LaterReplay) -> None:
-        """Add the scans of one partition."""
+        """Feed the scans of one partition to its collectors, and fill ``partition_data``."""
         topic, partition = surveyed.topic, surveyed.partition
         start = surveyed.segments[0].ref.base if surveyed.segments else 0
         transactions = TransactionIndex(topic, partition)
@@ -281,6 +293,7 @@ class _StartupCheck:
             log = replace(log, findings=(*log.findings, missing_head))
         if surveyed.live:
             return log
+        # The broker does not open this partition, so its problems have less effect on startup.
         return replace(log, findings=tuple(downgrade(item, topic.state) for item in log.findings))
 
     def _add_truncation_losses(self) -> None:
@@ -365,6 +378,8 @@ class _StartupCheck:
         manifest = self.survey.manifest
         groups_intact = not any(may_stop_startup(item) for item in self.findings[CONSUMERS_STEP])
         groups_known = groups_intact and manifest.definitions is not None
+        # Expiry is planned before the commits, but reported after them. This broker changes nothing
+        # in a journal that has frames of a later release.
         expiry_findings: list[Finding] = []
         if not journal.later_versions:
             expiry_findings += planner.prepare_journal(
@@ -388,6 +403,7 @@ class _StartupCheck:
         live_partitions = [
             collected for collected in self.partition_data.values() if collected.surveyed.live
         ]
+        # A difference proves a loss only if the whole journal was read, and nobody is writing.
         if journal.complete and not journal.broker_running and not journal.later_versions:
             self._add_findings(
                 report_journal_behind_logs(
@@ -434,7 +450,10 @@ class _StartupCheck:
                     step[index] = replace(item, message=f"{item.message}. Among them are {missing}")
 
     def _add_events_of_planned_commits(self, planner: Planner) -> None:
-        """Add the events that the broker will append to complete commits to their aggregates."""
+        """Count the events that the planned commits will append as part of their logs.
+
+        Step 5 then compares the event-sourcing files with each log as it will be after startup.
+        """
         for append in (each for writes in planner.commits for each in writes.appends):
             first = append.records[0]
             key = (first.topic.decode("utf-8", "surrogateescape"), first.partition)
@@ -538,10 +557,8 @@ class _StartupCheck:
     def _detect_other_release(self, consumers: ConsumerResult) -> bool:
         """Return whether another release wrote the directory, and record that in the findings."""
         findings = [*chain(*self.findings.values()), *self.findings_without_step]
-        manifest, logs = (
-            self.survey.manifest,
-            {key: collected.log for key, collected in self.partition_data.items()},
-        )
+        manifest = self.survey.manifest
+        logs = {key: collected.log for key, collected in self.partition_data.items()}
         if any(map(release.later_format, findings)):
             self._adapt_findings(release.with_later_advice)
         elif older := older_generations.detect_generations(

@@ -1,14 +1,17 @@
 """Plan the writes that complete a transaction whose commit was interrupted.
 
-The records and offsets of a transaction are first *staged* in the transaction journal. A commit is
-*decided* once the journal has the state ``committing``. The broker then writes the records, the
-commit markers and the offsets, and finally the state ``committed``. If it was interrupted, it does
-so at startup. ``planner`` calls this module to plan these writes before any file is changed. If a
-commit cannot be completed, the broker refuses to start, with an error code for the cause.
+The broker first *stages* the records and consumer offsets of a transaction: it keeps them only in
+the transaction journal. A commit then has four steps:
 
-An offset *snapshot* is a record with
-all committed offsets of a group in one topic. The *epoch* of a group increases each time that it is
-registered. ``as_of`` is the time of the startup check.
+1. Write the state ``committing`` to the journal. The commit is now *decided*.
+2. Append the staged records and a commit marker to each partition.
+3. Append the new offsets of each group to ``__consumer_offsets``, as a *snapshot* record.
+4. Write the state ``committed`` to the journal.
+
+After a crash, the broker must finish steps 2 to 4 at startup. :class:`CommitPlanner` works out
+which writes are still missing, without changing a file. For example, if the sequences 1 to 3 are
+staged and the log has only 1, it plans the records 2 and 3 and the marker. If a commit cannot be
+completed, the broker refuses to start, with an error code for the cause.
 
 Source: docs/spec/journal.md, sections 3.1, 4 and 6.3; docs/spec/consumer-metadata.md, section 7.7;
 docs/spec/README.md, decisions 7, 32, 42, 58, 59 and 60.
@@ -172,10 +175,13 @@ class CommitWrites:
 class CommitPlanner:
     """Plans the completion of commits one by one, and applies each planned commit to ``storage``.
 
-    ``written`` describes the contents of each log. The checkpoints are not used, because they can
-    contain producers whose records are lost. If ``groups_known`` is False, offsets are not checked.
-    If ``live`` is True, a broker is running, and the logs may have been read before the journal
-    changed.
+    ``storage`` is the in-memory model of the files after the changes planned so far. ``written``
+    describes what the scan found in each log. The producer checkpoints are not used for this,
+    because they can include records that are lost. ``as_of`` is the timestamp for the new records.
+
+    ``groups_known`` is False if the consumer groups could not be read. No offsets are planned then.
+    ``live`` means that a broker is running. The journal can then be newer than the scanned logs, so
+    a gap in the sequence numbers is not an error.
     """
 
     def __init__(
@@ -249,7 +255,8 @@ class CommitPlanner:
         distinct: dict[tuple[bytes, int, int], Record] = {}
         for item in missing:
             distinct.setdefault((item.producer_id, item.epoch, item.sequence), item)
-        # A record with a lower sequence number must also be written if it is missing from the log.
+        # This only raises an error for a rejected record. A sequence below the producer's last one
+        # counts as a duplicate, but these records are known to be missing, so all are written.
         for item in distinct.values():
             _admit_record(item, producers, strict=not self._broker_running)
         return list(distinct.values())
@@ -302,6 +309,7 @@ def _require_group(
     """
     group = groups.get(name)
     short_name = shorten(name)
+    # Each registration of a group has a new epoch. 0 means that the journal recorded none.
     if group is None or epoch == 0 or epoch != group.epoch:
         epoch_text = f"epoch {epoch}" if epoch else "an unknown epoch"
         group_text = f"has epoch {group.epoch} now" if group else "does not exist any more"

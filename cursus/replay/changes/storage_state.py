@@ -42,11 +42,14 @@ PartitionKey = tuple[str, int]
 class LogState:
     """The state of the log of one partition.
 
-    ``bases`` contains the base offsets of the segments, in ascending order. ``compacted_bases``
-    contains the base offsets of compacted segments. ``size`` is the size of the active segment in
-    bytes. ``hwm`` is the value in the high-watermark checkpoint, or ``None``.
-    ``forgotten_producers`` have their last record below that value, but are not in the producer
-    checkpoint. A crash between the two checkpoints can also cause this.
+    ``bases`` contains the base offsets of the segments, in ascending order, and ``compacted_bases``
+    those of the compacted ones. ``size`` is the size of the active segment in bytes. ``hwm`` is the
+    value in the high-watermark checkpoint, or ``None``.
+
+    ``forgotten_producers`` are in the log below ``hwm``, but not in the producer checkpoint.
+    Probably the previous broker dropped them as idle. But it may also have crashed between writing
+    the two checkpoints, so they stay in ``producers``, and the new broker saves them before it
+    removes records.
     """
 
     topic: str
@@ -113,8 +116,8 @@ class LogAppend:
 class JournalState:
     """The state of the transaction journal.
 
-    ``lengths`` and ``positions`` describe the last frame of each transactional ID. ``original`` is
-    the journal before any planned change.
+    ``lengths`` and ``positions`` locate the last frame of each transactional ID. ``original``
+    locates the frames in the file as it still is on disk, from which :meth:`rewrite` reads them.
     """
 
     transactions: dict[str, Transaction] = field(default_factory=dict)
@@ -166,7 +169,8 @@ class JournalState:
 class StorageState:
     """The state of the whole storage.
 
-    ``epochs`` contains the highest epoch of each group in any record.
+    ``definitions`` has the settings of each topic. ``epochs`` has the highest epoch that each
+    consumer group has ever used. Its next registration or deletion must use a higher one.
     """
 
     definitions: dict[str, TopicDefinition]

@@ -1,22 +1,24 @@
 """Check the aggregates of an event-sourcing partition: their events in the log, and their files.
 
-An *aggregate* is the stream of events with one key. ``startup`` passes every batch of the partition
-to an :class:`AggregateIndex`, which then compares the events with the index, the key file and the
-snapshots.
+An *aggregate* is the stream of events that have the same record key, such as ``order-7``. Its
+events have the versions 1, 2, 3 and so on, so a skipped version means that an event is missing.
+Beside the log, the broker keeps three files::
 
-A record with a key and an aggregate version is an event. The versions of a key increase by 1, so a
-gap between them means that events are missing. The broker can rebuild the index file and the key
-file from the log, so problems in these files are only warnings. After a crash, the last entries of
-the index can be missing, because the broker does not sync it. After retention, the index can still
-have entries for deleted events.
+    index       for each event: the hash of its key, its version and its offset in the log
+    key file    for each aggregate: that hash, and the key itself
+    snapshots   states of aggregates at some version, which clients have saved
 
-The files are read in parts. Every length in them is checked, and the payloads of snapshots are
-read only to check the checksums of later releases.
+During the startup check, :meth:`AggregateIndex.visit` receives every batch of the log, and builds
+in memory what the index should contain. :meth:`AggregateIndex.finish` then reads the three files
+through ``evidence``, the read-only view of the log directory, and reports each problem as a
+``Finding``.
 
-A *snapshot* is the saved state of an aggregate at one version. A *finding* is a reported problem or
-fact, and its ``effect`` says what a broker does about it at startup. ``evidence`` gives read-only
-access to the log directory. ``openable`` means that the broker would open the partition. *Later*
-releases are newer releases of upstream Cursus.
+The broker can rebuild the index and the key file from the log, so their problems are only warnings.
+Two differences are normal. After a crash, the last entries of the index can be missing, because the
+broker does not sync it. After retention, the index can still have entries for deleted events.
+
+Later releases of upstream Cursus write their snapshots to another file, with checksums. This module
+reads that file too, for the inspector.
 
 Source: docs/spec/journal.md, section 7; docs/spec/README.md, decision 36.
 """
@@ -93,11 +95,12 @@ class SnapshotRow:
 
 @dataclass(frozen=True, slots=True)
 class ScannedEvents:
-    """All events from the offset ``start`` to ``end``, so that a broker need not read them again.
+    """The events that the check has found in a log, so that a broker need not read it again.
 
-    ``entries`` has three numbers for each event: the hash of its key, its version and its offset.
-    ``keys`` are in the order of their first events. ``stale`` contains the keys whose snapshot is
-    ahead of the log.
+    They cover the offsets from ``start`` up to ``end``. ``entries`` has three numbers for each
+    event: the hash of its key, its version and its offset. ``keys`` are in the order of their first
+    events. ``stale`` contains the keys whose snapshot has a higher version than their last event in
+    the log.
     """
 
     start: int
@@ -111,7 +114,8 @@ class ScannedEvents:
 class AggregateFiles:
     """The aggregates of a partition.
 
-    ``versions`` contains the highest version of each key in the log.
+    ``versions`` contains the highest version of each key in the log. ``events`` counts the events,
+    and ``gaps`` the places at which a version is skipped.
     """
 
     topic: str
@@ -125,7 +129,11 @@ class AggregateFiles:
     _untaken_events: list[ScannedEvents] = field(default_factory=list, repr=False, compare=False)
 
     def take_events(self) -> ScannedEvents | None:
-        """Return the events of an intact log, once. A plan that is kept then no longer has them."""
+        """Hand the scanned events over to the starting broker.
+
+        This object drops its reference, so that it does not keep a large array alive. Returns
+        ``None`` if the events were already taken, or if the log is not intact.
+        """
         return self._untaken_events.pop() if self._untaken_events else None
 
     @classmethod
@@ -168,7 +176,10 @@ class AggregateIndex:
             self._add_one_by_one(events, batch.segment)
 
     def _add_if_consecutive(self, events: AggregateEvents) -> bool:
-        """Add all events if the versions of every key increase by 1. Otherwise, add none."""
+        """The fast path: add all events at once if the versions of every key increase by 1.
+
+        Otherwise add none and return False, so that the caller can look for the gap.
+        """
         # ``events.key`` has indexes into ``events.keys``. Sorting groups the events by key.
         order = np.argsort(events.key, kind="stable")
         keys, versions = events.key[order], events.version[order]
@@ -244,7 +255,8 @@ class AggregateIndex:
     def finish(self, evidence: Evidence, log: CheckedLog, *, openable: bool) -> AggregateFiles:
         """Compare the files with the log.
 
-        ``openable`` is True if the broker would open this partition.
+        ``openable`` is False if the log has a problem that stops the broker. Its events may then be
+        incomplete, so the files are only checked in themselves.
         """
         directory = layout.topic_file(self.topic, layout.aggregate_directory(self.partition))
         # Do not report gaps that are caused by damage, which has its own finding.
@@ -365,7 +377,12 @@ class AggregateIndex:
         openable: bool,
         broker_running: bool,
     ) -> Iterable[Finding]:
-        """Compare the index with the log. ``hashes`` is ``None`` if some keys are unknown."""
+        """Check each entry of the index file in two ways, in one pass.
+
+        Its key hash must be among the ``hashes`` of the key file, and the entry must equal the next
+        event of the log. Each check is switched off after its first failure. ``hashes`` is ``None``
+        if the key file was too large to read.
+        """
         complete_bytes = file.size - file.size % aggregate_files.INDEX_ENTRY_BYTES
         if complete_bytes != file.size and not broker_running:
             yield finding(
@@ -435,7 +452,7 @@ class AggregateIndex:
             )
             if len(data) != len(part) * aggregate_files.INDEX_ENTRY_BYTES:
                 return start
-            # The fourth number of an entry is not compared.
+            # The fourth number of an entry is unused: brokers always write 0.
             stored = np.frombuffer(data, ">u8").reshape(-1, 4)[:, :_NUMBERS_PER_EVENT]
             key_hashes, _, offsets = part.T
             if not np.array_equal(stored, part) or int(offsets.min()) < log.log_start:
@@ -585,13 +602,15 @@ def _mark_zeroed_snapshots(
 ) -> list[SnapshotRow]:
     """Report zeros that have overwritten snapshots, and mark the snapshots that are affected.
 
-    The file has no checksum, so 14 zero bytes read as a snapshot. But a real one has a key, and
-    also a payload if its version is 0.
+    The file has no checksum, so 14 zero bytes read as a snapshot without key and payload, at
+    version 0. A real snapshot has a key, and also a payload if its version is 0. From the first row
+    that breaks this rule, no row is trusted.
     """
     intact = list(takewhile(lambda row: row.key and (row.version or row.payload_bytes), rows))
     end = sum(row.length for row in intact)
     if end == file.size:
         return rows
+    # What follows the intact rows is either zeros, or a torn snapshot that is already reported.
     zeroed = len(intact) < len(rows) or file.get(end, _KEY_LENGTH_BYTES) == bytes(_KEY_LENGTH_BYTES)
     zeros_from = end + rows[len(intact)].length if len(intact) < len(rows) else end
     if intact and file.get(end - 1, 1) == b"\0":

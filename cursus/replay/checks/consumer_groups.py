@@ -1,23 +1,30 @@
 """Replay ``__consumer_offsets`` into groups, epochs and committed offsets (step 3 of ``startup``).
 
-The topic has *lifecycle records*, which register or delete a group, and *snapshots*, each of which
-holds all committed offsets of a group in one topic.
+The topic has *lifecycle records*, which register a group or delete it (a tombstone), and
+*snapshots*, each of which holds all committed offsets of a group in one topic. Every lifecycle
+record raises the epoch of its group, and every commit raises the revision. The replay gives each
+record a *disposition*, which says what effect it had::
 
-The replay has two results. The *status* is what a broker would report. A broker stops at the first
-record that it does not accept. The *findings* and *rows* are for the inspector, which also checks
-all later records.
+    registration  epoch 1                        lifecycle_superseded
+    snapshot      epoch 1  revision 1  {0: 50}   snapshot_fenced_epoch
+    tombstone     epoch 2                        lifecycle_superseded
+    registration  epoch 3                        lifecycle_current
+    snapshot      epoch 3  revision 1  {0: 5}    snapshot_superseded
+    snapshot      epoch 3  revision 2  {0: 9}    snapshot_current: the group is at offset 9
 
-When a group is deleted and created again, its epoch increases. Within an epoch, each offset
-snapshot of a topic has a higher revision. So the order of the records in the log rarely matters.
-Only conflicts between old lifecycle records depend on this order. To find the same conflicts as a
-broker, the records must be read in the same order: by partition, then by offset.
+These records can be in different partitions, so the replay has two phases. ``visit`` finds the
+latest lifecycle record of each group, and only collects the snapshots, in one ``History`` for each
+group, topic and epoch. ``finish`` creates the groups, and applies the snapshots of their current
+epochs in the order of their revisions.
 
-For speed, consecutive snapshots of a group arrive as one *run*. A run is split into single
-snapshots only if they have different effects or each of them needs a finding.
+For speed, snapshots with consecutive revisions arrive packed into one ``Run``, which is split only
+if its snapshots need separate treatment. Any other record arrives as an undecoded ``OtherRecord``,
+and becomes a ``ConsumerRow``.
 
-A *row* describes one record, and its *disposition* says what effect the record had. A record is
-*live* unless its segment is *deleted* or it is *unreachable*, which means that it follows damage. A
-*history* holds all runs of one group, topic and epoch. A *finding* is a reported problem.
+A broker stops at the first record that it rejects, but the inspector must show everything. So the
+replay continues, and its ``StatusTracker`` keeps both the status that a broker would report and a
+finding for each problem. Only *live* records change the state. Records in a *deleted* segment, and
+those that are *unreachable* because they follow damage, are only kept for display.
 
 Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 """
@@ -110,6 +117,9 @@ class ConsumerReplay:
         self._first_offsets.setdefault(partition, records.first_offset)
         expected = self._next_offsets.get(partition, 0)
         in_order = records.ascending and expected <= records.first_offset
+        # The usual case is that whole runs can be stored. A run is split if its records may need
+        # findings of their own: for a wrong order, the highest possible offset, or a wrong
+        # partition.
         can_keep_runs = in_order and records.last_offset < MAX_OFFSET
         runs_to_split: list[Run] = []
         for run in records.runs():
@@ -129,7 +139,10 @@ class ConsumerReplay:
         return RecordLocation(len(segments) - 1, segments[-1], self._live_records, item.address)
 
     def _store_run(self, run: Run, state: RecordState, *, replayed: bool) -> StoredRun:
-        """Add a run to the history of its group, topic and epoch, for :meth:`finish`."""
+        """Add a run to the history of its group, topic and epoch, for :meth:`finish`.
+
+        With ``replayed=False``, the run is only kept for display, and is never applied.
+        """
         snapshots = self._snapshots
         history_key = (run.group, run.topic, run.epoch)
         history = snapshots.histories.get(history_key)
@@ -165,7 +178,11 @@ class ConsumerReplay:
                 )
 
     def _decode_only(self, row: ConsumerRow, payload: bytes) -> None:
-        """Decode a record without applying it or adding a finding."""
+        """Decode a record without applying it or adding a finding.
+
+        This is for records that are only displayed. Those that count go to
+        :meth:`_decode_and_check`.
+        """
         try:
             row.record = consumer_records.decode(payload)
         except FormatError as error:
@@ -198,6 +215,7 @@ class ConsumerReplay:
             if not _key_belongs(self.partitions, row.key, partition):
                 self._report_wrong_partition(location)
             self._apply_lifecycle(row, location, record)
+        # A broker cannot advance past the highest possible offset, so its replay fails here.
         if offset == MAX_OFFSET:
             text = (
                 f"internal metadata reader made no progress partition={partition} offset={offset}"
@@ -270,7 +288,11 @@ class ConsumerReplay:
             )
 
     def _keep_undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
-        """Keep what can be read from a record that this release cannot decode."""
+        """Keep what can be read from a record that this release cannot decode.
+
+        The decoder's error carries the content if another release of upstream Cursus wrote the
+        record: a ``later`` one, or an older one whose records were ``unversioned``.
+        """
         row.payload = payload[:_MAX_KEPT_PAYLOAD_BYTES]
         later, unversioned = error.detail.get("later"), error.detail.get("unversioned")
         if isinstance(later, LaterRecord):
@@ -312,6 +334,7 @@ class ConsumerReplay:
             text = f"conflicting lifecycle records group={record.group} epoch={record.epoch}"
             self._tracker.reject(location, row.code, text, group=record.group, epoch=record.epoch)
             return
+        # One of the two records now has no effect. The status counts such records as orphans.
         self._tracker.count_orphan(location)
 
     def add_migrated_records(self, records: tuple[ConsumerRecord, ...]) -> None:

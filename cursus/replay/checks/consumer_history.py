@@ -88,6 +88,10 @@ class History:
 
         Each list contains either one run, or all snapshots that have the same revision, in the
         order in which a broker reads them.
+
+        For example, runs with the revisions 1-3, 3-4 and 5-9 give ``[1]``, ``[2]``, ``[3, 3]``,
+        ``[4]`` and ``[5-9]``. The caller can then check whether the two snapshots of revision 3
+        agree.
         """
         runs: Iterable[StoredRun] = filter(include, self)
         if self.ascending:

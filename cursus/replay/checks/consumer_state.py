@@ -1,13 +1,13 @@
 """The data classes for the result of replaying ``__consumer_offsets``.
 
-``consumer_groups`` fills them. The broker loads its groups from :class:`ConsumerResult`, and the
-inspector also shows each record with its *disposition*, which says what effect the record had. A
-*lifecycle record* registers or deletes a group. A *snapshot* holds all committed offsets of a group
-in one topic.
+A *lifecycle record* of that topic registers or deletes a group, and gives it a new epoch. A
+*snapshot* holds all committed offsets of a group in one topic. Each commit writes one, with the
+next revision number.
 
-The *epoch* of a group increases each time that it is registered, and snapshots of an earlier epoch
-or a deleted group are *fenced*. A *history* holds all snapshots of one group, topic and epoch,
-packed into *runs* of consecutive revisions.
+``consumer_groups`` replays these records into a :class:`ConsumerResult`. The broker loads its
+groups from that result, and publishes the :class:`RecoveryStatus`. The inspector also shows every
+record as a :class:`ConsumerRow`. There can be millions of snapshots, so they stay packed in
+:class:`Snapshots` until their rows are needed.
 
 Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 """
@@ -33,21 +33,22 @@ Phase = Literal[
     "committed_offset_replay",
     "ready",
 ]
+#: The effect that a record had in the replay.
 Disposition = Literal[
     "lifecycle_current",
-    "lifecycle_superseded",
-    "lifecycle_stale",
+    "lifecycle_superseded",  # a record with a higher epoch was read after it
+    "lifecycle_stale",  # a record with a higher epoch was read before it
     "lifecycle_duplicate",
     "snapshot_current",
-    "snapshot_superseded",
+    "snapshot_superseded",  # applied, and then replaced by a higher revision
     "snapshot_duplicate",
-    "snapshot_no_lifecycle",
-    "snapshot_fenced_deleted",
-    "snapshot_fenced_epoch",
-    "snapshot_stale_revision",
-    "snapshot_equals_initial",
-    "rejected",
-    "evidence",
+    "snapshot_no_lifecycle",  # its group has no lifecycle record
+    "snapshot_fenced_deleted",  # its group is deleted
+    "snapshot_fenced_epoch",  # its group now has another epoch
+    "snapshot_stale_revision",  # the registration already has newer offsets
+    "snapshot_equals_initial",  # the registration already has these offsets
+    "rejected",  # a broker refuses to start because of it
+    "evidence",  # no broker reads it; it is only kept for the inspector
 ]
 #: The disposition of a record, and the code with which a broker rejects it.
 Outcome = tuple[Disposition, str | None]
@@ -85,12 +86,15 @@ _STORAGE_FAILURES: Final[Mapping[str, tuple[str, Phase, int]]] = {
 class ConsumerRow:
     """One record of the internal topic and its effect.
 
-    ``record`` is ``None`` if the record was not accepted. ``decoded`` is the decoded payload, or
-    ``None`` if it cannot be decoded or does not match its key. ``state`` is ``live`` for a record
-    in the log, ``deleted`` for a record in a deleted segment, and ``unreachable`` for a record that
-    follows a damaged part of its file. The disposition of deleted and unreachable records is always
-    ``evidence``. ``payload`` contains up to 4 KiB of a payload that was not accepted. If another
-    release wrote the record, its content is in ``unversioned`` or ``later``.
+    ``state`` is ``live`` for a record that a broker reads, ``deleted`` for one in a deleted
+    segment, and ``unreachable`` for one that follows a damaged part of its file.
+
+    ``record`` is the content as the replay uses it, and ``decoded`` is the content if it is valid
+    and matches its key. Usually they are the same, but a valid record that is rejected for its
+    place in the log has only ``decoded``.
+
+    If a record is invalid, ``code`` says why, and ``payload`` keeps its first 4 KiB. If an older or
+    a later release of upstream Cursus wrote it, its content is in ``unversioned`` or ``later``.
     """
 
     path: str
@@ -136,10 +140,15 @@ class ConsumerRow:
 class Snapshots:
     """All valid snapshots with the right key, and their effects.
 
-    ``segments`` are the segments in the order of ``StoredRun.segment_index``. A live snapshot has
-    the default disposition of its history, unless it has an individual outcome, which is stored by
-    segment and position. ``committed_at`` has the time of the current snapshot of each group and
-    topic, in nanoseconds since 0001-01-01.
+    ``histories`` holds the snapshots of each (group, topic, epoch), packed into runs of consecutive
+    revisions. Each run refers to its file by an index into ``segments``.
+
+    Nearly all snapshots of a history have the same disposition, such as ``snapshot_superseded``. It
+    is stored once, in ``default_dispositions``. The exceptions are in ``individual_outcomes``, by
+    segment index and byte position.
+
+    ``committed_at`` has the time of the current snapshot of each group and topic, in nanoseconds
+    since 0001-01-01.
     """
 
     segments: list[SegmentRef] = field(default_factory=list)
@@ -217,30 +226,29 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class ConsumerResult:
-    """The result of replaying the internal topic.
+    """The result of replaying ``__consumer_offsets``."""
 
-    ``groups`` contains the existing groups, including groups that a broker would not read because
-    of an earlier failure. ``epochs`` contains the epoch of every group with a lifecycle record, and
-    ``deleted`` contains the epoch of every deleted group. ``next_epochs`` contains the lowest valid
-    epoch for a new registration of each group. ``unversioned_offsets`` contains the highest offset
-    of each (group, topic, partition) in unversioned records. These offsets never change the state.
-    ``others`` contains the records that are not in ``snapshots``, in the order of the log.
-    ``adopted`` contains the lifecycle records from the migration file of an older release.
-    ``superseded`` are those of the ``groups`` that a record after damage deletes or registers
-    again. Their offsets can be from an earlier epoch of a topic, so they say nothing about its log.
-    """
-
+    #: The existing groups, even those that a broker would not reach because of a ``failure``.
     groups: dict[str, GroupState]
+    #: The epoch of the latest lifecycle record of each group, whether it exists or is deleted.
     epochs: dict[str, int]
+    #: The part of ``epochs`` that is about deleted groups.
     deleted: dict[str, int]
+    #: The lowest epoch for a new registration of each group. A lower one could revive old offsets.
     next_epochs: dict[str, int]
+    #: The records that are not in ``snapshots``, in the order of the log.
     others: tuple[ConsumerRow, ...]
     snapshots: Snapshots = field(compare=False)
     status: RecoveryStatus
     failure: Failure | None
     findings: tuple[Finding, ...]
+    #: The highest offset of each (group, topic, partition) in the records of older releases. This
+    #: broker does not load them, but they show how far a log once reached.
     unversioned_offsets: dict[tuple[str, str, int], int]
+    #: Lifecycle records that an older release kept in a migration file, and not in the log.
     adopted: tuple[ConsumerRecord, ...] = field(default=(), kw_only=True)
+    #: Those of the ``groups`` that a record after damage deletes or registers again. Their topic
+    #: may have been truncated since, so their offsets must not be compared with its log.
     superseded: frozenset[str] = field(default=frozenset(), kw_only=True)
 
     @property

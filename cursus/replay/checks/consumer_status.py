@@ -1,14 +1,17 @@
 """Collect the findings about ``__consumer_offsets``, and the recovery status of a broker.
 
-``consumer_groups`` reports each event of its replay to a :class:`StatusTracker`. A broker reads
-record by record and stops at the first failure, so its counters depend on the order of events. The
-replay instead handles many offset snapshots at once, and finds a repeated revision only at the end.
-So each event is stored with its :class:`RecordLocation`, and the events are sorted when the scan is
-over.
+The recovery status has counters such as ``replayed_records``. They are specified for a broker that
+reads record by record and stops at the first failure: if record 40 of 100 is invalid, the status
+says that 40 were replayed. The replay in ``consumer_groups`` reads all 100, handles many at once,
+and finds some failures only at the end.
 
-A *finding* is a reported problem or fact. A *lifecycle* record registers or deletes a group, and a
-*snapshot* holds its committed offsets. An *orphan* is a record without effect. *Live* records are
-those that a broker reads.
+So the replay reports each event to a :class:`StatusTracker`, with the location of its record.
+:meth:`StatusTracker.end_scan` then computes the counters from the events up to the earliest
+failure. The findings, which describe the problems for the inspector, cover all records.
+
+The status distinguishes registrations and deletions of groups (*lifecycle* records) from
+*snapshots* of committed offsets. A valid record of either type that has no effect also counts as an
+*orphan*.
 
 Source: docs/spec/consumer-metadata.md, sections 5.1 to 5.3 and 5.6.
 """
@@ -62,7 +65,8 @@ _SortKey = tuple[int, int, int]
 class RecordLocation(NamedTuple):
     """The location of a record in ``__consumer_offsets``.
 
-    Segments are indexed in reading order, and only live records are counted.
+    ``segment_index`` numbers the segments in reading order. ``records_before_batch`` plus
+    ``address.row`` is the number of records that a broker reads before this one.
     """
 
     segment_index: int
@@ -93,11 +97,17 @@ class StatusTracker:
         self._lifecycles.append(location.sort_key())
 
     def count_orphan(self, location: RecordLocation) -> None:
-        """Count a record that the scan finds outdated or repeated."""
+        """Count an outdated or repeated record. After the scan, use :meth:`count_unused`."""
         self._orphans.append(location.sort_key())
 
     def end_scan(self, live_records: int) -> None:
-        """Count the events up to the first failure."""
+        """Set the counters to the values that a broker has when it stops reading.
+
+        ``live_records`` is the number of records that it reads if nothing fails. A broker handles
+        each record in four steps: it checks the order of its offset, counts it as replayed, decodes
+        it, and counts it by its type. So the code of the failure decides which counters include the
+        failed record.
+        """
         self._scanning = False
         self._findings.sort(key=lambda entry: entry[0])
         status = self.status
@@ -115,11 +125,12 @@ class StatusTracker:
                     records_without_type = 1
         status.replayed_records = live_records
         status.registration_records = len(self._lifecycles)
+        # Snapshots are not reported one by one. They are all the remaining records.
         status.offset_records = live_records - len(self._lifecycles) - records_without_type
         status.orphan_records = len(self._orphans)
 
     def count_unused(self, count: int) -> None:
-        """Count snapshots that turn out to have no effect after the scan."""
+        """Add ``count`` orphans after the scan, unless a broker would already have stopped."""
         if self.failure is None:
             self.status.orphan_records += count
 
@@ -127,6 +138,7 @@ class StatusTracker:
         """Note a failure. Only the one that a broker meets first is kept."""
         if self.failure is not None and self._failed_at is not None:
             first = self._failed_at.sort_key(self.failure.code)
+            # After the scan, failures arrive in a broker's order, so the known one is earlier.
             if not self._scanning or first <= location.sort_key(code):
                 return
         self.status.corrupt_records = 1

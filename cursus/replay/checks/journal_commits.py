@@ -1,14 +1,14 @@
 """Collect the highest offset that each group has committed in transactions.
 
-``journal_scan`` passes every frame of the transaction journal to :func:`add_commit`. The result
-shows commits that ``__consumer_offsets`` has lost. A group gets a new *epoch* each time it is
-registered.
+A transaction can commit consumer offsets. They are then stored twice: in ``__consumer_offsets``,
+and in a *frame* (one entry) of the transaction journal. If the journal shows that a group committed
+offset 90, but ``__consumer_offsets`` has only 70, that topic has lost a commit. For this
+comparison, ``journal_scan`` passes every frame to :func:`add_commit`, including the frames that
+later ones have replaced.
 
-A broker needs only the last frame of each transactional ID. But the earlier frames still prove
-their commits, until a compaction of the journal removes them.
-
-This module also decides whether such a commit still applies to its group, or belongs to a
-registration that has been deleted since.
+The difference is harmless if the group was deleted and registered again in between. Each
+registration has a higher *epoch*, and the journal records the epoch for which a commit was made.
+The other functions use it to decide whether a commit still applies.
 
 Source: docs/spec/README.md, decision 65; docs/spec/consumer-metadata.md, section 7.7.
 """
@@ -24,9 +24,9 @@ from cursus.replay.checks.consumer_state import ConsumerResult
 def epoch_of_commit(captured_epoch: int) -> int:
     """Return the group epoch that a commit in the journal counts for.
 
-    Epoch 0 means that the broker did not capture the epoch, and committed for whichever
-    registration was live. That is certain only if the group has had just one. So such a commit
-    counts for epoch 1. Applied to a later registration, it could make the group skip records.
+    ``captured_epoch`` is the epoch in the journal, or 0 if the broker recorded none. Such a commit
+    can be attributed only if the group has been registered just once, so it counts for epoch 1.
+    Applied to a later registration, it could make the group skip records.
     """
     return captured_epoch or 1
 
@@ -52,6 +52,7 @@ class GroupCommits:
         """Do these commits apply to the group ``name``, as ``__consumer_offsets`` shows it?"""
         if group := consumers.groups.get(name):
             return commit_applies(self.epoch, group.epoch)
+        # The group does not exist. Unless it was deleted after the commits, it has been lost.
         return epoch_of_commit(self.epoch) > consumers.deleted.get(name, 0)
 
 

@@ -1,13 +1,19 @@
 """Read the transaction journal frame by frame, and search for valid frames after damage.
 
-``transactions`` calls :func:`scan_journal`. A *frame* is a length field, a JSON payload with the
-state of one transaction, and a checksum. A scan can follow the rules of this broker, or also accept
-the formats of later upstream releases.
+The journal is an append-only file. Each change of a transaction adds a *frame* with its new state,
+so the last frame of each transactional ID counts::
 
-At startup, the broker removes the last frame if it is incomplete or has a wrong checksum. If there
-is any other problem, it refuses to start. It also refuses to start if the length field of the last
-frame is wrong, or if a valid frame follows the problem. Valid frames after a problem are listed in
-``salvage``. The scan keeps a short row for each frame, and the packed last state of each ID.
+    length (4 bytes) | JSON payload | checksum (4 bytes)
+
+:func:`scan_journal` reads frames up to the first problem, and then decides what that problem is. A
+crash during an append leaves a last frame that is incomplete or has a wrong checksum. The broker
+truncates such a *torn tail* at startup. But a damaged length field in the middle of the file can
+look the same, and truncating there would lose transactions. So the scan searches the rest of the
+file, and lists the valid frames that it finds in ``salvage``. If there are any, or if the problem
+is of another kind, the broker refuses to start.
+
+A scan can follow the rules of this broker, or also accept the formats of later releases of upstream
+Cursus.
 
 Source: docs/spec/journal.md, sections 1 and 2; docs/spec/README.md, decisions 3 and 10.
 """
@@ -237,9 +243,10 @@ def _apply_frame(
     """
     transaction = envelope.transaction
     if envelope.kind == "delta" and envelope.delta is not None:
-        # Not packed, because the next delta would have to unpack all records again.
+        # Not packed as below, because the next delta would have to unpack all records again.
         transaction = journal_format.apply_delta(scan.latest, envelope.delta)
     elif transaction is not None:
+        # To save memory, drop the content of the transaction's records, or pack them.
         transaction = (
             journal_format.summarize_finished(transaction)
             if scan.summarize_finished and transaction.state in journal_format.FINISHED
@@ -251,9 +258,8 @@ def _apply_frame(
     if transaction is not None:
         scan.latest[transaction.id] = transaction
         scan.positions[transaction.id] = position
-        add_commit(
-            scan.commits, envelope.transaction or transaction, position
-        )  # not the packed form
+        unpacked = envelope.transaction or transaction
+        add_commit(scan.commits, unpacked, position)
         scan.next_epoch = max(scan.next_epoch, transaction.epoch + 1)
     scan.frames.append(_describe_frame(envelope, transaction, position, length, salvage=False))
 
@@ -283,7 +289,7 @@ def _describe_frame(
 
 
 def _detect_text_mode_copy(source: ByteSource, scan: JournalScan) -> bool:
-    """Check whether the problem was caused by a copy in text mode, which adds CR bytes."""
+    """If a copy in text mode has added CR bytes, say so in ``scan.problem`` and return True."""
     problem = scan.problem
     assert problem is not None
     data = _read_exactly(source, min(scan.size - problem.position, _CHUNK), problem.position)
@@ -305,10 +311,7 @@ def _detect_text_mode_copy(source: ByteSource, scan: JournalScan) -> bool:
 
 
 def _check_torn_tail(source: ByteSource, scan: JournalScan, profile: Profile) -> None:
-    """Decide whether the broker can truncate the tail.
-
-    This is possible only if the last frame is incomplete and no valid frame follows.
-    """
+    """Withdraw the ``repair`` of ``scan.problem`` if truncating could lose a complete frame."""
     problem = scan.problem
     if problem is None or not problem.repair or profile != THIS_RELEASE:
         return

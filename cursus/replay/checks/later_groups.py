@@ -1,19 +1,22 @@
 """Replay ``__consumer_offsets`` when it contains records of a later upstream release.
 
-This broker reads only records of version 1. ``startup`` uses :class:`LaterReplay` for every
-directory, so that the inspector can also show the groups that the later release would load.
+This broker reads only records of version 1, and refuses to start on any other. The inspector must
+still show the groups and offsets that the later release would load. :class:`LaterReplay` therefore
+reports the refusal like its base class, but builds the groups by the later rules.
 
-The status and the findings stay those of this broker, which refuses such records. For storage that
-it refuses, the groups follow the rules of later releases:
+Version 1 has three types of records. A *registration* creates a group for one topic, with a
+partition count and a new epoch. A *tombstone* deletes the group. A *snapshot* holds its committed
+offsets in one topic. Later releases add these versions::
 
-* Registrations, tombstones and snapshots of version 2 count like those of version 1.
-* Snapshots without a registration, and offsets without a version, create a group.
-* Versions 3 to 7 never move an offset, and transaction markers are skipped.
+    2      the same three types, but a registration lists partitions of several topics
+    3, 7   the offsets of one transaction
+    4, 6   LIFECYCLE: the members of a group and their assignments; 6 for cooperative groups
+    5      RESERVATIONS: offsets that undecided transactions have reserved
 
-A *registration* creates a group with a new *epoch*, and a *tombstone* deletes it. A *snapshot*
-holds its committed offsets in one topic, and a *run* is a series of snapshots. A *row* describes
-one record, which is *live* if a broker reads it. *Lifecycle* and *reservations* are two record
-types of later releases.
+Version 2 is replayed like version 1. Versions 3 to 7 are only checked and listed: the offsets of
+transactions are taken from the transaction journal, by the last two functions of this module. Later
+releases also create a group if it has only snapshots, or only commits in the old format without a
+version.
 
 Source: docs/spec/later-generations.md, section 3.
 """
@@ -70,7 +73,8 @@ class LaterRow:
 class LaterResult(ConsumerResult):
     """The result for a log with later records, or in a directory of a later release.
 
-    ``doubt`` is the first reason why the offsets of that release may differ from ``groups``.
+    ``doubt`` describes the first record that even the later release would reject. If it is set,
+    callers must not present the offsets in ``groups`` as exact.
     """
 
     later: tuple[LaterRow, ...]
@@ -80,11 +84,16 @@ class LaterResult(ConsumerResult):
 class LaterReplay(ConsumerReplay):
     """Like :class:`ConsumerReplay`, and with the same result for storage of this release.
 
-    The base class decodes each record, and collects in ``_defining_rows`` the latest registration
-    or tombstone of each group. The overrides below add the records that it cannot decode.
+    The base class makes a ``ConsumerRow`` for a record, and calls :meth:`_decode_and_check`. For a
+    later version this fails, and the base class calls :meth:`_keep_undecodable` and then
+    :meth:`_report_undecodable`. The overrides use these calls to decode the record after all.
 
-    Set ``uses_later_rules`` before :meth:`finish` if this broker refuses the directory for a later
-    format.
+    At the end, the base class calls :meth:`_build_groups` to create the groups from
+    ``_defining_rows``, the latest registration or tombstone of each. It then calls
+    :meth:`_apply_runs` with their snapshots, which are packed into *runs* of consecutive revisions.
+
+    A later record switches ``uses_later_rules`` on. If another file shows a later release, the
+    caller sets it before :meth:`finish`.
     """
 
     def __init__(self, partitions: int) -> None:
@@ -135,7 +144,7 @@ class LaterReplay(ConsumerReplay):
     def _report_undecodable(
         self, row: ConsumerRow, location: RecordLocation, error: FormatError
     ) -> None:
-        """Keep the code of this broker, but do not call a valid later record invalid."""
+        """Report a valid later record with this broker's error code, but not as invalid."""
         later_row = self._later_rows.get((row.path, row.position))
         if later_row is None or later_row.record is None or later_row.problem:
             super()._report_undecodable(row, location, error)
@@ -215,6 +224,7 @@ class LaterReplay(ConsumerReplay):
         return groups
 
     def _apply_runs(self, committed: CommittedOffsets, runs: Iterator[StoredRun]) -> None:
+        """Apply snapshots. If a group has no partition count, check its list of partitions."""
         group = committed.group
         if group.name in self._allowed_partitions:
             committed = _ListedPartitionOffsets(
@@ -307,7 +317,8 @@ class _ListedPartitionOffsets(CommittedOffsets):
     def __init__(
         self, group: GroupState, topic: str, allowed_partitions: set[tuple[str, int]] | None
     ) -> None:
-        # The copy shares the offsets and revisions of the group.
+        # The wildcard and the highest count disable the base class's checks of topic and partition.
+        # The copy shares its dictionaries of offsets and revisions, so ``group`` is still updated.
         super().__init__(replace(group, topic="*", partition_count=MAX_PARTITION + 1), topic)
         self._allowed_partitions = allowed_partitions
 
@@ -364,10 +375,10 @@ def _without_times(record: GroupRecord) -> GroupRecord:
 def apply_transactional_offsets(
     result: ConsumerResult, journal: JournalReplay, states: Collection[str] = ("committed",)
 ) -> ConsumerResult:
-    """Return the offsets that a later release would serve.
+    """Call :func:`with_staged_offsets`, but only for the result of a later release.
 
-    Such a release also counts the offsets of transactions in ``states``. A result of this release
-    is returned unchanged.
+    Such a release also serves the offsets that transactions have committed in the journal. This
+    release writes them as ordinary snapshots, so its result already has them.
     """
     return (
         with_staged_offsets(result, journal, states) if isinstance(result, LaterResult) else result

@@ -1,13 +1,17 @@
 """Find missing and repeated offsets in a log that has records of older upstream releases.
 
-Those releases wrote records out of order, so ``segments`` cannot simply compare neighbouring
-segments, and calls :func:`check_older_offsets` instead. The log is complete if each offset occurs
-exactly once. The earliest releases put a serial number in each file name instead of a base offset;
-their segments are called *numbered*.
+Those releases wrote records out of order, even across the end of a segment. So the startup check
+cannot simply compare neighbouring segments. This module sorts the ranges of consecutive offsets
+from all segments, and checks that each offset occurs exactly once::
 
-The earliest records store no offsets, so these are counted. After a loss, they are only
-``estimated``. A *finding* is a reported problem or fact. The *internal* topic is
-``__consumer_offsets``.
+    first segment    0-7, 9
+    second segment   8, 12-20
+    sorted           0-7, 8, 9, 12-20     offsets 10 and 11 are missing
+
+The earliest releases need a second check. Their segments are *numbered*: the file name has a serial
+number instead of a base offset. Their records may store no offsets either, so that the scan counts
+them, and a loss leaves no gap. It shows only as a missing file number or a file that is too short.
+All offsets after it are marked ``estimated``.
 
 Source: docs/spec/older-generations.md.
 """
@@ -57,6 +61,7 @@ def check_older_offsets(
 def _make_finding(
     code: str, ref: SegmentRef, text: str, lost: Lost | None = None, **detail: int
 ) -> Finding:
+    """Describe a problem. In ``__consumer_offsets`` (``internal``), it prevents startup."""
     return finding(
         code,
         ref.path,
@@ -79,7 +84,8 @@ def _report_lost_files(live: Sequence[SegmentScan]) -> Iterator[Finding]:
         ref = scan.segment
         if ref.number is None:
             return
-        # Stored offsets give a more exact finding.
+        # A file is missing. If the stored offsets show a gap too, leave the report to
+        # ``_report_gaps_and_overlaps``, which can name the missing records.
         if ref.number != expected_number and (ref.estimated or ref.base <= previous_end):
             first_name, last_name = (
                 layout.numbered_log(ref.partition, n) for n in (expected_number, ref.number - 1)
@@ -117,6 +123,8 @@ def _report_gaps_and_overlaps(
     explained = _find_explained_ranges(live)
     # The releases with numbered segments had no retention, so their logs begin at offset 0.
     expected = live[0].segment.base if live[0].segment.number is None else 0
+    # A deleted segment can fill a gap, but only live ones can repeat an offset. So overlaps are
+    # measured against the highest live offset so far, and the index of its segment.
     highest_live_offset = -1
     index_of_highest = 0
     for first, last, index in _sort_offset_ranges(live, deleted):

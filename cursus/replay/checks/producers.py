@@ -1,17 +1,20 @@
 """Recover the last epoch and sequence of each producer in a partition (step 5 of ``startup``).
 
-The state is read from the log. The checkpoint is needed only for producers whose records were
-removed by retention or compaction. If the checkpoint is ahead of the log for any other reason,
-records are missing. The state from the log is then used, so that the producer can send the missing
-records again.
+The broker needs this state to recognise retried records. It has two sources: the log, in which each
+record names its producer, and a checkpoint file. :meth:`ProducerIndex.finish` combines them. For
+example, with these last sequences of one producer::
 
-A producer that the broker has forgotten stays forgotten if compaction may have removed its last
-record. An earlier record would otherwise give it a sequence that is too low.
+    log   checkpoint   result
+    9     7            9: the checkpoint is merely older
+    none  7            7, if retention or compaction may have removed the records
+    5     7            5, in an uncompacted log: records are lost, and may be sent again
 
-Memory depends on the number of producers, not on the number of their epochs or records.
+The broker also *forgets* idle producers, and omits them from the checkpoint. Compaction can then
+remove the last record of such a producer and keep an earlier one, whose sequence is too low. So a
+producer that the checkpoint lacks is not restored from the compacted part of a log.
 
-``evidence`` gives read-only access to the log directory. A *finding* is a reported problem or fact.
-A checkpoint of the form ``version_4`` also stores the offset of each producer's last record.
+A checkpoint of the form ``version_4`` has its own rule. It stores the offset of each producer's
+last record, and an entry counts only if that offset is still in the log.
 
 Source: docs/spec/journal.md, section 6.2; docs/spec/README.md, decisions 25 and 93.
 """
@@ -151,8 +154,8 @@ class ProducerIndex:
                 findings.append(_report_ahead_of_log(path, ahead, checkpointed, log.next_offset))
                 for name in ahead:
                     del effective[name]
-        # The broker writes the checkpoint before it compacts, so the checkpoint has every producer
-        # below this offset that it still knew.
+        # The broker writes the checkpoint before it compacts. So if a producer has records only
+        # below this offset and the checkpoint lacks it, the broker had forgotten it.
         compacted_end = _compacted_end(log) if checkpoint and checkpoint.form != "version_4" else 0
         for name, item in from_log.items():
             previous = effective.get(name)

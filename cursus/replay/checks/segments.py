@@ -5,10 +5,11 @@ between them means that records are missing, and an overlap means that offsets a
 gap or overlap is in an application topic, the broker starts anyway. If it is in
 ``__consumer_offsets``, the broker refuses to start.
 
-A *finding* is a reported problem or fact. The *internal* topic is ``__consumer_offsets``. A segment
-is *live* unless retention has renamed it for deletion. ``gaps_allowed`` means that it was
-compacted. A *torn tail* is an unfinished last record. *Older* and *later* refer to releases of
-upstream Cursus, whose formats this broker refuses.
+The input is one ``SegmentScan`` for each file, with its range of offsets and its findings (the
+problems in it). Its ``end`` says how the file ends: ``clean``, ``torn`` (inside an unfinished
+record), ``damaged`` or ``unreadable``. Compaction leaves legitimate gaps, so a compacted segment
+has ``gaps_allowed``. Segments that retention has renamed for deletion are scanned too, but only the
+others, the *live* ones, form the log.
 
 Source: docs/spec/segments.md, sections 9, 11, 12 and 18; docs/spec/README.md, decisions 22, 27 and
 28.
@@ -45,11 +46,15 @@ class TornTail(NamedTuple):
 class CheckedLog:
     """The combined result for all segments of a partition.
 
-    ``log_start`` is the base offset of the first segment. ``first_offset`` is the offset of the
-    first record, or ``None``. ``log_end`` is the last offset plus 1, or the first base offset if
-    there are no records. ``next_offset`` is the next offset that a broker assigns after startup.
-    ``readable`` is False if a segment could not be read. In that case, ``record_count``,
-    ``log_end`` and ``next_offset`` are unknown.
+    ``internal`` is True for ``__consumer_offsets``. ``log_start`` is the base offset of the first
+    segment. ``first_offset`` is the offset of the first record, which compaction can make higher.
+
+    ``log_end`` is the offset after the last record, or ``log_start`` if there is none.
+    ``next_offset`` is the offset that a broker assigns next. The two differ if the active segment
+    is empty, and its name does not continue the records before it.
+
+    ``readable`` is False if a segment could not be read. ``record_count``, ``log_end`` and
+    ``next_offset`` are then unreliable.
     """
 
     topic: str
@@ -117,6 +122,7 @@ def check_partition(surveyed: SurveyedPartition, reports: Sequence[SegmentReport
     )
     findings.extend(_report_indexes_without_log(surveyed, step))
     deleted = [item.scan for item in reports[len(live_reports) :]]
+    # Older releases of upstream Cursus wrote records out of order, and need another comparison.
     if has_older_segments(scans):
         findings.extend(check_older_offsets(scans, deleted))
     else:
@@ -226,6 +232,8 @@ def _check_boundaries(scans: Sequence[SegmentScan], internal: bool) -> Iterable[
             # After the broker has removed the torn tail, the segment is empty.
             first_offset = scan.segment.base
         if first_offset is None:
+            # A segment without records has no boundary to check. If it was compacted or is damaged,
+            # it explains a gap before the next one. Otherwise its name can show where a log begins.
             gap_allowed = gap_allowed or compacted
             follows_damage = follows_damage or scan.end == "damaged"
             if previous_offset is None and not compacted and scan.end == "clean":

@@ -1,13 +1,20 @@
 """Fill the transaction index of a partition without an object for each finished transaction.
 
 A transaction is *settled* if one commit marker follows its records in the log. A log can hold
-millions of them, and the broker needs details only for the few that the transaction journal also
-mentions. But ``startup`` reads the journal after the logs, because a running broker's markers could
-otherwise seem to contradict it. So all settled transactions are kept as compact columns until the
-journal has been read. Then those that are still needed become objects, and the others are dropped.
+millions of them, but the broker needs details only for the few that the transaction journal also
+mentions. Which those are is not known during the scan: the journal is read after the logs, because
+a running broker's newest markers would otherwise seem to contradict it. So the builder works in two
+phases:
 
-In the columns, an integer *code* stands for each transactional ID. The *key* of a transaction
-combines this code and its epoch in one integer.
+1. ``visit`` keeps each settled transaction as seven integers (``SettledColumns``). The scan has
+   already packed most of them, in ``batch.settled``. All other transactions arrive as objects, in
+   ``batch.transactions``, and go into the index. If a marker then settles one, it is taken out of
+   the index and packed too.
+2. ``finish`` gets the transactions of the journal, and unpacks those that are needed into the
+   index. Of the rest, it keeps only the offsets of their markers and the highest epoch of each ID.
+
+A transaction is identified by its transactional ID and epoch. In the arrays, a small integer, the
+*code*, stands for the ID, and ``code << EPOCH_BITS | epoch`` for the pair.
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -86,7 +93,8 @@ class TransactionIndexBuilder:
     def _pack_if_settled(self, key: TransactionKey) -> None:
         """Move a transaction from the index to the columns, if its marker has settled it.
 
-        This happens if it began in an earlier batch, or is in a batch of few records.
+        The scan leaves a transaction unpacked if it spans several batches, or is in a very small
+        batch.
         """
         index = self._index
         name, epoch = key
@@ -95,6 +103,8 @@ class TransactionIndexBuilder:
             return
         marker = index.markers[key]
         first_sequence, last_sequence = records.sequences[0]
+        # The columns store only the first sequence, a count and one epoch. So they can describe
+        # only consecutive sequences, followed by a marker of the same epoch.
         is_regular = (
             last_sequence - first_sequence + 1 == records.count
             and marker.coordinator_epoch == epoch

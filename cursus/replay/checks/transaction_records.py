@@ -1,17 +1,19 @@
 """Index the transactions in the log of a partition, and decide which records are visible.
 
-``startup`` builds the index and compares it with the transaction journal. The broker then uses it
-to answer read-committed fetches.
+A transaction is identified by its transactional ID and epoch. Its data records are written with the
+state ``open``, and keep that state for ever. A later commit or abort *marker* decides them::
 
-For each (transactional ID, epoch), this module finds the records with the transaction state
-``open``, and the last marker. Together with the journal, they determine which records
-read-committed consumers receive.
+    offset 10   data     ("pay", 4)   visible, because of the marker at offset 12
+    offset 11   data     ("tax", 1)   no marker yet, so 11 is the last stable offset
+    offset 12   commit   ("pay", 4)
 
-A *marker* is the commit or abort record of a transaction. A data record keeps the state
-``open`` for ever, so here *open* does not mean unfinished. A transaction is *decided* in a
-log if a marker follows its last record. It is *settled* if that is a single commit marker and the
-journal no longer names it, so that its details can be dropped. *Staged* records are those that the
-journal holds for a transaction. A *finding* is a reported problem.
+A :class:`TransactionIndex` keeps a summary of the data records and the last marker of each
+transaction. The startup check builds it, and compares it with the transaction journal, in which the
+broker records each decision before it writes the markers. The functions at the end of this module
+use both to decide what read-committed consumers receive.
+
+Most transactions are *settled*: they have a single commit marker, and the journal no longer
+mentions them. To save memory, the index can omit their details.
 
 Source: docs/spec/journal.md, sections 3.1 and 5.
 """
@@ -66,8 +68,10 @@ class Marker:
 class DataRecords:
     """The records of one (transactional ID, epoch) with the state ``open``.
 
-    ``addresses`` has the path, position, length and offset of the first records. ``sequences`` has
-    ranges of sequence numbers, each with its first and last number.
+    ``addresses`` has the path, position, length and offset of the first records, so that they can
+    be reported if no marker follows. ``sequences`` has ranges of producer sequence numbers, each
+    with its first and last number. They show which records of an interrupted commit are already
+    written.
     """
 
     first_offset: int
@@ -109,9 +113,9 @@ _CONTRADICTS: Final = {
 class TransactionIndex:
     """The transactional records and markers of one partition (docs/spec/journal.md, section 5).
 
-    In a plan, ``data_records`` and ``markers`` lack the settled transactions: those that have one
-    commit marker after their records, and that the journal does not name. Only the offsets of their
-    markers and the highest epoch of each ID remain.
+    There are two ways to fill it. :meth:`visit` puts every transaction into ``data_records`` and
+    ``markers``. The startup check uses ``TransactionIndexBuilder`` instead, which leaves the
+    settled transactions out, and summarises them in ``settled_offsets`` and ``settled_epochs``.
     """
 
     def __init__(self, topic: str, partition: int) -> None:
@@ -143,7 +147,9 @@ class TransactionIndex:
     def add_rows(self, rows: Iterable[TransactionRow], path: str, batch_number: int) -> None:
         """Add the rows of one batch of the scan, in file order.
 
-        Batches are numbered in the order of the log, because they can be added out of order.
+        A row is a marker, or a summary of the data records of one transaction. ``batch_number`` is
+        the place of the batch in the log. The builder adds some transactions late, so this number,
+        and not the order of the calls, shows whether a marker follows a record.
         """
         for row in rows:
             key = (row.transactional_id, row.epoch)
@@ -236,7 +242,11 @@ class TransactionIndex:
         return highest
 
     def is_settled(self, key: TransactionKey, offset: int) -> bool:
-        """Is this record of the log, whose state is ``open``, part of a settled transaction?"""
+        """Is this record of the log, whose state is ``open``, part of a settled transaction?
+
+        Settled transactions are not listed, so this is inferred: every other transaction is in
+        ``data_records``.
+        """
         transactional_id, _ = key
         return (
             key not in self.data_records
@@ -245,7 +255,10 @@ class TransactionIndex:
         )
 
     def find_missing_records(self, records: Iterable[Record]) -> list[Record]:
-        """Return the staged ``records`` that are missing from the log."""
+        """Of the ``records`` that the journal holds for a transaction, return those not in the log.
+
+        Records are matched by sequence number, so one without a sequence always counts as missing.
+        """
         staged_sequences: dict[tuple[bytes, int], list[int]] = {}
         staged = list(records)
         for record in staged:
@@ -397,7 +410,8 @@ def is_visible(
 ) -> bool:
     """Return whether read-committed consumers receive this record.
 
-    The caller must pass only records below the last stable offset.
+    ``key``, ``state``, ``marker`` and ``offset`` are fields of the record, and ``high`` is the high
+    watermark. The caller must pass only records below the last stable offset.
     """
     if marker:
         return False

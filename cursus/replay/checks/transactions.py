@@ -1,13 +1,15 @@
 """Read the last state of every transactional ID from the journal (step 4 of ``startup``).
 
-This module turns the result of ``journal_scan`` into findings. It also has the rules by which the
-broker expires transactions, and removes a topic from them. A *tombstone* is what remains of an
-expired transaction. *Later* means written by a later upstream release.
+Each change of a transaction appends a *frame* with its whole state to the journal, including the
+records and offsets that are *staged* for its commit. :func:`replay_journal` scans these frames
+through ``evidence``, the read-only view of the log directory, and reports each problem as a
+``Finding``. If the scan stops at a frame of a later release of upstream Cursus, this broker refuses
+to start. The journal is then scanned again by that release's rules, so that the inspector can still
+show its transactions.
 
-A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
-startup. A *frame* is one entry of the journal, and a *torn tail* is an unfinished last frame.
-*Staged* records and offsets are those that the journal holds for a transaction. ``evidence`` gives
-read-only access to the log directory.
+The functions from :func:`expire` onwards compute new states for the broker. A finished transaction
+expires in two stages. After one expiration period it becomes a *tombstone*, which has ``expired``
+set and no staged data. After another period it is removed.
 
 Source: docs/spec/journal.md, sections 2, 2.5 and 4; docs/spec/README.md, decisions 3, 10 and 32.
 """
@@ -74,15 +76,17 @@ class JournalReplay:
     findings: tuple[Finding, ...]
     torn_tail: TornJournalTail | None
     positions: dict[str, int] = field(default_factory=dict)
+    #: The frame versions of later releases that occur in the journal.
     later_versions: tuple[int, ...] = ()
     broker_running: bool = False
     #: Has every frame of a later release's journal been read?
     later_complete: bool = False
-    #: What all frames prove about each group, also those after damage. Empty for a later release.
+    #: The highest offsets that each group has committed in any frame, even after damage. They
+    #: reveal commits that ``__consumer_offsets`` has lost. Empty for a later release.
     commits: dict[str, GroupCommits] = field(default_factory=dict)
 
     def decision(self, transactional_id: str, epoch: int) -> str | None:
-        """Return the state of a transaction, or ``None`` if it is unknown or has expired."""
+        """Like :meth:`state_of`, but treat an expired transaction as unknown."""
         transaction = self.transactions.get(transactional_id)
         return (
             None
@@ -300,7 +304,7 @@ def check_journal_manifest(
         manifest.has_producer_epoch_watermark,
     )
     actual = (
-        1,
+        1,  # the only version of the journal manifest
         scan.size,
         len(scan.frames),
         len(scan.latest),

@@ -1,13 +1,17 @@
 """Pack the committed transactions of a batch into compact columns, for the startup check.
 
-A log can hold millions of finished transactions, and objects would cost kilobytes for each. A
-transaction is *settled* in a batch if its (transactional ID, epoch) has only open records with
-consecutive sequences there, and then one commit marker with its own epoch. Seven numbers describe
-it completely. ``batches`` calls :func:`split_off_settled`, and
-``checks/transaction_index_builder.py`` decides later which of the transactions are needed.
+A log can hold millions of finished transactions, and objects would cost kilobytes for each. But
+nearly all have the same simple shape: data records with consecutive sequence numbers, and then one
+commit marker::
 
-*Open* records are the data records of a transaction, which are stored with the state ``open``. A
-*marker* is its commit or abort record.
+    offset 40   ID "pay", epoch 3   state "open", sequence 1
+    offset 41   ID "pay", epoch 3   state "open", sequence 2
+    offset 42   ID "pay", epoch 3   marker "commit", at byte 900
+
+A transaction that has this shape within one batch is called *settled*. Seven numbers describe it:
+here the index of "pay" in a list of IDs, epoch 3, first offset 40, 2 records, first sequence 1,
+marker offset 42 and marker position 900. :func:`split_off_settled` finds these transactions. The
+startup check later unpacks the few that it needs.
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -44,8 +48,9 @@ class SettledColumns(NamedTuple):
 class Settled(msgspec.Struct, frozen=True, array_like=True):
     """The settled transactions of a batch, in about twelve bytes each.
 
-    Each column is stored as its minimum and the distances from it, in the smallest unsigned type
-    that holds them.
+    Each column is stored as its minimum, in ``lowest``, and the distances from it, in ``above``.
+    The distances use the smallest unsigned type that holds them, so the offsets 5000, 5003 and 5007
+    become 5000 and the three bytes 0, 3 and 7.
     """
 
     size: int = 0
@@ -78,7 +83,7 @@ class Settled(msgspec.Struct, frozen=True, array_like=True):
         return SettledColumns._make(columns)
 
     def is_valid(self) -> bool:
-        """Could :func:`split_off_settled` have made this? A stored value may have been changed."""
+        """Are all sizes and numbers in range? The inspector checks this for cached scans."""
         if self.size <= 0:
             return self == NONE_SETTLED
         if not (

@@ -1,17 +1,21 @@
 """Summarise a batch of scanned records into the few rows that the startup check needs.
 
-The check (the *replay*) needs no whole records. For a transaction, it needs the number of records,
-the first offset and some positions. For a producer, it needs only ranges of sequences. So a batch
-with 30,000 records of one producer can be reduced to one row. A process that scans segments sends
-only these rows to the process that runs the replay.
+To rebuild a broker's state, the check needs no payloads, and only a few facts about the records::
 
-Each type of row can be created from single records or from columns. Columns are faster, and tests
-check that both results are equal. There are no rows for records that follow a damaged part of a
-file, or for records in deleted segments.
+    transactions   an OpenRun for the data records of a transaction, which are stored with the
+                   state "open", and a MarkerRow for its commit or abort marker
+    producers      ProducerRuns: the sequences 1, 2, 3, 7, 8 become the two runs 1-3 and 7-8
+    events         AggregateEvents: key, version and location of each event-sourcing record
 
-*Columns* are arrays with one element for each record. A *marker* is the commit or abort record of a
-transaction, whose data records keep the state ``open``. An *aggregate* is the stream of events with
-one key. In the array code, a *code* is an index into a list of distinct values.
+So 30,000 records of one producer can become a single run. A process that scans segments sends only
+these summaries to the process that checks them.
+
+Each summary is implemented twice, and tests check that the results are equal. Read the plain loops
+named ``*_from_records`` first. The faster versions take ``RecordColumns``, which has one array for
+each field and one row for each record. They all begin with ``factorize``, which replaces each ID or
+key by a *code*, its index in a list of the distinct values. For transactions and producers,
+:func:`group_rows` then brings the rows of each code and epoch together, and the groups are cut
+wherever a run ends.
 
 Source: docs/spec/journal.md, sections 5, 6.2 and 7.
 """
@@ -88,7 +92,9 @@ class MarkerRow(msgspec.Struct, frozen=True, tag=True, array_like=True):
 class UnindexedRun(msgspec.Struct, tag=True, array_like=True):
     """Records of one (transactional ID, epoch) that are neither markers nor ``open`` with an ID.
 
-    This broker writes none. They block no consumer, but a marker decides who receives them.
+    These records have only some of the fields of a transaction, or another state. This broker
+    writes none. They do not hold back the last stable offset, but read-committed consumers receive
+    them only after a commit marker.
     """
 
     transactional_id: bytes
@@ -348,7 +354,8 @@ def _build_markers_and_open_runs(
     if not len(selection):
         return []
     ids, rows, codes, group_starts = group_transactions(columns, selection)
-    # Each marker is a part of its own, and so are the records of a transaction between two markers.
+    # Cut each group into *parts*, each of which becomes one result. For data records (d) and
+    # markers (M), the group "d d M d" has the parts "d d", "M" and "d".
     marker_mask = columns.transaction_marker.is_nonempty[rows]
     follows_marker = np.append(True, marker_mask[:-1])
     begins_part = marker_mask | follows_marker
@@ -478,10 +485,12 @@ def aggregate_events(columns: RecordColumns) -> AggregateEvents:
 def group_rows(codes: Int64s, epochs: Int64s) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
     """Group rows by (code, epoch), in file order.
 
-    Returns the sorted rows and the start of each group.
+    Returns the row numbers group by group, and the index at which each group starts among them.
+    With equal epochs, the codes ``[0, 1, 0, 1, 0]`` give ``[0, 2, 4, 1, 3]`` and ``[0, 3]``.
     """
     if not bool((epochs == epochs[0]).all()):
-        # Both codes are below the number of rows, so this combination is unique.
+        # Number the distinct epochs too. These numbers are below the number of rows, so each
+        # (code, epoch) gets an integer of its own.
         codes = codes * np.int64(len(codes)) + np.unique(epochs, return_inverse=True)[1]
     elif not codes.any():  # there is only one group
         return np.arange(len(codes)), np.zeros(1, np.intp)

@@ -9,6 +9,16 @@ consecutive revisions, and offsets and times that never go back. If a broker acc
 snapshot of a run, it accepts them all. So the replay needs only the first and the last one. The
 others take about ten bytes each, and are unpacked only to explain a conflict or to fill a database.
 
+For example, these three commits in a topic with two partitions become one :class:`Run`::
+
+    revision 7   offsets [10, 20]      revision=7, count=3, first=[10, 20],
+    revision 8   offsets [12, 20]      last_offsets=[15, 21], and in the packed Steps
+    revision 9   offsets [15, 21]      commit_deltas=[2, 0, 3, 1]
+
+:func:`compress_batch` finds the runs. It groups the records by key, cuts each group into series
+with the same ``_Shape``, and cuts those again wherever an offset or the time goes back. Records
+that are not valid snapshots, such as the registration of a group, are kept undecoded.
+
 Source: docs/spec/consumer-metadata.md, sections 3 and 5.5.
 """
 
@@ -54,8 +64,10 @@ class Address(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Steps(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The snapshots of a run after the first one, as columns.
 
-    ``rows``, ``positions`` and ``offsets`` are differences from the previous snapshot.
-    ``commit_deltas`` has one such difference for each partition of each snapshot.
+    The first four lists are the fields of each snapshot's :class:`Address`, so ``offsets`` are
+    offsets in ``__consumer_offsets``. Except for ``lengths``, they are stored as differences from
+    the previous snapshot. ``commit_deltas`` has the differences of the committed offsets, one for
+    each partition of each snapshot.
     """
 
     rows: list[int]
@@ -298,6 +310,7 @@ class _Reducer:
         for index, document in enumerate(documents):
             if document is None or document.type != SNAPSHOT:
                 continue
+            # A valid snapshot has a revision. The field ``partition_count`` is for registrations.
             if document.revision and not document.partition_count:
                 revision_base = document.revision - index  # the same for consecutive revisions
                 shapes[index] = (
@@ -329,7 +342,8 @@ class _Reducer:
         # ``offsets`` has ``partition_count`` values for each snapshot, so this compares each with
         # the same partition in the previous snapshot.
         commit_deltas = list(map(sub, offsets[partition_count:], offsets))
-        # Offsets in the log that go back could overflow the differences in the steps.
+        # If the offsets in the log go back, their differences might not fit in 64 bits. Every
+        # snapshot then becomes a run of its own.
         run_starts = (
             _find_run_starts(partition_count, partitions, commit_deltas, times)
             if self.ascending

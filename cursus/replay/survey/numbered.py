@@ -1,12 +1,17 @@
 """Recognise the logs of the first upstream releases, and find the base offset of each segment.
 
 These segments are *numbered*: their file names have a serial number instead of a base offset. Their
-records have the layout A, which stores no offsets, or the layout B, which does. So the survey of a
-log directory counts the records of each file. After that, the segments can be scanned in any order,
-like all others.
+records have layout A, which stores no offsets, or layout B, which does. The rest of the startup
+check needs the base offset in each ``SegmentRef``, so this module scans the files in advance and
+counts their records::
 
-``evidence`` gives read-only access to the log directory. A *ref* describes a segment file for a
-scan. Its ``base`` is ``estimated`` if earlier records are lost, so that it is only a lower bound.
+    file 0   100 records   base 0
+    file 1    80 records   base 100
+    file 2   is missing
+    file 3    50 records   base 181, estimated
+
+Nothing says how many records file 2 had, so it counts as one. All base offsets after such a loss
+are marked ``estimated``, which means that they are only lower bounds.
 
 Source: docs/spec/older-generations.md.
 """
@@ -43,11 +48,13 @@ def segment_number(entry: Entry) -> int | None:
 
 
 def classify_older_logs(evidence: Evidence) -> dict[str, str]:
-    """Return the logs that an older release has named, each as ``numbered`` or ``undecoded``.
+    """Map the path of each log with an old kind of name to ``numbered`` or ``undecoded``.
 
-    Only ``numbered`` logs are segments. Builds before layout A used the same names, so a record of
-    layout A or B must prove the format, unless all files are empty. A file that begins with a
-    record of this release was only renamed, and is not in the result.
+    ``numbered`` logs can be scanned as segments. ``undecoded`` logs come from even earlier builds,
+    whose records this program cannot read. Some of those builds also numbered their files. So the
+    files count as ``numbered`` only if a trial scan finds a record of layout A or B in one of them,
+    or if all are empty. A file that begins with a record of this release was only renamed, and is
+    not in the result.
     """
     logs = [
         entry
@@ -123,8 +130,9 @@ def assign_base_offsets(
 ) -> Iterator[SegmentRef]:
     """Give each of the live segments of a partition the offset at which it begins.
 
-    After an upgrade in place, the first file with a base offset has the name 0, but continues the
-    numbered files. After a loss, the count continues as if one record were lost.
+    If the broker was upgraded in place, files with base offsets in their names follow the numbered
+    ones. The name of the first says 0, although it continues the log, so it gets the counted offset
+    too.
     """
     too_short_paths = find_too_short_segments(refs)
     base = expected_number = 0

@@ -4,15 +4,22 @@ This step reports undeclared directories with logs, declared topics without file
 additional partitions, invalid file names, and wrong lifecycle markers.
 ``survey`` calls it, and ``cursus.replay.checks.segments`` checks the contents of segments.
 
-Each truncation of a topic raises its *lifecycle epoch*: first in the manifest, and when the records
-are gone, also in the *lifecycle marker*, a hidden file in the topic directory.
+A truncation, which empties a topic, raises the topic's *lifecycle epoch*. That number is stored in
+the manifest and in the *lifecycle marker*, a hidden file in the topic directory. The broker writes
+the new marker under a temporary name, updates the manifest, removes the records, and finally
+renames the marker. So the files show how far it came::
+
+    marker equals the manifest            no truncation is under way
+    marker is behind, temporary exists    interrupted: the broker finishes it at startup
+    marker is behind, no temporary        nothing proves the intent: the broker refuses to start
+    marker is ahead                       the manifest is outdated
 
 A broker checks undeclared directories first and then declared topics, both in order of their names.
 It stops at the first problem, but the inspector reports all problems.
 
-A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
-startup. ``evidence`` gives read-only access to the log directory. The *walk* is its listing of all
-files. A *leftover* is a file that the broker may remove.
+The files are read through ``evidence``, a read-only view of the log directory, whose *walk* has
+already listed them. Each problem becomes a ``Finding``, whose ``effect`` says what a broker does
+about it. ``effect=None`` selects the default for the code.
 
 Source: docs/spec/manifest.md, sections 3.2, 4 and 5.4; docs/spec/README.md, decisions 9, 26 and 33.
 """
@@ -508,6 +515,7 @@ def _check_marker(
     # The broker writes and syncs the temporary marker before the manifest. So the temporary marker
     # proves that the broker had decided to truncate the topic.
     truncation_was_decided, no_permission = _check_temporary_marker(evidence, definition)
+    # A truncation also raises the revision of the topic, so revision 1 contradicts it.
     if truncation_was_decided and definition.revision > 1:
         topic.state = "resumable"
         yield finding(
@@ -539,12 +547,11 @@ def _check_marker(
 
 
 def _check_temporary_marker(evidence: Evidence, definition: TopicDefinition) -> tuple[bool, bool]:
-    """Check whether the temporary lifecycle marker belongs to the unfinished truncation.
+    """Return (the temporary marker proves the truncation, permission to read it was denied).
 
-    If the marker belongs to the truncation, the broker deletes all records of the topic. The bytes
-    of the marker must therefore match the expected bytes exactly. In the internal topic, which
-    cannot be truncated, the marker is ignored. The second result is True if this process has no
-    permission to read the file. A broker may have this permission.
+    With this proof, the broker deletes all records of the topic. The marker must therefore have
+    exactly the expected bytes. It is ignored in ``__consumer_offsets``, which cannot be truncated.
+    If permission was denied, the outcome is unknown, because a broker may be able to read the file.
 
     Source: docs/spec/README.md, decision 33.
     """

@@ -3,8 +3,14 @@
 The list says whether a backup is unchanged. It never decides whether a broker starts, and a broker
 does not read it.
 
-``evidence`` gives read-only access to the log directory. Each difference becomes a *finding*, which
-is a reported problem.
+:func:`find_first_mismatch` compares the files once, and describes the result in at most one
+``Finding``. The read-only view of the directory, ``evidence``, keeps that finding in its
+``walk_findings``. The other public functions only interpret it. There are three cases::
+
+    no finding                      all files match, or there is no list
+    finding with detail "changed"   the backup was modified; the detail lists the paths
+    finding without that detail     a broker has run on the backup, so differences are expected,
+                                    and the comparison stopped at the first one
 """
 
 from __future__ import annotations
@@ -106,9 +112,8 @@ def _find_mismatches(evidence: Evidence) -> Generator[Finding]:
             elif line.endswith(b"\n"):
                 yield _report_mismatch(path, "the checksum list has this file, but it is missing")
             else:
-                yield _report_damaged_line(
-                    number
-                )  # the list was probably truncated inside this name
+                # The list was probably truncated inside this name.
+                yield _report_damaged_line(number)
     except (OSError, UnreadableError) as error:
         yield _report_unreadable(layout.CHECKSUM_LIST, error)
     for entry in evidence.entries:

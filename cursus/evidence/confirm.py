@@ -13,9 +13,11 @@ A concern is confirmed only in one of these cases:
 Growing logs and new segments do not count as changes, because earlier records stay the same. After
 :data:`MAX_ATTEMPTS` checks without a confirmed result, the verdict is "undetermined".
 
-A *plan* is the result of the startup check: its findings (reported problems), its verdict, and the
-repairs that a broker would make. ``evidence`` is the open directory. *Authoritative* files are
-those that a broker cannot rebuild.
+There are two entry points. :func:`open_and_check` runs the startup check, and returns its result,
+the ``Plan``. :func:`confirmed_report` runs any other function. In each attempt, both list the
+directory again (as ``evidence``), and pass their concerns to
+:meth:`CheckAttempts.confirm_or_retry`. That method raises :class:`RetryCheck` to start the next
+attempt.
 
 Source: docs/spec/README.md, decision 38.
 """
@@ -87,7 +89,9 @@ class CheckAttempts:
     ) -> Collection[Concern]:
         """Return the ``concerns`` that are still unconfirmed after the last attempt.
 
-        Raises :class:`RetryCheck` instead if attempts are left.
+        An empty result means that all are confirmed. If some are not and attempts are left, raises
+        :class:`RetryCheck`. Each concern has its own clock, which restarts when one of its files
+        changes.
         """
         paths = _choose_watched_paths(evidence, concerns)
         stamps_by_path = {
@@ -279,8 +283,9 @@ def _choose_watched_paths(
 def _stamp_relevant_files(evidence: LogDirectory, path: str) -> dict[str, _FileStamp]:
     """Return the names and identities of the files on which a concern about ``path`` depends.
 
-    For a file of a partition, these are the authoritative files of that partition. For any other
-    path, they are the manifest, the topic directories, and the authoritative files of the topic.
+    Only *authoritative* files count, which are those that a broker cannot rebuild. For a file of a
+    partition, they are the ones of that partition. For any other path, they are the manifest, the
+    topic directories, and the files of the topic.
     """
     entry = evidence.get(path)
     topic = path.partition("/")[0]

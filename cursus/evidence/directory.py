@@ -7,8 +7,14 @@ keeps the files open (*held*), so that retention cannot remove their data.
 Directories are opened component by component with ``openat`` and ``O_NOFOLLOW``. This package never
 follows a link, and never creates, locks, renames or changes a file.
 
-A *finding* is a reported problem or fact. An *entry* is a listed file or directory.
-``location.topic`` is set if the user gave only the directory of that topic.
+Typical use::
+
+    with LogDirectory.at("/var/lib/cursus") as evidence:
+        entry = evidence.get(layout.MANIFEST)  # from the walk, without I/O
+        data = evidence.read(entry.path, limit=1 << 20)
+
+If a file cannot be read, or was replaced after the walk, the ``UnreadableError`` carries a
+``Finding``, which the caller adds to its report.
 
 Source: docs/spec/README.md, decisions 15, 24 and 38.
 """
@@ -107,7 +113,10 @@ class _OpenDirectory(NamedTuple):
 class LogDirectory:
     """Read-only access to a log directory. Implements ``cursus.replay.interfaces.Evidence``.
 
-    ``log_dir`` is the name for messages. Use ``location`` to open the directory again.
+    ``log_dir`` is the name for messages. Use ``location`` to open the directory again. If the user
+    gave only the directory of one topic, ``location.topic`` is set, and that directory appears as
+    the only one in a log directory. ``in_use`` says whether a broker is running. It is ``None`` if
+    that is unknown, so ``in_use is not False`` means that files may change.
     """
 
     def __init__(
@@ -151,7 +160,10 @@ class LogDirectory:
     def at(cls, log_dir: str | Location, *, walk: bool = True, holds_lock: bool = False) -> Self:
         """Open and walk ``log_dir``. Raises :class:`LogDirectoryError`.
 
-        Without ``walk``, nothing is listed, because the caller knows the paths.
+        With ``walk=False``, nothing is listed. The caller then knows the paths, or supplies the
+        entries of another walk through :meth:`add_entries`. A caller that has locked the directory,
+        such as a starting broker, passes ``holds_lock``, so that its own lock is not taken for a
+        running broker.
         """
         require_unix("reading a log directory", partial(LogDirectoryError, "log_dir_unreadable"))
         path = log_dir if isinstance(log_dir, str) else log_dir.path
@@ -219,7 +231,7 @@ class LogDirectory:
         return path in self._listing.held_fds
 
     def release(self) -> None:
-        """Close the directory that was kept open.
+        """Close the cached descriptor of the last subdirectory. Held files stay open.
 
         The next call that opens a file then follows the whole path from the log directory.
         """
@@ -331,10 +343,8 @@ class LogDirectory:
             expected_inode, may_be_replaced = (entry.dev, entry.ino), self._may_be_replaced(kind)
         else:
             expected_inode, may_be_replaced = (status.st_dev, status.st_ino), False
-        is_same_file = (
-            opened_status.st_dev,
-            opened_status.st_ino,
-        ) == expected_inode or may_be_replaced
+        opened_inode = (opened_status.st_dev, opened_status.st_ino)
+        is_same_file = opened_inode == expected_inode or may_be_replaced
         # Inode numbers are reused, so the same number may now belong to a pipe.
         if not is_same_file or not stat.S_ISREG(opened_status.st_mode):
             os.close(fd)

@@ -1,26 +1,19 @@
 """The inventory of a log directory, as ``cursus-storage`` prints it.
 
-An inventory lists topics, partitions, segments, decoded consumer records, and problems.
-``inventory_json`` converts it to JSON. An inventory does not compare the topics with the
-manifest, and does not show whether the broker would start. ``cursus.replay`` does both.
+An inventory lists topics, partitions, segments, the decoded records of ``__consumer_offsets``, and
+problems. It does not compare the topics with the manifest, and does not show whether the broker
+would start. ``cursus.replay`` does both.
 
-The rules and messages of an inventory have their own specification. This module applies them to the
-results of the segment scan::
+The output must match that of the same tool in upstream Cursus, the original Go broker, word for
+word. So this module scans the segments through ``evidence``, the read-only view of the directory,
+and translates what the scan finds into upstream's messages (:data:`PROBLEM_TEXTS`). For example, a
+log that ends inside a record gives a :class:`Problem` with the message "truncated record payload".
+Problems are sorted by path and message, and duplicates are kept. If a file cannot be read at all,
+there is no inventory, but an :class:`InventoryError`.
 
-    problem   a path and a message
-    error     an entry cannot be read, so there is no inventory (InventoryError)
-
-Problems are sorted by the bytes of the path, then by message. Duplicates are kept. Each message
-belongs to a code of the catalogue (:data:`PROBLEM_TEXTS`).
-
-There is one difference from upstream Cursus (docs/spec/README.md, decision 2): complete records
-can be up to 64 MiB long. For an unfinished frame larger than 16 MiB, the message is still "invalid
-record length".
-
-``evidence`` gives read-only access to the log directory. A *frame* is a length field and its
-record. A *finding* is a problem as the scan reports it, and the *catalogue* lists the codes of
-findings. *Live* segments are those that retention has not renamed for deletion. A *compaction
-marker* is a file that permits offset gaps in a segment. HWM is the high watermark.
+There is one difference from upstream (docs/spec/README.md, decision 2): complete records can be up
+to 64 MiB long, instead of 16 MiB. For an unfinished record above 16 MiB, the message is still
+"invalid record length".
 
 Source: docs/spec/manifest.md, sections 3.2 and 8.2 to 8.8.
 """
@@ -57,8 +50,8 @@ from cursus.replay.rows.snapshot_runs import ConsumerBatch, Run
 from cursus.replay.survey.partition_files import segment_ref
 from cursus.replay.survey.topics import find_unreadable_entries
 
-#: The messages for each code of the catalogue. Some codes have more than one message
-#: (docs/spec/manifest.md, section 8.4).
+#: Upstream's messages for each of our error codes (docs/spec/manifest.md, section 8.4). ``{tail}``
+#: stands for the text of the underlying error.
 PROBLEM_TEXTS: Final[Mapping[str, tuple[str, ...]]] = {
     "topic_entry_symlink": ("topic storage entry is a symbolic link",),
     "segment_name_not_canonical": ("non-canonical partition log name",),
@@ -131,7 +124,12 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One segment. Without records, its offsets and ``record_count`` are 0."""
+    """One segment. Without records, its offsets and ``record_count`` are 0.
+
+    ``state`` is ``deleted`` if retention has renamed the file for deletion. Every other segment is
+    *live*, for which upstream prints the state ``active``. The field ``active`` is different: it is
+    True only for the last live segment, to which a broker appends.
+    """
 
     base_offset: int
     path: str
@@ -380,14 +378,14 @@ class _Collector:
                 self.add_problem(ref.path, code)
             if first_offset is not None:
                 last_offset, gaps_allowed = scan.last_offset, ref.gaps_allowed
-        return log_start, log_start if last_offset is None else min(
-            last_offset + 1, layout.MAX_OFFSET
-        )
+        log_end = log_start if last_offset is None else min(last_offset + 1, layout.MAX_OFFSET)
+        return log_start, log_end
 
     def _has_valid_marker(self, log: Entry, markers: Sequence[Entry]) -> bool:
         """Does this log have a valid compaction marker for its current size?
 
-        If it does, the log can have gaps. An invalid marker is recorded as a problem.
+        Compaction leaves such a file beside a log, to permit gaps in its offsets. An invalid marker
+        is recorded as a problem.
         """
         for entry in markers:
             if layout.is_misspelt_marker(entry.path):
@@ -440,8 +438,9 @@ class _Collector:
     def _report_bad_tail(self, scan: SegmentScan) -> None:
         """Report the problem that the scan found after the last valid frame.
 
-        For ``__consumer_offsets``, both passes of upstream Cursus report this problem, so it is
-        reported twice.
+        A frame is a 4-byte length and a record. The invalid one is read again here, to classify it
+        by upstream's rules. Upstream reads ``__consumer_offsets`` twice, once as a log and once for
+        its content, so a problem there gets two messages.
         """
         ref, position = scan.segment, scan.end_position
         remaining = ref.size - position

@@ -4,8 +4,13 @@
 example a log that logrotate has renamed. A file counts as renamed only if nothing is left under its
 proper name. Otherwise it is a spare copy, which belongs to whoever made it.
 
-``evidence`` gives read-only access to the log directory. logrotate's ``copytruncate`` copies a log
-and empties the original. A broker that keeps writing then leaves zeros at its start.
+For example, if ``X.log.1.gz`` holds records of the topic in whose directory it is, the result
+depends on ``X.log``::
+
+    missing or empty    renamed
+    begins with zeros   renamed: logrotate's copytruncate has emptied the log, and the broker
+                        has continued to write at its old position
+    anything else       a spare copy
 """
 
 from __future__ import annotations
@@ -48,6 +53,7 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
         if former_name is None or former_name not in _TOP_LEVEL_NAMES:
             return False
         return entry.size > 0 and _is_missing_or_empty(evidence, former_name)
+    # An index has no records to recognise it by, so it counts as renamed if its log does.
     if name.endswith(_INDEX_SUFFIX):
         log = evidence.get(entry.path.removesuffix(_INDEX_SUFFIX) + _LOG_SUFFIX)
         return log is not None and was_renamed(evidence, log)
@@ -55,7 +61,11 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
 
 
 def _is_renamed_log(evidence: Evidence, path: str) -> bool:
-    """Does this file in a topic directory have the content that its proper name has lost?"""
+    """Does this file in a topic directory have the content that its proper name has lost?
+
+    The proper name is derived from the present name or, if that fails, from the partition and
+    offset of the first record.
+    """
     directory, _, name = path.rpartition("/")
     former_name = layout.former_name(name)
     head = _read_head(evidence, path)

@@ -4,13 +4,16 @@
 Each entry is *ours* (provably written by a broker), *ignored* (such as ``lost+found``, which stays
 in place) or *foreign* (anything else, which prevents the deletion).
 
-``layout.classify`` is not enough for this, because it looks only at names, and takes almost every
-directory for a topic.
+A name is not always proof, because almost any directory name is a valid topic name. So a directory
+that the manifest does not declare must also have a broker's content::
 
-``evidence`` gives read-only access to the log directory. A *plan* is the result of the startup
-check: its findings (reported problems), its verdict, and the repairs that a broker would make.
-*Numbered* segments are those of the first upstream releases, whose names have a serial number
-instead of a base offset.
+    orders/       declared in the manifest                          ours
+    payments/     undeclared, but has a log with valid records      ours
+    photos/       undeclared, and has no such file                  foreign
+    orders/x.txt  no broker writes this name                        foreign
+
+Call :func:`classify_ownership` with ``evidence``, the read-only view of the directory, and pass the
+result to :func:`list_reasons_not_to_empty`.
 """
 
 from __future__ import annotations
@@ -81,8 +84,9 @@ def classify_ownership(evidence: Evidence, plan: Plan) -> Ownership:
     def visit(entry: Entry, before_rename: Entry) -> None:
         """Classify ``entry`` and its children.
 
-        Below a renamed topic directory, ``before_rename`` is the entry with the kind that it had
-        before the rename. Elsewhere it is ``entry`` itself.
+        The ``kind`` of an entry is derived from its path, so the files of a topic directory are not
+        recognised if it was renamed to an invalid topic name. For them, ``before_rename`` is a copy
+        of the entry with its proper kind. Elsewhere it is ``entry`` itself.
         """
         is_directory = entry.type == "directory"
         is_of_later_release = layout.is_later_name(entry.path, directory=is_directory)
@@ -124,7 +128,9 @@ def classify_ownership(evidence: Evidence, plan: Plan) -> Ownership:
 def _find_numbered_segments(plan: Plan) -> set[str]:
     """Return the paths of the readable segments that the first upstream releases numbered.
 
-    Other files with such names are foreign (docs/spec/README.md, decision 66).
+    Their names have a serial number instead of a base offset. Unless the startup check has
+    recognised an older release, files with such names are foreign (docs/spec/README.md, decision
+    66).
     """
     logs = (item.log for item in plan.partitions.values() if plan.release.age == "older")
     return {
@@ -197,7 +203,8 @@ def _is_ours(
 def _has_our_content(evidence: Evidence, children: Sequence[Entry]) -> bool:
     """Does the content of these files show that a broker wrote them?
 
-    One valid file is enough, because the others may be damaged.
+    One valid file is enough, because the others may be damaged. A topic that never had a record
+    also passes, because its files contain nothing.
     """
     files = [child for child in children if child.type == "file" and child.size]
     return any(_is_valid(evidence, child) for child in files) or all(
@@ -285,8 +292,8 @@ def list_reasons_not_to_empty(evidence: Evidence, owners: Ownership) -> Iterator
         yield guard.format_refusal(unfinished)
         return
     folder = detect.recognise(evidence.log_dir)
-    # A new volume may have snapshots of log directories among its ignored files.
-    # ``mistake`` explains why this is not a log directory.
+    # ``mistake`` is set if the user seems to have named the wrong directory. That alone is not
+    # enough: an empty volume with snapshots also looks like the parent of a log directory.
     if folder.mistake and (owners.foreign or folder.kind in {"inside", "topic"}):
         yield folder.mistake
     obstacles = owners.foreign | dict(find_unreadable(evidence, owners))
@@ -294,7 +301,8 @@ def list_reasons_not_to_empty(evidence: Evidence, owners: Ownership) -> Iterator
         _read_only_directories(evidence, owners), "is not writable, so it would remain"
     )
     for path, reason in islice(obstacles.items(), _MAX_LISTED_PATHS):
-        # A link or a mount may lead to data of the broker, and a wrong directory must stay whole.
+        # Do not advise moving a link or a mount, which may lead to the broker's data, or moving
+        # anything out of a directory that was named by mistake.
         if reason == _UNRECOGNISED and not folder.mistake:
             reason += ", and must be moved out of the log directory"
         yield f"{path} {reason}"

@@ -77,8 +77,14 @@ def entries_at(directory: int | str) -> dict[str, bool]:
 class EvidenceFile:
     """An open regular file for positioned reads. ``size`` is the number of bytes to read.
 
-    Some file systems report holes where a file has data. So reported holes are trusted only
-    if ``path`` names an offset index, which a broker can rebuild.
+    A *hole* is a part of a sparse file that reads as zeros and uses no disk space. It can be
+    terabytes long, so readers want to skip it. But some file systems report holes where a file has
+    data. In an offset index, which a broker can rebuild, every reported hole is skipped. For other
+    files, the caller chooses::
+
+        skip_hole_for_copy   skips nothing, because a copy must not lose data
+        data_from            for searches: skips only huge holes, after sampling them
+        skip_reported_hole   skips whatever the file system reports
     """
 
     __slots__ = ("_fd", "_path", "size")
@@ -107,11 +113,9 @@ class EvidenceFile:
     def data_from(self, position: int) -> int:
         """Return the first position from ``position`` onwards that is not in a hole.
 
-        A hole is a part of a file that reads as zeros and uses no disk space. It can be
-        terabytes long. Returns ``size`` if no data follows, and ``position`` if this is unknown.
-
-        Outside an offset index, a hole counts only if it is too long to read, and if reading finds
-        zeros at both of its ends. So use this to search, and :meth:`skip_hole_for_copy` to copy.
+        Returns ``size`` if no data follows, and ``position`` if this is unknown. Outside an offset
+        index, a hole counts only if it is too long to read, and if reading finds zeros at both of
+        its ends.
         """
         end = self.skip_reported_hole(position)
         if end <= position or layout.may_skip_holes(self._path):

@@ -4,9 +4,13 @@ The scan reports which rule a frame breaks, but an operator needs the cause. For
 length can be caused by a flipped bit, a lost disk sector, a copy in text mode or the output of
 another program. A cause is named only if the bytes prove it.
 
-A *frame* is a 4-byte length field and the record that follows it. A *run* is a series of adjacent
-valid frames after the damage. ``ref`` describes the segment file; ``ref.following`` is the base
-offset of the next segment, and ``ref.gaps_allowed`` means that the segment was compacted.
+A segment is a series of *frames*, each a 4-byte length and a record. After an invalid frame, the
+scan searches on for *runs* of valid ones, and passes all it knows as a :class:`DamagedRegion`.
+Suppose that it expected offset 40, and found a run with the offsets 43 to 99.
+:func:`explain_damage` then writes a message like this::
+
+    records 40 to 42 are damaged. A disk sector was lost: the 512 bytes from byte 4096 on are
+    zeros. Records 43 to 99 can still be read, but no broker will read them
 
 Source: docs/spec/README.md, decision 39.
 """
@@ -56,10 +60,14 @@ DAMAGE_ADVICE: Final = FINDINGS["corrupt_non_tail"].action
 class DamagedRegion:
     """A damaged part of a segment.
 
-    ``data`` contains the first bytes of this part, up to :data:`MAX_EXAMINED_BYTES` bytes.
-    ``sector_head`` contains the bytes from the start of the disk sector up to this part. ``runs``
-    contains the complete frames after it. ``length_from_fields`` is ``None`` if the fields of the
-    damaged record are invalid.
+    ``ref`` describes the file: ``ref.following`` is the base offset of the next segment, and
+    ``ref.gaps_allowed`` means that it was compacted. ``data`` has up to :data:`MAX_EXAMINED_BYTES`
+    bytes from ``position`` on, and ``runs`` has the valid frames after them.
+
+    ``length_from_fields`` is the length of the damaged record according to its own fields, if they
+    can be parsed. It shows whether the length field is wrong. ``sector_head`` has the bytes from
+    the start of the disk sector up to ``position``. They show whether zeros already begin in the
+    previous record.
     """
 
     ref: SegmentRef

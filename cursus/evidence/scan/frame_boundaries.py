@@ -1,18 +1,19 @@
 """Find the frames in a window by following many chains of frames at once.
 
-Frames have no separators, so only the length of a frame leads to the next one. A sequential walk
-follows one length at a time. This module splits a window into strips, guesses the start of a frame
-in each, and follows all chains in lockstep. Each step is one operation on arrays.
+A segment is a series of *frames*, each a 4-byte length and a record, and a *window* is the part of
+it that is in memory. Only the length of a frame leads to the next one, and following this *chain*
+in a Python loop is slow. So :func:`walk` splits the window into equal strips, guesses the start of
+a frame in each, and advances all chains in lockstep, with one array operation for each step::
 
-Guesses come from the offset index or from a search for the first bytes of the partition's records,
-and each guess is checked. The first chain begins at the end of the previous frames, so it is
-correct. If it ends exactly at the next guess, the chain from that guess is correct, too, and so on.
-If a chain does not reach the next guess, a sequential walk reads the rest of the window. The result
-is therefore always the same as that of a sequential walk.
+    chain 0     0 -> 100 -> 210 -> 300    correct, because a window begins with a frame
+    chain 1   300 -> 390 -> 500 -> 620    proven, because chain 0 ends exactly at 300
+    chain 2   605 -> ...                  a wrong guess, because chain 1 skips 605
 
-A *frame* is a 4-byte length field and the record that follows it. A *window* is the part of a
-segment file that is in memory. A *chain* is the series of frames that is reached from one start by
-following their lengths.
+A sequential walk reads whatever follows the proven frames, here from byte 620. The result is
+therefore always the same as that of a sequential walk through the whole window.
+
+The guesses come from the offset index, or from a search for the bytes with which every record of
+the partition begins.
 
 Source: docs/spec/segments.md, sections 3 and 5; docs/design.md, principle 10.
 """
@@ -94,6 +95,7 @@ def walk(
     )
     if chain_count < 2 * _FEW_CHAINS:
         return _walk_sequentially(buffer, 0, filled, min_length)
+    # At most two attempts: with guesses from the index, and then with guesses from a search.
     while True:
         chain_starts = _guess_chain_starts(buffer, filled, record_prefix, guesses, chain_count)
         if len(chain_starts) < 2 * _FEW_CHAINS:
@@ -138,6 +140,7 @@ def walk_older_frames(
         return None
     if ends[-1] > filled:
         return FrameRun(starts[:-1], int(starts[-1]))
+    # If another frame would fit after the last match, the caller must use ``walk`` to examine it.
     return FrameRun(starts, int(ends[-1])) if filled - ends[-1] < 4 + min_length else None
 
 
@@ -236,9 +239,8 @@ def _follow_chains(
     for number, begin, end in zip(chain.tolist(), position.tolist(), goal.tolist(), strict=True):
         walked = _follow_chain(buffer, begin, end, min_length)
         bounds = np.append(walked.starts, walked.stop)
-        if (
-            walked.invalid_length_follows
-        ):  # list it as a frame without bytes, which the caller rejects
+        if walked.invalid_length_follows:
+            # List the invalid frame with a length of 0, so that the caller rejects it.
             bounds = np.append(bounds, walked.stop)
         steps.append((np.full(len(bounds) - 1, number, chain.dtype), bounds[:-1], bounds[1:]))
     chains, starts, ends = map(np.concatenate, zip(*steps, strict=True))

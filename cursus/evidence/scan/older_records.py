@@ -3,8 +3,11 @@
 Older brokers wrote records out of order, also across the end of a segment. So a scan only collects
 their offsets, and the check of the partition finds those that are missing or duplicated.
 
-A *layout* is the list of fields that an older release wrote in each record. Offsets are kept as
-*ranges* (or *runs*) of consecutive numbers, each with its first and last offset.
+The offsets are kept as *ranges* of consecutive numbers: 0, 1, 4, 2, 7 become 0-2, 4-4 and 7-7. If
+the next batch has offset 3, the first two ranges join to 0-4.
+
+Older records do not name their format. So the decoder tries each *layout*, which is the list of
+fields that one release wrote, until one fits.
 
 Source: docs/spec/older-generations.md.
 """
@@ -66,7 +69,10 @@ class OlderRecords:
         self.add_ranges(*_merge_adjacent_runs(ordered, ordered))
 
     def add_ranges(self, starts: UInt64s, ends: UInt64s) -> None:
-        """Add runs of offsets. The gaps in a compacted segment are not stored."""
+        """Add ranges with these first and last offsets, and join those that touch.
+
+        Gaps in a compacted segment are no loss, so only one overall range is kept for it.
+        """
         starts, ends = np.append(self._range_starts, starts), np.append(self._range_ends, ends)
         if self._ref.gaps_allowed:
             self._range_starts, self._range_ends = (
@@ -74,9 +80,9 @@ class OlderRecords:
                 ends.max(keepdims=True),
             )
         else:
-            # A range that ends at n joins one that starts at n + 1, so that this end and this start
-            # both disappear. Each end cancels only one start. So even if offsets are duplicated,
-            # the result does not depend on the sizes of the batches.
+            # An end n and a start n + 1 cancel each other. For the starts [0, 3, 7] and the ends
+            # [2, 4, 7], the 2 cancels the 3, which leaves 0-4 and 7-7. Each end cancels only one
+            # start, so duplicated offsets stay visible, whatever the sizes of the batches.
             starts, ends = np.sort(starts), np.sort(ends)
             starts_at_zero = starts[starts == 0]  # kept apart, because 0 - 1 would wrap around
             offsets_before_starts = starts[starts > 0] - _ONE

@@ -1,30 +1,30 @@
 """Scan one segment frame by frame. This module defines the correct result of a scan.
 
-``vectorized`` subclasses :class:`Scan` for speed, but uses this scan for each frame with a problem.
-This scan trusts neither the index, nor a length field, nor the file name. It finds out which
-records exist, where the valid frames end, and whether a torn tail or damage follows. A crash during
-an append causes a torn tail.
+A segment is a series of *frames*, each a 4-byte length and a record. The scan trusts neither the
+index, nor a length field, nor the file name. :meth:`Scan.run` has two phases.
 
-A tail counts as torn only if both of these rules (B0 and B of the specification) apply:
+First, ``walk`` reads valid frames, and passes their records in batches to the callback ``visit``.
+The subclass in ``vectorized`` speeds up this phase.
 
-* The last frame is incomplete. If its fields end before the end of the file, only its
-  length field is wrong, and the code is ``record_length_corrupt``.
-* No complete frame of this partition with a higher offset follows. If one follows, the code
-  is ``corrupt_non_tail``.
+If bytes remain, ``_classify_end`` then finds out why, and reports it as a finding. A crash during
+an append leaves a *torn tail*, which a broker may truncate. But a damaged length field can also
+point past the end of the file. So the scan searches the remaining bytes for frames, and decides::
 
-This broker rejects the records of older and later upstream releases, but they are not damage. With
-``SegmentRef.later_formats``, the scan reports the first record of each such format and continues.
-Older records count only before the first record with a magic, because upgrades lead to newer
-formats. ``older_records`` collects their offsets.
+    a valid frame with a higher offset follows    damage: corrupt_non_tail
+    the fields of the record end within the file  damage: record_length_corrupt
+    neither                                       a torn tail
 
-``resync`` finds the frames after a damaged part of the segment. ``damage_cause`` finds the cause of
-the damage.
+A file can also have records of other releases of upstream Cursus. This broker rejects them, but
+they are not damage. The first four bytes of a record, its *magic*, tell them apart::
 
-A *frame* is a 4-byte length field and the record that follows it. A *magic*, such as ``CDM2``, is
-the four bytes that name the format of a record. Older records have none, but one of several field
-*layouts*. *Layout A* is the oldest record layout. It stores no offsets, so they are counted. A
-*finding* is a reported problem. ``ref`` describes the segment file, and ``visit`` is the callback
-that receives its records.
+    no magic       older: one of several field *layouts*, with offsets in any order. Layout A
+                   stores no offsets at all, so the scan counts them.
+    CDM2           this release
+    CDM3 to CDM9   later
+
+With ``SegmentRef.later_formats``, the walk reports the first record of each older or later format,
+and continues. Upgrades only lead to newer formats, so it accepts older records only before the
+first record with a magic.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decisions 2, 10, 13 and
 22.
@@ -102,8 +102,10 @@ def _length_from_fields(data: bytes) -> int | None:
 class Scan:
     """The state of a scan.
 
-    ``position`` is the current end of the valid frames. The record count and the offsets describe
-    the frames before it.
+    ``ref`` describes the segment file. ``position`` is the current end of the valid frames, and the
+    record count and the offsets describe the frames before it. ``older`` decodes and counts the
+    older records among them. ``after_damage`` searches beyond ``position``, and collects each
+    series of valid frames in its ``runs``.
     """
 
     def __init__(
@@ -412,8 +414,9 @@ class Scan:
     def _search_after_damage(self, position: int) -> None:
         """Find the frames from ``position`` onwards, which follow a damaged part.
 
-        A value can contain anything. So if the file has no sign of an older release, older frames
-        count only if there are no others.
+        Older records have no magic, so the bytes of a payload can be mistaken for one. Unless the
+        file is known to be from an older release, they are therefore searched for only if nothing
+        else is found.
         """
         resync = self.after_damage
         if not self._is_from_older_release:
@@ -499,10 +502,16 @@ class Scan:
         return "damaged"
 
     def _report_undecodable(self, error: FormatError, data: bytes) -> ScanEnd:
-        """Report the first record that cannot be decoded, with its record format."""
+        """Report a complete frame whose record, ``data``, this release cannot decode.
+
+        The decoder says ``unsupported_record_format`` for anything without the current magic. That
+        can be a valid record of another release, a damaged one, or garbage, so the other decoders
+        are tried.
+        """
         detail: dict[str, object] = dict(error.detail)
         message = explain_decode_error(error)
         if self._is_from_older_release and data[:3] != b"CDM":
+            # In an older file, a missing magic is normal. The fault is that no layout fits.
             message, detail = "its fields do not fit its length or its partition", {}
             error = FormatError("record_field_truncated", message)
         elif error.code == "unsupported_record_format":
@@ -516,7 +525,8 @@ class Scan:
                     message = f"it begins like a {magic} record of another build, but is damaged"
                     detail |= {"record_format": magic, "reason": other.code}
             else:
-                # The walk has read all valid older records, so this one has bytes left over.
+                # ``decode_any`` tolerates extra bytes after an older record, but the walk does not.
+                # So if the walk accepts older records and still stopped here, this one is damaged.
                 if not (foreign.generation == "unversioned" and self.accepts_older):
                     return self._report_other_release(
                         foreign.generation, decoded=foreign.record is not None
@@ -577,7 +587,7 @@ class Scan:
         detail: Mapping[str, object],
         actual_length: int | None = None,
     ) -> ScanEnd:
-        """Report a damaged part of the file. The caller has already searched for later frames."""
+        """Report a damaged part of the file. The caller has searched for the frames after it."""
         region = self._read_damaged_region(actual_length)
         damage = explain_damage(region, symptom)
         has_own_advice = code == "record_checksum_mismatch"

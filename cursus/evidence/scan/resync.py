@@ -1,17 +1,18 @@
 """Find complete frames after a damaged part of a segment.
 
-The segment scan (``reference``) uses them to report what truncating the file would lose.
+A segment is a series of *frames*, in which each length leads to the next frame::
 
-The search looks for the topic and partition that follow the magic of a record. A match counts if
-the length before it is plausible, and the record is complete and valid. Later releases begin their
-records in the same way. The first record of each later format is noted, because no advice may
-delete such storage.
+    length (4 bytes) | magic (4 bytes) | topic | partition | offset | other fields
 
-A *frame* is a 4-byte length field and the record that follows it. Its *magic* is the four bytes
-that name the record format. A *run* is a series of adjacent valid frames. *Older* and *later* refer
-to releases of upstream Cursus, whose formats this broker refuses. Older records have no magic, but
-one of several field *layouts*. *Layout A* is the oldest record layout. It stores no offsets, so
-they are counted.
+Damage breaks this chain. But topic and partition are the same in every frame of a file, so the
+search looks for these bytes, steps back to the length, and tries to decode a record. From a valid
+frame, it follows the lengths again up to the next damage. Each such series of frames is a *run*.
+The segment scan uses the runs to report what truncating the file would lose.
+
+The *magic* names the record format. Later releases of upstream Cursus have higher ones. The first
+frame of each later format is noted, so that the operator is never advised to delete such storage.
+Older releases wrote no magic, but one of several field *layouts*, so they need a search of their
+own. The oldest, layout A, stores no offsets, so the search has to count them.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decision 2.
 """
@@ -89,7 +90,9 @@ class _ReadBudget:
 class FramesAfterDamage:
     """Finds frames, delivers them in batches, and groups them into consecutive runs.
 
-    ``record_prefix`` contains the first bytes of every record of the partition.
+    ``record_prefix`` is the magic, topic and partition of the file's records. The batches go to the
+    callback ``visit``. After a search, the caller reads ``runs``, ``first_later_frames`` and
+    ``offsets_in_order``.
     """
 
     def __init__(
@@ -105,8 +108,9 @@ class FramesAfterDamage:
         # True while the waiting batch has counted offsets (layout A).
         self._batch_is_estimated = False
         self._window = window
-        # A frame whose fields fit its length is more likely to be real. It has a separate budget,
-        # which the other matches cannot use up.
+        # A false match in another release's format is only noticed after reading the whole record,
+        # which could take quadratic time. So each failure is charged to a budget. Matches whose
+        # fields fit their length are likely to be real, and the others cannot use up their budget.
         self._likely_budget = _ReadBudget(2 * window.size)
         self._unlikely_budget = _ReadBudget(2 * window.size)
         self._record_prefix = record_prefix
@@ -141,8 +145,12 @@ class FramesAfterDamage:
     ) -> dict[OlderLayout, int]:
         """Like :meth:`search`, but also find the records of older releases.
 
-        In layout A, each damaged part counts as one record. Returns the position of the first
-        record of each layout.
+        ``damaged_offset`` is the offset that the damaged record should have had. From there, the
+        search counts an ``implied_offset`` for each frame, as if each damaged part were one record.
+        A record of layout A gets this offset. A stored offset is compared with it, to set
+        ``offsets_in_order``.
+
+        Returns the position of the first record of each layout, for the caller to report.
         """
         layouts: dict[OlderLayout, int] = {}
         # The same distance as in ``search``, but without the four bytes of a magic.
@@ -152,9 +160,9 @@ class FramesAfterDamage:
         while position + 4 + MIN_OLDER_BYTES <= self._window.size:
             layout, frame = self._read_frame_of_any_layout(position, older, implied_offset)
             if frame is None and self._run is None and position - len(MAGIC) >= unread_from:
-                frame = self._read_frame_with_magic(
-                    position - len(MAGIC)
-                )  # a magic may precede the topic
+                # The step back from the match assumed that there is no magic. If there is one,
+                # the frame begins four bytes earlier.
+                frame = self._read_frame_with_magic(position - len(MAGIC))
             if frame is None:
                 if self._run is not None:
                     implied_offset += 1  # count the damaged part after the run as one record

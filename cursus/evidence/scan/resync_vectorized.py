@@ -1,13 +1,18 @@
 """Read the long runs of records after a damaged part of a segment by columns.
 
-Only the frame-by-frame search (``resync``) begins a run or changes its format. After each frame
-that it has found, this module reads as many following frames as it can, and the search continues
-there.
+A segment is a series of *frames*, each a 4-byte length and a record. After damage, the slow search
+in ``resync`` finds the next valid frame. Usually a long *run* of valid frames follows, often the
+whole rest of the file. So the two modules take turns:
 
-A *frame* is a 4-byte length field and the record that follows it. A *run* is a series of adjacent
-valid frames of one format. *Columns* are arrays with one element for each record, and a *window* is
-the part of the file that is in memory. ``record_format`` is the four magic bytes that begin each
-record, or the field layout of an older release, whose records have no magic.
+1. The search decodes one frame, and calls :class:`RunReader` with it.
+2. The reader loads the next part of the file (a *window*), and decodes its frames into one array
+   for each field (*columns*). It repeats this up to a frame that is invalid or has another format.
+3. The search continues after the last record that the reader has yielded.
+
+The reader may stop early, or yield nothing. That affects only the speed.
+
+``record_format`` is the four magic bytes that begin each record, or the field layout of an older
+release, whose records have no magic.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principle 10.
 """
@@ -37,8 +42,10 @@ MAX_IMPLIED_OFFSET: Final = MAX_OFFSET // 2
 class RunReader:
     """Reads the frames that directly follow a given frame. Implements ``resync.FastPath``.
 
-    Reading beyond the end of a run is wasted. So a window is only a little larger than the last
-    run, and a file of short runs is left to the frame-by-frame search.
+    Reading beyond the end of a run is wasted, so the reader guesses that a run is as long as the
+    previous one. It begins with a window that is a quarter larger, and enlarges it while the run
+    continues. After a short run, it yields nothing until the slow search has itself read enough
+    adjacent frames (the *slow run*) to show that arrays are worthwhile again.
     """
 
     def __init__(self, source: ByteSource, ref: SegmentRef, prefix: bytes, tuning: Tuning) -> None:

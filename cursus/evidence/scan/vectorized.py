@@ -1,21 +1,22 @@
 """Scan one segment by columns, with tens of thousands of records in one operation.
 
-The file is read once from start to end, through a reused buffer. In each window,
-``frame_boundaries`` finds the frames and ``formats.segment.columns`` decodes them. Lengths, ranges,
-trailing bytes, topic, partition and offsets are then checked on whole arrays.
+A segment is a series of *frames*, each a 4-byte length and a record. The base class,
+``reference.Scan``, has a method ``walk`` that decodes them one by one up to the first invalid
+frame. Its ``run`` calls ``walk``, and then diagnoses whatever remains. This module overrides
+``walk`` with a faster loop over *windows*, which are parts of the file of a few megabytes::
 
-At the first frame with a problem, the reference scan (``reference``) takes over. Only that module
-creates the findings about damage, so the result is the same as that of the reference scan, but with
-larger batches. After the damage, ``resync_vectorized`` returns to the columns.
+    _walk_window       finds where the frames in the window begin
+    _decode_window     decodes them into columns: one array for each field, one row for each record
+    _deliver_columns   checks topic, partition and offsets, and calls the callback ``visit``
 
-A *frame* is a 4-byte length field and the record that follows it. A *window* is the part of the
-file that is in memory. *Columns* are arrays with one element (*row*) for each record. A *finding*
-is a reported problem. ``ref`` describes the segment file, and ``visit`` is the callback that
-receives its records.
+At the first frame that it cannot handle, the loop simply stops, and the base class continues from
+there. So the result and the findings (the reported problems) are always those of the base class.
+Only the batches are larger.
 
 Every record begins with ``record_prefix``: a 4-byte *magic* that names its format, then its topic
-and partition. Records of *older* upstream releases have no magic, and one of several field
-*layouts*. Layout A, the oldest, stores no offsets, so the scan counts them.
+and partition. The format can change within a file if the broker was upgraded. Records of *older*
+releases of upstream Cursus have no magic, but one of several field *layouts*. Layout A, the oldest,
+stores no offsets, so the scan counts them.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principles 6 and 10.
 """
@@ -83,10 +84,12 @@ def scan_segment(
 def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:
     """Pass the records that ``scan`` has found to ``visit`` again, without another search.
 
-    A *run* (in ``scan.unreachable``) is a series of valid frames after damage, which no broker
-    reads. Here each run is read like an intact segment, so all batches are marked ``reachable``.
-    Returns False if that does not give the same runs. The caller must then discard the batches and
-    scan the segment.
+    ``scan.unreachable`` says where each *run* of valid frames after damage begins and ends. To read
+    a run, this function pretends that the file ends with it, and resumes a scan at its start. All
+    batches are therefore marked ``reachable``.
+
+    Returns False if that does not give the same records. The caller must then discard the batches,
+    and call :func:`scan_segment`.
     """
     ref = scan.segment
     highest_offset = max((run.last_offset for run in scan.unreachable), default=0)
@@ -338,7 +341,11 @@ class _ColumnScan(Scan):
             )
 
     def _check_records(self, columns: RecordColumns, *, same_prefix: bool) -> None:
-        """Create findings about records that decode correctly, in the order of the file."""
+        """Report records that belong to another partition, or whose offset jumps.
+
+        Only a limited number of each kind get a finding, and the rest are counted. Both kinds are
+        merged in the order of the file, so that the findings equal those of the base class.
+        """
         foreign_rows = self._find_foreign_rows(columns, same_prefix=same_prefix)
         jump_rows = NO_ROWS if self.older.count else self._find_offset_jumps(columns.offset)
         if not foreign_rows.size and not jump_rows.size:

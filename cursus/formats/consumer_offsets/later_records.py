@@ -1,10 +1,13 @@
 """Decode and check the records that later upstream releases write to ``__consumer_offsets``.
 
-These have the versions 2 to 7. The startup check and the inspector read them.
+Upstream Cursus is the original broker in Go. Its later releases store the state of consumer groups
+in records that this broker never writes, but that the startup check and the inspector read. They
+call :func:`decode` for the JSON payload of a log record, and then :func:`find_violated_rule` to
+learn whether upstream itself would accept the record.
 
-The version identifies a kind of record. Later releases still write ordinary commits, tombstones and
-registrations for one topic as version 1 (:mod:`cursus.formats.consumer_offsets.records`)::
+The ``version`` of a record identifies its kind, rather than its age::
 
+    1      ordinary commits, tombstones, and registrations for one topic; see ``records``
     2      group_registration                 several topics, or a pattern, with their partitions
     3, 7   transactional_offset_snapshot      the offsets of one transaction in one topic
     4, 6   group_lifecycle_snapshot           members and assignments; 6 for cooperative groups
@@ -13,9 +16,8 @@ registrations for one topic as version 1 (:mod:`cursus.formats.consumer_offsets.
 Readers also accept version 2 for ``offset_snapshot`` and ``group_tombstone``. The rules inside
 ``lifecycle.cooperative`` are unknown, so only its revision is checked.
 
-*Upstream* is the original Cursus broker, which is written in Go. The *disk record* is the log
-record whose payload is the JSON object. ``epoch`` distinguishes the registrations of one group
-name, and ``revision`` numbers the snapshots within an epoch.
+A group that is deleted and registered again gets a new ``epoch``. Within an epoch, ``revision``
+numbers the snapshots of the group's state.
 
 Source: docs/spec/later-generations.md, section 3.
 """
@@ -64,7 +66,11 @@ class _StrictStruct(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Offset(_StrictStruct, frozen=True):
-    """A partition, and in some lists an offset. ``topic`` is empty if the record names it."""
+    """An item of a list of partitions or of committed offsets.
+
+    Subscriptions and assignments do not use ``offset``. ``topic`` is empty if the object around the
+    list names the topic for all items.
+    """
 
     topic: str = ""
     partition: _Partition = 0
@@ -171,7 +177,7 @@ class GroupRecord(_StrictStruct, frozen=True):
         return timestamps.parse(self.timestamp) if self.timestamp else timestamps.ZERO
 
     def key(self) -> str:
-        """Return the key that the disk record must have."""
+        """Return the key that a log record with this payload must have."""
         if self.type == TRANSACTIONAL:
             return consumer_keys.transaction_key(
                 self.group, self.topic, self.transactional_id, self.producer_epoch
@@ -265,7 +271,7 @@ def decode(payload: bytes) -> GroupRecord:
 
 
 def find_violated_rule(record: GroupRecord, key: bytes) -> str | None:
-    """Say why a later release would not accept this disk record, or return ``None``."""
+    """Say why a later release would refuse ``record`` under this ``key``, or return ``None``."""
     if record.type not in TYPES[record.version]:
         return f"version {record.version} does not have this type"
     if not (record.group and record.epoch):

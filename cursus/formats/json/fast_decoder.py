@@ -1,13 +1,20 @@
 """Decode JSON objects quickly with ``msgspec``. The codec of the transaction journal uses this.
 
-A :class:`Table` lists the members of one type of JSON object, with their types.
+A :class:`Table` lists the members of one type of JSON object, and has a factory that builds the
+Python object from their values. The strict reader (``schema.Reader``) follows a table in pure
+Python. It defines the correct result and every error, but it is slow. :class:`FastReader` derives
+a ``msgspec`` struct from the same table::
 
-``msgspec`` accepts more than the strict reader, for example duplicate keys. So each document is
-encoded again. If the result has the same bytes, the document has no duplicate key, unknown member
-or unusual spelling, and both readers return the same value. All other documents are left to the
-strict reader (``schema.Reader``), which defines the correct result and every error.
+    reader = FastReader(Table("an entry", dict, epoch="i64", seq="u64"))
+    reader.read(b'{"seq":7}')            # {"epoch": 0, "seq": 7}
+    reader.read(b'{"seq":6,"seq":7}')    # None: the caller must use the strict reader
 
-The structs are derived from the tables, so a new member needs no change here.
+A read has three steps:
+
+1. Decode the bytes into the struct.
+2. Encode the struct again, because ``msgspec`` accepts more than the strict reader. If the bytes
+   are the same, the document has no duplicate key or unusual spelling, and both readers agree.
+3. Convert the struct: parse its timestamps, fill in missing members, and call the factory.
 """
 
 from __future__ import annotations
@@ -25,6 +32,7 @@ from cursus.formats.json.schema import RANGES, Member, Reader, Table
 
 _Convert = Callable[[Any], Any]
 
+#: The type of the struct field for each kind of scalar member.
 #: ``msgspec`` supports only limits of 64 signed bits. The strict reader takes larger numbers.
 _TYPES: Final[dict[str, Any]] = {
     "string": str,
@@ -118,7 +126,10 @@ def _build_converter(
 
 
 def _member_type(member: Member) -> tuple[Any, _Convert | None]:
-    """Return the type of a member in a struct, and its conversion if it needs one."""
+    """Return the type of the struct field for ``member``, and the converter of its decoded value.
+
+    The converter is ``None`` if ``msgspec`` already returns the final value, as for an integer.
+    """
     item_type: Any
     convert_item: _Convert | None
     if isinstance(member.kind, Table):

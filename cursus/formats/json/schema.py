@@ -1,12 +1,18 @@
-"""Read and write the JSON objects of all formats.
+"""Convert between parsed JSON and Python objects, for the manifest, the journal and other files.
 
-A :class:`Table` lists the members of one type of object, in the order in which they are written. If
-a member is missing or ``null``, its value is the zero value of its type. Formats treat wrong types
-and unknown members differently, so each format has its own :class:`Reader`.
+A :class:`Table` lists the members of one type of object, in the order in which they are written.
+The same table serves both directions::
 
-The *zero value* is 0, an empty string or collection, false, or the time 0001-01-01. For the kinds
-``base64`` and ``any``, and for a nullable scalar or object, it is ``None``. *Upstream* is the
-original Cursus broker, which is written in Go.
+    table = Table("an entry", dict, name="string", seq=Member("u64", omit_empty=True))
+    entry = Reader("entry_invalid").read_object({"name": "a"}, table)  # {"name": "a", "seq": 0}
+    to_json_object(entry, table)                                       # {"name": "a"}
+
+File formats treat wrong types and unknown members differently, so each has its own :class:`Reader`.
+
+The formats come from upstream Cursus, the original broker in Go. As in Go, a missing or ``null``
+member gets the zero value of its type: 0, an empty string or collection, false, or the time
+0001-01-01. For the kinds ``base64`` and ``any``, and for a nullable scalar or object, it is
+``None``.
 
 Source: docs/spec/README.md, decisions 16, 30 and 31.
 """

@@ -1,16 +1,21 @@
-"""Detect new topic settings that grant more access than an existing source does.
+"""Warn if the new settings of a topic grant more access than its earlier settings did.
 
-Every command that gives topics their settings, such as a restore or a recovery, calls
-:func:`find_risks`. A *source* is any place where earlier settings can be read: a running broker, a
-log directory, a backup, or the *file of expectations*, in which an operator lists the topics.
+A restore or a recovery creates topics again. Suppose that it takes the topic ``pay`` from an old
+backup in which anyone may read it, while the damaged log directory admits only the user ``hr``.
+The command would silently expose the data. So it calls :func:`find_risks`, which returns a
+``wider_access`` risk for ``pay``, and prints the lines of :func:`format_risk_warnings` first.
 
-A topic is at risk if its new policy grants access that any source denies, or if no source has its
-settings. A lost ``compact`` policy is a risk too, because retention then deletes keys that are
-still in use. The command's JSON output names all such topics. The warnings at the start of its text
-output name five and count the rest.
-
+The new policy is compared with every *source* of earlier settings: a running broker, a log
+directory, a backup, or the file of expectations, in which an operator lists the topics to create.
 The age of a source does not matter, because nothing on disk shows whether access was widened on
 purpose.
+
+The kinds of risk are::
+
+    wider_access           the new policy grants access that a source denies
+    unknown_settings       the stored settings are lost, and the operator has supplied none
+    open_by_expectations   the stored settings are lost, and the operator's file admits everyone
+    lost_compaction        retention will delete keys that a source's ``compact`` policy keeps
 """
 
 from __future__ import annotations
@@ -63,8 +68,9 @@ def find_risks(
 ) -> tuple[Risk, ...]:
     """Compare new policies with those of each source. ``sources`` has the source names as keys.
 
-    ``topics_without_settings`` are the topics whose stored settings are lost. A damaged manifest is
-    a source that can deny access, but it does not make settings known.
+    ``topics_without_settings`` are the topics whose stored settings are lost. Such a topic can
+    still appear in ``sources``, with a policy from a damaged manifest. That policy is compared like
+    any other, but the settings of the topic still count as unknown.
     """
     topic_risks = []
     for topic, policy in sorted(new_policies.items()):
@@ -80,7 +86,7 @@ def find_risks(
         if topic in topics_without_settings and EXPECTATIONS not in source_policies:
             topic_risks.append(Risk(topic, "unknown_settings", is_open))
         elif topic in topics_without_settings and is_open:
-            # The operator may have passed on a draft without correcting it.
+            # The file starts as a generated draft, which the operator may not have corrected.
             topic_risks.append(Risk(topic, "open_by_expectations", is_open))
         compacting_sources = tuple(
             name for name, old_policy in source_policies.items() if _loses_keys(policy, old_policy)

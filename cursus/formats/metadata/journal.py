@@ -270,7 +270,7 @@ _ENVELOPE: Final = Table(
     delta=Member(_DELTA, nullable=True),
     next_producer_epoch=Member("u64", nullable=True),
 )
-#: The payload of this broker, without the members that only later releases write.
+#: The payload of this broker. It ignores the last two members, so their types are not checked.
 _VERSION_1_ENVELOPE: Final = Table(
     "the payload",
     version="i64",
@@ -443,7 +443,10 @@ def _event_to_record(event: Values) -> StagedRecord:
 
 
 def pack_staged(state: Transaction) -> Transaction:
-    """Return an equal state whose staged records and offsets need a fraction of the memory."""
+    """Return an equal state whose staged records and offsets are packed into bytes to save memory.
+
+    Unlike :func:`summarize_finished`, this drops nothing, so it also suits open transactions.
+    """
     if not state.messages and not state.offsets:
         return state
     return structs.replace(
@@ -456,8 +459,8 @@ def pack_staged(state: Transaction) -> Transaction:
 def summarize_finished(state: Transaction) -> Transaction:
     """Reduce a finished transaction to what a broker keeps in memory. Other states are unchanged.
 
-    Each record keeps its topic, partition, sequence and epoch, and loses everything else. So only
-    :func:`copy_frame` can write the result.
+    Each record keeps its topic, partition, sequence and epoch. Its other fields then exist only in
+    the journal file. :func:`encode_frame` refuses such a state; write it with :func:`copy_frame`.
     """
     if state.state not in FINISHED or not (state.messages or state.offsets):
         return state
@@ -570,10 +573,14 @@ def encode_frame(state: Transaction) -> bytes:
 
 
 def copy_frame(state: Transaction, stored_frame: bytes) -> bytes:
-    """Return the frame of a finished transaction, with the records from ``stored_frame``.
+    """Return the frame that a rewritten journal needs for a finished transaction.
 
-    ``state`` may have lost the records of deleted topics since. Raises :class:`FormatError`
-    ``file_changed_while_reading`` if ``stored_frame`` is damaged or belongs to another transaction.
+    ``state`` has only summaries of its records, so their content comes from ``stored_frame``, the
+    transaction's last frame in the old file. If a topic has been deleted since, ``state`` no longer
+    lists its records, and they are left out.
+
+    Raises :class:`FormatError` ``file_changed_while_reading`` if ``stored_frame`` is damaged or
+    belongs to another transaction.
     """
     payload = memoryview(stored_frame)[4:-4]
     has_right_length = stored_frame[:4] == _U32.pack(len(payload))
@@ -584,6 +591,7 @@ def copy_frame(state: Transaction, stored_frame: bytes) -> bytes:
         head, _, tail = template.partition(msgspec.json.encode(_PLACEHOLDER_RECORD))
         if tail and payload[: len(head)] == head and payload[-len(tail) :] == tail:
             return stored_frame
+        # The bytes differ, so decode the stored records and encode a new frame around them.
         stored_state = decode(bytes(payload)).transaction
         if stored_state is not None and (stored_state.id, stored_state.epoch) == (
             state.id,

@@ -37,6 +37,7 @@ class JournalCopy:
             state = self.states[transactional_id]
             require_writable_times(state)
             if state.state in journal.FINISHED and state.messages:
+                # Memory has only a summary of the records, so take them from the old frame.
                 yield (
                     transactional_id,
                     journal.copy_frame(

@@ -296,9 +296,10 @@ _ROOT: Final = Table("the manifest", version="i64", topics="any")
 def decode(data: bytes, *, whole_definition_rules: bool = True) -> Manifest:
     """Decode a manifest of version 3.
 
-    With ``whole_definition_rules``, :func:`check_internal_contract` and :func:`check_compaction`
-    are also applied. A broker does this later, when it restores the topics (docs/spec/manifest.md,
-    sections 2.2 and 3.1).
+    By default, all rules are checked here, as the inspector needs. A broker applies two of them,
+    :func:`check_internal_contract` and :func:`check_compaction`, only later, when it restores the
+    topics. Pass ``whole_definition_rules=False`` to leave out those two, and to get the error that
+    a broker would report first (docs/spec/manifest.md, sections 2.2 and 3.1).
 
     Raises :class:`FormatError` with the codes of docs/spec/manifest.md, section 3.1. The
     ``position`` of the error is the byte position of the problem in ``data``, or ``None`` if the
@@ -384,8 +385,8 @@ def validate_and_add(
 
     :func:`decode` explains ``whole_definition_rules``.
     """
-    # With ``whole_definition_rules``, :func:`decode` has checked this already, and :func:`encode`
-    # uses defaults.
+    # The callers that pass True do not need this check: ``decode`` has run it for all topics
+    # already, and ``encode`` lets ``normalize`` replace missing numbers with their defaults.
     if not whole_definition_rules:
         _check_required(definition)
     normalized = normalize(definition)

@@ -1,12 +1,12 @@
-"""Decide which salvaged events of event-sourced aggregates a restore can send.
+"""Decide which events that were saved from damaged storage can be sent to a new broker.
 
-``cursus restore`` applies this rule, and the verdict uses it to predict what is left out.
+In an event-sourcing topic, the events with one key form an *aggregate*, and have the versions 1,
+2, 3 and so on. If one aggregate skips a version, a broker refuses commands on all aggregates of
+the partition. So if the versions 1, 2, 4 and 5 of a key have survived, only 1 and 2 are sent, and
+``held_back[key]`` is ``(2, 3)``: two events are left out because version 3 is missing.
 
-With a single gap in its log, a broker refuses commands on all aggregates of a partition. So the
-events after a missing version are held back.
-
-An *aggregate* is the sequence of events with one key, numbered by version from 1. *Salvaged* events
-are those read from damaged storage, and the *verdict* is the report of the startup check.
+``cursus restore`` applies this rule. The report of the startup check uses it to predict what a
+restore would leave out.
 """
 
 from __future__ import annotations

@@ -11,16 +11,18 @@ of each group's next record to this file.
       {"topic": "payments", "partition": 0, "offset": 3107, "sha256": "9f86…"}
     ]}
 
-``offset`` is the offset on the new broker. ``old_offset`` is the committed offset on the old one,
-and is only there for the reader. ``cursus offset reset --from`` reads the file. If
-some groups have no positions, the field ``unknown`` has the reason for each of them.
+``cursus offset reset --from`` reads the file, and commits each ``offset`` on the new broker.
+``old_offset`` only tells the operator what the group had committed on the old broker. If some
+groups have no positions, the field ``unknown`` has the reason for each of them.
 
 ``last_records`` ties the file to one recovery. It has the last record that the restore has sent to
 each partition; :func:`cursus.restore.source.digest_of` defines the digest. Files of 0.4.1 and
 earlier lack this field.
 
-A position is *exact* if it is provably the group's last commit. For a group without one, a *dated*
-file can have an earlier position, from which the group repeats records but skips none.
+``positions.json`` has only *exact* positions: those that are provably a group's last commit. If
+that commit is lost, an earlier one may survive, for example in a backup. It goes into a *dated*
+file of the same format, such as ``positions-2026-09-15.json``. A group that starts there reads
+some records twice, but skips none.
 """
 
 from __future__ import annotations
@@ -87,7 +89,11 @@ def format_new_records_warning(
     topics: Collection[str],
     remedy: str = "first remove the topic's lines from the file, and all its groups read it again",
 ) -> str:
-    """The warning that goes with offsets in topics that have lost the end of a log."""
+    """Return the warning for ``topics`` whose logs have lost their last records.
+
+    Suppose that a group had committed offset 100, and the log then lost everything from 90 on. New
+    records reuse the offsets 90 to 99, and a group that continues at 100 never reads them.
+    """
     which = "it" if len(topics) == 1 else "one of them"
     return (
         f"Groups had read beyond the end of {format_names(topics)}. "

@@ -1,11 +1,13 @@
 """The file ``salvage.json``, which describes the output of ``inspect-db salvage``.
 
-::
+A salvage copies every readable record of a damaged log directory into files of JSON lines, and can
+fill gaps from backups. ``cursus restore`` then sends the saved records to a new broker. The report
+tells it which topics and groups to create, and tells the operator what was lost::
 
     salvage.json                  this report; written last, so an interrupted run has none
     salvage.unfinished            empty; exists until the report is written
     TOPIC-N.jsonl                 the records that consumers of partition N receive
-    snapshots/TOPIC-N.jsonl       aggregate snapshots; the last one of each key is current
+    snapshots/TOPIC-N.jsonl       states that event-sourcing clients saved; a key's last one counts
     undecided/TOPIC-N.jsonl       records of aborted and undecided transactions
     conflicting/TOPIC-N.jsonl     records with the offset of another, different record
     doubtful/TOPIC-N.jsonl        records that may be wrong
@@ -13,15 +15,17 @@
     replaced/TOPIC-N.jsonl        records of the directory whose place a backup's record has taken
     differing/TOPIC-N.jsonl       records of a backup that differ, and that were not chosen
 
-All lines have the format of ``jsonl``, and a file exists only if it has lines. Releases that
-wrote no report wrote the same files of records. A reader ignores unknown fields of the report.
+A file of records exists only if it has lines. Releases that wrote no report wrote the same files.
 
-A *salvage* saves every readable record of a damaged log directory (*the directory*), and can fill
-gaps from backups. A *restore* then sends the saved records to a new broker. To *carry over* a
-group's offsets is to translate them to the record numbers of that broker. Offsets are *exact* if
-they are provably the group's last commit. An *aggregate snapshot* is the state that a client saved
-for one key of an event-sourcing topic. *Later* and *older* releases are those of upstream Cursus,
-the original broker in Go. The field names are stored in the file.
+The new broker renumbers the records, so the restore must translate the committed offsets of each
+consumer group. The report sorts these offsets (also called positions) by how safe they are:
+
+* *Exact* offsets are provably the group's last commit. The group continues where it stopped.
+* *Dated* offsets are from an earlier commit. The group reads some records twice, but skips none.
+* *Unproven* offsets may be from before the topic was truncated. The group may skip records.
+
+The damaged directory can also come from an older or later release of upstream Cursus, the original
+broker in Go. The field names below are stored in the file, and a reader ignores unknown fields.
 """
 
 from __future__ import annotations
@@ -84,7 +88,7 @@ class Difference(msgspec.Struct, frozen=True):
     copy: str
     #: True if the salvage has saved the backup's record instead of the directory's.
     replaced: bool
-    #: If it is not replaced: why nothing shows which record is right.
+    #: If ``replaced`` is false: why the salvage could not decide which record is right.
     reason: str | None
 
 
@@ -214,11 +218,14 @@ class SavedGroup(msgspec.Struct, frozen=True):
 
 
 class DatedPositions(msgspec.Struct, frozen=True):
-    """Earlier offsets of groups without exact ones, which repeat records and skip none.
+    """The fallback for groups whose last commit is unknown: the offsets of an earlier commit.
 
-    They are those of the backup ``origin`` on ``date``, or higher ones that the directory proves.
-    The groups in ``last_readable`` have their last readable commit. If no backup has offsets,
-    ``origin`` is the directory, and ``date`` the day of the latest of these commits.
+    Normally ``origin`` is a backup, and the offsets are those that it had on ``date``. They are
+    higher where the damaged directory proves that a group had read further. The groups named in
+    ``last_readable`` have the last commit that can still be read in the directory.
+
+    If no backup has offsets, ``origin`` is the damaged directory itself, and ``date`` is the day of
+    the latest of those readable commits.
     """
 
     origin: str
@@ -228,7 +235,7 @@ class DatedPositions(msgspec.Struct, frozen=True):
 
 
 class LastCommit(msgspec.Struct, frozen=True):
-    """The last readable commit of a group. It is only evidence, and is not carried over.
+    """The last readable commit of a group. It informs the operator, and is not restored.
 
     ``versioned`` is false for the consumer metadata of releases before 14 August 2026.
     """
@@ -241,7 +248,12 @@ class LastCommit(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of the file."""
+    """The content of the file.
+
+    ``notes`` and the ``problems`` of each partition are sentences for the operator. ``unknown``,
+    ``borrowed``, ``about_groups`` and ``about_manifest`` repeat some of those sentences, so that a
+    program can tell what a sentence is about without parsing it.
+    """
 
     version: Literal[1] = 1
     complete: bool
@@ -264,7 +276,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     #: never stored the information.
     unknown: tuple[str, ...] = ()
     last_commits: tuple[LastCommit, ...] = ()
-    #: Without ``offsets_replayed``: the groups whose offsets are still exact.
+    #: If ``offsets_replayed`` is false: the groups whose offsets are still exact.
     exact_groups: tuple[str, ...] = ()
     #: The reason why ``groups`` may be incomplete.
     groups_missing: str | None = None
@@ -307,7 +319,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def groups_with_exact_offsets(self) -> tuple[SavedGroup, ...]:
-        """The groups whose offsets can be carried over."""
+        """The groups that can continue on the new broker exactly where they stopped."""
         exact = set(self.exact_groups)
         return tuple(item for item in self.groups if self.offsets_replayed or item.group in exact)
 

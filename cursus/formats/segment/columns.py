@@ -82,7 +82,7 @@ class RecordColumns:
 
     ``data`` is the read window with the values. The scan passes the columns to a callback, and then
     reuses this window. So the callback must copy all values that it needs later. ``values()``,
-    ``at()`` and ``distinct()`` return copies. Arrays of numbers stay valid.
+    ``at()`` and ``factorize()`` return copies. Arrays of numbers stay valid.
     """
 
     data: Bytes
@@ -367,7 +367,13 @@ class _ColumnDecoder:
     from each record, and reads as many fields from these blocks as it can. It needs new blocks
     after a value that is long, or whose length differs between the records.
 
-    The next field of each record is at ``block_start + consumed``.
+    The next field of each record is at ``block_start + consumed``. ``block_start`` is an array, but
+    ``consumed`` is one number for all records. For example, if all keys have 8 bytes, reading them
+    only increases ``consumed``. If their lengths differ, ``block_start`` moves to the end of each
+    key, ``consumed`` becomes 0, and the next read copies new blocks from there.
+
+    A failed check raises :class:`_InvalidFrameError`. :func:`_decode_valid_rows` then starts again
+    with only the rows before the invalid one.
     """
 
     def __init__(self, data: Bytes, start: Int64s, length: Int64s, position: Int64s) -> None:
@@ -421,8 +427,19 @@ class _ColumnDecoder:
         return columns, same_prefix
 
     def decode_older(self, prefix: bytes, layout: OlderLayout, first_offset: int) -> RecordColumns:
-        """Read the fields that ``layout`` lists. All other fields are empty."""
+        """Read records of an older layout. Fields that ``layout`` does not list are empty.
+
+        After the topic, the partition and the offset, the layouts have::
+
+            A             envelope_length (size of the rest), producer_id, sequence, payload, ...
+            B             producer_id, sequence, epoch, payload
+            unversioned   the fields of B, then optional fields
+
+        No magic identifies a layout, so a record is valid only if the fields fill it exactly. The
+        stored offsets of layout A are meaningless, and are replaced by consecutive numbers.
+        """
         count = len(self.start)
+        # Compare byte by byte if the prefix is shorter than a word, or to find a row that differs.
         if len(prefix) < 8 or not self._skip_if_equal(prefix):
             for index, byte in enumerate(prefix):
                 self._require(self._peek("u1", index) == byte)
@@ -435,7 +452,7 @@ class _ColumnDecoder:
             else:
                 type_code = f">{'i' if signed else 'u'}{size}"
                 columns[name] = self._read_number(type_code, NUMBER_FIELDS.get(name, np.int64))
-            if name == "payload":
+            if name == "payload":  # its 32-bit length can point beyond the padding of the buffer
                 self._require(self._next_field_positions() <= self.end)
         self._require((self._next_field_positions() == self.end) & (columns["epoch"] >= 0))
         # The value that the size field of layout A must have: the number of bytes after that field.

@@ -41,8 +41,8 @@ class IndexPrefix:
     These are rules 1 and 2 of docs/spec/segments.md, section 5.
 
     ``disorder_position`` is the byte position of the first entry that is not above the previous
-    entry. ``stray`` is the byte position of the first non-zero byte after the end of the list. Rule
-    3 (the position is inside the log) is not checked here, because it needs the log.
+    entry. ``stray_byte_position`` is that of the first non-zero byte after the end of the list.
+    Rule 3 (the position is inside the log) is not checked here, because it needs the log.
     """
 
     offsets: array[int]

@@ -2,7 +2,15 @@
 
 The columnar decoders create it. It contains the position and length of each value in the buffer
 that was read, so that values can be compared and grouped with NumPy without copying each one.
-Short values are compared as 64-bit integers (*words*), eight bytes at a time.
+For example::
+
+    data = b"..ab...xyz..ab", start = [2, 7, 12], length = [2, 3, 2]
+    values()       -> [b"ab", b"xyz", b"ab"]
+    equals(b"ab")  -> [True, False, True]
+    factorize()    -> [b"ab", b"xyz"], [0, 1, 0]
+
+To compare short values, the column pads them with zeros and reads them as 64-bit integers
+(*words*). One NumPy operation then compares eight bytes of every row.
 
 Source: docs/design.md, principle 10.
 """

@@ -75,7 +75,12 @@ def _decode_current(data: bytes) -> ForeignRecord:
 
 
 def _decode_later(data: bytes) -> ForeignRecord:
-    """Decode ``CDM3`` to ``CDM6``, and tell an unknown layout from a damaged record."""
+    """Decode ``CDM3`` to ``CDM6``.
+
+    If that fails for ``CDM5`` or ``CDM6``, there are three cases. With a correct checksum, the
+    record is intact, and is returned undecoded. If its fields fit ``CDM2``, the magic is damaged,
+    and the error says so. Otherwise, the error of the decoder is raised.
+    """
     try:
         extended = later_records.decode(data)
     except FormatError:

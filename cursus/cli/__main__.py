@@ -10,7 +10,7 @@ def main() -> int:
     """Run the command. Ctrl-C exits quietly, even during the imports."""
     from cursus.cli.installed import require_own_files
 
-    # Nothing here needs its threads, and NumPy dies at its import where none can start.
+    # We need no OpenBLAS threads, and importing NumPy crashes if the system cannot start them.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     try:
         require_own_files()

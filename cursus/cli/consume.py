@@ -122,7 +122,11 @@ async def resolve_start_offsets(
 async def _choose_group_start(
     client: Client, topic: str, group: str, start: str | None
 ) -> Literal["earliest", "latest"]:
-    """Return where a new group starts. Warn if ``--from`` has no effect on this group."""
+    """Return the consumer's ``start`` for a group, and warn if ``--from`` has no effect.
+
+    ``--from`` applies only to a new group, and only as ``earliest`` or ``latest``. In all other
+    cases the result is the default, ``earliest``, and committed offsets take precedence over it.
+    """
     if start is None:
         return "earliest"
     if start in {"earliest", "latest"}:

@@ -1,5 +1,6 @@
-"""Detect the distribution ``cursus-client``, which also installs a package ``cursus``.
+"""The entry point of ``cursus``, which first checks that the installation is intact.
 
+The distribution ``cursus-client`` also installs a package ``cursus``.
 If both are installed, the later installation has overwritten files of the earlier one. This module
 imports nothing from the package, so that it works even if ``cursus/__init__.py`` belongs to the
 other distribution.
@@ -52,7 +53,7 @@ def require_own_files() -> None:
 
 def main() -> int:
     """Run ``cursus`` and return its exit code. Ctrl-C exits quietly, even during the imports."""
-    # Nothing here needs its threads, and NumPy dies at its import where none can start.
+    # We need no OpenBLAS threads, and importing NumPy crashes if the system cannot start them.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     if sys.argv[1:2] == ["serve"] and hasattr(signal, "SIGHUP"):
         # SIGHUP asks for a reload. It stays pending until the broker can handle it.

@@ -1,8 +1,13 @@
 """``cursus offset``: show the committed offsets of a group, and move them forward.
 
-``positions.json`` is the file in which a recovery leaves the offsets that the groups should get. It
-also describes the last restored record of each partition, so that a file from another recovery can
-be rejected.
+``reset`` takes the new offsets from ``--to``, from another group, or from a file. For each group,
+it looks up the current offsets, checks that the move is allowed, and prints it. With ``--execute``,
+it then joins the group, commits the offsets and reads them back.
+
+The file is the ``positions.json`` of a recovery, which has copied the records of damaged logs into
+new logs and so renumbered them. Its offsets are right only for those new logs. So the file also
+describes the last restored record of each partition, and is rejected if the broker's record
+differs.
 """
 
 from __future__ import annotations
@@ -165,7 +170,8 @@ def reset(
             client, new_offsets, execute=execute, as_json=as_json, name_groups=bool(file)
         )
         unmoved = refused_groups | _report_forbidden_topics(saved_offsets, forbidden_topics)
-        if len(refused_groups) < len(new_offsets):
+        any_group_accepted = len(refused_groups) < len(new_offsets)
+        if any_group_accepted:
             if not execute:
                 print_message("nothing was changed; run the command again with --execute")
             elif unmoved:
@@ -259,7 +265,7 @@ async def _split_by_access(
         try:
             await client.offsets(topic)
         except NotFound:
-            continue  # the plan of each group reports it
+            continue  # _plan_moves() fails for each group that reads the missing topic
         except PermissionDenied as error:
             if error.code != "NOT_AUTHORIZED_FOR_TOPIC":
                 raise
@@ -275,10 +281,10 @@ async def _split_by_access(
 def _without_topics(
     new_offsets: Mapping[str, _NewOffsets], topics: Collection[str]
 ) -> Mapping[str, _NewOffsets]:
-    """Remove these topics from the wanted offsets.
+    """Remove ``topics`` from the new offsets, and drop the groups that have no other topic.
 
-    A group on a pattern keeps its other topics, because there may be no principal that can read
-    all.
+    A group that subscribes to a pattern is still moved in its other topics. There may be no
+    principal that can read all of them, so the user may need several runs.
     """
     rest = {
         group: {topic: offset for topic, offset in offsets.items() if topic not in topics}
@@ -346,7 +352,8 @@ async def _offsets_from_options(
         raise ValueError(f"the group reads {status.topic_name!r}; choose with --topic: {names}")
     topic = topic or status.topic_name
     count = min(status.partition_count, (await client.topic(topic)).partitions)
-    if valid := [n for n in partitions if 0 <= n < count]:  # if there are none, the plan refuses
+    # If all given partitions are invalid, keep them, so that _plan_moves() reports the error.
+    if valid := [n for n in partitions if 0 <= n < count]:
         for other in sorted({*partitions} - {*valid}):
             warn_no_effect(f"--partition {other}", f"because group {group} does not read it")
     chosen = valid or partitions or range(count)
@@ -433,7 +440,8 @@ async def _commit_and_verify(client: Client, group: str, moves: Sequence[_Move])
     from cursus.client import Consumer
 
     for topic in dict.fromkeys(move.topic for move in moves):
-        # Nobody reads from this consumer, so it must not warn that it continues elsewhere.
+        # This consumer only commits. With another ``reset``, it would warn about skipping records
+        # if the old offset is no longer in the log.
         async with Consumer(client, topic, group=group, commit=None, reset="error") as consumer:
             await consumer.commit({m.partition: m.new for m in moves if m.topic == topic})
     for move in moves:

@@ -217,9 +217,15 @@ def _warn_of_overridden_options(is_set: dict[str, bool]) -> None:
 
 
 class RecordSender:
-    """Sends records, and finds the first one that was not accepted.
+    """Sends the input, and tells the user at which line to continue if sending ends early.
 
-    A thread reads the input, so that the event loop can send while a read waits.
+    A thread reads and parses the input, so that the event loop can send while a read waits. The
+    thread collects records in ``_unsent``. Before each read, it hands them to the event loop, which
+    passes them to the producer and keeps their deliveries in ``_unconfirmed``, in input order.
+
+    Partitions respond independently, so lines 1, 2 and 4 may be accepted while line 3 fails. Only
+    accepted records at the front of ``_unconfirmed`` are removed. The first that remains, here
+    line 3, is the one to report.
     """
 
     def __init__(

@@ -1,8 +1,15 @@
 """``cursus restore``: send the records that ``inspect-db salvage`` saved to a new broker.
 
-The command reads that output directory (the salvage), makes a plan, and executes it. The plan also
-has consumer offsets for the new logs, which it calls positions. There are three kinds: exact ones,
-dated ones from earlier commits that only redeliver records, and unproven ones that may skip some.
+A salvage is a directory with the readable records of a damaged broker. :mod:`cursus.restore`
+compares it with the new broker, and returns a plan: the topics, groups and records to send. This
+module prints the plan, and runs it if the user has passed ``--execute``.
+
+The new broker renumbers the records, so the plan also has translated consumer offsets, called
+positions. The command commits none of them. It writes up to three files for the user to apply::
+
+    positions.json            each group's last commit, where that is known for certain
+    positions-DATE.json       "dated": earlier commits, after which some records are read twice
+    unproven-positions.json   commits that may predate a truncation, and so may skip records
 """
 
 from __future__ import annotations
@@ -121,7 +128,7 @@ def restore(
             _require_writable(offsets_file)
         for text in access_risks.format_risk_warnings(plan.risks):
             print_message(text)
-        if not (as_json and execute):
+        if not (as_json and execute):  # that case prints its one JSON document after the run
             print_result(_plan_to_json(plan) if as_json else _build_topic_rows(plan), as_json)
         printed_notes = list(_list_notes(plan))
         for text in printed_notes:

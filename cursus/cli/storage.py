@@ -4,13 +4,12 @@ Each command parses its flags, calls one function and prints one JSON document o
 is printed on stderr as one line, ``error: …``. Exit codes: 0 done (even if the report lists
 problems), 1 failed, 2 usage, 130 interrupted.
 
-Flags have the syntax of upstream's tool: one dash or two, ``--name value`` or ``--name=value``.
-The flags end at the first word that is not a flag.
+The ``inspect`` commands list all topics and segments (the inventory), and print a part of the list.
+``orphan archive`` moves away an orphan: a topic directory that the topic manifest does not declare.
 
-*Upstream* is the original Cursus broker, whose tool this program replaces. An *orphan* is a topic
-directory that the manifest does not declare. A *clean bootstrap* is a new start on an empty
-directory. A ``Concern`` is a problem that must be confirmed, because a running broker may only have
-been in the middle of a write.
+This program replaces the tool of upstream Cursus, the original broker. So it has that tool's flag
+syntax: one dash or two, ``--name value`` or ``--name=value``. The flags end at the first word that
+is not a flag.
 
 Source: docs/spec/manifest.md, sections 8.1, 8.8 and 9.
 """
@@ -166,7 +165,11 @@ def _create_report(
     make_report: Callable[[LogDirectory], T],
     list_concerns: Callable[[T], list[Concern]],
 ) -> T:
-    """Create a report whose problems are confirmed, even if a broker is writing."""
+    """Run ``make_report`` on the log directory, in which a broker may be writing.
+
+    An unfinished write looks like damage. So ``list_concerns`` extracts the problems of the report,
+    and ``confirmed_report`` checks that they are real before it returns a report.
+    """
     require_log_directory(log_dir)
     try:
         result = confirmed_report(log_dir, make_report, list_concerns)
@@ -179,7 +182,8 @@ def _create_report(
 
 
 def _may_stem_from_later_release(concern: Concern) -> bool:
-    # A concern without a path stands for the whole report, and has only its first problem.
+    # ``backup validate`` gives only its first problem, without a path. In all concerns of this
+    # module, ``code`` holds the message.
     may_hide_other_problems = not concern.path
     is_unknown_format = "format: clean bootstrap" in concern.code
     return may_hide_other_problems or is_unknown_format
@@ -188,7 +192,8 @@ def _may_stem_from_later_release(concern: Concern) -> bool:
 def _warn_of_later_release(log_dir: str) -> None:
     """Warn if a later upstream release wrote the directory.
 
-    The reports keep upstream's wording, which wrongly demands a clean bootstrap in this case.
+    The reports keep upstream's wording. For an unknown format, it demands a "clean bootstrap", a
+    new start on an empty directory. That would destroy data that the later release can read.
     """
     with LogDirectory.at(log_dir) as evidence:
         release = startup.plan(evidence).release
@@ -264,7 +269,8 @@ def _orphan_archive(arguments: Arguments) -> int:
     archive_dir = arguments.values["archive-dir"]
     dry_run = "dry-run" in arguments.switches
     by_copy = "copy" in arguments.switches
-    # A plain rename needs no warning, because it never leaves the mount of the log directory.
+    # Warn if the archive would be on storage that is not persistent. A plain rename needs no
+    # warning, because it never leaves the mount of the log directory.
     if (dry_run or by_copy) and (volatile_disk_warning := archive_warning(archive_dir, log_dir)):
         advice = "Choose" if dry_run else "Copy them to"
         _warn(f"{volatile_disk_warning}. {advice} a persistent disk.")

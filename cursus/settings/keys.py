@@ -54,10 +54,12 @@ def find_settings(
 ) -> Iterator[tuple[str, str, Node]]:
     """Yield each setting as its name in the file, its canonical key and its value.
 
-    Warnings about other keys are appended to ``warnings``. ``section`` is the prefix of nested
-    keys. Inside a YAML anchor, unknown keys are ignored.
+    For example, ``broker: {logDir: /data}`` yields ``("broker.logDir", "log_dir", node)``. The
+    section ``broker`` is optional. ``section`` is the prefix of the keys in a recursive call.
 
-    Raises :class:`ConfigError` for an unknown key that it would be dangerous to ignore.
+    An unknown key adds a text to ``warnings``, or raises :class:`ConfigError` if it would be
+    dangerous to ignore. The exception is a key inside a YAML anchor (``in_anchor``): such a block
+    is a template, which takes effect only where an alias refers to it.
     """
     for raw_key, node in fields.items():
         name = safe_text(section + raw_key, 120)

@@ -60,7 +60,7 @@ class LogSettings:
         names_in_table = {item.name for item in fields(self)} & set(SETTINGS)
         values = {name: correct_setting(name, getattr(self, name)) for name in names_in_table}
         if self.channel_buffer_size <= 0:
-            values["channel_buffer_size"] = 100_000
+            values["channel_buffer_size"] = 100_000  # not the default; the spec sets this value
         return replace(self, **values)
 
     @classmethod

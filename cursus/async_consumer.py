@@ -2,6 +2,14 @@
 
 It wraps :class:`cursus.client.Consumer` and decodes records as text. The blocking
 :mod:`cursus.consumer` also uses the conversion functions in this module.
+
+The wrapped consumer commits only processed records, and a record counts as processed when the
+application asks for the next one. So a close must decide about the last record:
+
+* If the task that has the record closes the consumer, the record is committed, unless the task
+  has raised an exception.
+* If another task closes it, the reader may still be working on the record. The client then stays
+  usable, and the record is committed when the reader asks for the next one.
 """
 
 from __future__ import annotations
@@ -59,10 +67,13 @@ def message(record: Record, consumer: client.Consumer | None = None) -> Message:
 def offset_metadata(
     consumer: client.Consumer | None, assignment: Assignment | None
 ) -> TransactionalOffsetMetadata:
-    """Stop the automatic commits of a consumer, and describe its membership.
+    """Return the group membership with which a transaction can commit the consumer's offsets.
 
-    ``assignment`` was current when the last record was received. With a later generation, the
-    broker would accept offsets of records that another member has processed in between.
+    The transaction takes over the commits, so the automatic commits of ``consumer`` are stopped.
+
+    ``assignment`` is the membership under which the last record was received. It is preferred to
+    the current one, so that the broker refuses the offsets after a rebalance: another member may
+    have processed the same records by then.
     """
     if consumer is None or consumer.group is None:
         raise ConnectionError("the consumer has not joined its group", code="not_started")
@@ -119,10 +130,10 @@ class AsyncConsumer:
             await self._disconnect()
 
     async def _disconnect(self) -> None:
-        """Close the client, or only its shared connection while a record is unprocessed."""
+        """Close the client, unless the reader may still need it to commit its last record."""
         assert self._consumer is not None
         assert self._client is not None
-        # The reader may still finish its record, and then needs to connect once more.
+        # Closing only the ``shared`` connection lets the client reconnect for that commit.
         if self._consumer.cursor.has_unprocessed:
             await self._client.shared.close()
         else:
@@ -151,15 +162,16 @@ class AsyncConsumer:
                 self._config.immediate_commit
                 or self._records_since_commit > self._config.commit_batch_size
             ):
-                self._records_since_commit = 1
+                self._records_since_commit = 1  # this record is not processed, so not committed yet
                 consumer.commit_soon()
         except StopAsyncIteration:
             await self._disconnect()
             raise
         except CursusError as error:
             raise to_official_error(error, refusal_is_connection_error=True) from error
-        # The tracker learns which task processes a record by watching for its first use. The
-        # application uses the message instead, so watch that.
+        # A close must know which task has the record, and the commit tracker takes the first task
+        # that uses the object. The application gets the converted message and never the record,
+        # so the tracker must watch the message.
         return consumer.cursor.commit_tracker.transfer_watch(record, message(record, consumer))
 
     async def anext(self) -> Message:
@@ -177,7 +189,8 @@ class AsyncConsumer:
         trace: TracebackType | None,
     ) -> None:
         if self._consumer is not None:
-            # Stop delivering, and decide whether the last record counts as processed.
+            # Stop delivering. If another thread has asked for this close, let it begin to wait.
             await self._consumer.await_askers()
+            # Decide whether the last record counts as processed.
             self._consumer.let_go(failed=error is not None)
         await self.close()

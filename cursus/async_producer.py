@@ -1,10 +1,16 @@
 """An asyncio producer with the API of the official client (``cursus-client``).
 
-It wraps :class:`cursus.client.Producer`. Like the official client, it chooses partitions itself and
-limits the number of queued records in each partition.
+It wraps :class:`cursus.client.Producer`, and converts errors to the official exception classes.
+Like the official client, it chooses partitions itself, and allows at most ``buffer_size``
+unacknowledged records in each. ``Bookkeeping`` has that limit as ``most``, and the current counts
+as ``waiting``.
 
-``Bookkeeping`` chooses the partitions and counts the records. Errors are converted to the exception
-classes of the official client.
+If a partition is full, ``send()`` joins a queue of waiting calls. The next response of the broker
+lowers the count and wakes the oldest call. That call adds its record and wakes the next one, so
+the records keep the order of the calls.
+
+The wrapped producer belongs to one event loop at a time, which its ``_affinity`` tracks. It can
+move to another loop, for example between two calls of ``asyncio.run()``.
 """
 
 from __future__ import annotations
@@ -101,9 +107,10 @@ class AsyncProducer:
         return sequence
 
     async def _wait_for_space(self, partition: int) -> None:
-        """Wait until the partition's queue has space.
+        """Wait until this call is the oldest one, and the partition's queue has space.
 
-        This needs no timeout, because every queued record is acknowledged or fails within its own.
+        This needs no timeout: each queued record has a time limit, and frees its place at the
+        latest when it fails.
         """
         waiters = self._waiters[partition]
         waiter = asyncio.get_running_loop().create_future()
@@ -116,7 +123,11 @@ class AsyncProducer:
                 waiters.remove(waiter)
 
     def _wake_next_waiter(self, partition: int) -> None:
-        """Wake the oldest waiting call if there is space, or else send the open batch."""
+        """Wake the oldest waiting call if the partition has space.
+
+        If it is full, send its unfinished batch now. No more records can join that batch, so
+        waiting for ``linger_ms`` would only delay the response that frees space.
+        """
         waiters = self._waiters[partition]
         loop = asyncio.get_running_loop()
         if self._producer is None or self._producer._affinity.loop is not loop:

@@ -84,7 +84,11 @@ def require_same_loop(component: Client | Producer) -> None:
 
 
 def may_close(component: Client | Producer) -> bool:
-    """Check the event loop of a close. Return False if the parent process has to close."""
+    """Return whether the caller should close ``component``, or leave it alone.
+
+    The result is False in a forked child, because the connections still belong to the parent.
+    Raises an error if another event loop is using ``component``.
+    """
     try:
         return component._affinity.check_close()
     except CursusError as error:
@@ -120,12 +124,17 @@ class Connection:
 
     @property
     def lock(self) -> threading.RLock:
-        """The lock of this process. A thread that a fork has left behind may hold the parent's."""
+        """The lock of this process.
+
+        A forked child needs its own, because a thread of the parent may have held the lock during
+        the fork, and would never release the child's copy.
+        """
         return self._locks_by_pid.setdefault(os.getpid(), threading.RLock())
 
     def ensure_connected(self) -> sync.Client:
         """Return the connected client. Raises :class:`cursus.errors.ConnectionError`."""
         with self.lock:
+            # A client works in a background thread, its ``portal``, which a fork does not copy.
             if self._client is None or self._client.portal.inherited:
                 self._client = connect_sync(*self._connect_arguments)
                 self._finalizer = weakref.finalize(self, _close_from_any_thread, self._client)
@@ -140,7 +149,7 @@ class Connection:
 
 def _close_from_any_thread(client: sync.Client) -> None:
     if client.portal.is_current:
-        # The garbage collector runs in any thread, and a thread cannot wait for itself.
+        # The garbage collector has called us in the client's own thread, which close() waits for.
         threading.Thread(target=client.close, daemon=True).start()
     else:
         client.close()

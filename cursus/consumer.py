@@ -1,9 +1,12 @@
 """A blocking consumer with the API of the official client (``cursus-client``).
 
-It wraps :class:`cursus.client.sync.Consumer` and decodes records as text.
+It wraps :class:`cursus.client.sync.Consumer`, decodes records as text, and converts errors to the
+exception classes of the official client. The wrapped consumer in turn runs an asyncio consumer
+(``inner``) on the event loop of a background thread (``portal``).
 
-``inner`` is the asyncio object behind a blocking one, and ``portal`` is the thread that runs its
-event loop. Errors are converted to the exception classes of the official client.
+A record is committed only after it is processed, that is, when the application's ``for`` loop asks
+for the next one. A signal handler can call ``close()`` while the loop body is still working on a
+record. The client then stays open for that last commit, and the loop closes it when it ends.
 """
 
 from __future__ import annotations
@@ -64,7 +67,7 @@ class Consumer:
                 self._records_since_commit += 1
                 config = self._config
                 if config.immediate_commit or self._records_since_commit > config.commit_batch_size:
-                    self._records_since_commit = 1
+                    self._records_since_commit = 1  # the commit does not include this record
                     consumer.commit_soon()
                 self.metrics.increment("cursus.consumer.messages.received")
                 yield message(record, consumer.inner)
@@ -119,7 +122,8 @@ class Consumer:
         assert self._consumer is not None
         assert self._client is not None
         is_client_needed = self._active_loops and self._consumer.inner.cursor.has_unprocessed
-        # The garbage collector may end a forgotten loop in the client's own thread.
+        # The garbage collector may finalize ``__iter__`` in the client's background thread. A close
+        # waits for that thread, so it cannot be called there.
         if not (is_client_needed or self._client.portal.is_current):
             self._client.close()
 

@@ -1,8 +1,15 @@
 """The exceptions of the official client (``cursus-client``), and conversions to them.
 
-Programs that were written for the official client catch these exceptions. The classes in
-:mod:`cursus.client` raise more detailed exceptions, which are available as ``__cause__``. If a
-program may expect either of two classes, the exception has both.
+The classes that imitate the official client are built on :mod:`cursus.client`, which has other,
+more detailed exceptions. They convert each of those, and keep the original as ``__cause__``:
+
+* :func:`to_official_error` is the usual conversion. It chooses the official class.
+* :func:`to_broker_error` always gives a :class:`BrokerError`, even after a network failure.
+* :func:`add_official_class` keeps the original class too, so that a program can catch either.
+
+One failure can also need two official classes. If the broker refuses a consumer, one program
+expects ``ConnectionError`` and another ``BrokerError``. :func:`merge_errors` then creates a class
+that inherits from both, so that both ``except`` clauses match.
 """
 
 from __future__ import annotations
@@ -152,6 +159,7 @@ def to_official_error(
 
 
 def _is_network_failure(error: CursusError) -> bool:
+    # An error with the field ``outcome`` is a response of the broker, so the network has worked.
     unanswered = isinstance(error, client.OutcomeUnknown) and "outcome" not in error.fields
     return unanswered or isinstance(error, client.ConnectionFailed)
 

@@ -33,13 +33,14 @@ STEP_NAMES: Final[Mapping[int, str]] = MappingProxyType(
     }
 )
 
-#: All effects, from the worst to the least severe. The worst effect determines the verdict.
+#: All effects, from the worst to the least severe. The worst effect among the findings determines
+#: the verdict, which tells the user whether a broker would start on the directory.
 EFFECT_ORDER: Final[tuple[Effect, ...]] = (
-    "refuses",
-    "unknown",
-    "data_missing",
-    "repairs",
-    "recovers",
+    "refuses",  # the broker does not start
+    "unknown",  # the inspector cannot read something that the broker may be able to read
+    "data_missing",  # the broker starts, but data that once existed is missing
+    "repairs",  # the broker truncates a log or the journal, or lowers a high watermark
+    "recovers",  # the broker handles the problem as a normal part of its startup
     "ignores",
 )
 #: Effects with which a broker does not start on the directory as it is, or starts without data.

@@ -1,10 +1,21 @@
 """The names of all files in a log directory.
 
-All other modules use this module to create and parse file names. :func:`classify` checks only the
-name of a path. ``cursus.evidence.directory`` checks whether the path is a file, a link or a pipe.
+The main files are::
 
-It also knows the names that older and later releases of upstream Cursus use, the broker that this
-project reimplements. An aggregate is the event stream of one key in an event-sourcing topic.
+    __topic_metadata.json                       the manifest, which lists the topics
+    __transaction_state.journal                 the states of transactions
+    orders/                                     one directory for each topic
+      partition_0_segment_<base>.log            records; the base offset has 20 digits
+      partition_0_segment_<base>.index          their offset index
+      <log name>.compacted-<size>               a marker: a log of this size may skip offsets
+      partition_0.hwm, partition_0.producers    checkpoints
+      partition_0/                              for event sourcing: the index and the snapshots
+                                                of aggregates (the events with one key)
+
+All other modules use this module to create and parse file names. It also knows the names that older
+and later releases of upstream Cursus use, the broker that this project reimplements.
+:func:`classify` checks only the name of a path. ``cursus.evidence.directory`` checks whether the
+path is a file, a link or a pipe.
 
 Source: docs/spec/journal.md, section 8, docs/spec/segments.md, section 2, docs/spec/manifest.md,
 section 1.

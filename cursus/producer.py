@@ -40,10 +40,15 @@ def fnv1a32(text: str) -> int:
 
 
 class Bookkeeping:
-    """Assigns partitions and sequence numbers to records, and counts the records.
+    """Assigns partitions and sequence numbers to records, and counts the unacknowledged ones.
 
-    Several threads can use the same object. It has no lock, because a signal handler may interrupt
-    :meth:`take` and then wait for the event loop, which calls :meth:`answered`.
+    The blocking producer calls :meth:`take` for each record, which raises if the partition is full.
+    The asyncio producer waits instead, so it takes two steps: :meth:`choose` before the wait, and
+    :meth:`enter` after it. The count falls when the broker responds (:meth:`answered`), or if the
+    record cannot be queued after all (:meth:`withdraw`).
+
+    Several threads can use the same object. It has no lock, because that could deadlock: a signal
+    handler may interrupt :meth:`take` and wait for the event loop, which calls :meth:`answered`.
     """
 
     def __init__(self, config: ProducerConfig, metrics: ClientMetrics | None) -> None:
@@ -67,7 +72,7 @@ class Bookkeeping:
 
         Raises ``BufferError`` if the queue of the partition is full.
         """
-        # This runs for every record, so it saves the calls of choose() and enter().
+        # This runs for every record, so choose() and enter() are inlined for speed.
         partition = (fnv1a32(key) if key else self._round_robin) % self._partitions
         if self.waiting[partition] >= self.most:
             limit = self.most

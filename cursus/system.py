@@ -102,6 +102,11 @@ class _PidForkFlag:
 
 
 def _create_fork_flag() -> _ForkFlag:
+    """Create a flag that is false in a forked child, even if the fork has run no Python hook.
+
+    On Linux, the flag is a byte in a page that the kernel clears in the child, so testing it needs
+    no system call. Where that is not available, the flag compares process IDs.
+    """
     if sys.platform == "linux":
         with suppress(ImportError, OSError):
             import ctypes
@@ -109,7 +114,9 @@ def _create_fork_flag() -> _ForkFlag:
 
             page = mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE)
             try:
-                page.madvise(-1)  # an emulator that accepts this may ignore all advice
+                # A real kernel refuses this invalid advice. An emulator that accepts it may
+                # ignore all advice, and then would not clear the page.
+                page.madvise(-1)
             except OSError:
                 page.madvise(_MADV_WIPEONFORK)
                 return ctypes.c_bool.from_buffer(page)

@@ -90,6 +90,10 @@ class TransactionalProducer:
                     self.producer_id, self.epoch = inner.producer_id, inner.epoch
 
     def _replace_transaction(self) -> sync.Transaction:
+        """Close the previous transaction, and create the object for the next one.
+
+        A transaction that was inherited through a fork belongs to the parent, and is not closed.
+        """
         if self._transaction is not None and not self._transaction.portal.inherited:
             self._transaction.close()
         self._transaction = self._connection.ensure_connected().transaction(

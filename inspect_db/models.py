@@ -70,6 +70,7 @@ class AnyValue(TypeDecorator[Any]):
 
     def process_bind_param(self, value: Any, dialect: sa.Dialect) -> Any:
         """Give a time or a value of NumPy its stored form, also on the caller's own engine."""
+        # The first argument stands in for the name of the parameter in error messages.
         return convert_for_statement("of a condition", value)
 
     def process_literal_param(self, value: Any, dialect: sa.Dialect) -> str:
@@ -98,6 +99,7 @@ _TYPES: Final[dict[str, type[TypeEngine[Any]]]] = {
 
 
 def _reflect_tables(connection: apsw.Connection) -> tuple[sa.MetaData, dict[str, sa.Table]]:
+    """Describe each documented table and view, and the deprecated views that scripts may use."""
     metadata = sa.MetaData()
     by_name = {}
     deprecated = (SchemaObject("view", name, "Deprecated.", {}) for name in hidden_tables())
@@ -177,7 +179,13 @@ def _without_bind_conversion(base: type[TypeEngine[Any]]) -> type[TypeEngine[Any
 def _prepare_statement(
     _connection: object, cursor: Any, sql: str, bound: Any, _context: object, is_executemany: bool
 ) -> tuple[str, Any]:
-    """Convert the values of a statement as ``Database.sql()`` does, just before it runs."""
+    """Convert the parameters of a statement to their stored form, just before it runs.
+
+    The right form depends on the column with which a parameter is compared. The module
+    ``parameters`` finds that out from the SQL, but needs named placeholders, so ``a = ?`` first
+    becomes ``a = :1``. It may also rewrite the SQL. If it does not, the original statement runs
+    with the converted values.
+    """
     if is_executemany or not bound:
         return sql, bound
     if isinstance(bound, Mapping):
@@ -210,16 +218,23 @@ def _is_time(value: object) -> bool:
 def _time_for_comparison(
     value: datetime, operand_kinds: set[parameters.OperandKind]
 ) -> datetime | str:
-    """Return a time in the form that compares correctly with these kinds of operands.
+    """Return a time in the form that compares correctly with the other side of its conditions.
 
-    The result is text, or a ``datetime`` that later gets the stored form.
+    SQLite compares times as text, so the spellings must match. ``operand_kinds`` says what the
+    statement compares this value with::
+
+        "time"       a column of stored times         2026-09-15T12:00:00.000000000Z
+        "datetime"   a result of SQLite's datetime()  2026-09-15 12:00:00
+        "word"       any other text column
+
+    A text result is final. The caller converts a ``datetime`` to the spelling of stored times.
     """
     naive = value.utcoffset() is None
-    if operand_kinds == {"datetime"}:  # a result of SQLite's datetime(): UTC, with a space
+    if operand_kinds == {"datetime"}:  # SQLite's functions work in UTC
         return (value if naive else value.astimezone(UTC)).replace(tzinfo=None).isoformat(" ")
-    if not naive or "time" in operand_kinds:  # "time" is a column of stored times
+    if not naive or "time" in operand_kinds:
         return value
-    if "word" in operand_kinds:  # any other text column
+    if "word" in operand_kinds:
         return value.replace(tzinfo=UTC)
     if operand_kinds:
         warnings.warn(_NO_ZONE, stacklevel=2)

@@ -115,7 +115,7 @@ class Database:
 
     @property
     def judgement(self) -> Judgement:
-        """The verdict with its steps, findings and actions."""
+        """Whether a broker would start on the log directory, with the problems and its repairs."""
         return read_judgement(self._connection)
 
     def close(self) -> None:

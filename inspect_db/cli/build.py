@@ -1,4 +1,8 @@
-"""``inspect-db build``: load a log directory into a SQLite database."""
+"""``inspect-db build``: load a log directory into a SQLite database.
+
+The build also checks whether a broker would start on the directory. The command prints that result,
+the verdict, and then the number of records.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +101,7 @@ def command(
         if result.verdict in {"refuses", "undetermined"}:
             if other_release_notice := read_release(connection).notice:
                 print_message(other_release_notice)
-            # There is a coverage only if the input was less than a whole log directory.
+            # If the input was only one topic or JSON reports, say what the database lacks.
             if coverage := coverage_of(connection):
                 print_message(f"note: {coverage.note}")
         breakdown = _describe_records(connection, result.records)

@@ -78,7 +78,11 @@ def check(log_dir: str, as_json: bool) -> None:
 
 
 def _check_indexes(log_dir: str) -> Iterator[_IndexReport]:
-    """Check each offset index in a log directory."""
+    """Yield a report for each offset index in a log directory.
+
+    The simulated startup of a broker (``plan``) compares indexes with their logs, but gives only
+    findings, that is, the problems. So each index is loaded again to count its entries.
+    """
     now = timestamps.from_unix_ns(time.time_ns())
     with judgement.open_and_check(log_dir, as_of=now) as (evidence, plan):
         findings_by_path = defaultdict(list)
@@ -86,7 +90,7 @@ def _check_indexes(log_dir: str) -> Iterator[_IndexReport]:
             findings_by_path[item.path].append(item)
         for entry in evidence.entries:
             if entry.kind is FileKind.SEGMENT_INDEX and entry.type == "file":
-                # Startup step 2 only labels the findings of this call.
+                # ``step`` only labels the findings: a broker opens topic storage in step 2.
                 index = load_index(evidence, entry, active=False, step=2)
                 assert index is not None
                 findings = findings_by_path[entry.path] or index.findings

@@ -191,9 +191,10 @@ class Shell:
 
 
 def _parse_query_parameters(text: str, parameter_names: Sequence[str]) -> dict[str, str]:
-    """Parse the parameters of ``.query``. A value can have spaces, as it has in a table.
+    """Parse the parameters of ``.query``. A value can contain spaces without quotes.
 
-    A value ends before the next word that looks like one of the ``parameter_names``. A ``-p``
+    For example, ``group=night shift topic=bills`` has the values ``night shift`` and ``bills``. A
+    value ends before the next ``name=`` that resembles one of the ``parameter_names``. A ``-p``
     before a parameter is ignored, because users copy it from the description of a query.
     """
     words: list[str] = []

@@ -37,6 +37,8 @@ _EXCLUDED_TABLES: Final = {
 }
 #: Row IDs, which can differ between databases. They are used only for sorting.
 _ROW_NUMBERS: Final = {"finding_id", "action_id", "gap_id", "index_finding_id"}
+#: Conditions that leave out rows that can differ between two builds of the same files. For example,
+#: whether a broker would expire a transaction depends on the time of the build.
 _ROW_FILTERS: Final = {
     "findings": f"code not in ({', '.join(map(repr, sorted(codes_with(Trait.NOT_IN_DIGEST))))})",
     "recovery_actions": "kind <> 'expire_transaction'",
@@ -50,13 +52,18 @@ def table_digests(connection: apsw.Connection) -> Iterator[tuple[str, int, str]]
             try:
                 yield (table, *_digest_table(stored, table, columns))
             except apsw.SQLError as error:
-                # A database of a part of a directory has views that raise if their data is absent.
+                # If the database was built from one topic or from JSON reports, it lacks some
+                # data. A view of that data raises an error on purpose, and is left out.
                 if missing_evidence_message(error) is None:
                     raise
 
 
 def _list_covered_tables(connection: apsw.Connection) -> dict[str, list[str]]:
-    """Return the tables that the digest covers, with their columns, as the file defines them."""
+    """Return the tables that the digest covers, with their columns.
+
+    The columns come from the ``create`` statements in the file, and not from the current schema,
+    so that a database of an earlier release keeps its digest.
+    """
     rows = connection.execute(
         "select type, name, sql from sqlite_schema where name not like 'sqlite_%'"
     )

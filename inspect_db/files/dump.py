@@ -1,18 +1,20 @@
 """Decode one file of a log directory record by record, for ``inspect-db dump``.
 
-The file name determines the kind of file, unless ``--as`` sets it. Each row has a byte position and
-a length. Segments are scanned in the same way as for a verdict, so records that follow a damaged
-part of the file are also shown. They are marked as unreachable. Only regular files are opened, and
-only for reading.
+The file name determines the kind of file, unless ``--as`` sets it. :func:`dump` passes a
+:class:`Row` for each record, and a ``Finding`` for each problem, to a callback. A broker stops at
+the first damage in a segment. The dump continues, and marks the following records as unreachable.
+Only regular files are opened, and only for reading.
+
+Most files can be decoded alone. But the checks of a segment depend on its neighbours: whether it
+is the active one, and whether compaction explains gaps. So the dump looks at the other files of
+the directory, and describes the segment to the scanner in a ``SegmentRef``.
+
+It also reads the formats of older and later releases of upstream Cursus, the original broker.
 
 Each line of ``--jsonl`` is an object with ``position``, ``length``, ``type``, ``reachable``, and
-the fields of that type. Bytes that are not UTF-8 are written as ``{"hex": "…"}``. Each problem is
-reported as a line of type ``finding``, with the same fields as in ``verdict --json``. The
-``offset`` of a record is null if it is unknown, as in release 0.1.0 after a loss.
-
-A ``SegmentRef`` describes a segment for the scan. A *numbered* segment is one of an older release,
-whose name has a number instead of a base offset. *Later* formats are those of later upstream
-releases. An *aggregate* is the stream of events of one key.
+the fields of that type. Bytes that are not UTF-8 are written as ``{"hex": "…"}``. A line of type
+``finding`` has the same fields as in ``verdict --json``. The ``offset`` of a record is null if it
+is unknown, as in release 0.1.0 after a loss.
 """
 
 from __future__ import annotations
@@ -274,7 +276,12 @@ def _build_segment_ref(path: Path, name: layout.ParsedName, size: int) -> Segmen
 
 
 def _adapt_to_older_format(source: EvidenceFile, path: Path, ref: SegmentRef) -> SegmentRef:
-    """Complete the description of a segment if an older release wrote it."""
+    """Complete the description of a segment if an older release wrote it.
+
+    Old segments are named by a running number (0, 1, 2) instead of a base offset. In the oldest
+    layout, ``A``, the records have no usable offsets either, so they must be counted from the start
+    of the partition. If that is impossible, ``estimated`` is set, and the dump shows no offsets.
+    """
     head = source.pread(8, 0)
     # Current records begin with this magic, after their 4-byte length.
     if head[4:7] == b"CDM":
@@ -297,7 +304,11 @@ def _adapt_to_older_format(source: EvidenceFile, path: Path, ref: SegmentRef) ->
 
 
 def _with_base_offset(path: Path, ref: SegmentRef) -> SegmentRef:
-    """Find the first offset of a numbered segment from the files before it."""
+    """Return ``ref`` with its base offset, for a segment whose name has only a running number.
+
+    The offset follows from the earlier numbered segments of the partition. The one with the highest
+    number is the active segment, unless the partition also has a log with a current name.
+    """
     refs = [ref]
     continues_in_current_format = False
     with suppress(PermissionError):

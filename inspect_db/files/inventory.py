@@ -1,10 +1,10 @@
-"""List the files of a log directory as flat rows, for ``inspect-db inventory``.
+"""List the files of a log directory, in two forms.
 
-The rows come from the directory, from a database or from JSON reports. The *reference inventory* is
-a different document, the JSON that ``cursus-storage manifest inspect`` prints; the web interface
-serves it from a database.
+:func:`list_files` returns one flat row for each file, for ``inspect-db inventory``. It reads the
+directory itself, a database that was built from it, or saved JSON reports of ``cursus-storage``.
 
-JSON reports are saved output of ``cursus-storage``.
+:func:`reference_inventory` returns the nested JSON document that ``cursus-storage manifest
+inspect`` prints. A database stores that document, and the web interface serves it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _WITHOUT_RECORDS: Final = b'\n  "consumer_metadata_records": null'
 
 
 def list_files(path: sources.UserPaths | sources.Source) -> list[dict[str, Any]]:
-    """Return one row per file of any evidence or database. Raises :class:`Failure`.
+    """Return one row per file of the log directory at ``path``. Raises :class:`Failure`.
 
     JSON reports list only segments, and not their modes.
     """
@@ -90,7 +90,7 @@ def list_from_directory(evidence: LogDirectory) -> Iterator[dict[str, Any]]:
 
 
 def _list_from_database(connection: SqlConnection) -> Iterator[dict[str, Any]]:
-    """Yield the same rows as :func:`entries`, but from a database."""
+    """Yield the same rows as :func:`list_from_directory`, but from a database."""
     for path, type_, kind, class_, size, mtime, mode, topic, partition, base in connection.execute(
         "select path, type, kind, class, size, mtime_ns, mode, topic, partition, base_offset "
         "from files order by cast(path as blob)"
@@ -119,8 +119,9 @@ def _decode_name_number(value: int | str | None) -> int | None:
 def reference_inventory(connection: SqlConnection, *, max_bytes: int | None = None) -> bytes | None:
     """Return the output of ``cursus-storage manifest inspect``, or ``None`` if that command fails.
 
-    Raises :class:`Failure` if ``__consumer_offsets`` has more than ``max_bytes`` of records that
-    the stored document lacks.
+    The document includes every record of ``__consumer_offsets``. If that topic is large, the build
+    stores the document without the records, and this function adds them from the database's tables.
+    In that case, it raises :class:`Failure` if the records have more than ``max_bytes``.
     """
     document: bytes | None = connection.execute("select inventory from build").fetchone()[0]
     if not isinstance(document, bytes) or _WITHOUT_RECORDS not in document:

@@ -12,9 +12,10 @@ Every command that reads evidence calls :func:`open_source`, and gets a :class:`
 A path can continue inside an archive, as in ``logs.tar.gz/node2/data``. Messages and databases use
 such paths, and never the private directory into which the archive is unpacked.
 
-A :class:`Candidate` is a path that is not recognised yet, with the archives that were unpacked to
-reach it. Its ``location`` has the ``path`` to read and the ``name`` to show. docs/database.md
-describes the rules for users.
+Opening ``logs.tar.gz/node2`` takes two steps. :func:`_resolve_path` unpacks the archive, and
+returns a :class:`Candidate` whose ``location`` has the temporary ``path`` to read and the user's
+``name`` to show. :func:`_recognise_source` then looks at what is there, and descends into further
+directories and archives until it finds evidence. docs/database.md describes the rules for users.
 """
 
 from __future__ import annotations
@@ -163,7 +164,10 @@ def _recognise_source(candidate: Candidate, stack: ExitStack) -> Source:
 
 
 def _add_archive_details(source: Source, candidate: Candidate) -> Source:
-    """Add what the archive around the evidence says about it."""
+    """Record whether the archive omits files, or was made while a broker was writing.
+
+    Raises :class:`Failure` if the evidence has a link or a device that was not unpacked.
+    """
     if candidate.unpacked is None or source.kind == "reports":
         return source
     from inspect_db.sources import archive_origin
@@ -178,7 +182,11 @@ def _add_archive_details(source: Source, candidate: Candidate) -> Source:
 
 
 def _describe_skipped_member(candidate: Candidate) -> str | None:
-    """Return the error for a link or device at, above or below this path that was not unpacked."""
+    """Return an error text if the unpacked copy of ``candidate`` is incomplete, or else ``None``.
+
+    Unpacking skips devices, and links that lead out of the archive. That matters only if such an
+    entry is the candidate itself, one of its parent directories, or inside it.
+    """
     if candidate.unpacked is None:
         return None
     here = candidate.location.path

@@ -1,8 +1,13 @@
 """Work out from an unpacked archive how its log directory was copied.
 
-``sources`` calls this for evidence in an archive. There are two questions: which files an
-incremental archive omits, and whether a broker was writing while the archive was made. Modification
-times give either proof of the latter or only a hint.
+A healthy log directory can look damaged in an archive, for two reasons. An incremental archive
+lists unchanged files, but omits their content. And if a broker was writing while ``tar`` ran, the
+files are from different moments. :func:`describe_archiving` looks for both.
+
+Modification times reveal a running broker. Suppose that ``tar`` records a topic directory with the
+time 12:00:00, and then a high-watermark checkpoint in it with 12:00:03. Replacing a checkpoint also
+updates its directory, so the broker must have done that between the two reads. This counts as
+proof. A file that was written just before the archive was finished is only a hint.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@
 An archive is read to its very end. Otherwise, an interrupted download would look like a log
 directory that has lost its last files.
 
-A *member* is one entry of an archive. A *pax header* is an extra tar header with records of the
-form ``LENGTH key=value``. ``Refused`` is the error for an archive that is not unpacked.
+An incremental archive of GNU tar omits unchanged files, but has a *listing* of all names in each
+directory. The listings are passed on too, so that an omitted file is not mistaken for a lost one.
 """
 
 from __future__ import annotations
@@ -125,8 +125,13 @@ def _show_progress(file: IO[bytes]) -> AbstractContextManager[None]:
 class _TarStream:
     """A forward-only file object for a tar archive, which limits the size of headers.
 
-    ``tarfile`` reads the headers with :meth:`read`, and we read the data with :meth:`read_exactly`.
-    ``listing`` has the names that an incremental archive stores for the current directory.
+    ``tarfile`` parses only the headers, and would load one of any announced size. It calls
+    :meth:`read`, which enforces the limits. We read the data of files with :meth:`read_exactly`.
+
+    A directory listing can exceed those limits, and can be one of the ``LENGTH key=value`` records
+    of an extended (pax) header. So :class:`_Header` calls :meth:`read_pax_header` just before
+    ``tarfile`` reads such a header. That moves the listing to ``listing``, and the next
+    :meth:`read` gives ``tarfile`` only the remaining records.
     """
 
     def __init__(self, stream: IO[bytes]) -> None:
@@ -164,6 +169,7 @@ class _TarStream:
             raise Refused(_TOO_LARGE)
 
     def read_listing(self, size: int) -> bytes:
+        """Read bytes that may contain a directory listing, which has a higher size limit."""
         if not 0 <= size <= _MAX_LISTING_BYTES:
             raise Refused(_TOO_LARGE)
         return self.read_exactly(size)
@@ -192,13 +198,16 @@ class _TarStream:
         return data
 
     def begin_header(self) -> None:
+        """Reset the size limit and the listing for the headers of the next member."""
         self._header_bytes = 0
         self.listing = b""
 
     def verify_end(self) -> None:
         """Verify that only the end mark (two blocks of zeros) and padding follow the last member.
 
-        ``tarfile`` also stops silently at a damaged header.
+        ``tarfile`` stops silently at the first block that is not a valid header, which is now in
+        ``last_header``. Any non-zero byte from there on means damage or a second archive. More
+        zeros than tar writes suggest an interrupted download into a preallocated file.
         """
         if len(self.last_header) < tarfile.BLOCKSIZE:
             raise EOFError

@@ -1,12 +1,19 @@
-"""Find the evidence (a log directory, one topic, or JSON reports) in a directory.
+"""Find the evidence, that is, the input to inspect, in a directory on disk or in an archive.
 
-``sources`` calls this for a directory on disk or in an unpacked archive. A directory on disk is
-used as it is, because a broker would do the same. In an archive, the directories above the log
-directory only show where somebody ran ``tar``, so they are skipped.
+``detect`` classifies the directory, and :func:`find_source` acts on its kind::
 
-A ``location`` has the ``path`` to read and the ``name`` to show, which differ in an archive.
-``detect.Folder`` says what a directory looks like. Its kind is ``above`` if log directories are
-below it, and ``mistake`` explains why it is not one. Reports are saved ``cursus-storage`` output.
+    log_directory   use it
+    topic           use it as the directory of a single topic
+    above           log directories are further down; in an archive, descend if there is only one
+    other           look for JSON reports of ``cursus-storage``, or for an archive in the archive
+    empty           on disk, the directory of a new broker; in an archive, an error
+
+If nothing is found, the error is ``detected.mistake``, which says why this is no log directory.
+
+A directory on disk is used as it is, because a broker would do the same. In an archive, the
+directories above the log directory only show where somebody ran ``tar``, so they are skipped. There
+a location has two paths: the unpacked ``path`` to read, and the ``name`` to show, such as
+``logs.tar.gz/var/lib/cursus``.
 """
 
 from __future__ import annotations
@@ -101,7 +108,8 @@ def _descend(directory: Candidate, detected: detect.Folder) -> Candidate | None:
         directory.unpacked is not None and directory.location.path in directory.unpacked.folders
     )
     if detected.kind == "log_directory" and not has_own_member:
-        # `tar -c orders` packs a topic directory, and not a log directory without a manifest.
+        # After `tar -c orders`, the root of the archive looks like a log directory with one topic
+        # and no manifest. But the archive has no entry for that root: only the topic was packed.
         entries = _list_entries(directory)
         folders = [name for name, is_directory in entries.items() if is_directory]
         root_files = {layout.MANIFEST, layout.MANIFEST_TEMP, layout.JOURNAL, layout.LOG_DIR_LOCK}
@@ -178,7 +186,11 @@ def _list_entries(directory: Candidate) -> dict[str, bool]:
 
 
 def _find_topic_name(location: Location, detected: detect.Folder) -> str:
-    """Return the name of a topic, from its records if the directory may have been renamed."""
+    """Return the name of the topic whose directory is at ``location``.
+
+    Inside a log directory, this is the name of the directory. A copy elsewhere may have been
+    renamed, so the topic in its records is preferred, if the sampled segments agree.
+    """
     directory_name = os.path.basename(location.name)
     if not detected.log_dirs:
         logs = [name for name in names_in(location.path) if layout.is_log_name(name)]

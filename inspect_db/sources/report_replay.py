@@ -1,12 +1,14 @@
-"""Derive consumer groups and findings from the JSON reports of ``cursus-storage``.
+"""Derive consumer groups and problems ("findings") from the JSON reports of ``cursus-storage``.
 
-The verdict and the database build call :func:`replay` when the evidence consists of reports. Each
-consumer record is encoded again and passed to the broker's startup check, so both follow the same
-rules. A report has no byte positions, so its records get negative positions, which only give their
-order.
+Sometimes an investigator has only the saved output of that tool, and not the log directory. The
+fullest report, the inventory, lists the topics, their segments, the problems that the tool saw,
+and the decoded records of ``__consumer_offsets``.
 
-A *report* is saved output of that tool, and the *inventory* is the report that lists all topics and
-segments.
+A broker rebuilds its groups by replaying those records from segment files. To follow the same
+rules, :func:`replay` encodes each reported record again, groups the records into batches as a
+segment scan would, and passes them to the broker's own ``ConsumerReplay``. A report has no byte
+positions, so the records get negative ones that only give their order. These positions are removed
+from the findings afterwards.
 """
 
 from __future__ import annotations
@@ -80,6 +82,7 @@ def replay(combined: Reports) -> Replayed:
         partial.REPORTS,
         path="",
         message=f"only JSON reports were read ({names}), and no file of the log directory",
+        # These details record which kinds of information the reports have supplied.
         inventory=combined.has_inventory,
         declared=combined.declared is not None,
         topics=combined.topics is not None,
@@ -112,6 +115,10 @@ def _list_reported_findings(combined: Reports) -> Iterator[Finding]:
 
 
 def _replay_consumers(combined: Reports, batches: Sequence[RowBatch]) -> ConsumerResult:
+    """Rebuild the groups, and compare their offsets with the start and end of each log.
+
+    A topic with a reported problem is not compared, because its listed offsets may be wrong.
+    """
     damaged_topics = {item.path.partition("/")[0] for item in combined.problems}
     partitions = {(topic, item.id): item for topic, item in combined.partitions()}
     internal_partitions = [number for topic, number in partitions if topic == layout.INTERNAL_TOPIC]
@@ -135,6 +142,7 @@ def log_end(partition: reports.Partition) -> int:
 
 
 def _build_batches(records: Sequence[reports.Record]) -> Iterator[RowBatch]:
+    """Yield the records by segment, in the form in which a scan of the files would yield them."""
     for (partition, state, base), segment_records in groupby(
         sorted(records, key=_SEGMENT_KEY), _SEGMENT_KEY
     ):
@@ -166,6 +174,7 @@ def _build_batches(records: Sequence[reports.Record]) -> Iterator[RowBatch]:
 
 
 def _encode_record(entry: reports.Record) -> Record:
+    """Rebuild the log record, with its key and payload, that an entry of a report describes."""
     decoded = ConsumerRecord(
         type=entry.record_type,
         group=entry.group,

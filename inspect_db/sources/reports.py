@@ -1,10 +1,16 @@
-"""Decode the JSON reports of ``cursus-storage``, and combine them into one source of evidence.
+"""Decode saved JSON reports of ``cursus-storage``, for an inspection without the log directory.
 
-There are three reports: the *inventory* of all topics and segments, the consumer records, and the
-*orphans* (topics that the manifest does not declare). ``folders`` calls :func:`read_reports`.
+There are three reports. The members of a file, not its name, say which one it is::
 
-The content of a file says which report it is. Unknown members are ignored, because later releases
-add some.
+    inventory          "manifest_present" and "topics"   all topics, segments and consumer records
+    consumer records   "records"                         the records of ``__consumer_offsets``
+    orphans            "topics" alone                    topics that the manifest does not declare
+
+Each can also list ``problems``. Unknown members are ignored, because later releases add some.
+
+If the user names a directory, :func:`is_report` selects the files to read, and
+:func:`explain_unread` gives a warning for skipped files that may be broken reports.
+:func:`read_reports` then merges the reports. Where they overlap, they must agree.
 
 Source: docs/spec/manifest.md, sections 8.2, 8.6 and 8.7.
 """
@@ -212,13 +218,16 @@ def is_report(file: Location) -> bool:
 
 
 def explain_unread(file: Location) -> str | None:
-    """Explain why a file next to reports is not read, if it may be a report. The text names it."""
+    """Return a warning for a file that :func:`is_report` has rejected, with its name and the cause.
+
+    The result is ``None`` if nothing suggests that the file is or contains a report.
+    """
     try:
         with open_file(file.path) as source:
             head = source.pread(1024, 0)
         text = head.decode(detect_encoding(head), "replace").strip("\ufeff \r\n")
         if text[:1] in {"", "{"} or _EMBEDDED_REPORT_START.search(text):
-            _read_document(file)
+            _read_document(file)  # if this fails, its error is the explanation
             return f"{file.name}: it does not begin like a report. Name the file itself"
         if detect_file_type(file.path) is not None:
             return f"{file.name}: it is an archive or a database"
@@ -324,6 +333,7 @@ def _read_document(file: Location) -> _Document:
     has_topics = document.topics is not UNSET
     has_records = document.records is not UNSET
     is_inventory = document.manifest_present is not UNSET
+    # An inventory has "topics" too, and keeps its records under another name than "records".
     if has_topics == has_records or (is_inventory and not has_topics):
         raise Failure(f'{file.name}: not {_DESCRIPTION}: a report has either "topics" or "records"')
     return document

@@ -1,7 +1,13 @@
 """Detect an archive that was split into parts, and tell the user how to join them.
 
-``sources`` calls this for a file that it cannot read, because the first part alone would look
-damaged. The name of a part is a stem followed by a counter, as in ``logs.tar.`` and ``aa``.
+``sources`` calls :func:`advise_on_joining` for a file that it cannot read, because one part alone
+looks like a damaged archive.
+
+The name of a part is a stem followed by a counter, but nothing marks where the counter begins:
+``logs.tar.ab`` could be ``logs.tar.`` and ``ab``, or ``logs.tar.a`` and ``b``. So each reading is
+tried against the other files of the directory. It is accepted if their counters begin like a
+series, and their sizes and first bytes fit one archive. For the parts ``aa``, ``ab`` and ``ad``,
+the advice says that ``logs.tar.ac`` is missing, and gives ``cat logs.tar.[a-z][a-z]``.
 """
 
 from __future__ import annotations
@@ -18,7 +24,8 @@ from cursus.evidence.fs.files import names_in
 from cursus.evidence.fs.location import Location
 from inspect_db.sources.file_types import ARCHIVES, detect_file_type
 
-#: The digits of ``split``, of ``split -d`` and 7-Zip, and of ``split -x``.
+#: The alphabets of counters, each under the shell pattern for one of its digits. They are those of
+#: ``split``, of ``split -d`` and 7-Zip, and of ``split -x``.
 _DIGITS: Final = {
     "[a-z]": "abcdefghijklmnopqrstuvwxyz",
     "[0-9]": "0123456789",

@@ -135,7 +135,7 @@ def run(arguments: Sequence[str]) -> int:
         if error.ctx is not None:
             print_message(f"try: {error.ctx.command_path} --help")
         return 2
-    except Failure as error:
+    except (Failure, click.ClickException) as error:
         return _fail(str(error))
     except (KeyboardInterrupt, click.Abort):
         return _fail("interrupted", INTERRUPTED)

@@ -12,9 +12,10 @@ from pathlib import Path
 import click
 import pytest
 from click.testing import CliRunner
+from server.running import free_port
 
 from inspect_db.cli.completion import VARIABLE, print_completions
-from inspect_db.cli.program import cli
+from inspect_db.cli.program import cli, run
 
 
 def list_commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
@@ -108,3 +109,15 @@ def test_help_has_whole_summaries_and_its_example_before_the_exit_codes(
     text = CliRunner().invoke(cli, [*words, "--help"]).stdout
     assert "exit code" not in " ".join(text[: text.index("Example")].lower().split())
     assert not re.search(r"[a-z]\.\.\.$", text, re.MULTILINE)
+
+
+@pytest.mark.parametrize("option", ["--profile", "--token-file", "--ca"])
+def test_an_unusable_connection_option_gets_an_error_message(option, tmp_path, capsys):
+    empty = tmp_path / "empty"
+    empty.touch()
+    empty.chmod(0o644)  # a token must be private
+    expected = Path(__file__).parents[2] / "released/0.7.0/expectations.json"
+    address = f"127.0.0.1:{free_port()}"
+    addresses = [f"--broker={address}", f"--health=http://{address}", f"--metrics=http://{address}"]
+    assert run(["bootstrap-check", *addresses, f"--expect={expected}", f"{option}={empty}"]) == 1
+    assert capsys.readouterr().err.startswith("error: ")

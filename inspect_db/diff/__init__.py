@@ -1,8 +1,12 @@
 """Compare two copies of a log directory, for ``inspect-db diff``: what changes if B replaces A?
 
-Both copies are read as databases (``sides``). The digests of the files decide whether the copies
-are equal. If files differ, ``state`` and ``records`` say what the difference means. Whatever cannot
-be compared is recorded as a *note*, and a comparison with a note is never reported as equal.
+For example, A is a broker's directory and B is yesterday's backup. ``sides`` loads each into an
+SQLite database of the inspector. ``files`` compares the file digests, which decide whether the
+copies are equal. If they are not, ``records`` and ``state`` say what the difference means:
+"orders/0 loses 3 records", "group billing goes back from 9 to 6".
+
+Whatever cannot be compared, such as an unreadable file, adds a sentence to ``pair.notes``. A
+comparison with such a note is never reported as equal.
 
 docs/fleet.md describes the rules for users.
 """
@@ -17,18 +21,22 @@ __all__ = ["Change", "Comparison", "compare"]
 
 
 def compare(first: str, second: str, as_of: int) -> Comparison:
-    """Compare any evidence or databases. Raises :class:`inspect_db.failure.Failure`.
+    """Compare two paths, each a log directory, an archive, saved reports or a built database.
 
-    ``as_of`` is the assumed startup time, in nanoseconds since 0001-01-01.
+    The state of each copy is the one that a broker would have if it started at ``as_of``, in
+    nanoseconds since 0001-01-01. Raises :class:`inspect_db.failure.Failure`.
     """
     with open_pair(first, second, as_of) as pair:
         changes = list(files.find_changes(pair))
-        # Everything else follows from the files. Only the options and the release of a build could
-        # still cause a difference.
+        # If all files are known to be equal, so are the records and the state, and the databases
+        # could differ only in how they were built. Their rows are not comparable if an earlier
+        # release built one database, and decoded less of the same files.
         if (changes or pair.notes) and pair.are_rows_comparable:
             record_changes = list(records.find_changes(pair))
             changes += [*record_changes, *state.find_changes(pair, record_changes)]
         changes.sort(key=lambda change: SUBJECTS.index(change.subject))
+        # A copy without a manifest or topics may be a wrong path or an unmounted volume, so the
+        # output points it out. A copy with paths that could not be read may only look empty.
         empty_sides = tuple(
             side.label
             for side in pair.sides

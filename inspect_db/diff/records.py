@@ -1,13 +1,15 @@
 """Find the offsets whose records are lost, gained or different, for ``inspect-db diff``.
 
-A record counts if it can be decoded and its segment is not marked as deleted. So it counts even if
-damage makes it unreachable, because a salvage still saves it.
+For each partition, every record of the two inputs (the *sides* A and B) is reduced to its offset
+and a 64-bit hash, its *fingerprint*. If A has offsets 0 to 9 and B has 0 to 6, the result is
+"orders/0 loses 3 records: offsets 7 to 9".
+
+A record counts if it can be decoded and its segment is live, that is, not marked as deleted. It
+counts even if it follows damage at which a broker stops reading, because it can still be recovered
+from the file.
 
 Segments with the same digest are not read. The others are read from their files if both sides have
 them, so every byte counts. Otherwise, the rows of both databases are compared.
-
-A *side* is one input, A or B. A *fingerprint* is a 64-bit hash of a record, and a *note* records
-what could not be compared.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ _LOCATION_COLUMNS: Final = {"topic", "partition", "state", "path", "file_id", "p
 _NOT_IN_SCHEMA_2: Final = {"metadata", "control_key", "control_value"}
 
 
-#: The column ``seam`` says how the offsets of a segment follow those of the previous one.
+#: The column ``seam`` says how the offsets of a segment follow those of the previous one; the
+#: listed values mean that they do not overlap. ``after_loss`` is true if the partition has missing
+#: or damaged offsets before the segment.
 _LIVE_SEGMENTS: Final = """
 select f.path, s.topic, s.partition, s.base_offset, s.active, s.compacted, s.size,
     f.content as digest,
@@ -72,7 +76,11 @@ class _Segment(NamedTuple):
 
 
 class _UnknownOffsetsError(Exception):
-    """Release 0.1.0 stored no offsets, so those after a loss cannot be counted."""
+    """The records cannot be matched by offset, so the partition is reported as not compared.
+
+    Release 0.1.0 stored no offsets in its records. They are found by counting from the start of the
+    log, which fails after an unknown number of records has been lost.
+    """
 
 
 def find_changes(pair: Pair) -> Iterator[Change]:
@@ -97,6 +105,7 @@ def find_changes(pair: Pair) -> Iterator[Change]:
                     pair.note_not_compared(
                         f"{size} of {segment.path} in {side.label}: no record can be decoded"
                     )
+        # Identical segments can be skipped only if no offset can also occur in another segment.
         if all(segment.self_contained for segment in (*a, *b)):
             a = [segment for segment in a if segment.identity not in identical]
             b = [segment for segment in b if segment.identity not in identical]
@@ -202,7 +211,12 @@ def _fingerprint_file(pair: Pair, side: Side, segment: _Segment, into: Fingerpri
 
 
 def _fingerprint_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
-    """Add the fingerprints of a segment's records to ``into``, from the database."""
+    """Add the fingerprints of a segment's records to ``into``, from the database.
+
+    A database stores only the start of a long payload, and one of schema 2 lacks some fields. Only
+    what both databases have is hashed. Such a fingerprint is marked as partial, because a match
+    does not prove that the records are equal.
+    """
     has_schema_2 = any(each.schema_version == 2 for each in pair.sides)
     excluded = {"payload", *_LOCATION_COLUMNS, *(_NOT_IN_SCHEMA_2 if has_schema_2 else ())}
     fields = ", ".join(name for name in schema_objects()["records"].columns if name not in excluded)

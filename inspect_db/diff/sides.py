@@ -3,9 +3,11 @@
 A *side* is one input, A or B. An input that is not a database is built into a temporary one. The
 other modules of this package receive both sides as a :class:`Pair`.
 
-*JSON reports* are saved output of ``cursus-storage``. A side's ``coverage`` lists the tables that
-partial evidence can fill, and is ``None`` for a whole log directory. Its ``judgement`` is the
-result of the startup check.
+A side may be less than a whole log directory. It can be the directory of one topic, saved JSON
+reports of ``cursus-storage``, or a directory with unreadable files. What such a side does not show
+must not be reported as lost. So the other modules ask ``Pair.can_list`` before they compare whether
+a path exists, ``can_read`` before they compare its content, and ``can_read_tree`` before they
+compare state that comes from a whole directory.
 """
 
 from __future__ import annotations
@@ -45,9 +47,11 @@ class Side:
         self.name = name
         self.database = database
         self.directory = directory
+        # Whether a broker would start, and the findings: what the inspector observed in the files.
         self.judgement = read_judgement(database)
+        # The tables that a partial input can fill, or ``None`` for a whole log directory.
         self.coverage = coverage_of(database)
-        # For partial evidence, the first finding says which kind it is.
+        # For a partial input, the first finding says which kind it is.
         details = {item.code: item.detail for item in self.judgement.findings[:1]}
         self.reports = details.get(REPORTS)
         self.topic = str(details[ONE_TOPIC]["topic"]) if ONE_TOPIC in details else None
@@ -118,7 +122,11 @@ class Pair:
 
     @property
     def are_rows_comparable(self) -> bool:
-        """Would equal files give equal rows? Each schema version up to 8 decodes more."""
+        """Would equal files give equal rows in both databases?
+
+        Each schema version up to 8 decodes more of the formats of older and later brokers. That
+        makes no difference for files that the current broker release wrote.
+        """
         newer = max(self.sides, key=_schema_version)
         same_decoders = min(self.a.schema_version, 8) == min(self.b.schema_version, 8)
         return same_decoders or Release.of(newer.judgement.findings).age == "current"

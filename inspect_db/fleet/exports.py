@@ -51,9 +51,10 @@ class NotReplaced(Failure):
 
 @dataclass(frozen=True, slots=True)
 class ExportResult:
-    """The result of an export. ``lacks`` says what is missing from each incomplete table.
+    """The result of an export. ``judgement`` says whether a broker would start on the source.
 
-    ``unread`` says which files of the source could not be read, or is empty.
+    ``rows`` counts the rows of each table, and ``omissions`` says what each incomplete table lacks.
+    ``unreadable_reason`` says which files of the source could not be read, or is empty.
     """
 
     broker: str
@@ -71,7 +72,7 @@ def export(
     *,
     force: bool = False,
 ) -> ExportResult:
-    """Export any evidence or database, in place of an earlier export of the same broker.
+    """Export a broker's files or database, in place of an earlier export of the same broker.
 
     ``broker`` defaults to the absolute path of the source. ``options`` do not apply to a database.
     Without ``force``, a source that is empty or has unreadable files does not replace an export

@@ -5,9 +5,11 @@ The types come from the schema and never from the rows, so the files of all brok
 Parquet text must be UTF-8, but a name can contain any bytes. Such a byte is written as ``\\xff``,
 and the column ``NAME_raw`` then has the exact name. In all other rows, that column is null.
 
-Columns of the kind ``wide`` do not fit a 64-bit type. A database of partial evidence has a
-*coverage*, which lists what is known. A *gap* is data that the database lacks. The column
-``exports.lacks`` tells users of both.
+Missing rows must not be mistaken for data that the broker never had. So each export has an extra
+table, ``exports``, with rows such as ``("records", "rows, because of --records none", 0)``: a
+table, what it lacks, and its row count. Data can also be missing because the database was built
+from only a part of a log directory (its ``coverage`` says which part), or because a file could not
+be read or decoded (a ``Gap``).
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ EXPORTS: Final = "exports"
 GROUP_BYTES: Final = 48 << 20
 _MAX_BATCH_ROWS: Final = 2000
 _RAW_SUFFIX: Final = "_raw"
+#: The type of the columns whose numbers do not fit in 64 bits.
 _WIDE: Final = pa.decimal128(38, 0)
 
 
@@ -97,6 +100,7 @@ def write(
             batches = _convert_rows(table, broker, columns, rows, batch_rows, overflows)
             count = _write_file(path_of(table), schemas()[table], batches)
         except apsw.SQLError as error:  # a view can fail after its first rows
+            # A table that the source could not fill is a view that fails on purpose.
             if missing_evidence_message(error) is None:
                 raise
             count = _write_file(path_of(table), schemas()[table], ())

@@ -11,9 +11,10 @@ To add a schema, raise ``SCHEMA_VERSION``, add its predecessor to ``READABLE_VER
 has become a view can stay as it is, because a table or view that a step leaves in place of the
 other kind is kept.
 
-*Partial evidence* is less than a log directory, such as one topic directory or the JSON reports of
-``cursus-storage``. In such a database, ``coverage_of`` lists the available tables, and each other
-table is a view that fails with a message.
+A database may have been built from *partial evidence*, such as one topic directory or the JSON
+reports of ``cursus-storage``. An empty ``transactions`` table would then wrongly say that there are
+no transactions. So ``restrict`` replaces each table outside the database's ``coverage`` with a view
+that fails with an explanation. The conversion drops these views, and restores them last.
 """
 
 from __future__ import annotations

@@ -6,9 +6,10 @@ not read. It rebuilds the runs of consecutive offsets of each segment from the s
 the log directory may be gone, and passes them to the code that a build uses
 (:mod:`inspect_db.offsets.partition_offsets`).
 
-In the tables, ``place`` says whether a committed offset is in its log, below its start or
-beyond its end, or whether there is ``no_log``. A record is *unreachable* if it is intact, but
-follows damage at which a broker stops reading.
+For example, a segment has offsets 0 to 4, damaged bytes, and then offsets 7 to 9. The table
+``damage`` gets 5 to 6 as *damaged*, and 7 to 9 as *unreachable*: these records are intact, but a
+broker stops reading before them. ``_unread`` gets a row for each committed offset, whose ``place``
+says whether it is in its log, below the start or beyond the end, or whether there is ``no_log``.
 """
 
 from __future__ import annotations

@@ -1,8 +1,14 @@
 """Find the offsets of a partition that consumers do not receive. A build stores them in ``damage``.
 
-*Missing* offsets have no record on disk. *Unreachable* offsets have a record that no broker reads,
-because it comes after an error in its file. *Damaged* offsets belong to bytes that cannot be
-decoded. All three are computed from runs of offsets (:mod:`inspect_db.offsets.offset_runs`).
+Suppose that a segment has the records 0 to 4, then bytes that cannot be decoded, and then the
+records 7 to 9. The next segment begins at offset 12::
+
+    0 to 4     reachable     a broker reads these records
+    5 to 6     damaged       their records were in the bytes that cannot be decoded
+    7 to 9     unreachable   intact, but a broker stops at the first error in a file
+    10 to 11   missing       nothing on disk accounts for them
+
+The input is the *runs* of each segment, its ranges of consecutive offsets: here 0 to 4 and 7 to 9.
 
 If part of a file is damaged, all offsets between the last record before it and the first record
 after it count as damaged. If no record follows in the file, the damaged offsets end before the base

@@ -1,5 +1,4 @@
-"""Insert many rows from columns, without a loop over the rows. The loaders of large tables use
-this.
+"""Insert many rows from columns, without a loop over the rows, for the loaders of large tables.
 
 One SQL statement inserts 100 rows. If all of these rows have the same value in a column, the
 statement binds this value only once. This is faster than a statement for each row.

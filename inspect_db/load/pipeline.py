@@ -1,16 +1,18 @@
 """Fill a database: scan the segments, check whether a broker would start, and write the results.
 
-:mod:`inspect_db.load.build` calls :func:`fill_database`. The *plan* is the result of the startup
-check: its findings, and the state that a broker would have after startup.
+:mod:`inspect_db.load.build` calls :func:`fill_database`, which opens the log directory as
+``evidence``. A build then has four steps:
 
-A full build begins with an empty database. An update begins with a copy of the old database, and
-removes outdated rows. The next steps are the same for both. All segments without a stored scan are
-scanned. Then the startup plan is computed from the scans of all segments, and its tables are
-written again.
+1. ``survey`` lists the topics, partitions and segments. A ``ScanPlan`` says which segments to read.
+2. Each of those is scanned. The database gets its records, and a stored result for later updates.
+3. ``judge`` simulates a broker's startup from the scans of all segments. The result of this
+   *startup check* is the ``Plan``: whether the broker would start, the problems that were found
+   (*findings*), and its state afterwards. :func:`load_plan` writes these to the tables.
+4. The directory is listed again, to mark the files that have changed in the meantime.
 
-The *evidence* is the open log directory, and its *survey* lists its topics, partitions and
-segments. ``judge`` runs the startup check. A *run* is a range of consecutive offsets, producer
-sequences or snapshot revisions, stored as one item.
+A full build begins with an empty database, and scans every segment. An update begins with a copy of
+the old database, removes outdated rows, and scans only new and changed segments. If an update is
+not possible, a full build takes its place.
 """
 
 from __future__ import annotations
@@ -110,7 +112,9 @@ def fill_database(
 ) -> BuildResult:
     """Build a database of ``log_dir`` in the file ``temp_path``.
 
-    ``check_attempts`` counts the attempts to confirm findings while a broker may be writing.
+    An update uses the content of the older database at ``target``. A running broker can make intact
+    files look damaged for a moment, so the caller may repeat the build to confirm a finding.
+    ``check_attempts`` has the state of these repetitions.
 
     An update uses the content of the older database at ``target``.
     """
@@ -193,9 +197,11 @@ class _BuildAttempt:
         load_files(writer, evidence, scan_plan.known_digests, hashes=options.hashes)
         consumers = replay_all(file_survey, segment_results, plan.consumers)
         load_plan(writer, evidence, plan, consumers, segment_results, options, scan_plan.outdated)
-        # Only a whole log directory is assessed, not the directory of a single topic.
+        # The assessment says what happened and how to recover. It needs a whole log directory, and
+        # not the directory of a single topic.
         if evidence.location.topic is None:
             update_assessment(writer, evidence, plan, options.config)
+        # The inventory is the JSON listing that ``inspect-db inventory`` prints.
         inventory, inventory_error = inventory_to_store(evidence, segment_results)
         changed, appeared = _find_changed_files(evidence.location, evidence.entries)
         _invalidate_scans(writer, read_twice.intersection(changed))
@@ -225,7 +231,8 @@ class _BuildAttempt:
     ) -> set[str]:
         """Add the cached scans and the new ones to ``segment_results``, and store the new ones.
 
-        Return the paths of the segments whose records and digests came from separate reads.
+        Return the paths of the segments whose records and digests came from separate reads. If such
+        a file changes during the build, the two may disagree, so the caller invalidates its scan.
         """
         for file_id, files, cached in scan_plan.reused_scans:
             segment_results.add(file_id, files, cached.report, cached.summary)

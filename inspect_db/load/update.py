@@ -1,22 +1,23 @@
 """Find out which parts of an older database are still valid, for ``build --update``.
 
-:mod:`inspect_db.load.pipeline` calls this module to learn which segments it must scan.
+Scanning the segments is the slow part of a build, so a database stores the result of each scan.
+:func:`plan_update` compares the old database with the open log directory (``evidence``), and puts
+each segment that ``survey`` lists in one of three classes::
+
+    unchanged       its stored scan and its rows are reused
+    only appended   its rows are kept, and the scan resumes where the old one ended
+    anything else   its rows are deleted, and it is scanned from the start
 
 A file counts as unchanged if its type, device, inode, size, modification time and change time are
 the same. Programs cannot set the change time. A file with the same size but other differences, for
 example a copy or a restored backup, also counts as unchanged if its digests are the same. Segments
 that have changed are scanned again.
 
-Only the results of scans are reused (:mod:`inspect_db.load.scan.cache`). For
-``__consumer_offsets``, these are the rows of the snapshots, and the runs from which the replay
-continues. No snapshot is decoded again. The whole directory is checked again, so an update has the
-same result as a full build. The assessment is kept if nothing has changed for it
-(``tables/assessment.py``). Of the tables that grow with each transaction, only the rows that may
-have changed are written again (``tables/stale_rows.py``).
-
-The *evidence* is the open log directory, and its *survey* lists its segments. A *run* is a range of
-consecutive offsets or snapshot revisions. A *record header* is a row with the field values that
-many records share. A stored scan is *doubtful* if its file changed while it was read.
+Most other tables are emptied. :mod:`inspect_db.load.pipeline` fills them again from all scans, old
+and new, so an update has the same result as a full build. There are two exceptions. The tables of
+incidents and recovery steps (``ASSESSED``) stay until their loader finds that their inputs have
+changed. In the tables with a row for each transaction, only the rows that may have changed are
+written again (``OutdatedRows``).
 
 Source: docs/design.md, principle 9.
 """
@@ -72,7 +73,8 @@ _PER_TRANSACTION_TABLES: Final = ("transaction_partitions", "producer_runs")
 _KEPT_TABLES: Final = {*SCAN_TABLES, "files", "_record_headers", "_histories", *ASSESSED}
 #: If more than this share of a database would be replaced, a new build is faster.
 _MAX_CHANGED_SHARE: Final = 0.5
-#: All records are searched for unused headers if this share of them were discarded transactions.
+#: Finding unused record headers reads every record row. An update does so only if the discarded
+#: transactional records are more than this share of all records.
 _HEADER_CLEANUP_SHARE: Final = 0.001
 _DIGEST_THREADS: Final = 2
 
@@ -238,6 +240,7 @@ def plan_update(connection: apsw.Connection, evidence: LogDirectory, survey: Sur
 def _drop_unused_headers(connection: apsw.Connection, scan_plan: ScanPlan) -> None:
     """Delete the record headers that no record uses, if there may be many.
 
+    A header is a row with the field values that many records share, such as producer and epoch.
     Each transaction has headers of its own, which would otherwise stay after retention.
     """
     kept_ids = scan_plan.kept_ids()
@@ -315,6 +318,7 @@ class _OldDatabase:
             task = _scan_task(self.evidence, ids, files)
             old = self.files.get(files.ref.path)
             cached = self._load_scan(old.file_id) if old else None
+            # A stored scan is doubtful if its file changed while it was read.
             if cached is None or cached.doubtful:
                 scan_plan.tasks.append(task)
             elif self._is_scan_valid(cached, task):
@@ -334,7 +338,11 @@ class _OldDatabase:
         return scan_plan
 
     def find_outdated(self, scan_plan: ScanPlan) -> OutdatedRows | None:
-        """What the old journal and the discarded scans mention, or ``None`` if that is unknown."""
+        """Find the transactions and producers whose rows came from data that may be gone.
+
+        These are the ones that occur in a discarded scan or in the old transaction journal. Return
+        ``None`` if the old database cannot tell. All their rows are then written again.
+        """
         rows = self.connection.execute("select file_id, records from segments").fetchall()
         record_counts = dict(cast(list[tuple[int, int]], rows))
         kept_ids = scan_plan.kept_ids()
@@ -364,7 +372,7 @@ class _OldDatabase:
             return None
 
     def _is_scan_valid(self, cached: CachedScan, task: ScanTask) -> bool:
-        """Would a scan of the segment have the same result?"""
+        """Are the segment and its index unchanged, and does :func:`is_scan_reusable` hold?"""
         return (
             is_scan_reusable(cached, task.files)
             and self._is_unchanged(task.entry)
@@ -372,7 +380,10 @@ class _OldDatabase:
         )
 
     def _may_resume(self, cached: CachedScan, task: ScanTask) -> bool:
-        """Can the scan of a segment continue, provided that its old bytes are unchanged?"""
+        """Has the segment grown, with its old index entries intact, and does ``can_resume`` hold?
+
+        The slow comparison of its old bytes is left to :meth:`_add_resume_points`.
+        """
         files, entry = task.files, task.entry
         # If the file changed during the last build, that build has marked its scan as doubtful.
         if entry.size <= self.files[entry.path].size or not can_resume(cached, files):

@@ -1,17 +1,18 @@
 """Store the results of segment scans in the database, and read them back.
 
-A build first scans all segments. The results are a report and a summary of each segment, and the
-rows that the startup check (the *replay*) needs from each batch of records. ``build --update`` uses
-the stored results of unchanged segments, so it has the same result as a full build.
+A build first scans all segments, and then simulates a broker's startup from the results alone.
+``build --update`` uses the stored results of unchanged segments, so it has the same outcome as a
+full build without reading their records again. A scan produces:
+
+- a *report*: how the segment ends, and the problems (*findings*) in it and in its offset index;
+- a *summary*: its totals, and its *runs*, the ranges of consecutive offsets;
+- for each batch of records, the *rows* that the simulation needs: consumer metadata, transactions,
+  runs of producer sequence numbers, and the events of event-sourcing topics (``aggregates``).
 
 The column ``_scans.scan`` contains a :class:`CachedScan`, and ``_batches.data`` a
 :class:`CachedRows`. ``msgspec`` checks every type when it decodes them, because a database can come
 from an untrusted source. The first byte of a stored value shows whether the other bytes are
 compressed.
-
-A *run* is a range of consecutive offsets or producer sequences. A record is *unreachable* if it
-follows damage in its file. The *internal* topic is ``__consumer_offsets``, and the *inventory* is
-the output of ``cursus-storage manifest inspect``.
 """
 
 from __future__ import annotations
@@ -100,6 +101,8 @@ class CachedRows(msgspec.Struct, frozen=True, array_like=True, eq=False):
     """A :class:`RowBatch` without its segment.
 
     ``settled`` has the completed transactions of the batch in a compact form.
+
+    ``reachable`` is false if the batch follows damage, at which a broker stops reading the file.
     """
 
     reachable: bool
@@ -152,7 +155,8 @@ def _decode_array(array_type: type, value: object) -> object:
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_encode_deltas)
-#: Earlier releases read the batches of ``__consumer_offsets`` in a database of this schema.
+#: The batches of the internal topic, ``__consumer_offsets``, get no delta encoding. Earlier
+#: releases with the same schema version read these batches, and must still be able to decode them.
 _INTERNAL_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_to_bytes)
 _SCAN_DECODER: Final = msgspec.msgpack.Decoder(CachedScan, dec_hook=_decode_array)
 _ROWS_DECODER: Final = msgspec.msgpack.Decoder(CachedRows, dec_hook=_decode_array)
@@ -286,8 +290,11 @@ class ScanResults:
     ) -> Callable[[SegmentRef, Callable[[RecordBatch], None] | None], SegmentScan]:
         """Return the function that scans segments for the inventory.
 
-        The function uses the stored results of clean and of damaged segments. These results include
-        only the records of ``__consumer_offsets``, because the inventory lists no other records.
+        The *inventory* is the listing that ``cursus-storage manifest inspect`` prints. Its code
+        scans every segment itself, with settings of its own. The returned function replaces
+        ``evidence.scan`` there: it returns the stored result if a new scan would give the same, and
+        reads the file otherwise. Stored batches have only the records of ``__consumer_offsets``,
+        but the inventory lists no others.
         """
 
         def scan(ref: SegmentRef, visit: Callable[[RecordBatch], None] | None) -> SegmentScan:

@@ -5,8 +5,9 @@ processes scan from the last to the first, and write to separate files (*shards*
 are scanned, the main process copies the shards to the database, in the order of the segments. So
 new rows are always at the end of ``_record_rows``.
 
-``RecordHeaders`` assigns IDs to the field values
-that many records share; each process uses other IDs.
+Field values that many records share are stored once, in a *header* row with an ID. The IDs of
+different shards must not collide. So with two processes, one assigns the IDs 1, 3, 5 and so on, and
+the other 2, 4, 6.
 """
 
 from __future__ import annotations

@@ -5,9 +5,10 @@ The main process and the workers of :mod:`inspect_db.load.scan.pool` each use a
 summary, and the data for the startup check (:mod:`inspect_db.load.scan.cache`). That check runs
 later, possibly in another process.
 
-A *run* is a range of consecutive offsets or producer sequences. A batch is *reachable* if no damage
-precedes it in its file. Its offsets are *estimated* if its old record format stores none and
-earlier records are lost.
+The summary has totals, the largest records, and the ranges of consecutive offsets (*runs*). Unlike
+a broker, the scan continues after damage, and marks the later batches as not ``reachable``. The
+oldest record format stores no offsets, so after a loss they are only ``estimated``, and the record
+rows get null instead.
 """
 
 from __future__ import annotations
@@ -137,8 +138,9 @@ class _Summariser:
 class SegmentLoader:
     """Scans segments and writes the results to a database.
 
-    The function ``on_progress`` is called with the size of each batch. This function may replace
-    ``connection``.
+    ``evidence`` is the open log directory, which computes digests while it is read. ``on_progress``
+    is called with the size of each batch. A worker replaces ``connection`` in that callback, to
+    continue in a new database file when the current one is large enough.
     """
 
     connection: apsw.Connection

@@ -1,12 +1,15 @@
-"""Store the assessment of a directory: its incidents, their impact and the recovery steps.
+"""Store the assessment of a log directory: what happened, what is lost, and how to recover.
 
-:mod:`inspect_db.load.pipeline` calls :func:`update_assessment` in each build. An assessment can
-read logs again, so an update repeats it only if its *basis* has changed. That is a digest of what
-the assessment depends on. :mod:`inspect_db.load.update` has already compared the version of the
-program, the path of the directory, the options and the configuration.
+Each build simulates a broker's startup on the directory (``evidence``). The result, ``plan``, lists
+single problems as *findings*. The assessment explains these as *incidents*, such as a crash, counts
+the affected records (the *impact*), and proposes recovery steps. With it, topic directories that
+the manifest does not declare (*orphans*) are compared with the live logs.
 
-The *plan* is the result of the startup check. An *orphan* is a topic directory that the manifest
-does not declare. The table ``_assessed`` stores the basis.
+Both can read the logs again, which ``build --update`` should avoid. So the table ``_assessed``
+stores a cache key, the *basis*: a digest of the files, the plan and the state of the host. If the
+next update computes the same basis, the rows stay. The basis need not cover the program version,
+the directory's path, the options or the configuration, because a change of these causes a full
+build.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from inspect_db.load.tables.orphans import load_orphans
 from inspect_db.load.writer import Writer
 
 TABLES: Final = (*Assessment.__struct_fields__, "orphan_contents", "_assessed")
-#: The whole impact if nothing was counted, as after a read error. The next attempt may succeed.
+#: The impact if no records could be counted, as after a read error.
 _UNCOUNTED: Final = (Impact(measure="possibly_missing", records=None, precision="unknown"),)
 
 
@@ -60,7 +63,8 @@ def update_assessment(
     result = compute_assessment(evidence, plan, config)
     load_assessment(writer, result)
     orphans_compared = load_orphans(writer, evidence, plan)
-    # Without an incident, the assessment costs nothing.
+    # Store no basis after a failure, because the next attempt may succeed. Without an incident,
+    # none is needed, because repeating the assessment costs nothing.
     if orphans_compared and result.incidents and result.impact != _UNCOUNTED:
         connection.execute("insert into _assessed values (?)", (compute_basis(),))
 

@@ -1,16 +1,21 @@
 """Summarise the commits of each group, for :mod:`inspect_db.load.tables.consumers`.
 
 Each commit is stored as a *snapshot* of the group's offsets for one topic, with a revision number.
-A *history* is all snapshots of one group, topic and epoch, and a *run* is a sequence of its
-consecutive revisions in which no offset falls. A revision is *disputed* if it occurs twice with
-different offsets.
+Registering a group begins a new epoch without offsets, and a tombstone deletes the group. A
+*history* is all snapshots of one group, topic and epoch. For one partition, it could be::
 
-Unlike the startup check, a summary covers every snapshot outside deleted segments, even if a broker
-rejects or ignores it.
+    revision   1    2    3    4    5
+    offset     10   20   30   5    15
 
-A *loss* is a committed offset that a lower commit or a new epoch has replaced. A *tombstone* is the
-record that deletes a group. A run has the offsets of its ``first`` and ``last`` snapshot and their
-times, ``began`` and ``ended``.
+Snapshots arrive here as *runs* of consecutive revisions in which no offset falls: 1 to 3, and 4 to
+5. A run has the offsets of its ``first`` and ``last`` snapshot, and their times, ``began`` and
+``ended``. So a *loss* of progress, here from 30 to 5, can occur only between two runs. A new epoch
+is a loss too.
+
+A revision is *disputed* if it occurs twice with different offsets. The true sequence of commits is
+then unknown, so no losses are reported for that group and topic.
+
+A summary covers every snapshot outside deleted segments, even if a broker rejects or ignores it.
 """
 
 from __future__ import annotations

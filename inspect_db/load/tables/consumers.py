@@ -1,14 +1,21 @@
 """Write the tables of consumer groups and offsets from the replay of ``__consumer_offsets``.
 
-:mod:`inspect_db.load.pipeline` calls this module. The log has *lifecycle records* (the registration
-or tombstone of a group, each of which starts an epoch) and *snapshots* (commits). The *disposition*
-of a record is what a starting broker does with it. The snapshots themselves are already in the
-database (:mod:`inspect_db.load.tables.snapshots`).
+The life of a group looks like this in that log::
 
-A *history* is all snapshots of one group, topic and epoch. A revision is *disputed* if two
-snapshots give it different offsets. A record's state is ``live``, ``deleted`` (in a deleted
-segment) or ``unreachable`` (after damage in its file). *Later* records are those in the formats of
-later upstream releases.
+    registration   epoch 1               a *lifecycle record*: the group exists
+    snapshot       epoch 1, revision 1   a commit, with the group's offsets for one topic
+    snapshot       epoch 1, revision 2
+    tombstone      epoch 2               a lifecycle record: the group is deleted
+
+Compaction may leave only the tombstone, which still proves that epoch 1 existed. The snapshots of
+one group, topic and epoch form a *history*. If two of them have the same revision but different
+offsets, that revision is *disputed*.
+
+The *replay* applies these records as a starting broker does. It gives each a *disposition*, which
+says whether the broker uses, ignores or rejects it. The snapshots are already in the database, from
+the scan of their segments. This module adds their dispositions, all other records, and the
+resulting groups and offsets. Names with ``later`` concern the record formats of later upstream
+releases.
 """
 
 from __future__ import annotations
@@ -84,7 +91,8 @@ def load_consumers(
 ) -> None:
     """Write the result of the replay, and the records that are not snapshots.
 
-    ``unverified_reasons`` says, by group, why its offsets are unverified.
+    ``unverified_reasons`` has an explanation for each group whose offsets cannot be trusted because
+    the log is damaged. Users see it in the column ``doubt``.
     """
     # ``others`` are the records that are not snapshots.
     lifecycle_records = [
@@ -127,7 +135,7 @@ def load_consumers(
 
 
 def _record_state(row: ConsumerRow, readable_prefixes: Mapping[str, ReadablePrefix]) -> str:
-    """Return ``deleted``, ``live`` or ``unreachable``."""
+    """Return ``deleted`` (with its segment), ``unreachable`` (after damage) or ``live``."""
     if row.state == "deleted":
         return "deleted"
     return "live" if row.position < readable_prefixes[row.path].bytes else "unreachable"

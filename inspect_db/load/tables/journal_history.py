@@ -1,16 +1,22 @@
 """Reconstruct past transactions from the journal: how each ended, and what it had staged.
 
-:mod:`inspect_db.load.tables.transactions` calls this module. A *frame* is one entry of the journal,
-with the state of one transactional ID: a full snapshot, or a delta to the previous state. An
-*initialisation* is the frame in which a producer gets a new epoch.
+The transaction journal is an append-only file of *frames*. Each has the state of one transactional
+ID, as a full snapshot or as a delta to the previous state. A transaction *stages* its records there
+until it commits. The frames of one ID typically are::
 
-The startup check keeps only the last state of each transactional ID, so earlier transactions are
-read from the file again. Every frame repeats the records that were staged before it. So the last
-frame of a transaction is usually the only one to decode, and one transaction is in memory at a
-time.
+    aborted, ready   the *initialisation*: the producer gets a new epoch
+    open             the transaction begins
+    open             with record A
+    open             with records A and B
+    committing       with records A and B
+    committed
 
-A transaction *stages* its records in the journal until it commits. A frame has ``salvage`` set if
-it follows damage, so that no broker reads it.
+The scan of the journal keeps only the last state of each ID. So for
+:mod:`inspect_db.load.tables.transactions`, this module splits the frames into transactions, and
+reads them from the file again. Because snapshots repeat the earlier records, it reads backwards and
+skips most of them. One transaction is in memory at a time.
+
+Frames that follow damage have ``salvage`` set. No broker reads them, but they count here.
 
 Source: docs/spec/journal.md, sections 1.3, 1.5 and 3.1.
 """
@@ -160,7 +166,8 @@ def _read_contents(read: _FrameReader, transaction: JournalTransaction) -> None:
     """Find the records and topics of a transaction, and its own frame that ends it."""
     seen: set[tuple[str, int, Message]] = set()
     covered_length = 0
-    # A snapshot that is no longer than a later one has no other records.
+    # An unfinished transaction only gains records. So a snapshot that is no longer than a later,
+    # decoded one (``covered_length``) has no further records, and is skipped.
     for frame in reversed(transaction.frames_after_initialisation):
         finished = frame.state in tj.FINISHED
         if not finished and frame.kind == "snapshot" and frame.length <= covered_length:

@@ -3,8 +3,9 @@
 An *orphan* is a topic directory that the manifest does not declare.
 :mod:`inspect_db.load.tables.assessment` calls this module.
 
-``deletion_advice`` is the outcome of the comparison, and ``unshared_records`` counts the records
-that the live log lacks. ``copy`` is set if the orphan is recognised as a copy of a topic.
+An operator wants to know whether it can be deleted. If ``orders.bak`` is a copy of ``orders``, and
+the live topic still has 90 of its 100 records, the row has ``in_live_log`` 90 and ``only_here`` 10.
+The column ``answer`` has the resulting advice on deletion, and ``reason`` explains it.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ _BLOCK_BYTES: Final = 512
 
 
 def load_orphans(writer: Writer, evidence: LogDirectory, plan: Plan) -> bool:
-    """Fill ``orphan_contents`` from ``topics``. Return whether all could be compared."""
+    """Fill ``orphan_contents`` from ``topics``. Return whether all could be compared.
+
+    If not, the caller does not cache the result, so that the next update tries again.
+    """
     sql = (
         "select topic, sum(s.records - s.control_records) from topics as t "
         "join segments as s using (topic) where t.declared = 0 group by topic"

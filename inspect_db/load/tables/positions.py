@@ -1,12 +1,13 @@
-"""Adjust the replayed consumer groups before :mod:`inspect_db.load.pipeline` stores them.
+"""Correct the consumer groups and their offsets before a build stores them in the database.
 
-Replaying ``__consumer_offsets`` alone is not enough. A starting broker also finishes decided
-transactions and topic truncations. And if that log is damaged, the salvage code knows which
-committed offsets can still be verified.
+The input is the result of replaying ``__consumer_offsets``. It can be wrong in two ways:
 
-A transaction is *decided* if the journal has its decision to commit. ``plan.after`` is the state
-after startup, or ``None`` if the broker refuses to start. A ``LaterResult`` is the replay of a
-later upstream release's log.
+- A starting broker also finishes interrupted topic truncations, and transactions whose commit is
+  already decided in the transaction journal. Both can change groups: :func:`groups_after_startup`.
+- If the log is damaged, a group's latest records may be lost: :func:`verify_group_offsets`.
+
+``plan`` is the result of simulating a broker's startup on the log directory (``evidence``).
+``plan.after`` is the state afterwards, or ``None`` if the broker refuses to start.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from inspect_db.salvage import DirectorySalvage, definitions
 def groups_after_startup(plan: Plan, replayed: ConsumerResult) -> ConsumerResult:
     """Return the groups after a broker has finished decided commits and truncations."""
     if plan.after is None:
-        # A decided commit counts even if this broker does not start, as it does in a salvage.
+        # No broker starts, so apply the offsets of decided transactions here, as a recovery would.
+        # In the files of a later upstream release (``LaterResult``), they count once "committed".
         decided_state = "committed" if isinstance(replayed, LaterResult) else "committing"
         return with_staged_offsets(replayed, plan.journal, (decided_state,))
     groups, epochs = plan.after.groups, plan.after.epochs
@@ -38,13 +40,18 @@ def verify_group_offsets(
 ) -> tuple[ConsumerResult, dict[str, str]]:
     """Return the groups with their verified offsets, and why each other group is unverified.
 
-    If the registration of a group's last epoch is lost, the replay ends with an earlier epoch. A
-    broker that starts does use those offsets. If no broker can start, the offsets of the last epoch
-    count instead.
+    ``DirectorySalvage``, which recovers data from damaged directories, supplies each group's last
+    offsets, or in ``doubt`` the reason not to trust them.
+
+    Each registration of a group begins an epoch. Suppose that the registration of epoch 3 is lost,
+    but its commits remain. The replay then ends with the offsets of an earlier epoch. A broker that
+    starts does use those, so they are kept, and the group is reported as unverified. If no broker
+    can start, the offsets of epoch 3 replace them.
     """
     if plan.release.age != "current" or definitions.find_doubt_about_offsets(plan) is None:
         return result, {}
     groups, unverified_reasons = dict(result.groups), {}
+    # The number of the last commit for each topic, by group and epoch.
     revisions: dict[tuple[str, int], dict[str, int]] = {}
     for (name, topic, epoch), history in result.snapshots.histories.items():
         revisions.setdefault((name, epoch), {})[topic] = max(
@@ -57,7 +64,7 @@ def verify_group_offsets(
             if salvaged.doubt:
                 unverified_reasons[name] = salvaged.doubt
             elif epoch <= result.epochs.get(name, 0):
-                continue
+                continue  # the replay has reached the group's last epoch
             elif plan.after is not None or name not in groups:
                 unverified_reasons[name] = (
                     f"it has commits of epoch {epoch}, whose registration is lost"
@@ -74,6 +81,7 @@ def verify_group_offsets(
                     salvaged.offsets,
                     last_revisions,
                 )
+                # The replayed commit times belong to the offsets that were just replaced.
                 for topic in salvaged.offsets:
                     result.snapshots.committed_at.pop((name, topic), None)
     return replace(result, groups=groups), unverified_reasons

@@ -1,7 +1,13 @@
 """Merge the runs of producer sequence numbers of a partition, with NumPy.
 
-The loaders of ``producer_runs`` and ``producer_gaps`` call this module. A *run* is a range of
-consecutive sequences of one producer and epoch. The rows of one producer and epoch form a group.
+A *run* is a range of consecutive sequence numbers of one producer and epoch. Suppose that a log has
+the runs 1-5, 4-7 and 10-12, in this order:
+
+- :func:`count_sequences` gives one row for the table ``producer_runs``: sequences 1 to 12, with
+  12 records, 2 duplicates and 1 gap.
+- :func:`unite_sequences` gives the ranges 1-7 and 10-12, from which ``producer_gaps`` gets 8-9.
+
+Both sort the runs, so that the rows of one producer and epoch are adjacent and form a *group*.
 
 Each transaction adds two runs to its partition: one for its records, and one for its marker. A
 compacted log can have a run for each record. So the runs are merged repeatedly while they are read,
@@ -20,7 +26,7 @@ from cursus.formats.segment.text_column import Mask, UInt64s
 from cursus.replay.rows.records import ProducerRuns
 from inspect_db.load.tables.stale_rows import LowestEpochs
 
-#: Arrays of equal length, by column of ``producer_runs``. ``producer`` is the number of a name.
+#: Arrays of equal length, by column of ``producer_runs``. ``producer`` indexes the list of names.
 Table = dict[str, NDArray[Any]]
 _RUN_COLUMNS: Final = ("epoch", "first_sequence", "last_sequence", "first_offset", "last_offset")
 _COUNTS: Final = ("records", "gaps", "duplicates")

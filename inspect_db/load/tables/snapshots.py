@@ -156,8 +156,8 @@ def _snapshot_columns(run: Run, digit_counts: dict[int, int]) -> tuple[Sequence[
         (content,) = _content_digests(run, [list(map(OffsetEntry, run.partitions, run.first))])
         # A single snapshot has no base and no moves, and its revision is the last one.
         return tuple([value] for value in (*row, content, None, None, revision))
-    # ``steps`` has the differences between consecutive snapshots. ``steps.moves`` lists them
-    # snapshot by snapshot, so the slice with the step ``partition_count`` belongs to one partition.
+    # ``steps`` has the differences between consecutive snapshots. ``steps.commit_deltas`` lists
+    # them snapshot by snapshot, so every ``partition_count``-th value belongs to one partition.
     steps, partition_count = run.unpack_steps(), len(run.first)
     # For each partition, its committed offset in every snapshot.
     entries: list[Iterable[OffsetEntry]] = []

@@ -2,9 +2,13 @@
 
 :mod:`inspect_db.load.tables.transactions` passes each transaction to :class:`StagedRecords`.
 
-A *staged* record is one that a transaction holds in the journal until it commits. ``in_log`` is 1
-if the partition's log has the record too, and 0 if not. ``frame.salvage`` is true for a journal
-frame that follows damage.
+A transaction holds (*stages*) its records in the journal, and its commit appends them to the
+partition logs. The column ``in_log`` says whether that has happened, so that a search can report
+the records that exist only in the journal.
+
+Counting usually decides this. If a transaction staged 3 records for a partition and committed, and
+the log has 3 of its records, all get 1. If the log has none, all get 0. Otherwise, as after a crash
+during the commit, they get ``_IN_DOUBT``, and ``finish`` looks up each one.
 """
 
 from __future__ import annotations
@@ -54,7 +58,7 @@ class StagedRecords:
 
     def add(self, transaction: JournalTransaction) -> None:
         """Write the records of one transaction."""
-        # No transaction can write to the internal topic.
+        # ``--records internal`` needs no rows either: no transaction writes to the internal topic.
         if self._options.records != "all" or not transaction.records:
             return
         id_and_epoch = (
@@ -91,7 +95,7 @@ class StagedRecords:
                 len(payload),
                 transaction.outcome,
                 in_log[record.topic, record.partition],
-                frame.salvage,
+                frame.salvage,  # true if the journal entry follows damage
                 self._file_id,
                 frame.position,
                 item,

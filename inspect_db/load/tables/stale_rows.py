@@ -8,8 +8,9 @@ A row is *outdated* if a discarded scan, a new scan, the old journal or the new 
 that name with this epoch or a lower one. Epochs usually rise, so few rows are outdated, and the
 primary keys find them. If epochs fall, more rows are written again than necessary.
 
-A *run* is a range of consecutive offsets or producer sequences. The *stored form* of a name is the
-value that SQLite holds for it.
+For example, a segment has grown by records of the transactional ID ``pay`` with epochs 41 and 42.
+``LowestEpochs`` then has ``pay: 41``. The table's loader deletes the rows of ``pay`` from epoch 41
+onwards, and uses ``covers`` to select the data from which it writes them again.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from inspect_db.values import SIGNED_MAX, SqlName, to_sql_name
 
 
 class LowestEpochs:
-    """For each name in its stored form, the epoch from which its rows are outdated."""
+    """For each name, as SQLite stores it, the epoch from which its rows are outdated."""
 
     def __init__(self) -> None:
         self._lowest: dict[SqlName, int] = {}
@@ -66,7 +67,11 @@ class OutdatedRows:
         self.producers: defaultdict[PartitionKey, LowestEpochs] = defaultdict(LowestEpochs)
 
     def add(self, runs: OffsetRuns, batches: Iterable[RowBatch], old_run_count: int = 0) -> None:
-        """Add what a scan has found. A continued scan has inherited ``old_run_count`` runs."""
+        """Mark the transactions and producers that occur in the scan of one segment as outdated.
+
+        ``runs`` are its ranges of consecutive offsets, each with one transactional ID and epoch. If
+        the scan resumed an earlier one, the first ``old_run_count`` runs already have their rows.
+        """
         new_runs = slice(max(old_run_count - 1, 0), None)  # the last old run may have become longer
         names = [kind.transactional_id for kind in runs.kinds]
         self.transactions.add_columns(names, runs.kind[new_runs], runs.epoch[new_runs])

@@ -1,17 +1,20 @@
 """Write the outcome of each transaction's records in each partition.
 
-:mod:`inspect_db.load.tables.transactions` calls this module. The records come as *runs* of
-consecutive offsets (:mod:`inspect_db.offsets.offset_runs`). A *marker* is the control record that
-commits or aborts a transaction in a partition.
+A transaction, identified by its transactional ID and epoch, first *stages* its records and consumer
+offsets in the transaction journal. Its records are then *written* to each partition's log, followed
+by a *marker*, the control record that commits or aborts them.
 
-The last journal frame of a transactional ID determines the outcome of its records. If the frame and
-the records have different epochs, the next marker in the partition determines the outcome.
+The logs arrive here as *runs*, ranges of consecutive offsets with one ID, epoch and kind of record.
+The runs "10 to 12, records" and "13, commit marker" give one row: committed, 3 written records,
+marker at 13. A partition for which a transaction has only staged something gets the outcome
+``staged``.
+
+If the journal's last state of an ID has the epoch of the records, that state decides their outcome,
+although a commit also needs its marker. Otherwise, the marker alone decides.
 
 Nearly all transactions of an old log are *simple*: the journal no longer mentions them, no offset
-occurs twice, and one marker follows their records. Their rows are written by column.
-
-*Staged* records and offsets are those that a transaction holds in the journal. *Written* records
-are in a partition's log.
+occurs twice, and one marker follows their records. :func:`_insert_simple` handles these in bulk
+with NumPy, and :func:`_other_rows` handles the rest one by one.
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -193,7 +196,11 @@ def _other_rows(
     states: Mapping[str, Transaction],
     staged: dict[str, _StagedCounts],
 ) -> Iterator[Row]:
-    """The rows of transactions that are not simple. What they report is removed from ``staged``."""
+    """Yield the rows of the transactions that are not simple, given the run indexes of each.
+
+    Counts that go into a row are removed from ``staged``, because the caller writes a separate row
+    for each entry that remains there.
+    """
     for run_indexes in transactions:
         records = _WrittenRecords()
         for index in run_indexes:

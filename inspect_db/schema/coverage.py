@@ -1,17 +1,17 @@
 """Describe which tables, columns and queries are available in a database of partial evidence.
 
 *Partial evidence* is less than a log directory: one topic directory, an incremental archive, or
-JSON reports. The build applies the resulting :class:`Coverage`, and queries check it before they
-run.
+JSON reports (the saved output of ``cursus-storage``). A topic directory, for example, fills
+``segments``, but says nothing about ``transactions``. The build applies the resulting
+:class:`Coverage`, and queries check it before they run.
 
 An empty table would read as "there are none". So each table that the evidence cannot fill is
 replaced by a view that fails with a message, in every SQLite client. Columns that the evidence does
 not have are null. :mod:`inspect_db.schema.partial` makes both changes.
 
-Tables and named queries are listed if they *are* known. So a new one is refused until somebody has
-checked it. The first finding of the database records what the evidence was.
-
-*JSON reports* are the saved output of the ``inspect`` commands of ``cursus-storage``.
+The lists below name what *is* available. So a new table or built-in query is refused until somebody
+has checked it. A database does not store its coverage. The first row of its table ``findings`` says
+what it was built from, and :func:`coverage_of` derives the coverage from that row.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ def replace_with_failing_view(connection: apsw.Connection, table: str, message: 
 def _clear_table(
     connection: apsw.Connection, table: str, sql: str, unknown_columns: Collection[str]
 ) -> None:
-    """Set the ``unknown_columns`` columns to null. Recreate the table if they are ``not null``."""
+    """Set ``unknown_columns`` to null. Recreate the table if they are ``not null``."""
     nullable_sql = re.sub(rf"(?m)^(    (?:{'|'.join(unknown_columns)}) \w+) not null", r"\1", sql)
     if nullable_sql == sql:
         connection.execute(
@@ -76,7 +76,7 @@ def _clear_table(
 def _clear_view(
     connection: apsw.Connection, view: str, sql: str, unknown_columns: Collection[str]
 ) -> None:
-    """Recreate a view with null in its ``unknown_columns`` columns."""
+    """Recreate a view with null in ``unknown_columns``."""
     head, _, body = sql.partition("\n) as\n")
     names = _column_names(connection, view)
     shown = ", ".join("null" if name in unknown_columns else name for name in names)

@@ -3,9 +3,8 @@
 Every front end calls this module. A misspelt name, or data that the build omitted, would otherwise
 give an empty result that looks like "there are none".
 
-``coverage_of`` lists the available tables and queries if the
-database was built from only a part of a log directory, and otherwise returns ``None``. ``escaped``
-text can contain the backslash escapes that the web pages print.
+A database that was built from only a part of a log directory cannot run every query.
+``coverage_of`` lists its available tables and queries, and returns ``None`` for any other database.
 """
 
 from __future__ import annotations
@@ -72,8 +71,10 @@ def validate_query(
 ) -> tuple[NamedQuery, dict[str, SqlValue], list[str]]:
     """Return the query to run, the values of its parameters, and notes. Raises :class:`QueryError`.
 
-    A deprecated parameter selects the deprecated form of the query. Bytes are used as they are, and
-    :mod:`inspect_db.sql.name_lookup` decides which stored value a text means.
+    A deprecated parameter selects the deprecated form of the query. Bytes are used as they are. A
+    text may have been pasted with quotes or backslash escapes, so the database is asked which value
+    it means, and the notes tell the user of that choice. With ``escaped``, as on the web pages, the
+    text with its escapes decoded is tried first.
     """
     deprecated = deprecated_queries().get(query.name)
     if deprecated and any(

@@ -1,14 +1,16 @@
 """Find out which tables lack data because the source is unreadable, damaged or incomplete.
 
-Each such problem is a :class:`Gap`. Exports list the gaps, and the results of named queries get a
-note about them.
+Each such problem is a :class:`Gap`. If a segment of ``orders`` ends in a torn record, the gap has
+the tables that are filled from logs, the topic ``orders``, and the reason "torn_record_body in
+orders/…". A query on the records of ``orders`` then gets a note that its result may be incomplete.
+A query on another topic does not. Exports list the gaps too.
 
 In doubt, a table counts as incomplete. So the lists name the exceptions, and a new table or a new
 cause of a refusal is reported until somebody has checked it.
 
-``schema`` is the name of an attached database. A *finding* is one observation of the startup check.
-Its ``effect`` says what it does to a broker's startup: ``refuses`` means that the broker does not
-start. ``layout.INTERNAL_TOPIC`` is ``__consumer_offsets``.
+Most gaps come from the table ``findings``, in which the build stored each problem that it found. A
+finding has a code, a path, and its ``effect`` on a broker's startup, such as ``refuses`` (to
+start). ``schema`` selects one of several attached databases.
 """
 
 from __future__ import annotations
@@ -108,8 +110,11 @@ class Gap:
         affected = tables & self.tables
         if self.topic is None:
             return bool(affected)
+        # A table that describes the files is complete if they were read, even if they are damaged.
         if not self.unread:
             affected -= _DESCRIBING_FILES
+        # Groups are stored in the internal topic, ``__consumer_offsets``. A loss in another topic
+        # removes none of their rows, but changes record counts such as a lag.
         if self.topic != layout.INTERNAL_TOPIC:
             affected = (affected - _GROUP_TABLES) | (tables & _COUNTING_RECORDS)
         if topic not in {None, self.topic}:

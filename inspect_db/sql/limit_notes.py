@@ -1,14 +1,13 @@
 """Write the notes that say when the result of a named query is incomplete.
 
-The invariant is that a result has a note whenever a limit or a known loss removes rows from it.
-Every front end runs all of :data:`CHECKS`, each of which returns the notes on one
-cause.
+A named query is one of the inspector's built-in SQL queries, and a *note* is a sentence that is
+shown with its result, such as "the result has only the first 20 of 340 rows". A result must have a
+note whenever a limit or a known loss removes rows from it. So after each query, every front end
+calls all of :data:`CHECKS` with the query and its parameter ``values``. Each check looks for one
+cause, and returns nothing if that does not apply.
 
 A new query is covered through its parameter ``limit``, and through the tables that it reads. Only
-compaction needs a line in its header (``if commits are missing``).
-
-``values`` has the query's parameters.
-``coverage_of`` is ``None`` unless the database was built from only a part of a log directory.
+compaction needs a line in the header of its SQL file (``if commits are missing``).
 """
 
 from __future__ import annotations
@@ -173,6 +172,7 @@ def notes_on_compaction(
     connection: SqlConnection, query: NamedQuery, values: Values
 ) -> tuple[str, ...]:
     """The note on earlier commits that are no longer on disk."""
+    # A timeline that is filtered to transactions shows no offset commits.
     if values.get("kind") in {"transaction", "abort"}:
         return ()
     note = notes.note_on_missing_commits(connection, query, values)
@@ -185,6 +185,8 @@ def notes_on_rewritten_journal(
     """The note on earlier frames that are no longer in the journal. Revisions begin with 1."""
     if query.name not in {"timeline", "transaction_history", "journal_records"}:
         return ()
+    # A timeline of other events does not read the journal. A database with a coverage was built
+    # from only a part of a log directory, and has no journal.
     if values.get("kind") not in {None, "transaction", "abort"} or coverage_of(connection):
         return ()
     # In the timeline, ``who`` is a group name or a transactional ID.
@@ -198,7 +200,7 @@ def notes_on_rewritten_journal(
 
 
 def notes_on_unsearched(connection: SqlConnection, query: NamedQuery, _: Values) -> tuple[str, ...]:
-    """The note on a search for a text, if event streams have texts that it does not read."""
+    """The note that a payload search skips the other texts of event-sourcing topics."""
     if query.name != "payload_search":
         return ()
     sql = "select 1 from aggregates union all select 1 from aggregate_snapshots limit 1"
@@ -212,7 +214,7 @@ def notes_on_unsearched(connection: SqlConnection, query: NamedQuery, _: Values)
 def notes_on_unassigned(
     connection: SqlConnection, query: NamedQuery, values: Values
 ) -> tuple[str, ...]:
-    """The note on a lag, if a group does not read all partitions of its topic."""
+    """The note on consumer lag (the query ``unread``), if a group omits some partitions."""
     if query.name != "unread":
         return ()
     sql = (
@@ -322,7 +324,8 @@ def notes_on_unrecorded(
     return (_UNRECORDED[query.name],) if query.name in _UNRECORDED else ()
 
 
-#: Each check reads other tables than the query, and so needs other permissions.
+#: The checks are separate so that a front end with permissions per table can run each on its own:
+#: they read tables that the query itself does not.
 CHECKS: Final[tuple[Check, ...]] = (
     notes_on_limit,
     notes_on_gaps,

@@ -6,7 +6,10 @@ contains is used. A note says so unless that is the text itself, and lists any o
 the database contains too. Most texts have only one reading, and need no lookup. Add no further
 readings.
 
-A *lookup* is a statement with one parameter that returns a row if the database contains that value.
+To test a reading, the functions run *lookups*: one statement such as ``select 1 from records where
+key = ?`` for each column that the query mentions. The reading is bound in its *stored form*, which
+is text, or bytes if it is not UTF-8 or contains NUL. The same lookups explain why a literal or a
+comparison in a user's SQL matches nothing (``notes_on_…``).
 
 The *stored form* of a name is text, or bytes if it is not UTF-8 or contains NUL. ``NumberText`` and
 ``CollectionText`` are the texts of a number and of a collection that a Python program has passed;
@@ -119,6 +122,7 @@ def resolve_pasted_name(
     if isinstance(text, NumberText):
         number_text, notes = resolve_number(connection, lookups, label, text)
         return number_text or str(text), notes
+    # A program has passed a list or the like. That is a mistake, unless its printed form is stored.
     if isinstance(text, CollectionText) and not _contains(
         connection, lookups, to_stored_name(str(text))
     ):
@@ -129,7 +133,11 @@ def resolve_pasted_name(
 def resolve_number(
     connection: SqlConnection, lookups: Sequence[str], label: str, number: NumberText
 ) -> tuple[str | None, list[str]]:
-    """The text of a number that the database contains, if any, and the notes on this choice."""
+    """The text of a number that the database contains, if any, and the notes on this choice.
+
+    A DataFrame may turn the key 42 into the float 42.0. So the shortest text, ``42``, is tried
+    first, and then ``number.spelled``, which is ``42.0``.
+    """
     forms = dict.fromkeys((str(number), number.spelled))
     exact_lookups = [sql for sql in lookups if _PAYLOAD_CONTAINS not in sql]
     matches = [form for form in forms if _contains(connection, exact_lookups, form)]

@@ -1,13 +1,17 @@
 """Write the notes that accompany a query result, such as "payloads are truncated".
 
-Every front end calls the ``notes_on_…`` functions, each of which returns the notes on one subject.
-They warn about data that the build omitted, that is lost, or that no consumer receives.
-:mod:`inspect_db.sql.limit_notes` adds the checks that apply to all named queries.
+A query can succeed and still mislead. If the build stored only the first 100 bytes of each payload,
+``where payload like '%x%'`` silently misses records. Each ``notes_on_…`` function looks for one
+such cause, and returns sentences to show with the result: the build omitted data, data is lost, or
+the result has records that no consumer receives.
 
-``words`` are the lower-case tokens of a statement.
-*Evidence* is the log directory. ``coverage_of`` describes a database that was built from only a
-part of one, and is otherwise ``None``. An *orphan* is a topic directory that the manifest does not
-declare. *Staged* records are those in the transaction journal.
+For a built-in query, the front ends call :func:`notes_on_query`; ``limit_notes`` and ``search``
+call the functions for particular queries. For a user's SQL, they call :func:`notes_on_statement`,
+:func:`notes_on_escapes` and :func:`notes_on_committed`. These do not parse the SQL, but look for
+tables and columns among its lower-case tokens (``words``).
+
+A database that was built from only a part of a log directory lacks some tables. So several checks
+first ask ``coverage_of``, which lists the available ones, or returns ``None`` if all are.
 """
 
 from __future__ import annotations
@@ -74,6 +78,7 @@ _LONG_PAYLOADS: Final = """
 select 1 from "{0}".segments as s cross join "{0}"._record_rows as r using (file_id)
 where s.largest_record > :size and s.topic is not :omitted and r.payload_bytes > :size
 """
+#: The table of the records that transactions hold in the transaction journal.
 _STAGED: Final = "staged_records"
 _LONG_STAGED_PAYLOADS: Final = 'select 1 from "{0}".staged_records where payload_bytes > :size'
 _WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
@@ -88,7 +93,8 @@ _LOST_OFFSETS: Final = """
 select topic, partition, records from damage
 where kind <> 'unreachable' and (:topic is null or topic = :topic)
 """
-#: Without a manifest, no topic is declared, and so none can be called an orphan.
+#: The *orphans*: topic directories that the manifest does not declare. If the manifest itself is
+#: missing, none is reported.
 _ORPHANS: Final = """
 select topic from "{0}".topics as t
 where declared = 0 and topic <> :internal and (:topic is null or topic = :topic)
@@ -171,7 +177,10 @@ def _has_older_frames(connection: SqlConnection) -> bool:
 
 
 def note_on_search(connection: SqlConnection, table: str, condition: str) -> str | None:
-    """The note on a search without evidence, in the rows that meet the SQL ``condition``."""
+    """The note on truncated payloads, for a search that has the database but not the log files.
+
+    Only the rows that meet the SQL ``condition`` count.
+    """
     return _note_on_payloads(connection, "main", table, is_search=True, condition=condition)
 
 
@@ -373,7 +382,7 @@ def _notes_on_partial_evidence(
 
 
 def reads_payloads(query: NamedQuery | Table | str) -> bool:
-    """Does the result depend on the payloads in the database, even with evidence?"""
+    """Does the result depend on the payloads in the database, even with the files at hand?"""
     if isinstance(query, NamedQuery):
         return False
     words = words_of(query.sql(()) if isinstance(query, Table) else query)
@@ -462,6 +471,7 @@ def _note_on_payloads(
     ((stored_bytes,),) = connection.execute(
         f'select payload_bytes from "{schema}".build'
     ).fetchall()
+    # This view shows null instead of a truncated payload, and omits the internal topic.
     whole_or_null = view == "committed_records"
     sql = f"{_LONG_STAGED_PAYLOADS if view == _STAGED else _LONG_PAYLOADS} and {condition}"
     count_text = _describe_long_payloads(

@@ -120,6 +120,9 @@ def resolve_and_adapt(
 
     ``entered_as_text`` is true if a user has entered the values as text, and false if a program has
     passed them.
+
+    A name that was pasted from earlier output may have quotes or escapes. Resolving replaces it
+    with the value that the database contains.
     """
     values = dict(arguments)
     lookups = name_lookup.build_lookups(words_of(sql))
@@ -254,7 +257,11 @@ def adapt_statement(
 def _conversion_sql(
     parameter: str, value: object, operand_kind: OperandKind, entered_as_text: bool
 ) -> tuple[str | None, bool]:
-    """SQL for the other form of a value, if any, and whether it may replace it in any place."""
+    """Return SQL that converts a value to the other operand's type, or ``None`` if none is needed.
+
+    The flag says whether the conversion is also safe outside a comparison. It is not for a text
+    such as ``007`` beside an unknown operand, because the number would lose the zeros.
+    """
     match value:
         case str() if _NUMBER.fullmatch(value) and (
             operand_kind in NUMBERS or (entered_as_text and not operand_kind)
@@ -323,7 +330,13 @@ def _operator_index(words: Sequence[str], index: int) -> int:
 def _infer_operand_kind(
     words: Sequence[str], index: int, aliases: Mapping[str, int]
 ) -> OperandKind:
-    """The kind of what the value at ``index`` is compared with, or ``None`` if this is unknown."""
+    """The kind of what the value at ``index`` is compared with, or ``None`` if this is unknown.
+
+    In ``committed_at > coalesce(:t, 0)``, no comparison is next to ``:t``. So the search widens to
+    the whole call, finds ``committed_at`` on the other side, and returns ``time``. If the other
+    side has no known kind, a column among the arguments decides (``sibling_kind``), as in
+    ``coalesce(:k, key) = 'a'``.
+    """
     # Widen the expression around the value, level by level, until it is one side of a comparison.
     first = last = index
     sibling_kind: OperandKind = None
@@ -368,7 +381,11 @@ def _infer_operand_kind(
 
 
 def _matched_expression(words: Sequence[str], index: int) -> Sequence[str]:
-    """The words of the expression that the value at ``index`` is matched with, or searched in."""
+    """The words of the expression that the value at ``index`` is matched with, or searched in.
+
+    Unlike :func:`_infer_operand_kind`, this also follows searches: for both ``key like '%' || :k``
+    and ``instr(key, :k)``, the result includes ``key``.
+    """
     first = last = index
     for _ in range(_MAX_NESTING):
         while words[first - 1] == "||" and first > 1:

@@ -4,12 +4,12 @@ Files are read in *chunks* of a few MiB, so that memory stays bounded and a sear
 
 The database says where the records are. Their bytes come from the log directory, and only if they
 are unchanged (:mod:`inspect_db.db.record_reader`). Where the files cannot be read, the beginnings
-of the payloads in the database take their place. So a search with evidence never finds less than
+of the payloads in the database take their place. So a search with the files never finds less than
 one without.
 
-A *frame* is one record of a log, or one entry of the transaction journal, with its 4-byte length
-prefix. A journal frame can hold many records. An *excerpt* is a range of bytes from a file. It is
-``proven`` if it matches a digest from the build, and ``grown`` if the file has become longer since.
+Both the logs and the transaction journal consist of *frames* with a 4-byte length prefix. A log
+frame is one record, whereas a journal frame can hold many. A payload in JSON can spell any
+character as an escape, so :class:`TextFilter` looks for those spellings too.
 """
 
 from __future__ import annotations
@@ -267,11 +267,11 @@ class ChunkReader:
         chunk.payloads = {
             address: data for address, data in payloads if text_filter.may_be_in(data)
         }
+        # The file has grown since the build, and no stored digest proves that these bytes are
+        # unchanged. ``read_frame`` raises ``ReadRefused`` if a record differs from its row.
         if excerpt.grown and not excerpt.proven:
             for position, _ in chunk.payloads:
-                read_frame(
-                    self.connection, reader, chunk.file_id, position
-                )  # compares it with its row
+                read_frame(self.connection, reader, chunk.file_id, position)
 
 
 def _frame_body(excerpt: Excerpt, position: int) -> bytes:

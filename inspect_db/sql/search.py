@@ -3,15 +3,18 @@
 :mod:`inspect_db.sql.session` and the web pages call this module. Only the pages set limits on rows
 and time.
 
-A search copies the rows whose payloads may contain the text into a temporary database, together
-with their payloads (:mod:`inspect_db.sql.payload_scan`). The SQL of the query then runs there. So
-the same SQL decides what matches, whether a payload comes from the database or from a file.
+The database may have only the start of each payload, so plain SQL cannot search for a text.
+Instead, a ``ChunkReader`` goes through the log files in *chunks* of a few MiB, and picks the
+payloads that may contain the text's bytes (the *needle*). Without a ``reader`` for the files, it
+uses the payloads in the database. The rows of these candidates are copied into a temporary
+database, with their payloads, and the SQL of the query runs there. So the same SQL decides what
+matches, wherever a payload comes from.
 
-The journal has records that no log has. :func:`notes_on_journal` counts them for a note.
+A search by key needs no payloads. It also runs chunk by chunk, so that a limit can stop it.
 
-``reader`` reads the *evidence*, the files of the log directory. A *chunk* is a range of a few MiB
-in one file. A *needle* is the search text as bytes. ``escaped`` text can contain the backslash
-escapes that the web pages print. ``in_log`` marks the journal records that a log has too.
+A result comes with *notes*, sentences that tell the user what it leaves out. For example, the
+records of an aborted transaction may be only in the transaction journal (``not in_log``).
+:func:`notes_on_journal` repeats the search there, and reports the number of matches.
 """
 
 from __future__ import annotations
@@ -51,7 +54,8 @@ _LOG_QUERIES: Final = {
     "payload_search": " with this text",
     "transaction_outcomes": "",
 }
-#: The notes on the logs that a search has read. Each needs other tables, and so other permissions.
+#: Each returns the notes on one problem of the searched logs. They are separate because each reads
+#: other tables, for which a user of the web pages may lack the permission.
 LOG_NOTE_CHECKS: Final = (
     notes.notes_on_losses,
     notes.notes_on_orphans,
@@ -83,7 +87,7 @@ def is_search(query: NamedQuery, arguments: Mapping[str, object]) -> bool:
 
 
 def drop_payload_need_if_readable(query: NamedQuery, reader: EvidenceReader | None) -> NamedQuery:
-    """The query with what it needs from the database, if ``reader`` provides the payloads."""
+    """Let a search pass validation without stored payloads, if ``reader`` can read the files."""
     return replace(query, needs=("records",)) if reader and query.name in SEARCHES else query
 
 
@@ -102,6 +106,8 @@ def run_search(
 
     The search ends after ``max_rows`` rows or about ``seconds``. It skips the records that do not
     meet the SQL condition ``row_filter``. Raises :class:`QueryError`.
+
+    ``escaped`` says that the arguments may contain the backslash escapes that the web pages print.
     """
     started = time.monotonic()
     row_limit = math.inf if max_rows is None else max_rows
@@ -124,7 +130,8 @@ def run_search(
             gaps=stop_notes,
         )
     text = arguments["text"]
-    # Bytes are taken as they are. What the text means depends on the payloads in the files.
+    # Validate the other parameters. Empty bytes stand in for the text, because validation would
+    # look it up in the database, whereas ``_resolve_text`` looks in the files.
     _, values, messages = checks.validate_query(
         connection,
         drop_payload_need_if_readable(query, reader),
@@ -227,8 +234,10 @@ def _resolve_text(
 ) -> tuple[SqlName, list[str]]:
     """Resolve a pasted search text to the value that it means, and return that with notes.
 
-    The name lookup needs a database, so it gets a small one with an example payload for each
-    reading of the text.
+    A text with quotes or escapes has several *readings*: ``"abc"`` may be meant with or without its
+    quotes. ``name_lookup`` chooses the first reading that occurs in a database. The payloads may be
+    only in the files, so this function finds an example payload for each reading, and gives
+    ``name_lookup`` a small database of those.
     """
     is_number = isinstance(text, NumberText)
     forms = name_lookup.all_readings(str(text))
@@ -433,7 +442,8 @@ def notes_on_journal(
     if problem := why_no_staged_records(connection):
         return (problem,)
     journal_query = named_queries()["journal_records"]
-    # The logs have such a value, so it is not refused, even if the journal lacks it.
+    # A Python collection is refused as an argument unless its printed form occurs in the data. It
+    # has passed that test for the logs, so make it plain text to skip the test for the journal.
     arguments = {
         key: str(value) if isinstance(value, CollectionText) else value
         for key, value in arguments.items()

@@ -79,7 +79,7 @@ def _deny_attach(operation: int, *_: object) -> int:
 class QueryResult:
     """The result of a query. Reading its ``rows`` can raise :class:`QueryError`.
 
-    ``answer`` names the most important columns, which a narrow terminal must not omit.
+    ``key_columns`` names the most important columns, which a narrow terminal must not omit.
     """
 
     columns: tuple[str, ...]
@@ -213,7 +213,8 @@ def _read_table(
     result = _run_statement(connection, table.sql(arguments), arguments, entered_as_text=True)
     if table.deprecated_columns:
         return result
-    # The statement cannot list the columns, because partial evidence refuses some by name.
+    # Deprecated columns are removed afterwards. Listing the others in the statement could fail,
+    # because a database of partial evidence refuses SQL that names a column which it lacks.
     is_current_column = [
         column not in schema_objects()[table.name].deprecated for column in result.columns
     ]

@@ -21,12 +21,12 @@ __all__ = [
 
 
 #: Broker addresses that are used if a program does not set any.
-DEFAULT_BROKERS = ["localhost:9000"]
+LOCAL = ["localhost:9000"]
 
 
 def default_brokers() -> list[str]:
     """Return the default broker addresses."""
-    return list(DEFAULT_BROKERS)
+    return list(LOCAL)
 
 
 @dataclass

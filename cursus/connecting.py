@@ -22,7 +22,7 @@ from cursus.client import (
     sync,
 )
 from cursus.client.sync import ClientOptions
-from cursus.config import DEFAULT_BROKERS
+from cursus.config import LOCAL
 from cursus.errors import add_official_class, to_official_error
 
 #: The time limit in seconds for calls of classes that have no setting for it.
@@ -45,7 +45,7 @@ async def connect(brokers: Sequence[str] | None, options: ClientOptions, seconds
     Raises :class:`cursus.errors.ConnectionError` if no broker responds, and
     :class:`cursus.errors.ProtocolError` if the login fails.
     """
-    addresses = list(brokers or DEFAULT_BROKERS)
+    addresses = list(brokers or LOCAL)
     options["timeout"] = seconds
     while True:
         client = Client(addresses.pop(0), **options)
@@ -62,7 +62,7 @@ def connect_sync(
     brokers: Sequence[str] | None, options: ClientOptions, seconds: float
 ) -> sync.Client:
     """Do the same as :func:`connect`, for programs without asyncio."""
-    addresses = list(brokers or DEFAULT_BROKERS)
+    addresses = list(brokers or LOCAL)
     options["timeout"] = seconds
     while True:
         client = sync.Client(addresses.pop(0), **options)

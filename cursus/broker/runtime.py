@@ -95,7 +95,7 @@ class Progress:
 
 
 #: Called after each segment, on the thread that checks the directory.
-ProgressCallback = Callable[[Progress], None]
+TellProgress = Callable[[Progress], None]
 
 
 def _ignore_progress(_progress: Progress) -> None:
@@ -119,7 +119,7 @@ def judge(
     settings: Settings,
     machine: Machine,
     locked: Callable[[], None] = lambda: None,
-    progress: ProgressCallback = _ignore_progress,
+    progress: TellProgress = _ignore_progress,
 ) -> Judgement:
     """Lock a directory and check it. This reads the whole directory.
 
@@ -153,7 +153,7 @@ def judge(
 
 
 def _check_directory(
-    log_dir: str, settings: Settings, machine: Machine, progress: ProgressCallback
+    log_dir: str, settings: Settings, machine: Machine, progress: TellProgress
 ) -> tuple[Plan, Diagnostics | None]:
     """Run the startup check. Return the plan, and the diagnostics if the storage cannot open."""
     # ``evidence`` is a read-only view of the directory, and ``survey`` lists its files.
@@ -172,7 +172,7 @@ def _check_directory(
 
 
 def _report_progress(
-    listing: Survey, scans: Iterator[ScannedSegment], progress: ProgressCallback
+    listing: Survey, scans: Iterator[ScannedSegment], progress: TellProgress
 ) -> Iterator[ScannedSegment]:
     """Yield ``scans`` one by one, and report the progress before each scan."""
     total_size = sum(files.ref.size for files in listing.segments)
@@ -218,7 +218,7 @@ class Runtime:
         door: Executor | None = None,
         upkeep: bool = True,
         locked: Callable[[], None] = lambda: None,
-        progress: ProgressCallback = _ignore_progress,
+        progress: TellProgress = _ignore_progress,
     ) -> Self:
         """Lock the directory, check it, and open the storage if the check permits it.
 

@@ -1,17 +1,21 @@
 """Work out which topics and groups must be created on a new broker, from possibly damaged storage.
 
-The result is the content of ``expected.json``, which ``bootstrap-plan`` and ``recover`` write. A
-"doubt" is a sentence that tells the operator which settings to check in that file.
+``bootstrap-plan`` and ``recover`` write the result to ``expected.json``. The settings of each topic
+come from the first of these sources that has them:
 
-A *salvage* saves the readable data of a directory, with help from backups. A *snapshot* is a record
-with a group's committed offsets, and a *tombstone* deletes a group.
+1. The salvage, an earlier step that reads what is intact in the old log directory and its backups.
+2. The topic's entry in the damaged manifest, the JSON file that declares all topics.
+3. The names of the topic's files, which show only its partitions and whether it is event-sourced.
+
+The last two can be wrong, so they add a *doubt*: a sentence that tells the operator which settings
+to check. The groups come from the readable records of ``__consumer_offsets``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -25,9 +29,20 @@ from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.survey.survey import survey
 from inspect_db.salvage.policies import UNREADABLE, read_raw_manifest_entries, salvage_policy
 
-#: Within one epoch, the record with the highest rank describes a group. A snapshot has rank 0,
-#: because it names only one of the topics that match the pattern of its group.
+#: Of a group's records with the same epoch, the one with the highest rank describes the group. A
+#: tombstone deletes it. Offset commits have rank 0, because a commit names a single topic, even if
+#: the group has registered for a pattern.
 _RANK: Final = {"group_registration": 1, "group_tombstone": 2}
+
+_Source = Literal["salvage", "damaged manifest", "defaults"]
+
+
+class _TopicChoice(NamedTuple):
+    """The settings chosen for a topic, and their source. ``topic`` is ``None`` if none is valid."""
+
+    topic: ExpectedTopic | None
+    source: _Source
+    has_undeclared_partitions: bool
 
 
 class _GroupRecord(NamedTuple):
@@ -48,10 +63,11 @@ def derive_expectations(
 ) -> Expectations:
     """Return the topics and groups, and append to ``doubts`` what is uncertain.
 
+    ``evidence`` reads the files of the old log directory. ``known_settings`` and
+    ``groups_from_backups`` are what the salvage has found.
+
     The topic of the default group is first, because the broker registers that group for the first
-    topic that is created. ``known_settings`` has the settings that a salvage has found, also in
-    backups. All other topics get a doubt. ``groups_from_backups`` are the groups that the salvage
-    takes from backups.
+    topic that is created.
     """
     by_name = {
         item.group: _make_group(item.group, item.topic, item.partitions or None)
@@ -61,49 +77,62 @@ def derive_expectations(
         by_name |= {item.group: item for item in _list_groups(evidence)}
     groups = tuple(by_name[name] for name in sorted(by_name))
     default_group_topic = next((item.topic for item in groups if item.group == DEFAULT_GROUP), None)
-    topics = sorted(
-        _list_topics(evidence, doubts, known_settings),
-        key=lambda item: item.topic != default_group_topic,
-    )
+
+    manifest_entries, has_trailing_text = read_raw_manifest_entries(evidence)
+    on_disk = {item.topic: item for item in _list_topics_from_file_names(evidence)}
+    choices = {
+        name: _choose_settings(
+            known_settings.get(name), manifest_entries.get(name), on_disk.get(name)
+        )
+        for name in dict.fromkeys([*manifest_entries, *known_settings, *on_disk])
+        if name != layout.INTERNAL_TOPIC
+    }
+    doubts.extend(_list_doubts(evidence, choices, has_trailing_text=has_trailing_text))
+    topics = [choice.topic for choice in choices.values() if choice.topic is not None]
+    topics.sort(key=lambda item: item.topic != default_group_topic)
     return Expectations(tuple(topics), groups)
 
 
-def _list_topics(
-    evidence: Evidence, doubts: list[str], salvaged: Mapping[str, TopicDefinition]
-) -> Iterator[ExpectedTopic]:
-    """Yield each topic from the best source: the salvage, a damaged manifest, or the file names."""
-    from_file_names = {item.topic: item for item in _list_topics_from_file_names(evidence)}
-    manifest_entries, has_trailing_text = read_raw_manifest_entries(evidence)
-    from_damaged_manifest: list[str] = []
-    with_default_settings: list[str] = []
-    for name in dict.fromkeys([*manifest_entries, *salvaged, *from_file_names]):
-        if name == layout.INTERNAL_TOPIC:
-            continue
-        entry = manifest_entries.get(name)
-        declared = None if entry is None else _parse_manifest_entry(entry)
-        on_disk = from_file_names.get(name)
-        if name in salvaged:
-            topic = _parse_manifest_entry(msgspec.to_builtins(salvaged[name]))
-        else:
-            topic = declared
-            if topic is not None:
-                from_damaged_manifest.append(name)
+def _choose_settings(
+    salvaged: TopicDefinition | None, entry: Mapping[str, Any] | None, on_disk: ExpectedTopic | None
+) -> _TopicChoice:
+    """Take a topic's settings from the salvage, its manifest ``entry``, or its file names."""
+    declared = None if entry is None else _parse_manifest_entry(entry)
+    source: _Source
+    if salvaged is not None:
+        topic, source = _parse_manifest_entry(msgspec.to_builtins(salvaged)), "salvage"
+    else:
+        topic, source = declared, "damaged manifest"
+    if topic is None:
+        topic = _guess_from_files(on_disk, entry or {})
         if topic is None:
-            topic = _guess_from_files(on_disk, entry or {})
-            if topic is None or topic.auth_policy == "open":
-                with_default_settings.append(name)
-            else:
-                from_damaged_manifest.append(name)
-        if topic is None:
-            continue
-        partitions_on_disk = on_disk.partitions if on_disk else 0
-        if declared is not None and partitions_on_disk > declared.partitions:
-            doubts.append(f"{name} has files of more partitions than the manifest declares")
-        yield msgspec.structs.replace(topic, partitions=max(topic.partitions, partitions_on_disk))
+            return _TopicChoice(None, "defaults", has_undeclared_partitions=False)
+        # Access is open by default, so any other policy has come from the manifest's entry.
+        source = "defaults" if topic.auth_policy == "open" else "damaged manifest"
+    # Whatever the source says, the topic needs every partition that has files.
+    partitions_on_disk = on_disk.partitions if on_disk else 0
+    return _TopicChoice(
+        msgspec.structs.replace(topic, partitions=max(topic.partitions, partitions_on_disk)),
+        source,
+        has_undeclared_partitions=declared is not None and partitions_on_disk > declared.partitions,
+    )
+
+
+def _list_doubts(
+    evidence: Evidence, choices: Mapping[str, _TopicChoice], *, has_trailing_text: bool
+) -> Iterator[str]:
+    """Yield the sentences that tell the operator which of the chosen settings may be wrong."""
+    for name, choice in choices.items():
+        if choice.has_undeclared_partitions:
+            yield f"{name} has files of more partitions than the manifest declares"
+    from_damaged_manifest = [
+        name for name, it in choices.items() if it.source == "damaged manifest"
+    ]
+    with_default_settings = [name for name, it in choices.items() if it.source == "defaults"]
     if from_damaged_manifest:
         names = ", ".join(from_damaged_manifest)
         fault = "has extra text after its end" if has_trailing_text else "is damaged"
-        doubts.append(
+        yield (
             f"the manifest {fault}, so the settings of {names} may be wrong or "
             "outdated, including who has access"
         )
@@ -112,13 +141,13 @@ def _list_topics(
         if evidence.get(layout.MANIFEST) is None:
             reason = "without a manifest, there are no settings"
         names = ", ".join(with_default_settings)
-        doubts.append(f"{reason} for {names}; the default settings give everyone access")
+        yield f"{reason} for {names}; the default settings give everyone access"
 
 
 def _guess_from_files(
     on_disk: ExpectedTopic | None, entry: Mapping[str, Any]
 ) -> ExpectedTopic | None:
-    """The topic that file names show. An invalid ``entry`` may still have a valid policy."""
+    """Combine what the file names show with the valid policy fields of an invalid ``entry``."""
     if on_disk is None:
         return None
     return _parse_manifest_entry(
@@ -128,6 +157,7 @@ def _guess_from_files(
 
 def _parse_manifest_entry(entry: Mapping[str, Any]) -> ExpectedTopic | None:
     """The topic of a manifest's entry, or ``None`` if the entry is invalid."""
+    # The manifest nests the policy, whereas ``ExpectedTopic`` has all fields at one level.
     values = {**entry, **msgspec.to_builtins(salvage_policy(entry)), "topic": entry["name"]}
     fields = ExpectedTopic.__struct_fields__
     try:
@@ -145,7 +175,7 @@ def _list_topics_from_file_names(evidence: Evidence) -> tuple[ExpectedTopic, ...
     for item in survey(evidence).partitions:
         if not item.internal:
             counts[item.topic] = max(counts.get(item.topic, 0), item.partition + 1)
-            if item.aggregates:
+            if item.aggregates:  # only event-sourced topics have these files
                 with_events.add(item.topic)
     return tuple(
         ExpectedTopic(name, count, event_sourcing=name in with_events)
@@ -154,7 +184,10 @@ def _list_topics_from_file_names(evidence: Evidence) -> tuple[ExpectedTopic, ...
 
 
 def _list_groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
-    """The groups in the records of the internal topic. Deleted groups and offsets are omitted."""
+    """Yield the groups in ``__consumer_offsets`` that are not deleted, without their offsets.
+
+    A group's epoch rises when it registers again after a deletion, so the highest epoch counts.
+    """
     latest: dict[str, _GroupRecord] = {}
 
     def visit(batch: RecordBatch) -> None:

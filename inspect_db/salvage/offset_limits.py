@@ -1,20 +1,20 @@
-"""Find the offsets that a group must not pass, because it may have read other records there.
+"""Find committed offsets that would skip records because part of a log directory was restored.
 
-The salvage lowers consumer offsets to these limits, and the verdict warns of skipped records.
-``plan`` is the result of the startup check, and each ``Comparison`` relates it to one backup.
+Suppose that a group has committed offset 100. An operator replaces the topic's directory with an
+old backup that ends at 60, and the broker gives the offsets from 60 on to new records. The group
+resumes at 100, and never sees 40 of them. A backup from just before the replacement reveals this,
+because its records differ from offset 60 on. So 60 is the partition's *limit*, and a recovery
+lowers committed offsets to it.
 
-A committed offset counts records of one history. If a topic's directory was put back from a backup,
-the offset is still exact, but it can point into other records:
+A truncation also reuses offsets. If either the topic's directory or ``__consumer_offsets`` was
+restored from before a truncation, the commits refer to entirely different records.
 
-* The directory is from before a truncation, and the group has read the records after it.
-* The broker has given the lost offsets to new records, and a later backup has the old ones.
+:func:`find_limits` is cautious, and includes cases that are only possible. :func:`find_skips` and
+:func:`find_ended_groups` describe the proven cases for the operator.
 
-The same happens if ``__consumer_offsets`` was put back from before a truncation.
-
-A topic's *lifecycle epoch* rises with each truncation, and a marker file in its directory records
-it. In the state ``reset_pending``, that marker is missing or outdated. ``find_relation`` is
-``same`` if a backup (``backup``) has the same log, and ``other`` or ``diverged`` if their records
-differ from the start or later.
+``plan`` holds the topics, logs and groups that the broker's startup check has read from the
+directory. Each ``Comparison`` relates them to one backup: a topic is the ``same`` log in both, has
+``diverged`` after a common beginning, or is an ``other`` log from its first record.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from inspect_db.salvage.comparison import Comparison
 class OffsetLimit(NamedTuple):
     """The highest safe offset in a partition. A higher one may skip records.
 
-    ``proven`` is false if the log may also be the one that the groups have read.
+    ``proven`` is false if the limit is only a precaution. The recovery then also reports the higher
+    offset, as an unproven alternative.
     """
 
     offset: int
@@ -47,9 +48,9 @@ Limits = Mapping[PartitionKey, OffsetLimit]
 
 def find_limits(plan: Plan, comparisons: Sequence[Comparison]) -> Limits:
     """The lowest limit of each partition that has one."""
-    limits = dict(_limit_epochs(plan, comparisons))
+    limits = dict(_find_truncation_limits(plan, comparisons))
     for comparison in comparisons:
-        for key, limit in _limit_histories(plan, comparison, comparisons):
+        for key, limit in _find_divergence_limits(plan, comparison, comparisons):
             limits[key] = min(limit, limits.get(key, limit))
     return limits
 
@@ -77,8 +78,10 @@ def explain_excess(group: SavedGroup, limits: Limits) -> str | None:
 def find_unsure_epochs(plan: Plan, comparisons: Sequence[Comparison]) -> Iterator[str]:
     """The topics whose directory may be from before a truncation.
 
-    Such a directory looks like one that has lost its lifecycle marker, unless a backup of the
-    present epoch has the same records.
+    Each truncation raises the topic's *lifecycle epoch*, in the manifest and in a marker file in
+    the topic's directory. In the state ``reset_pending``, that file is missing or outdated. Either
+    the whole directory is old, or only the file was lost. A backup that has the same records under
+    the present epoch proves the latter.
     """
     for topic in plan.topics.topics.values():
         if not (topic.directory and topic.definition and topic.state == "reset_pending"):
@@ -97,17 +100,18 @@ def _epochs_in_backups(topic: str, comparisons: Sequence[Comparison]) -> set[int
     }
 
 
-def _limit_epochs(
+def _find_truncation_limits(
     plan: Plan, comparisons: Sequence[Comparison]
 ) -> Iterator[tuple[PartitionKey, OffsetLimit]]:
     """Limit the offsets to 0 in each topic that may be from before a truncation."""
     for topic in find_unsure_epochs(plan, comparisons):
         reason = f'the directory of "{topic}" may be from an earlier epoch, before a truncation'
+        # A backup with these records has them under another epoch, which proves the suspicion.
         limit = OffsetLimit(0, reason, proven=bool(_epochs_in_backups(topic, comparisons)))
         yield from ((key, limit) for key in plan.partitions if key[0] == topic)
 
 
-def _limit_histories(
+def _find_divergence_limits(
     plan: Plan, comparison: Comparison, comparisons: Sequence[Comparison]
 ) -> Iterator[tuple[PartitionKey, OffsetLimit]]:
     """Limit the offsets to the first record that differs from a backup.
@@ -117,6 +121,7 @@ def _limit_histories(
     backup_partitions = comparison.backup.plan.partitions
     divergences = _find_divergences(plan, comparison, comparisons)
     label = comparison.backup.label
+    # In reverse order, so that the reason of each topic names its lowest differing partition.
     reasons = {
         topic: f"{label} has other records of {topic}/{number} from offset {first} on"
         for (topic, number), first in sorted(divergences.items(), reverse=True)
@@ -130,27 +135,22 @@ def _limit_histories(
 def _find_divergences(
     plan: Plan, comparison: Comparison, comparisons: Sequence[Comparison]
 ) -> dict[PartitionKey, int]:
-    """The first offsets that differ, where the groups may have read the records of the backup.
+    """Return each partition's first offset at which groups may have read the backup's records.
 
-    A recovery, a restore of the whole directory and the deletion of a topic also give offsets to
-    other records, but they do not keep the old commits.
+    Differing records matter only if the commits from the time of the backup still apply. They do
+    not after a recovery or a restore of the whole directory, which replace ``__consumer_offsets``,
+    nor after the deletion of a topic, which deletes its groups.
     """
-    metadata_relation = comparison.find_relation(layout.INTERNAL_TOPIC)
-    if metadata_relation in {"other", "diverged"}:
+    commits_relation = comparison.find_relation(layout.INTERNAL_TOPIC)
+    if commits_relation in {"other", "diverged"}:
         return {}
-    backup_plan = comparison.backup.plan
-    ended = _find_deleted_groups(backup_plan, plan)
-    topics_read: set[str] = set()
-    topics_still_read: set[str] = set()
-    for name, group in backup_plan.consumers.groups.items():
-        topics_read.update({group.topic, *group.offsets})
-        topics_still_read.update(() if name in ended else {group.topic, *group.offsets})
-    topics_of_deleted_groups = topics_read - topics_still_read
+    topics_still_read, topics_of_deleted_groups = _split_consumed_topics(
+        comparison.backup.plan, plan
+    )
+    topics = comparison.backup_partitions.keys() - {layout.INTERNAL_TOPIC}
     first_offsets: dict[PartitionKey, int] = {}
-    for topic in sorted(
-        comparison.backup_partitions.keys() - {layout.INTERNAL_TOPIC} - topics_of_deleted_groups
-    ):
-        has_old_commits = metadata_relation == "same" and topic in topics_still_read
+    for topic in sorted(topics - topics_of_deleted_groups):
+        has_old_commits = commits_relation == "same" and topic in topics_still_read
         if comparison.find_relation(topic) == "other" and not has_old_commits:
             continue
         for key in comparison.backup_partitions[topic]:
@@ -160,10 +160,27 @@ def _find_divergences(
     return first_offsets
 
 
+def _split_consumed_topics(earlier: Plan, later: Plan) -> tuple[set[str], set[str]]:
+    """Split the topics that groups read in ``earlier``: those with a group left, and the rest."""
+    deleted_groups = _find_deleted_groups(earlier, later)
+    topics_read: set[str] = set()
+    topics_still_read: set[str] = set()
+    for name, group in earlier.consumers.groups.items():
+        topics = {group.topic, *group.offsets}
+        topics_read |= topics
+        if name not in deleted_groups:
+            topics_still_read |= topics
+    return topics_still_read, topics_read - topics_still_read
+
+
 def _is_damaged_tail(
     comparison: Comparison, key: PartitionKey, comparisons: Sequence[Comparison]
 ) -> bool:
-    """Does a longer backup show that the records that differ at this one's end are damaged?"""
+    """Are the differing records at the end of this backup's log only damaged?
+
+    At the end of a log, damage looks like reused offsets. A longer backup can tell them apart,
+    because it has equal records after the differing ones.
+    """
     if comparison.has_diverged or comparison.find_relation(key[0]) != "same":
         return False
     differing = {change.offset for run in comparison.compare(key).runs for change in run.changes}
@@ -172,7 +189,10 @@ def _is_damaged_tail(
 
 
 def _find_deleted_groups(earlier: Plan, later: Plan) -> set[str]:
-    """The groups of ``earlier`` whose deletion ``later`` shows."""
+    """The groups of ``earlier`` whose deletion ``later`` shows.
+
+    A group's epoch rises when it registers again after a deletion, so a higher epoch shows one too.
+    """
     highest, deleted = later.consumers.highest_epochs, later.consumers.deleted
     return {
         name
@@ -182,9 +202,10 @@ def _find_deleted_groups(earlier: Plan, later: Plan) -> set[str]:
 
 
 def find_skips(plan: Plan, comparisons: Sequence[Comparison]) -> dict[PartitionKey, str]:
-    """The logs in which a backup proves that a group skips records, each with a sentence.
+    """Return a warning for each partition in which a backup proves that a group skips records.
 
-    The directory has the commit with which the group had passed other records in the backup.
+    In the backup, the group had already read past the first differing offset. In the directory, the
+    same group is at least as far, so it will never read the new records there.
     """
     messages: dict[PartitionKey, str] = {}
     for comparison in filter(lambda it: _continues_commits(plan, it), comparisons):
@@ -208,10 +229,11 @@ def find_skips(plan: Plan, comparisons: Sequence[Comparison]) -> dict[PartitionK
 
 
 def find_ended_groups(plan: Plan, comparisons: Sequence[Comparison]) -> dict[str, str]:
-    """The groups that skip records because their deletion is lost, each with a sentence.
+    """Return a warning for each group that skips records because its deletion was undone.
 
-    A truncation deletes the groups of its topic. If ``__consumer_offsets`` is from before it and
-    the topic is not, only a later backup shows that the offsets belong to other records.
+    A truncation deletes the groups of its topic. Restoring an older ``__consumer_offsets`` brings
+    them back, with offsets into the records from before the truncation. Only a backup from after
+    the truncation shows this, so here the backup is the later state.
     """
     messages: dict[str, str] = {}
     for comparison in comparisons:
@@ -235,10 +257,11 @@ def find_ended_groups(plan: Plan, comparisons: Sequence[Comparison]) -> dict[str
 def _continues_commits(plan: Plan, comparison: Comparison) -> bool:
     """Does the directory's ``__consumer_offsets`` provably continue that of the backup?
 
-    A compaction since the backup may have removed the commits that differ, so it gives false.
+    False if it was compacted since the backup, because that may have removed commits that differ.
     """
     logs = (it.log for key, it in plan.partitions.items() if key[0] == layout.INTERNAL_TOPIC)
     backup_files = comparison.backup.evidence
+    # Only a compacted segment has ``gaps_allowed``.
     compacted = (scan.segment for log in logs for scan in log.segments if scan.segment.gaps_allowed)
     unchanged = all(
         (it := backup_files.get(segment.path)) and it.size == segment.size for segment in compacted

@@ -1,22 +1,24 @@
 """Compare a log directory with its backups, and choose the right version of each differing record.
 
-This works like the scrub of a mirrored disk. ``directory`` calls it for the salvage and the
-verdict. ``ours`` is the directory's version of a record, and ``theirs`` the backup's. An *anchor*
-is a record that is equal in both.
+Records have no checksums, so only a second copy reveals changed bytes, as in the scrub of a
+mirrored disk. A durable record never changes. If one differs between equal records, it is therefore
+damaged on one side::
 
-Within one history, a durable record never changes, and compaction never removes the last value of
-a key. So a record that differs between equal ones is damaged on one side, and a key that only a
-backup has is lost.
+    offset                 5  6  7  8  9
+    directory (ours)       a  b  X  d  e
+    backup (theirs)        a  b  c  d  e
 
-A backup copies damage as it is, and a restore or a recovery reuses offsets. So the record of a
-backup replaces that of the directory only if :func:`_find_doubt` finds nothing. Every difference is
-reported either way. The transaction journal has checksums, so it is a third source for the records
-of the last transactions.
+Offset 7 is a ``Change``. Consecutive changes form a *run*, and the equal records after a run are
+its *anchors*, here 8 and 9. Without anchors, the two logs may instead have different *histories*:
+after a restore or a recovery, the broker gives the same offsets to new records. The damage can also
+be in the backup. So a recovery takes the backup's record only if :func:`_find_doubt` has no
+objection. Every difference is reported either way.
 
-A *history* is one sequence of writes. A *witness* is a backup whose log begins like the
-directory's, so that it can check it. A ``Change`` is one differing record, and a *run* a series of
-them, whose ``anchors`` count the equal records that follow. A change is ``slight`` if it looks like
-damage, and ``foreign`` if it looks like another record.
+The scrub also finds lost keys. Compaction never removes the last value of a key, so a compacted log
+has lost any key that only a backup has.
+
+This module only decides. ``backfill`` applies the decisions to the *salvage*, which is the export
+of all readable records from which a new broker is filled.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ from inspect_db.salvage.transactions import Journal
 
 _TEXT_FIELDS: Final = ("payload", "key", "event_type", "metadata", "producer_id")
 _INTERNAL: Final = layout.INTERNAL_TOPIC
+#: Added to the reason for keeping a transactional record that the journal does not confirm.
 _UNLESS_DOUBTFUL: Final = (
     " (but if the transaction journal contradicts this record, consumers do not get it, and only "
     "doubtful/ in the salvage has it)"
@@ -56,7 +59,12 @@ def scrub(
     read_filled_log: Callable[[PartitionKey], Log],
     only: str | None,
 ) -> Scrub:
-    """Compare the directory with each backup. With ``only``, other topics are not reported."""
+    """Find the differing records and lost keys. There is one comparison for each backup.
+
+    The transaction ``journal`` has checksummed copies of the records of recent transactions, so it
+    can show which version is right. ``read_filled_log`` returns a partition's log after backups
+    have filled its gaps. ``only`` limits the scrub to one topic and ``__consumer_offsets``.
+    """
     result = Scrub(
         [
             Compared(comparison.backup.name, *comparison.count_compared())
@@ -64,8 +72,9 @@ def scrub(
         ]
     )
     keys = {key for comparison in comparisons for key in comparison.shared_keys}
-    ordered: list[Comparison] = []
+    newest_first: list[Comparison] = []
     for key in sorted(key for key in keys if only in {None, key[0]} or key[0] == _INTERNAL):
+        # A witness is a backup whose log begins like ours, so that their records are comparable.
         witnesses = [comparison for comparison in comparisons if comparison.is_witness_of(key)]
         if any(comparison.compare(key).runs for comparison in witnesses):
             result.differences += _decide_differences(key, witnesses, journal)
@@ -75,10 +84,10 @@ def scrub(
             if (records := find_lost_records(comparison, key, read_filled_log))
         }
         if lost:
-            ordered = ordered or sort_newest_first(comparisons)
+            newest_first = newest_first or sort_newest_first(comparisons)
             _decide_lost_keys(
                 key,
-                {comparison: lost[comparison] for comparison in ordered if comparison in lost},
+                {comparison: lost[comparison] for comparison in newest_first if comparison in lost},
                 result,
             )
     return result
@@ -92,12 +101,13 @@ class _Witness(NamedTuple):
 
     comparison: Comparison
     records: Mapping[int, Record]
+    #: Where this backup differs from the directory: the change and its run, by offset.
     changes: Mapping[int, tuple[Change, ChangeRun]]
     #: The reason why no record of this log of the backup may be chosen.
     doubt: str | None
 
     def has_vote(self, offset: int) -> bool:
-        """Does this backup's version count? Not if its file is known to have changed."""
+        """Does this backup's version count? Not if its file fails the backup's checksums."""
         if offset in self.changes:
             path = self.changes[offset][0].their_path
             return not has_changed(self.comparison.backup.plan.findings, path)
@@ -114,33 +124,57 @@ def _decide_differences(
     ]
     offsets = sorted({offset for by_offset in changes for offset in by_offset})
     log = comparisons[0].read_own_log(key)
-    ours, witnesses = log.find_records(offsets), []
-    for comparison, by_offset in zip(comparisons, changes, strict=True):
-        # From this offset on, the backup has another history.
-        stop = comparison.compare(key).diverged_at
-        records = comparison.backup.read_log(key).find_records(
-            [it for it in offsets if not stop or it < stop]
-        )
-        doubt = _find_doubt_about_log(comparison, log) if by_offset else None
-        witnesses.append(_Witness(comparison, records, by_offset, doubt))
+    own_records = log.find_records(offsets)
+    witnesses = [
+        _read_witness(comparison, log, offsets, by_offset)
+        for comparison, by_offset in zip(comparisons, changes, strict=True)
+    ]
     for offset in offsets:
-        differing = [it for it in witnesses if offset in it.changes]
-        versions = {it.records.get(offset) for it in witnesses if it.has_vote(offset)}
-        doubts = [_find_doubt(it, key, offset, ours.get(offset), journal) for it in differing]
-        best = doubts.index(None) if None in doubts else 0
-        reason = "the backups disagree" if len(versions) > 1 else doubts[best]
-        own = ours.get(offset)
-        if reason and own is not None and own.transactional_id and not journal.confirms(key, own):
-            reason += _UNLESS_DOUBTFUL
-        change, name = differing[best].changes[offset][0], differing[best].comparison.backup.name
-        yield Difference(*key, offset, change.path, change.position, name, reason is None, reason)
+        yield _choose_version(key, offset, own_records.get(offset), witnesses, journal)
+
+
+def _read_witness(
+    comparison: Comparison,
+    own_log: Log,
+    offsets: Sequence[int],
+    changes: Mapping[int, tuple[Change, ChangeRun]],
+) -> _Witness:
+    """Read a backup's records at ``offsets``, up to where its history diverges from ours."""
+    diverged_at = comparison.compare(own_log.key).diverged_at
+    comparable_offsets = [it for it in offsets if not diverged_at or it < diverged_at]
+    records = comparison.backup.read_log(own_log.key).find_records(comparable_offsets)
+    doubt = _find_doubt_about_log(comparison, own_log) if changes else None
+    return _Witness(comparison, records, changes, doubt)
+
+
+def _choose_version(
+    key: PartitionKey,
+    offset: int,
+    ours: Record | None,
+    witnesses: Sequence[_Witness],
+    journal: Journal,
+) -> Difference:
+    """Choose the backups' record if they all agree on it, and one of them is beyond doubt."""
+    differing = [it for it in witnesses if offset in it.changes]
+    versions = {it.records.get(offset) for it in witnesses if it.has_vote(offset)}
+    doubts = [_find_doubt(it, key, offset, ours, journal) for it in differing]
+    best = doubts.index(None) if None in doubts else 0
+    reason = "the backups disagree" if len(versions) > 1 else doubts[best]
+    if reason and ours is not None and ours.transactional_id and not journal.confirms(key, ours):
+        reason += _UNLESS_DOUBTFUL
+    change, _ = differing[best].changes[offset]
+    backup_name = differing[best].comparison.backup.name
+    is_replaced = reason is None
+    return Difference(*key, offset, change.path, change.position, backup_name, is_replaced, reason)
 
 
 def _find_doubt_about_log(comparison: Comparison, log: Log) -> str | None:
     """Return why no record of this backup's log may be chosen, or ``None``."""
     if comparison.may_have_other_history(log.key[0]):
         return _OTHER_HISTORY
-    # Two recoveries of one directory can differ in a single record, and then only times tell.
+    # If a recovery wrote the last equal record, the two sides may come from separate recoveries of
+    # one directory. These can differ in a single record, which looks like damage. Only equal file
+    # times rule that out.
     anchor = comparison.compare(log.key).last_anchor or 0
     last = log.find_records([anchor]).values()
     restored = any(record.producer_id == RESTORE_PRODUCER.encode() for record in last)
@@ -150,13 +184,17 @@ def _find_doubt_about_log(comparison: Comparison, log: Log) -> str | None:
 def _find_doubt(
     witness: _Witness, key: PartitionKey, offset: int, ours: Record | None, journal: Journal
 ) -> str | None:
-    """The reason why the record of this backup may be the wrong one."""
+    """Return why this backup's record must not replace ours, or ``None`` if it may.
+
+    The backup's record must be intact, and ours must be a damaged version of that same record.
+    """
     comparison, theirs = witness.comparison, witness.records.get(offset)
-    copy, (change, run) = comparison.backup, witness.changes[offset]
+    backup = comparison.backup
+    change, run = witness.changes[offset]
     if not _is_proven_by_journal(journal, key, ours, theirs):
-        if has_changed(copy.plan.findings, change.their_path):
+        if has_changed(backup.plan.findings, change.their_path):
             return "the backup's file differs from its checksum list"
-        if not is_verified(copy.evidence, change.their_path):
+        if not is_verified(backup.evidence, change.their_path):
             return "the backup has no valid checksums"
         if ours is None or theirs is None:
             return "its offset is in doubt"
@@ -166,8 +204,9 @@ def _find_doubt(
             return "the transaction journal confirms the directory's record"
         if not run.anchors:
             return "no equal record follows, so the log may also have continued differently"
-    is_weak = not (change.is_slight or change.same_producer) and run.anchors < ENOUGH_ANCHORS
-    if is_weak or any(item.is_foreign for item in run.changes):
+    # A slight change is one byte or a range of zeros. A foreign one has another size or sender.
+    is_same_record = change.is_slight or change.same_producer or run.anchors >= ENOUGH_ANCHORS
+    if not is_same_record or any(item.is_foreign for item in run.changes):
         return "it may be another record, and not a damaged one"
     if comparison.has_older_file(change.path, change.their_path):
         return _OTHER_HISTORY
@@ -179,8 +218,9 @@ def _is_proven_by_journal(
 ) -> bool:
     """Do the records differ only in key or payload, and does the journal have the backup's?
 
-    The checksum of the directory's own journal then covers every byte that would change, so the
-    backup needs none. Without the replacement, a salvage would serve neither version.
+    The journal's checksum then covers every byte that would change, so the backup needs no
+    checksums. Without the replacement, consumers would get neither version, because the salvage
+    sets aside a record that the journal contradicts.
     """
     if ours is None or theirs is None or not journal.confirms(key, theirs):
         return False
@@ -195,18 +235,20 @@ def _has_damaged_file(comparison: Comparison, key: PartitionKey, path: str) -> b
 
 
 def _looks_damaged(record: Record, other: Record) -> bool:
-    """Has a field zeros in place of the other's bytes, or has it ceased to be text or JSON?"""
+    """Does a field have zeros where ``other`` has data, or is it no longer text or JSON?"""
     for name in _TEXT_FIELDS:
         value, good = getattr(record, name), getattr(other, name)
         if value == good:
             continue
         differing = [one for one, two in zip(value, good, strict=False) if one != two]
-        if (len(differing) > 1 and not any(differing)) or _rank_form(value) < _rank_form(good):
+        if (len(differing) > 1 and not any(differing)) or _rate_structure(value) < _rate_structure(
+            good
+        ):
             return True
     return False
 
 
-def _rank_form(value: bytes) -> int:
+def _rate_structure(value: bytes) -> int:
     """0 for any bytes, 1 for text, and 2 for a JSON object or array."""
     try:
         text = value.decode()
@@ -228,8 +270,9 @@ def _decide_lost_keys(
 ) -> None:
     """Add the lost keys of a partition to ``result``, and decide which are restored.
 
-    ``lost`` has the newest backup first. An older one adds only keys that the newer ones do not
-    have.
+    ``lost`` has, for each backup, ``{offset: (record key, segment path)}``. The newest backup comes
+    first. An older one adds a record only if no value of its key at that offset or later is
+    restored yet.
     """
     # The restored offset of each key. A record without a key is filed under its offset.
     taken: dict[bytes | int, int] = {}
@@ -246,9 +289,9 @@ def _decide_lost_keys(
                 taken[record_key or offset] = offset
             by_reason.setdefault(reason, []).append(offset)
         for reason, offsets in by_reason.items():
-            keys, backup_name = sum(bool(records[it][0]) for it in offsets), comparison.backup.name
-            # The numbers of keys and of records, and the first and last offset.
-            counts = keys, len(offsets), offsets[0], offsets[-1]
-            result.lost_keys.append(LostKeys(*key, *counts, backup_name, reason is None, reason))
+            backup_name = comparison.backup.name
+            key_count = sum(bool(records[it][0]) for it in offsets)
+            summary = key_count, len(offsets), offsets[0], offsets[-1]
+            result.lost_keys.append(LostKeys(*key, *summary, backup_name, reason is None, reason))
             if reason is None:
                 result.restored.setdefault(key, {})[backup_name] = offsets

@@ -1,14 +1,17 @@
-"""Fill the lost offsets of a partition from backups. ``directory`` calls this for each log.
+"""Fill the lost offsets of a partition from backups, before its records are exported.
 
-A backup fills a range only if the nearest records that both logs have are equal. If they share no
-record, ``comparison`` must find that the topic is the same. A segment that differs from the
-checksum list of its backup fills nothing.
+Suppose that offsets 40 to 59 of a log are unreadable, and a backup has 0 to 79. :func:`fill_gaps`
+takes 40 to 59 from the backup if three conditions hold:
 
-Only offsets that the directory itself shows as lost are filled, and those that retention cannot
-have removed. So nothing comes back that the broker has removed on purpose.
+* Retention cannot have removed them. Nothing may come back that the broker has removed on purpose.
+* The backup is the same log: the nearest records before 40 and after 59 are equal in both. If the
+  logs share no record, the ``Comparison`` of the whole topic decides.
+* The backup's segment does not differ from the checksum list that was written with the backup.
 
-``plan`` is the result of the startup check. An *extent* is a byte range of a segment whose records
-have consecutive offsets, and ``Extents`` is a NumPy array of them.
+Otherwise the log gets a *refusal*, a message that tells the operator why the gap remains.
+
+No records are copied here. A ``Log`` has a NumPy array of *extents*, byte ranges of segments whose
+records have consecutive offsets. Filling adds extents that point into the backup's files.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ def fill_gaps(
     file, or ``None`` if they are unknown.
     """
     storage = log.plan.topics.topics.get(log.key[0])
-    # If somebody has deleted or truncated the topic, what the backups have is only counted.
+    # A deleted or truncated topic is not filled. The backups' records are counted for the report.
     is_topic_removed = storage is not None and storage.directory and storage.state != "live"
     log_start = min(log.gap_classifier.segment_bases, default=None)
     log_bytes = sum(segment.ref.size for segment in log.own_segments)
@@ -118,9 +121,10 @@ def is_about_expiry(refusal: str) -> bool:
 
 
 def apply_scrub(log: Log, scrub: Scrub, comparisons: Sequence[Comparison]) -> None:
-    """Apply a scrub to ``log``: replace damaged records, and restore lost keys.
+    """Replace damaged records in ``log``, and restore the keys that a compacted log has lost.
 
-    The version of each record that was not chosen is kept for the salvage's subdirectories.
+    These losses leave no visible gap. ``scrub`` has found them by comparing every record with the
+    backups. The version that it has not chosen is kept too, and exported for the operator to check.
     """
     key = log.key
     log.differences = [it for it in scrub.differences if (it.topic, it.partition) == key]
@@ -148,7 +152,8 @@ def apply_scrub(log: Log, scrub: Scrub, comparisons: Sequence[Comparison]) -> No
 def has_lost_head(plan: Plan, key: PartitionKey, comparison: Comparison, expiry: Expiry) -> bool:
     """Does a backup show that the log once began earlier, although retention cannot be the reason?
 
-    A limit of age counts only if the backup has kept its times. Otherwise it looks too young.
+    An age limit can be checked only if the backup has kept the modification times of its files.
+    Otherwise expired segments look too young to have expired.
     """
     partition = plan.partitions.get(key)
     backup_log = comparison.backup.plan.partitions[key].log

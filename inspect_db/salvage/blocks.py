@@ -1,11 +1,13 @@
 """Read long runs of records as NumPy columns, without a Python call for each record.
 
-This is the fast path of ``partition``, which writes a salvage's JSON lines. It works on *extents*:
-byte ranges of a segment that hold consecutive offsets (see ``extents``). ``frames.read_extents``
-and ``PartitionSalvage`` define the result, one record at a time. They also handle every extent that
-this module declines: short ones, and those in later formats.
+This is the fast path of a *salvage*, which exports the readable records of a log as JSON lines. It
+works on *extents*: byte ranges of a segment that hold consecutive offsets. The readers here share
+one pattern. :func:`group_extents` picks out the long extents, and these are decoded as columns.
+Short extents, and those in the formats of later releases, are read record by record instead, with
+the same result.
 
-A column's ``distinct()`` returns its different values, and for each record the index of its value.
+A column's ``factorize()`` groups equal values: ``[a, b, a]`` gives the distinct values ``[a, b]``
+and the indexes ``[0, 1, 0]``.
 """
 
 from __future__ import annotations

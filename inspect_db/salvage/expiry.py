@@ -1,11 +1,14 @@
 """Decide whether retention has removed the segments that a backup has before a log's start.
 
-The salvage and the verdict ask this, so that they never bring back expired records.
+If a log begins at offset 500 and its backup at 0, either retention has removed the first segments
+or they are lost. A recovery should bring back lost records, but never expired ones. So this module
+applies the retention limits to the backup's segments, and divides the offsets into three ranges::
+
+    0 ......... expired_below ......... unexpired_from ......... 500
+       expired            may have expired           cannot have expired
 
 Retention removes a closed segment if its file is too old or the log is too large, and it never
 removes the active one. A backup that has not kept the times of its files looks younger than it is.
-
-A backup's ``plan`` is the result of the startup check on it.
 
 Source: docs/spec/segments.md, section 12.
 """
@@ -29,7 +32,8 @@ _HOUR_NS: Final = 3600 * 1_000_000_000
 class Expiry(NamedTuple):
     """Which offsets have expired. The files cannot decide those between the two bounds.
 
-    The flags are true only if the settings of both the topic and the broker are known.
+    The flags tell the caller when it may report a missing log start as a loss. They are true only
+    if the retention limits are known, and not assumed from defaults.
     """
 
     expired_below: int
@@ -74,6 +78,7 @@ def find_expiry(
         return Expiry(expired_below, stop)
     # Retention never removes the active segment, so only a later one shows that it may have run.
     retention_may_have_run = start is not None
+    # With a size limit or unknown limits, even a young segment may have expired.
     unexpired_from = stop if limits.size or (retention_may_have_run and not limits.known) else 0
     earlier_segments = [item.segment for item in backup_log.segments if item.segment.base < stop]
     remaining_bytes = size + sum(segment.size for segment in earlier_segments)
@@ -102,7 +107,8 @@ def _find_limits(
 ) -> _RetentionLimits | None:
     """Return the strictest retention limits of a topic's ``earlier`` and present definitions.
 
-    The result is ``None`` if the topic may have had a policy in between that nobody knows any more.
+    Each change raises a definition's revision by 1. After two or more changes, the policy in
+    between is unknown, so the result is ``None``, as it is without one of the definitions.
     """
     if earlier is None or now is None or abs(now.revision - earlier.revision) > 1:
         return None

@@ -3,8 +3,8 @@
 ``log`` creates a :class:`Segment` for each file of a partition. A *frame* is a record with its
 length field, and an *extent* is a byte range of frames with consecutive offsets.
 
-A record with a wrong checksum is never found. Most formats have no checksum, so only their
-surroundings can show a change. A record is doubtful if
+A record with a wrong checksum is treated as unreadable. But most formats have no checksum, so a
+corrupt record can still decode. It is marked as *doubtful*, and is not restored, if
 
 * it names another topic or partition than its file,
 * its offset fits neither the record before it nor the record after it (for older releases, see
@@ -132,8 +132,8 @@ class Segment:
         if self.scan.findings:
             self._doubt_offsets(hwm)
         self.extents = merge_adjacent(self.extents, older_release=older_release)
-        hole_starts = ref.size - int(self.extents["length"].sum()) - self._undecoded_bytes
-        self.unread_bytes = 0 if self.scan.end == "in_progress" else hole_starts
+        hole_bytes = ref.size - int(self.extents["length"].sum()) - self._undecoded_bytes
+        self.unread_bytes = 0 if self.scan.end == "in_progress" else hole_bytes
 
     def list_holes(self) -> Iterator[Hole]:
         """The parts of the file between its good records."""
@@ -225,7 +225,7 @@ class Segment:
             | columns.transaction_state.equals(b"aborted")
             | (columns.control_type.is_nonempty & ~columns.transaction_marker.is_nonempty)
         )
-        if batch.reachable:
+        if batch.reachable:  # before the first damage, where a broker would stop
             # The examination of a hole needs the record before it.
             extents = np.concatenate(
                 [merge_adjacent(extents[:-1], older_release=self._is_older_release), extents[-1:]]
@@ -293,7 +293,7 @@ class Segment:
                 self.extents["doubtful"][index] |= self._decode(data) is None
 
     def _doubt_before_zeros(self, window: Window) -> None:
-        """Mark records as doubtful if the zeros in the next length field may begin in them."""
+        """Doubt the record before a zeroed length field, if the zeros may have hit its end too."""
         extents = self.extents
         hole_starts = (start for _, start, _ in _find_holes(extents, window.size))
         for start in (*hole_starts, *extents["position"][extents["repaired"]].tolist()):
@@ -336,7 +336,9 @@ class Segment:
                 int.from_bytes(window.probe(start, LENGTH_BYTES), "big") ^ length
             ).bit_count()
             end = start + LENGTH_BYTES + length
-            # Zeros in a record read as empty fields, so its own length needs a second proof.
+            # Zeros in a record read as empty fields, so the computed length can be wrong too.
+            # Accept it if the record fills the hole exactly, or if at most one bit has flipped and
+            # the record ends at a frame boundary.
             if end != stop and not (wrong_bits <= 1 and _is_frame_boundary(window, end)):
                 return
             try:
@@ -344,7 +346,7 @@ class Segment:
             except FormatError:  # a wrong checksum
                 return
             self._add_repaired(ScannedRecord(start, LENGTH_BYTES + length, record))
-            # The same holds for a file that was cut among such zeros.
+            # Filling the hole proves nothing if the file was truncated among such zeros.
             if end == window.size and wrong_bits > 1 and _may_be_zeroed(record):
                 self._pending_extents[-1]["doubtful"] = True
             start = end

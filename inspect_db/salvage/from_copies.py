@@ -1,13 +1,15 @@
 """Choose the topic settings, groups and consumer offsets that a salvage takes from backups.
 
-``directory`` and ``last_commits`` call this if the log directory has lost its own. The newest
-backup wins. ``plan`` is the result of the startup check on the directory, and each ``Comparison``
-relates the directory to one backup.
+A *salvage* exports the readable records of a damaged log directory, with its settings and groups.
+Where the directory has lost these, the newest suitable backup supplies them. ``plan`` holds what
+the broker's startup check could still read from the directory, and each backup has such a plan too.
 
-``relation`` is ``same`` for one log, ``truncated`` if the backup is from before a truncation, and
-``other`` or ``diverged`` if their records differ from the start or later. A definition's
-``revision`` rises with each change, and a group's ``epoch`` with each new registration. ``doubted``
-groups have no provably exact offsets.
+Two counters show which side is newer: a topic's ``revision`` rises with each change of its
+settings, and a group's ``epoch`` each time that it registers again after a deletion. But revision 5
+in a backup is newer than revision 2 in the directory only if the topic was not created again in
+between. So these functions ask a ``Comparison`` whether the backup has the ``same`` log. Otherwise
+the topic was ``truncated`` since, or it has another *history*: its records differ from the start
+(``other``) or from some offset on (``diverged``).
 """
 
 from __future__ import annotations
@@ -136,7 +138,7 @@ def find_backup_only_groups(
 ) -> Iterator[tuple[Backup, SavedGroup]]:
     """The groups that read one of ``topics`` in a backup, unless a deletion is known."""
     seen_names = {DEFAULT_GROUP, *(item.group for item in own_groups)}
-    # A tombstone after damage is not replayed.
+    # A broker stops reading at damage, so also look for deletions in the records after it.
     readable = (row.decoded for row in plan.consumers.others if row.decoded is not None)
     deletion_epochs = {it.group: it.epoch for it in readable if it.type == TOMBSTONE}
     deletion_epochs.update(plan.consumers.deleted)
@@ -154,7 +156,10 @@ def find_backup_only_groups(
 def find_backup_offsets(
     plan: Plan, doubted: Collection[str], comparisons: Sequence[Comparison]
 ) -> DatedPositions | None:
-    """Return offsets for the ``doubted`` groups from the newest backup of the same logs."""
+    """Return offsets for the ``doubted`` groups, whose own last commits may be lost.
+
+    They come from the newest backup of the same logs, so they may redeliver records but skip none.
+    """
     if not doubted:
         return None
     latest_epochs = plan.consumers.highest_epochs

@@ -1,16 +1,20 @@
 """Find fallback offsets for the consumer groups whose exact offsets are lost.
 
-``directory`` calls this for the report of a salvage. Offsets never go back, so an earlier commit
-redelivers records and skips none. That is only true within one *epoch* of a topic, which a
-truncation or a deletion ends. Both also delete the groups of the topic. So a commit belongs to the
-topic's present epoch in any of three cases.
+If a group's last commit, say 120, is lost, it can resume at an earlier one, say 100. That
+redelivers 20 records and skips none. But if the topic was truncated or created again in between, it
+has begun a new *epoch* at offset 0, and resuming at 100 skips 100 new records.
 
-First, no deletion of its group can be lost, or none of an older group of the same topic. Second, a
-backup has the same log, and knows of no later epoch of the group. Third, the manifest or a log of
-the topic was last written before the group's last record.
+Both events also delete the topic's groups. So an earlier commit is *safe* in any of these cases:
 
-An offset is *safe* if one of these cases holds, and otherwise *unproven*. A *limit* is the highest
-offset of a partition that skips no record. ``plan`` is the result of the startup check.
+* The readable records prove that the group was not deleted since, or that another group of the
+  topic, registered before the commit, still exists.
+* A backup has the same log, and shows no deletion of the group.
+* The manifest or a log of the topic was last modified before the group's last record was written.
+
+Any other commit is *unproven*, and the operator decides whether to use it.
+
+Groups have epochs of their own: a ``GroupEpoch`` is the life of a group from one registration to
+its deletion.
 """
 
 from __future__ import annotations
@@ -49,7 +53,12 @@ class FallbackOffsets(NamedTuple):
 def find_fallback_offsets(
     evidence: Evidence, plan: Plan, positions: Positions, comparisons: Sequence[Comparison]
 ) -> FallbackOffsets:
-    """Return the highest known offsets of the groups whose exact offsets are in doubt."""
+    """Return the highest known offsets of the groups whose exact offsets are in doubt.
+
+    The result starts with a backup's offsets, which the directory's own readable commits then
+    raise. ``evidence`` reads the directory's files, and ``plan`` holds what the broker's startup
+    check has found in them.
+    """
     doubted = {item.group for item in positions.groups if item.doubt}
     if not doubted:
         return FallbackOffsets()
@@ -76,9 +85,10 @@ def find_fallback_offsets(
 
 
 def _add_rejected_commits(safe: dict[str, SavedGroup], commits: Iterable[SavedGroup]) -> set[str]:
-    """Raise ``safe`` to intact commits that only a limit or a backup's later commit has rejected.
+    """Raise ``safe`` to the commits that are intact, but were rejected as not exact.
 
-    Returns the names of the groups whose offsets have risen.
+    Such a commit is older than one in a backup, or so high that :func:`_apply_limits` will lower
+    it. Returns the names of the groups whose offsets have risen.
     """
     raised_groups = set()
     for group in commits:
@@ -127,7 +137,12 @@ def _add_last_readable_commits(
 def _apply_limits(
     safe: Mapping[str, SavedGroup], unproven: Mapping[str, SavedGroup], limits: Limits
 ) -> tuple[tuple[SavedGroup, ...], tuple[SavedGroup, ...]]:
-    """Lower the safe offsets to every limit, and the unproven ones to the proven limits."""
+    """Return the safe and the unproven groups, lowered to the limits of their partitions.
+
+    Above its *limit*, a partition may have reused offsets for new records. Safe offsets obey every
+    limit, and unproven ones only those that a backup proves. A topic's unproven offsets are listed
+    only if they then differ from its safe ones.
+    """
     proven_limits = {key: limit for key, limit in limits.items() if limit.proven}
     safe_groups, unproven_groups = [], []
     for name in sorted({*safe, *unproven}):

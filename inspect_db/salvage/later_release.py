@@ -1,9 +1,9 @@
-"""Decide what storage from a later release of upstream Cursus means for a salvage's completeness.
+"""Decide whether all records can be read from a directory that a later upstream release wrote.
 
-``problems``, ``definitions`` and ``directory`` call this.
-
-A format that is known does not make a salvage incomplete. Everything that the specification leaves
-open does, because it may hold records.
+This broker refuses to start on newer formats, and its startup check reports each as a ``Finding``.
+A *salvage*, the export of a directory's readable records, can decode many of them, so those
+findings mean no loss. But unknown files, unfinished operations and other cluster nodes may hold
+further records. The salvage then reports that it is incomplete.
 
 Source: docs/spec/later-generations.md.
 """
@@ -29,6 +29,7 @@ _CLUSTER: Final = frozenset({FileKind.RAFT_FILE, FileKind.RAFT_FORMAT})
 def is_decoded(item: Finding, plan: Plan) -> bool:
     """Is this finding only about a format that this broker rejects, but a salvage can read?"""
     if release.later_format(item) is None:
+        # The finding may instead be about the format of an older release.
         return release.is_only_about_format(item) and item.detail.get("older_name") != "undecoded"
     if item.path == layout.MANIFEST:
         return plan.manifest.later is not None

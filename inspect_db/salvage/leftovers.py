@@ -1,7 +1,10 @@
 """Describe *leftovers*: data that a backup has, and that neither the directory nor a salvage has.
 
-Examples are a deleted topic, or records from before a truncation. ``directory`` lists them in the
-report of a salvage, and the verdict offers optional steps that get them back.
+A *salvage* exports the readable records of a damaged log directory, and fills gaps from backups of
+the same logs. It leaves other data in the backups, such as a deleted topic or records from before a
+truncation. The operator may still want that data, so each leftover becomes a sentence::
+
+    BACKUP has 120 records of "orders", from before a truncation
 """
 
 from __future__ import annotations
@@ -19,8 +22,8 @@ from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Backup
 
 Kind = Literal["absent", "truncated", "other_history", "more_records", "settings", "group"]
-#: ``Comparison.relation`` says how a backup's topic relates to the directory's. These are the kind
-#: of leftover and the explanation for each relation.
+#: ``Comparison.find_relation`` says how a backup's topic relates to the directory's. These are the
+#: kind of leftover and the explanation for each relation.
 _KINDS: Final[dict[str, Kind]] = {"truncated": "truncated", "same": "more_records"}
 _REASONS: Final = {
     "same": "which the directory lacks",
@@ -28,7 +31,7 @@ _REASONS: Final = {
     "other": "from another log with this name",
     "diverged": "from a history that has continued differently",
     "truncated": "from before a truncation",
-    # A topic that is created again begins at epoch 1, so without groups both cases look alike.
+    # The backup has seen more truncations. But that count also restarts when a topic is recreated.
     "newer": "and it is unknown whether they are from after a truncation that the directory lacks, "
     "or from before a deletion",
 }
@@ -97,7 +100,8 @@ def describe_topic(
     )
     if count:
         text = f'{format_quantity(count, "record")} of "{topic}", {_REASONS[relation]}'
-        # A longer backup is a problem of its partition, and an undecided expiry only a note.
+        # In the same log, the records lie after its end or may have expired. The partition's own
+        # report covers both cases, so the leftover must not count as a further loss.
         deliberate = relation == "same" or comparison.is_earlier_state
         begins_earlier = comparison.backup_begins_earlier(topic)
         precedes_log = (

@@ -1,13 +1,19 @@
 """Locate the records of one partition, and the offsets that have none.
 
-This is the first pass of a salvage: ``backfill`` then adds records of backups, and ``partition``
-writes them all. Records are not kept in memory. They are described by *extents*, which are byte
-ranges of a segment with consecutive offsets. A *hole* is a byte range without a readable record,
-and a *gap* is a range of offsets without one.
+This is the first pass of a *salvage*, which exports the readable records of a damaged directory.
+Records are not kept in memory. A NumPy array describes them as *extents*, byte ranges of a segment
+with consecutive offsets. A segment that is damaged in the middle gives::
 
-``Extents`` is a NumPy array. ``evidence`` reads the directory's files, and ``plan`` is the
-result of the startup check on them. A *deleted* segment is one that retention has renamed but not
-yet removed.
+    bytes     0 to 3999   4000 to 5999   6000 to 9999
+              extent      hole           extent
+    offsets   0 to 39     gap: 40 to 59  60 to 99
+
+So a *hole* is a range of bytes without a readable record, and a *gap* a range of offsets. The
+module ``backfill`` then adds extents of backups to the same :class:`Log`, and ``partition`` writes
+all records.
+
+``evidence`` reads the directory's files, and ``plan`` holds what the broker's startup check has
+found in them. A *deleted* segment is one that retention has renamed but not yet removed.
 """
 
 from __future__ import annotations

@@ -1,9 +1,14 @@
 """Find the records of a backup that a compacted log has lost, although compaction would keep them.
 
-``scrub`` calls this for each partition and backup.
+Gaps in the offsets are normal in a compacted log, so the log alone cannot show that the segment
+after a compacted one was deleted. A backup can, because compaction removes only a record outside a
+transaction whose key has a later value.
 
-A compacted segment permits gaps, so the directory alone cannot see that the segment after it is
-gone. But compaction removes only a record outside a transaction whose key has a later value.
+Suppose that the backup has key ``k`` at offset 7, and the log has a gap there. If the log has ``k``
+at offset 12, compaction explains the gap. If it has no later ``k``, the record is lost.
+
+The comparison with the backup supplies the candidates, but has read only part of the log. This
+module searches the rest for later values. ``scrub`` then decides whether to restore what remains.
 
 Source: docs/spec/segments.md, section 13.
 """
@@ -25,16 +30,16 @@ from inspect_db.salvage.shared_records import read_chunks
 def find_lost_records(
     comparison: Comparison, key: PartitionKey, read_filled_log: Callable[[PartitionKey], Log]
 ) -> dict[int, tuple[bytes, str]]:
-    """The key and the backup's file of each lost record, by offset.
+    """Return ``{offset: (record key, backup's segment path)}`` for the partition ``key``.
 
-    The key is empty for a record that compaction never removes. Gaps that the directory itself
-    shows as a loss are left to ``backfill``, and so is everything before the start of its log.
-    ``read_filled_log`` gives the log after these gaps were filled.
+    The record key is empty for a record that compaction never removes. Losses that the log itself
+    shows, and offsets before its start, are filled from backups in an earlier step.
+    ``read_filled_log`` returns the log after that step.
     """
     own_side, _ = comparison.list_sides(key)
     shared = comparison.compare(key)
-    # ``unseen_keys`` has the backup's keys for which no value as late has been met in this log,
-    # with their last offsets. A record that compaction never removes has its offset as its key.
+    # ``unseen_keys`` maps each candidate key to its last offset in the backup. A record that
+    # compaction never removes is listed under its offset instead of its key.
     release_ages = {comparison.plan.release.age, comparison.backup.plan.release.age}
     if not shared.unseen_keys or "later" in release_ages:
         return {}
@@ -94,7 +99,8 @@ def _select_hidden_losses(
         if not gap or gap.reason != "compacted" or offset > gap.last:
             continue
         segment = backup_scans[bisect_right(backup_bases, offset) - 1].segment
-        # If the segment is still there, the later value was probably among the known losses.
+        # If records after this one are known to be lost, the key's later value was probably among
+        # them. Then the record counts as lost only if its whole segment is gone.
         if offset > last_loss or segment.base not in own_bases:
             lost_records[offset] = (
                 record_key if isinstance(record_key, bytes) else b"",

@@ -241,9 +241,8 @@ def _looks_damaged(record: Record, other: Record) -> bool:
         if value == good:
             continue
         differing = [one for one, two in zip(value, good, strict=False) if one != two]
-        if (len(differing) > 1 and not any(differing)) or _rate_structure(value) < _rate_structure(
-            good
-        ):
+        is_zeroed = len(differing) > 1 and not any(differing)
+        if is_zeroed or _rate_structure(value) < _rate_structure(good):
             return True
     return False
 

@@ -1,14 +1,20 @@
-"""Compare every record that a partition and its backup both have, for ``comparison``.
+"""Compare every record that a partition and its backup both have.
 
-Segments with the same base offset are compared as bytes. Only the others are decoded, one chunk at
-a time, so the memory grows only with the keys of a compacted log. This module says what differs,
-and whether the logs have diverged. ``scrub`` decides which side is right.
+Records can differ because bytes are damaged, or because the logs have different *histories*: after
+a restore, the broker gives the same offsets to new records. What follows a difference tells the two
+apart::
 
-Records are *anchors* if they are equal in both logs. Transaction markers are not, because two
-histories of one application write the same markers.
+    backup     a b c d e f g
+    damaged    a b X d e f g    equal records follow
+    diverged   a b w x y z      the logs never agree again
 
-A *history* is one sequence of writes: after a restore, the same offsets can get other records.
-An *extent* is a byte range of a segment whose records have consecutive offsets.
+Each differing record is a ``Change``, and consecutive changes form a *run*. A record that is equal
+in both logs is an *anchor*. Transaction markers are not anchors, because two histories of one
+application write the same markers.
+
+Start with :func:`compare_logs`. It first compares segments with the same base offset as bytes. It
+decodes only the remaining ones, a chunk at a time, so memory grows only with the keys of a
+compacted log. The module ``scrub`` later decides which side of a change is right.
 """
 
 from __future__ import annotations
@@ -118,6 +124,7 @@ class ChangeRun:
             return True
         if self.anchors or all(item.zeroed for item in self.changes):
             return False
+        # The log ends with this run. Only one record with a sign of damage can still be damage.
         if len(self.changes) > 1:
             return True
         (change,) = self.changes
@@ -130,9 +137,12 @@ class SharedRecords:
 
     ``compared`` counts the records without markers, and ``anchors`` the equal ones among them.
     ``diverged_at`` is the first offset of another history, and ``runs`` are the differences before
-    it. ``unequal_backup_segments`` has the segments of the other log that are not equal as bytes.
-    If our log is compacted, ``unseen_keys`` has those of their keys for which the comparison has
-    met no value as late in our log, with their last offsets.
+    it.
+
+    The last two fields serve the search for keys that a compacted log has lost. The search needs
+    only the backup's segments whose bytes differ from ours. ``unseen_keys`` are its candidates:
+    each key with its last offset in these segments, unless our log was seen to have that key at the
+    same or a later offset.
     """
 
     compared: int = 0
@@ -165,7 +175,10 @@ class SharedRecords:
             self.first_offset = offset
 
     def find_divergence(self, *, gave_up: bool) -> None:
-        """Set ``diverged_at``, and drop the runs from there on."""
+        """Set ``diverged_at``, and drop the runs from there on.
+
+        ``gave_up`` means that the comparison stopped early because too many records differed.
+        """
         # Step back over the last runs, which too few anchors follow to confirm a common history.
         confirmed_runs = len(self.runs)
         while confirmed_runs and self.runs[confirmed_runs - 1].anchors < ENOUGH_ANCHORS:
@@ -173,7 +186,7 @@ class SharedRecords:
         changes = [item for run in self.runs for item in run.changes]
         unexplained = sum(not (item.zeroed or item.same_producer) for item in changes)
         if unexplained > self.anchors or len(changes) > _MOST_CHANGES:
-            confirmed_runs = 0
+            confirmed_runs = 0  # too different for damage, so diverged from the first change on
         elif not (gave_up or any(run.is_foreign for run in self.runs[confirmed_runs:])):
             return
         self.diverged_at = self.runs[confirmed_runs].changes[0].offset
@@ -183,7 +196,8 @@ class SharedRecords:
 class RecordChunk:
     """Good records that follow each other in a segment, ordered by offset.
 
-    They come as ``columns``, or else as ``frames``. ``data`` has the file from the byte ``start``.
+    They are decoded either as NumPy ``columns``, which is fast, or one by one as ``frames`` of
+    ``(position, length, record)``. ``data`` has the file's bytes from position ``start`` on.
     """
 
     def __init__(
@@ -209,7 +223,7 @@ class RecordChunk:
             self.markers = np.array([bool(record.transaction_marker) for record in self._records])
 
     def list_bodies(self, indexes: NDArray[np.intp]) -> list[bytes]:
-        """The bytes of these records. A wrong length field is a finding, and no difference."""
+        """The bytes of these records without the length field, which is checked elsewhere."""
         starts = self.positions[indexes] - self._start
         data = self._data
         spans = (starts + LENGTH_BYTES).tolist(), (starts + self.lengths[indexes]).tolist()
@@ -222,7 +236,11 @@ class RecordChunk:
         return list(self.columns.rows(indexes).records()) if len(indexes) else []
 
     def find_last_offsets(self) -> dict[bytes | int, int]:
-        """The last offset of each key. A record that compaction never removes is its own key."""
+        """Map each key to its last offset.
+
+        A record that compaction never removes must survive individually, so it is listed under its
+        offset instead of its key.
+        """
         keys: list[bytes | int]
         offsets = self.offsets.tolist()
         if (columns := self.columns) is None:
@@ -243,7 +261,7 @@ def _is_removable(record: Record) -> bool:
 
 
 def read_chunks(side: Side, scans: Iterable[SegmentScan]) -> Iterator[RecordChunk]:
-    """The records of these segments that are not doubtful, and whose offset is certain."""
+    """Yield the records of these segments, except those that may be corrupt or misnumbered."""
     for scan in scans:
         bytes_read = 0
         if not (scan.findings or scan.layouts) and scan.record_count >= blocks.MIN_COLUMN_RECORDS:
@@ -253,7 +271,10 @@ def read_chunks(side: Side, scans: Iterable[SegmentScan]) -> Iterator[RecordChun
 
 
 def _read_intact_chunks(side: Side, scan: SegmentScan) -> Generator[RecordChunk, None, int]:
-    """Read a faultless segment without another scan. Returns the byte at which columns fail."""
+    """The fast path: decode an undamaged segment as columns, for as long as that works.
+
+    Returns the position from which :func:`_read_any_chunks` must continue.
+    """
     ref = scan.segment
     start = 0
     prefix = record_prefix(os.fsencode(ref.topic), ref.partition)
@@ -290,8 +311,10 @@ def _read_any_chunks(side: Side, scan: SegmentScan, first_byte: int) -> Iterator
         older_release=bool(log.layouts),
         startup_scan=scan,
     )
+    # An extent is a byte range whose records have consecutive offsets.
     extents = segment.extents[~(segment.extents["doubtful"] | segment.extents["estimated"])]
     is_already_read = extents["position"] < first_byte
+    # ``first_byte`` can lie inside an extent, whose remaining records are still needed.
     rest = split_into_records([segment], extents[is_already_read][-1:])
     extents = np.concatenate([rest[rest["position"] >= first_byte], extents[~is_already_read]])
     extents = extents[np.argsort(extents["offset"], kind="stable")]
@@ -375,6 +398,7 @@ def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
     backup_chunks = read_chunks(
         theirs, _select_overlapping(shared.unequal_backup_segments, own_unmatched)
     )
+    # For a compacted log, also collect the keys of both sides as the chunks pass by.
     own_keys: dict[bytes | int, int] = {}
     backup_keys: dict[bytes | int, int] = {}
     log = ours.partition.log

@@ -1,16 +1,18 @@
 """Decide which transactional records are committed, and find those that only the journal holds.
 
-``partition`` asks :class:`Decisions` about each such record. The journal *stages* the records of a
-transaction: it stores them before the broker appends them to the log.
+A broker commits a transaction in three steps:
 
-The startup plan finishes commits only if a broker can start. A salvage must also finish them in a
-damaged directory, so it compares the journal with all records that can be read.
+1. It *stages* the records in the transaction journal, as ``committing``. This *decides* the commit.
+2. It appends the records and a commit marker to each partition's log.
+3. It writes ``committed`` to the journal. The commit is now *finished*.
 
-A ``key`` is a transactional ID and an epoch. A commit is *decided* once the journal has it as
-``committing`` (in later releases, ``prepare_commit``), and *finished* at ``committed``. A
-transaction is *unsettled* if its records must be classified one by one. A record is ``undecided``
-if it is aborted or not known to be committed, and ``unresolved`` counts those whose outcome may be
-lost.
+After a crash, a broker completes these steps at startup. It may not start on a damaged directory,
+so a *salvage*, the export of the readable records, must do the same. :class:`Journal` loads the
+staged records, and :class:`Decisions` ticks them off as a partition's log is read. If the journal
+has the sequence numbers 1 to 3 and the log only 1 and 2, record 3 is left over. It is still to be
+appended if the state is ``committing``, and was lost from the log if it is ``committed``.
+
+Later releases of the upstream broker call the decided state ``prepare_commit``.
 
 Source: docs/spec/journal.md, sections 3.1, 4 and 5.
 """
@@ -107,6 +109,7 @@ def _read_states_after_damage(
     # ``salvage`` has the valid frames after damage. Only the last one of each ID matters.
     for frame in {frame.transactional_id: frame for frame in replay.salvage}.values():
         with evidence.open(layout.JOURNAL) as source:
+            # Read the payload, which follows the 4-byte length field.
             data = source.pread(frame.length - transaction_journal.OVERHEAD, frame.position + 4)
         try:
             state = transaction_journal.decode(data, versions=VERSIONS[profile]).transaction
@@ -117,14 +120,15 @@ def _read_states_after_damage(
 
 
 class Decisions:
-    """The transactions of one partition.
+    """Classifies the transactional records of one partition, and finds those that its log lacks.
 
-    ``entries`` are in the order of their offsets, with markers first if an offset is repeated.
-    Nothing is kept of a transaction that a marker commits and the journal does not name. Its
-    records are committed, unless their own state is ``aborted``. ``unsettled`` has all other keys.
+    Most transactions have a commit marker and are no longer in the journal. They are *settled*, and
+    need no memory: their records are committed, unless a record's own state is ``aborted``.
+    ``unsettled`` has the keys of all other transactions. Pass all their records to
+    :meth:`classify_record` before you ask what the log lacks.
 
-    Pass all their records to :meth:`classify_record` before you ask what the log lacks.
-    ``unresolved`` counts the records that neither a marker nor the journal decides.
+    ``entries`` are in offset order, with markers first if an offset is repeated. ``unresolved``
+    counts the records that neither a marker nor the journal decides, and whose commit may be lost.
     """
 
     def __init__(self, journal: Journal, partition: PartitionKey, entries: Iterable[Entry]) -> None:
@@ -197,7 +201,8 @@ class Decisions:
     def classify_record(self, record: Record) -> Literal["committed", "undecided", "doubtful"]:
         """Classify a record by its next marker, or else by the journal.
 
-        If the two disagree, the record is doubtful.
+        ``undecided`` means aborted, or not known to be committed. ``doubtful`` means that the log
+        and the journal disagree, so the record may be corrupt.
         """
         key = (record.transactional_id, record.epoch)
         staged = self._staged_unseen.get(key, {}).get(record.sequence)
@@ -229,7 +234,10 @@ class Decisions:
         return "committed" if marker == b"commit" and journal_agrees else "doubtful"
 
     def pop_skipped_records(self) -> list[Record]:
-        """Remove the absent records of unfinished commits that have a later record in the log."""
+        """Remove and return the records that are missing from the middle of unfinished commits.
+
+        The log has a later record of the same commit, so appending these would change the order.
+        """
         skipped = []
         for key, records in self._staged_unseen.items():
             if self._states[key] == "committing":

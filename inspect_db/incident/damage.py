@@ -1,12 +1,17 @@
 """Find the partitions that an incident may have affected, and count what each has lost.
 
-``assess`` creates a :class:`Damage`, from which ``planner`` chooses the recovery steps. Besides
-damaged logs, it looks for *stale* ones: intact, but older than the other files, as after a restore
-of single topics or a copy of a running broker.
+Counting a loss means reading the partition again, as a dry run of the ``salvage`` that exports
+readable records. So :class:`Damage` first narrows down the partitions. It starts from
+``plan.findings``, the observations of the broker's startup check. Those that show a problem are
+*faults*, and the topics, partitions or files that may have caused one are its *suspects*.
 
-``plan`` is the result of the startup check, and ``salvage`` reads what is still readable, without
-writing it. The *suspects* of a finding are the topics, partitions or files that may have caused it.
-An *orphan* is a topic directory that the manifest does not declare.
+An intact log can have lost records too. If a group has committed offset 100 in a log that ends
+cleanly at 60, the log is probably *stale*: older than the other files. If one topic is stale,
+somebody has probably restored it from a backup, so all its partitions are affected. If several are,
+or the files were copied from a running broker, any log may be stale without a sign.
+
+An *orphan* is a topic directory that the manifest does not declare. Its records are not counted
+here.
 """
 
 from __future__ import annotations
@@ -36,8 +41,9 @@ from inspect_db.salvage import DirectorySalvage
 from inspect_db.salvage.orphans import Orphan
 
 OFFSET_OUT_OF_RANGE: Final = "committed_offset_out_of_range"
-#: A log that is torn below its checkpoint can also be from a copy of a running broker. Without its
-#: journal, a commit that a crash interrupted reaches only some of its logs.
+#: Findings that suggest files of different ages, if a broker was running. A log may have been
+#: copied before its checkpoint. And without the journal, an interrupted commit stays in only some
+#: of its logs.
 _SIGNS_OF_A_LIVE_COPY: Final = frozenset(
     {*causes.AHEAD_OF_LOG_CODES, "journal_missing_with_markers"}
 )
@@ -83,7 +89,7 @@ class Damage:
         return collect_names(collect_suspects(findings, self.plan))
 
     def is_orphan(self, topic: str | None) -> bool:
-        """Is this the name of an undeclared directory of either kind?"""
+        """Is this an undeclared directory, with a topic of its own or a copy of another?"""
         return topic in self.orphan_topics or topic in self.topic_copies
 
     def list_blocking_faults(self) -> list[Finding]:
@@ -108,7 +114,8 @@ class Damage:
         if is_journal_stale or causes.was_running(self.plan):
             return True
         stale_topics = set(self._stale_topics)
-        # Older offsets alone make a topic look short that has been truncated since.
+        # ``__consumer_offsets`` can be a second stale topic. But if it is from before a truncation,
+        # that alone makes the truncated topic look too short, so the two count as one.
         declared = self.plan.manifest.by_name
         truncated = {name for name, topic in declared.items() if topic.lifecycle_epoch > 1}
         suspects = self.name_suspects(self.findings_by_kind.get("different_times", ()))
@@ -157,7 +164,7 @@ class Damage:
         return self.name_suspects(findings) | {topic for topic, _ in self._short_logs}
 
     def _find_topics_without_last_partitions(self) -> Iterator[str]:
-        """Such a topic may be stale: from before these partitions were added."""
+        """Yield the topics that may be stale, from before their last partitions were added."""
         declared = self.plan.manifest.by_name
         findings = (it for it in self.faults if it.code == "declared_topic_partition_missing")
         for topic in self.name_suspects(findings) & declared.keys():
@@ -167,7 +174,7 @@ class Damage:
                 yield topic
 
     def _find_topics_without_epoch_marker(self) -> Iterator[str]:
-        """Such a topic may be stale: from before the truncation that wrote the marker file."""
+        """Yield the topics that may be stale: they lack the marker file of the last truncation."""
         topics = self.plan.topics.topics.values()
         return (it.name for it in topics if it.directory and it.state == "reset_pending")
 

@@ -1,13 +1,17 @@
 """Predict where each consumer group continues, if a damaged directory is kept or recovered.
 
-``planner`` compares both cases. A group's offsets can come from three sources:
+Suppose that ``__consumer_offsets`` (the *offsets topic*) has lost its end. A broker would load
+offset 80 for a group, although a backup shows a commit of 100. A recovery into a new directory
+restores 100. If the directory is kept instead, the operator gets a command that *resets* the group
+to 100, which spares it 20 redelivered records. ``planner`` compares both cases.
 
-* *replayed* offsets are those that a broker would load from this directory;
-* *salvaged* offsets (``salvage.positions``) also use the records after damage and those of backups.
-  They are exact, unless the group has a ``doubt``;
-* *fallback* offsets are from an earlier commit, so they redeliver records but skip none.
+A group's offsets can come from three sources:
 
-The *offsets topic* is ``__consumer_offsets``, and ``plan`` is the result of the startup check.
+* *Replayed* offsets are those that a broker would load from this directory.
+* *Salvaged* offsets (``salvage.positions``) also use the records after damage, and those that are
+  *backfilled* from backups. They are exact, unless the group has a ``doubt``.
+* *Fallback* offsets serve the groups with a doubt. They are from an earlier commit, so they
+  redeliver records but skip none.
 """
 
 from __future__ import annotations
@@ -96,8 +100,8 @@ class GroupOffsets:
         for name, offsets in self._proven_offsets.items():
             if name not in self.replayed_positions and len({topic for topic, _ in offsets}) > 1:
                 continue  # it cannot be registered again, because its topic pattern is unknown
-            # A recovery puts a group that had read beyond a log at its end. While a broker runs,
-            # the last records can be new.
+            # Move a group that had read beyond a log to its end, as a recovery would. That is
+            # unsafe while a broker runs, because the last records may be new and unread.
             recovered = {} if self._plan.in_use else self._recovered_offsets.get(name, {})
             targets = offsets | self._plan.log_ends_before(recovered)
             for key, offset in targets.items():
@@ -114,7 +118,10 @@ class GroupOffsets:
         )
 
     def find_short_topics(self) -> list[str]:
-        """Return the topics in which a reset may skip records that were written after a loss."""
+        """Return the topics in which a reset is risky, because a log ends before a known commit.
+
+        A broker may have given the lost offsets to new records, which the reset would skip.
+        """
         all_offsets = (*self._proven_offsets.values(), *self._replayed_offsets.values())
         short_topics = self._salvage.find_topics_ending_before(all_offsets)
         reset_topics = {topic for offsets in self.offset_resets.values() for topic, _ in offsets}

@@ -1,12 +1,16 @@
-"""Count what one partition has lost, by running a salvage that writes nothing.
+"""Count the records that one damaged partition has lost.
 
-``damage`` calls :func:`count_loss` for each damaged partition. A "hole" is a range of offsets
-without readable records. Such an offset may have been a transaction marker, or may have been
-compacted before. So the number of offsets is only an upper bound of the lost records, unless the
-files exclude both.
+:func:`count_loss` makes a dry run of the *salvage*, the export of all readable records, with gaps
+filled from backups. It then counts three kinds of loss:
 
-``log`` locates the partition's records, with gaps filled from backups. A ``Partition`` is the
-startup check's result for it, and ``Salvaged`` the salvage's.
+* Records in *holes*, the ranges of offsets without a readable record. A hole of 20 offsets has lost
+  at most 20 records, because some offsets may have been transaction markers or already compacted.
+  If the files prove that 2 were markers, it has lost exactly 18.
+* Records *beyond the end*, which may have followed the last known offset.
+* Readable records that a restore leaves out. In an event-sourced topic, for example, the events of
+  a key (an *aggregate*) need consecutive versions, so a lost version blocks all later ones.
+
+The files often give only bounds, so each result is a :class:`Count`, a range of numbers.
 """
 
 from __future__ import annotations
@@ -75,7 +79,7 @@ class Loss:
     end: int = 0
     #: The start and stop of each hole.
     holes: list[tuple[int, int]] = field(default_factory=list)
-    #: The offsets in the holes that had no application record.
+    #: How many offsets in the holes had no record to lose, mostly because they were markers.
     markers: Count = Count()
     #: The records that may have followed ``end``.
     beyond_end: Count = Count()
@@ -117,13 +121,18 @@ class Loss:
 def count_loss(
     directory: DirectorySalvage, key: PartitionKey, commits: Commits, *, stale: bool
 ) -> Loss:
-    """Count the loss of a partition. ``stale`` means that it may be older than the other files."""
+    """Count the loss of a partition.
+
+    ``commits`` has the number of records of each committed transaction in the journal. ``stale``
+    means that the log may be an older copy than the other files, and so may end too early.
+    """
     log = directory.read_log(key)
     loss = Loss(key)
     salvaged = _preview_salvage(directory, log, loss)
 
-    # Indexes and committed offsets can show that the log was longer. But an offset index is written
-    # before the sync. And a group's offset can be from before a truncation, so it proves no record.
+    # If an index or a committed offset shows that the log was longer, the difference is a hole. An
+    # offset index does not count, because it is written before its records are synced. A group's
+    # commit can be from before a truncation, so the offsets that only it shows may have been empty.
     implied_log_end = log.find_implied_end()
     indexed_end = log.find_implied_end(groups=False).offset
     offsets_only_in_commits = 0
@@ -156,6 +165,7 @@ def count_loss(
     has_known_loss = loss.beyond_end.low or loss.holes or loss.backup_records
     if stale and partition and not has_known_loss:
         loss.beyond_end = Count.at_least(count_unwritten(partition, commits))
+    # This lowers the minimum of the lost records, and leaves the maximum.
     loss.markers += Count.at_most(offsets_only_in_commits)
     return loss
 
@@ -170,7 +180,7 @@ def _count_offsets_in_journal(log: Log, salvaged: Salvaged) -> int:
 def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salvaged:
     """Read the log, and note in ``loss`` its holes and what a restore would send."""
     partition = directory.plan.partitions.get(log.key)
-    # Without a definition, a recovery takes a topic with the files of aggregates for one of events.
+    # If its settings are lost, a topic counts as event-sourced when it has aggregate files.
     topic_info = log.definition or (partition and partition.aggregates)
     is_event_sourced = bool(topic_info and topic_info.event_sourcing) and not log.is_older_release
     order = EventOrder()
@@ -234,7 +244,11 @@ def _find_first_unexpired(directory: DirectorySalvage, log: Log) -> int:
 
 
 def _count_markers(log: Log, loss: Loss, salvaged: Salvaged, commits: Commits) -> Count:
-    """Count the offsets in the holes that had no application record even before the incident."""
+    """Count the offsets in the holes that had no application record even before the incident.
+
+    The number is known in two cases: the journal accounts for every offset of the log, or nothing
+    suggests that the partition has ever had a transaction.
+    """
     topic = log.definition
     partition = log.plan.partitions.get(loss.key)
     may_be_compacted = (

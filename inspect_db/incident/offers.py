@@ -1,8 +1,17 @@
 """Write the optional steps that fetch from backups what the recovery steps leave there.
 
-``assess`` calls :func:`list_offers`. An ``Offer`` is an optional step: it has a drawback, or only a
-person can tell whether it is wanted. A ``Leftover`` is a topic, a group, settings or records that
-only a backup has.
+``inspect-db verdict`` prints the steps that recover a damaged directory. Afterwards, a backup may
+still have *leftovers* that the directory lacks: a topic, a group, settings or records. Only a
+person knows whether, say, a deleted topic is still wanted. So it gets an ``Offer``: an explanation,
+and a command that the operator may run.
+
+For each backup, :func:`list_offers` takes the first case that applies:
+
+* The backup has everything that the directory has, and more: offer to replace the directory.
+* All its topics have other records at the same offsets (another *history*): offer to *salvage* the
+  whole backup, that is, to export its records as JSON lines.
+* Otherwise, offer a recovery for the older records that one could put back, and a command for each
+  remaining leftover.
 
 ``backup_number`` is a backup's position on the command line, which keeps output paths apart.
 """
@@ -79,7 +88,7 @@ def list_offers(
     else:
         all_leftovers = directory.list_leftovers(after_filling=rebuilds)
     if rebuilds and not context.is_from_archive:
-        # A short list must not hide this offer, because it is useless once the consumers run.
+        # This offer is useless once consumers run, so it comes first, in case the list is cut off.
         yield from _offer_unproven_positions(directory, context)
     keeps_directory = not (rebuilds or installed)
     final_plan = installed.plan if installed else directory.plan
@@ -107,7 +116,7 @@ def list_offers(
 def _offer_unproven_positions(
     directory: DirectorySalvage, context: CommandContext
 ) -> Iterator[Offer]:
-    """Offer to move groups to commits that may be from an earlier epoch of their topic."""
+    """Offer to move groups to commits that may be from before a truncation of their topic."""
     if not (groups := directory.fallback_offsets.unproven):
         return
     group_positions = [GroupPosition.from_saved(item, exact=False) for item in groups]
@@ -123,7 +132,8 @@ def _offer_unproven_positions(
     except output_folder.NoOutputDirectory:
         return  # the recovery steps say what is needed, and the next verdict makes this offer
     yield Offer(
-        "unproven_positions",  # scripts may run the kind "positions", which skips nothing
+        # Not the kind "positions": scripts may run that one, because it never skips records.
+        "unproven_positions",
         f"Move {format_names([group.group for group in groups])} "
         "to the last readable commit, before you "
         f"start any consumer. That spares consumers up to "

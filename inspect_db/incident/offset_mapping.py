@@ -1,12 +1,17 @@
 """Predict the offsets that groups will have in a recovered directory, before it is built.
 
-The verdict needs these offsets to say how many records restoring them spares the groups.
+``inspect-db verdict`` needs them to say how many redeliveries the groups avoid if their offsets are
+restored.
 
-A restore numbers the records of a partition from 0. So the new offset is the number of restored
-records before the old one, without markers and without what retention, compaction or damage has
-removed. :meth:`cursus.restore.source.SavedLog.scan` finds the same numbers in a written salvage.
+A recovery exports the readable records (the *salvage*), and sends them to a new broker, which
+numbers them from 0. So a new offset is the number of restored records before the old offset::
 
-A *salvage* is the set of readable records that a restore sends.
+    old offset   0         1   2        3      4   5
+                 expired   a   marker   lost   b   c
+    new offset             0                   1   2
+
+A group that had committed 5 continues at 2. :meth:`cursus.restore.source.SavedLog.scan` finds the
+same numbers in a written salvage.
 """
 
 from __future__ import annotations
@@ -77,7 +82,7 @@ def _map_by_salvage(
     unsent_offsets = np.unique(
         np.array([*loss.untrusted_offsets, *loss.blocked_events] if loss else [], np.uint64)
     )
-    # If an offset has two records, the one that is left out is the second.
+    # If an offset has two records, only the second is left out, so the offset still counts.
     duplicates = np.concatenate(
         [log.doubtful_extents, data_extents[extents.overlaps_another(data_extents)]]
     )

@@ -4,9 +4,12 @@ The central choice is between keeping the damaged directory and *rebuilding* it:
 readable records, and restoring them into a new directory. Keeping it preserves offsets, producers
 and transactional IDs, so it wins if a broker starts and a rebuild would bring back nothing more.
 
-``evidence`` reads the directory's files, and ``plan`` is the result of the startup check on them.
-``way_out`` writes the text and command of each step. An *orphan* is a topic directory that the
-manifest does not declare. A group's ``doubt`` says why its offsets are not provably exact.
+A ``Step`` is an instruction for the operator with its shell command, which the module ``way_out``
+words. The *impact* is a table of the records that are still lost or redelivered after the steps.
+
+Apart from :class:`RecoveryPlan`, ``plan`` always means the result of the broker's startup check:
+the logs, groups and faults that it has found in the files (``evidence``). An *orphan* is a topic
+directory that the manifest does not declare.
 """
 
 from __future__ import annotations
@@ -127,8 +130,9 @@ class RecoveryPlanner:
             return True
         if all(item.code != OFFSET_OUT_OF_RANGE for item in faults):
             return False
-        # A group that is ahead of its log skips new records. A rebuild corrects that, but it would
-        # cost more if groups had to begin again. So each group in doubt must have its last commit.
+        # A group that is ahead of its log skips new records. A rebuild corrects that, but it costs
+        # more if other groups then lose their offsets. So rebuild only if every group without exact
+        # offsets (it has a ``doubt``) still has an intact last commit to fall back on.
         positions = self._salvage.positions
         groups_in_doubt = [group for group in positions.groups if group.doubt]
         return len(groups_in_doubt) == len(positions.rejected_commits)

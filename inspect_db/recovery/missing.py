@@ -1,11 +1,9 @@
 """List what the old storage had or may have had, and the recovered directory does not.
 
-``run`` puts these entries into the report of a recovery, the most serious first. ``report`` is that
-of the salvage, and ``restore_plan`` says what was sent to the new broker.
-
-A group's ``doubt`` is the reason why its exact offsets (*positions*) are unknown. It may then have
-``dated_positions`` offsets, from an earlier commit, or ``unproven_positions`` ones, which may skip
-records. ``report.unknown`` lists what an old release never recorded, which is no sign of a loss.
+A recovery can lose data at two stages. First the *salvage* exports the readable records, and its
+``report`` says what it could not read or does not trust. Then the restore sends them to a new
+broker, and ``restore_plan`` says what it had to leave out. This module turns both into entries for
+the operator, the most serious first.
 """
 
 from __future__ import annotations
@@ -50,7 +48,7 @@ def list_missing(
     if report.later_release:
         text = "Keep the old directory: it has data that only a later upstream release can store"
         yield Missing("later_release", count=None, text=text, details=report.later_release)
-    if report.unknown:
+    if report.unknown:  # what an old release never recorded, which is no sign of a loss
         text = "Check that the new directory has all topics and records that you expect"
         yield Missing("unknowable", count=None, text=text, details=report.unknown)
 
@@ -122,7 +120,11 @@ def _describe_left_out(
 
 
 def _list_missing_groups(report: Report, restore_plan: restore.Plan) -> Iterator[Missing]:
-    """The groups without exact offsets, and whether whole groups are lost."""
+    """The groups without exact offsets, and whether whole groups are lost.
+
+    Such a group may fall back on an earlier commit. Those in ``dated_positions`` only redeliver
+    records, whereas those in ``unproven_positions`` may skip some.
+    """
     exact = {item.group for item in report.groups_with_exact_offsets}
     inexact = [item for item in report.groups if item.group not in exact]
     if inexact:
@@ -159,6 +161,7 @@ def _describe_offsets(inexact: Sequence[str], with_earlier_commit: Collection[st
 
 
 def _list_reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
+    """Yield one line for each reason (``doubt``) why offsets are not exact, with its groups."""
     names: dict[str | None, list[str]] = {}
     for group in groups:
         names.setdefault(group.doubt, []).append(group.group)

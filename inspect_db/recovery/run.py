@@ -1,13 +1,14 @@
 """Run a recovery: salvage the source, restore it into a new log directory, and write the report.
 
-``inspect-db recover`` calls :func:`recover`. Everything is built in a staging directory, with a
-temporary private broker, and renamed at the end. ``paths`` has the final names of the outputs.
+``inspect-db recover`` calls :func:`recover`. It first exports the readable records to a directory,
+the *salvage*, which ``report`` describes. A temporary private broker then receives them on an empty
+log directory. Everything is built in a staging directory, and gets its final name from ``paths`` at
+the end.
 
-The *salvage* is the directory of saved records, and ``report`` describes it. *Positions* are
-consumer offsets, translated to the new logs. The restore plan has three kinds: ``positions`` are
-exact, ``dated_positions`` ones are from earlier commits and only redeliver records, and
-``unproven_positions`` ones may skip records. ``borrowed`` are warnings about settings that come
-from backups.
+The new broker numbers the records from 0, so the consumer offsets (*positions*) are translated.
+``positions`` are exact. Where those are lost, ``dated_positions`` come from earlier commits and
+only redeliver records, whereas ``unproven_positions`` may skip some. The report also warns of topic
+settings that are ``borrowed`` from backups.
 """
 
 from __future__ import annotations

@@ -27,13 +27,13 @@ Kind = Literal[
     "unknown",
 ]
 Measure = Literal[
-    "destroyed",
-    "left_out",
-    "recoverable",
-    "possibly_missing",
-    "read_again",
-    "never_read",
-    "missing_versions",
+    "destroyed",  # lost before the known end of a log
+    "left_out",  # intact, but a restore does not send them
+    "recoverable",  # the recovery steps bring them back
+    "possibly_missing",  # for example, those that may have followed the known end
+    "read_again",  # a group gets them twice
+    "never_read",  # a group misses them
+    "missing_versions",  # lost events of an aggregate, one key of an event-sourced topic
 ]
 Precision = Literal["exact", "at_least", "at_most", "unknown"]
 _SENTENCE_BREAK: Final = re.compile(r"(?<=\S\.) (?=\S)")
@@ -65,9 +65,11 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
 class Step(msgspec.Struct, frozen=True):
     """One recovery step. ``command`` is one line for a POSIX shell.
 
-    The first sentence of ``text`` is the action; conditions and warnings follow. ``owner`` marks
-    the step that restores the consumer offsets, and ``without`` says what happens if it is skipped.
-    An archive has no such step, so the step that begins its recovery has ``without`` instead.
+    The first sentence of ``text`` is the action; conditions and warnings follow.
+
+    ``owner`` marks the step that restores the consumer offsets, because the team that owns the
+    consumers must agree to it. ``without`` says what happens without that step. If the input is an
+    archive, there is no such step yet, so the step that begins its recovery carries that text.
     """
 
     text: str

@@ -77,7 +77,7 @@ class Topics(ManifestStore):
         assert found.verdict != "refuses", found.first_refusal
         pending = [name for name, t in found.topics.topics.items() if t.state == "resumable"]
         return cls(
-            files(tape), str(directory), found.manifest.definitions or (), truncating_topics=pending
+            files(tape), str(directory), found.manifest.definitions or (), pending=pending
         )
 
     def delete(self, name: str) -> bool:

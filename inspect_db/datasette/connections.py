@@ -507,7 +507,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             if request is None or request.pool == "page":
                 return run(connection, AdaptedStatement(sql, {}), {} if params is None else params)
             if is_main_query and isinstance(params, dict):
-                result = queries.prepare_named(
+                result = queries.prepare_named_query(
                     connection,
                     request.table,
                     sql,
@@ -530,7 +530,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             results = run(connection, statement, values)
             # Reject SQL that uses a column for which a partial database has no data.
             if is_main_query and from_client:
-                queries.require_known(connection, str(self.path), sql)
+                queries.require_available_columns(connection, str(self.path), sql)
             return results
 
         visit = permissions.current_visit()
@@ -551,7 +551,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                 request.remarks.truncated_at = (
                     len(results.rows) if download and results.truncated else None
                 )
-                for find_notes in queries.further_notes(
+                for find_notes in queries.list_note_finders(
                     sql, remarks, milliseconds / 1000, may_read_files
                 ):
                     with suppress(Forbidden):

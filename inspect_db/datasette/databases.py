@@ -22,7 +22,7 @@ from inspect_db.datasette.connections import (
     Signature,
     signature,
 )
-from inspect_db.datasette.urls import typed_name
+from inspect_db.datasette.urls import unescape_form_name
 from inspect_db.db import database as database_files
 from inspect_db.db.database import READABLE_VERSIONS
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused
@@ -183,7 +183,7 @@ def _authorize(
 
 def parse_form_name(text: Any) -> SqlValue:
     """Convert a name from text to its stored form. Empty text becomes null."""
-    return typed_name(str(text)) if text not in {None, ""} else None
+    return unescape_form_name(str(text)) if text not in {None, ""} else None
 
 
 def parse_form_time(text: Any) -> SqlValue:

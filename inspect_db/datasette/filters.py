@@ -21,7 +21,7 @@ from cursus.console.terminal import format_quantity
 from cursus.findings import Lost
 from cursus.replay import verdict_text
 from inspect_db.datasette.cells import format_file_time
-from inspect_db.datasette.urls import PageUrls, as_typed
+from inspect_db.datasette.urls import PageUrls, escape_form_name
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.values import SqlName, from_name
 
@@ -228,7 +228,10 @@ def _escape_fragment(text: str) -> str:
 def escape_form_value(text: str) -> Markup:
     """Escape what the user has entered in a form, so that the form can show and send it again."""
     return escape(
-        "".join(character if character.isprintable() else as_typed(character) for character in text)
+        "".join(
+            character if character.isprintable() else escape_form_name(character)
+            for character in text
+        )
     )
 
 
@@ -329,7 +332,7 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "command": render_command,
     "payload": render_payload,
     # What a form shows is escaped already, and must not be escaped a second time.
-    "typed": lambda value: escape(as_typed(value or "")),
+    "typed": lambda value: escape(escape_form_name(value or "")),
     "asked": escape_form_value,
     "stored": from_name,
     "around": render_match,

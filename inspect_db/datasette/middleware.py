@@ -41,35 +41,36 @@ _FORMATS: Final = ("json", "csv", "blob", "jsono")
 
 @dataclass(frozen=True)
 class Target:
-    """What a request asks for, as parsed from its URL.
+    """What a request asks for, as parsed from its URL."""
 
-    ``page`` is true for one of our pages, and ``search`` for our search page. Otherwise, ``table``
-    is the name of a table or named query, or empty for the page of the database, and ``row`` is
-    true for a single row. ``parameters`` is the query string.
-    """
-
-    page: bool
-    table: str
-    format: str
+    #: One of our pages under /-/cursus, as opposed to a page of Datasette.
+    is_plugin_page: bool
     parameters: tuple[tuple[str, str], ...]
+    #: The name of a table or named query. It is empty for the page of the database.
+    table: str = ""
+    format: str = ""
     database: str | None = None
-    row: bool = False
-    search: bool = False
+    is_single_row: bool = False
+    is_search_page: bool = False
 
     @property
-    def sql(self) -> bool:
+    def has_client_sql(self) -> bool:
         """Does the request contain SQL from the client?"""
         return any(key in {"sql", "_where"} for key, _ in self.parameters)
 
     def new_state(self) -> RequestState:
         """Create the state of the request, which selects its thread pool and its limits."""
-        pool: PoolName = "page" if self.page else "sql" if self.sql else "table"
-        if self.search:  # it can take as long as SQL, and must not delay the other pages
+        pool: PoolName
+        if self.is_search_page:  # it can take as long as SQL, and must not delay the other pages
             pool = "sql"
-        query = self.sql or self.table.startswith(QUERY_PREFIX)
+        elif self.is_plugin_page:
+            pool = "page"
+        else:
+            pool = "sql" if self.has_client_sql else "table"
+        query = self.has_client_sql or self.table.startswith(QUERY_PREFIX)
         export = self.format in _FORMATS
         request = RequestState(
-            pool, query, self.format == "csv", self.table, export, self.database, self.row
+            pool, query, self.format == "csv", self.table, export, self.database, self.is_single_row
         )
         request.shape = dict(self.parameters).get("_shape", "") if self.format == "json" else None
         return request
@@ -77,8 +78,8 @@ class Target:
 
 def create_wrapper(datasette: Any) -> Callable[[App], App]:
     """Return a wrapper that checks and limits requests before Datasette's application gets them."""
-    at_once = max(datasette.setting("num_sql_threads"), 1)
-    semaphores = {"table": asyncio.Semaphore(at_once), "sql": asyncio.Semaphore(at_once)}
+    threads = max(datasette.setting("num_sql_threads"), 1)
+    semaphores = {"table": asyncio.Semaphore(threads), "sql": asyncio.Semaphore(threads)}
 
     def wrap(app: App) -> App:
         async def guarded(scope: Any, receive: Any, send: Any) -> None:
@@ -89,8 +90,8 @@ def create_wrapper(datasette: Any) -> Callable[[App], App]:
                 databases.reopen_ours(datasette)  # databases can be added after startup
             target = _parse_target(datasette, scope)
             # Is the target a query or table for which Datasette's own permission check is too weak?
-            added = target is not None and permissions.is_added(target.table)
-            with permissions.checking_as(permissions.Visit(added)):
+            needs_extra_check = target is not None and permissions.needs_extra_check(target.table)
+            with permissions.checking_as(permissions.Visit(needs_extra_check)):
                 await handle_http(target, scope, receive, send)
 
         async def handle_http(target: Target | None, scope: Any, receive: Any, send: Any) -> None:
@@ -111,7 +112,7 @@ def create_wrapper(datasette: Any) -> Callable[[App], App]:
                 **scope,
                 "query_string": _add_default_parameters(target, scope.get("query_string", b"")),
             }
-            if not target.page:
+            if not target.is_plugin_page:
                 scope = _without_base(scope, base)
             request = target.new_state()
             handler = _wrap_for_csv(datasette, app, target, request) if request.csv else app
@@ -145,29 +146,30 @@ def _wrap_for_csv(datasette: Any, app: App, target: Target, request: RequestStat
         "_next",
         "_trace",
     }
-    streams = datasette.setting("allow_csv_stream")
-    header_lines = parameters.get("_header") != "off"
+    can_stream = datasette.setting("allow_csv_stream")
+    header_lines = 0 if parameters.get("_header") == "off" else 1
 
     def record_truncation(lines: int) -> None:
         request.remarks.truncated_at = max(lines - header_lines, 0)
 
     async def handle(scope: Any, receive: Any, send: Any) -> None:
-        if not from_link or request.statement or target.row:
+        if not from_link or request.statement or target.is_single_row:
             await app(scope, receive, csv_files.with_escaped_cells(send))
             return
-        streaming_scope = {
-            **scope,
-            "query_string": scope["query_string"] + b"&_stream=on" * bool(streams),
-        }
+        query_string = scope["query_string"]
+        if can_stream:
+            query_string += b"&_stream=on"
+            max_lines = None
+        else:
+            # Without a stream, a full page is the only sign of further rows.
+            max_lines = datasette.setting("max_returned_rows") - 1 + header_lines
+        streaming_scope = {**scope, "query_string": query_string}
         await csv_files.send_buffered(
             lambda buffer: app(streaming_scope, receive, csv_files.with_escaped_cells(buffer)),
             send,
             record_truncation,
             max_bytes=MAX_RESPONSE_BYTES,
-            # Without a stream, a full page is the only sign of further rows.
-            max_lines=None
-            if streams
-            else datasette.setting("max_returned_rows") - 1 + header_lines,
+            max_lines=max_lines,
             seconds=datasette.setting("sql_time_limit_ms") / 1000,
         )
 
@@ -184,9 +186,12 @@ def _parse_target(datasette: Any, scope: Any) -> Target | None:
     first, _, rest = text.partition("/")
     # The URLs of our pages are /-/cursus/DATABASE/PAGE.
     if first == "-":
-        ours = rest.startswith("cursus")
+        if not rest.startswith("cursus"):
+            return None
         page = rest.split("/", 2)[-1].removesuffix(".json") if rest.count("/") == 2 else ""
-        return Target(True, "", "", tuple(parameters), search=page == "search") if ours else None
+        return Target(
+            is_plugin_page=True, parameters=tuple(parameters), is_search_page=page == "search"
+        )
     last, dot, ending = text.rpartition(".")
     if dot and ending in _FORMATS:
         first, _, rest = last.partition("/")
@@ -200,8 +205,14 @@ def _parse_target(datasette: Any, scope: Any) -> Target | None:
         table == "-" and scope["method"] == "POST"
     ):
         return None  # Datasette 1.0 saves queries here, in its internal database
-    form = ending if dot else ""
-    return Target(False, tilde_decode(table), form, tuple(parameters), database.name, bool(key))
+    return Target(
+        is_plugin_page=False,
+        parameters=tuple(parameters),
+        table=tilde_decode(table),
+        format=ending if dot else "",
+        database=database.name,
+        is_single_row=bool(key),
+    )
 
 
 def _without_base(scope: Any, base: str) -> Any:
@@ -329,10 +340,8 @@ async def _wait_for_disconnect(receive: Any) -> None:
 
 async def _run_until_disconnect(work: Awaitable[None], receive: Any) -> None:
     """Handle a request, but stop if the client disconnects."""
-    response, disconnect = (
-        asyncio.ensure_future(work),
-        asyncio.ensure_future(_wait_for_disconnect(receive)),
-    )
+    response = asyncio.ensure_future(work)
+    disconnect = asyncio.ensure_future(_wait_for_disconnect(receive))
     try:
         await asyncio.wait({response, disconnect}, return_when=asyncio.FIRST_COMPLETED)
     finally:

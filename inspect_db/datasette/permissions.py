@@ -5,8 +5,8 @@ statements, and :func:`require` checks them before the result leaves the connect
 (``EvidenceDatabase.execute_fn``). So a new page or query is covered without any code of its own.
 
 Datasette checks its own pages itself: tables, views, SQL from clients and the queries of the
-metadata. There, we check only the targets of :func:`is_added`, and the SQL functions that read the
-files of the log directory (the *evidence*).
+metadata. There, we check only the targets of :func:`needs_extra_check`, and the SQL functions that
+read the files of the log directory (the *evidence*).
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _required_tables() -> dict[str, set[str]]:
     return needs | {EVIDENCE: set(listed)}
 
 
-def is_added(table: str) -> bool:
+def needs_extra_check(table: str) -> bool:
     """Does this table or query need our check in addition to that of Datasette?
 
     That is true for our named queries, and for hidden tables and views of ``records``, through

@@ -58,8 +58,8 @@ class Remarks:
     values: Mapping[str, SqlValue] = field(default_factory=dict)
 
 
-def prepare_named(
-    rows: SqlConnection,
+def prepare_named_query(
+    rows: Rows,
     table: str,
     sql: str,
     form: Mapping[str, str],
@@ -88,11 +88,11 @@ def prepare_named(
     reader = functions.reader_of(rows) if evidence else None
     # Datasette was given a placeholder that only selects the message about missing data. If the log
     # directory can supply that data, run the real query instead.
-    if (problem := checks.why_unanswerable(rows, variants[0])) and sql == metadata.message_sql(
-        problem
-    ):
-        if checks.why_unanswerable(rows, search.drop_payload_need_if_readable(variants[0], reader)):
-            remarks.named, remarks.missing_data = True, problem
+    problem = checks.why_unanswerable(rows, variants[0])
+    if problem and sql == metadata.message_sql(problem):
+        if checks.why_unanswerable(rows, search.with_evidence(variants[0], reader)):
+            remarks.named = True
+            remarks.missing_data = problem
             return AdaptedStatement(sql, {}), {}
         sql = metadata.form_sql(variants[0])
     # The configuration of Datasette can give the same name to another query.
@@ -100,13 +100,15 @@ def prepare_named(
     if query is None:
         return None
     remarks.named = True
-    parameters = _filled_fields(variants, form, remarks)
+    parameters = _read_filled_fields(variants, form, remarks)
     blank = [
         item.name for item in query.parameters if item.required and item.name not in parameters
     ]
     if blank and not export:  # the user has only opened the form
         remarks.notes.append(f"enter {' and '.join(blank)} to run the query.")
-        return AdaptedStatement(f"select * from ({query.sql}\n) limit 0", {}), _nulls(query)
+        return AdaptedStatement(f"select * from ({query.sql}\n) limit 0", {}), _make_placeholders(
+            query
+        )
     remarks.executed = query, parameters
     if search.is_search(query, parameters):
         result = search.run_search(
@@ -126,7 +128,7 @@ def prepare_named(
     return AdaptedStatement(query.sql, {}), values
 
 
-def further_notes(
+def list_note_finders(
     sql: str, remarks: Remarks, seconds: float, evidence: bool
 ) -> list[Callable[[SqlConnection], tuple[str, ...]]]:
     """Return the functions that compute notes from other tables than the result has read.
@@ -183,12 +185,12 @@ def _find_journal_notes(
         return ("there was no time to look in the journal. The query journal_records does so.",)
 
 
-def _nulls(query: NamedQuery) -> dict[str, int | None]:
+def _make_placeholders(query: NamedQuery) -> dict[str, int | None]:
     """Return placeholder values with which the query compiles, so that its columns are known."""
     return {item.name: 0 if item.kind == "integer" else None for item in query.parameters}
 
 
-def _filled_fields(
+def _read_filled_fields(
     variants: list[NamedQuery], form: Mapping[str, str], remarks: Remarks
 ) -> dict[str, str]:
     """Return the fields of the form that the user has filled in.
@@ -218,7 +220,7 @@ def prepare_statement(
     return AdaptedStatement(sql, {}), {} if values is None else values
 
 
-def require_known(rows: SqlConnection, path: str, sql: str) -> None:
+def require_available_columns(rows: Rows, path: str, sql: str) -> None:
     """Raise :class:`QueryError` if a statement uses a column that a partial database lacks.
 
     The statement must have passed the authorizer, because it is compiled again without one.
@@ -266,7 +268,7 @@ def add_notes_to_download(send: Send, remarks: Remarks, *, in_body: bool, csv: b
             added = [(b"cursus-note", item.encode("ascii", "backslashreplace")) for item in texts]
             message = {**message, "headers": [*headers, *added]}
         elif in_body and not message.get("more_body"):
-            message = {**message, "body": _with_remarks(message["body"], remarks)}
+            message = {**message, "body": _add_remarks_to_json(message["body"], remarks)}
         await send(message)
 
     return send_with_notes
@@ -281,7 +283,7 @@ def _incomplete_file_name(remarks: Remarks) -> str | None:
     return None
 
 
-def _with_remarks(body: bytes, remarks: Remarks) -> bytes:
+def _add_remarks_to_json(body: bytes, remarks: Remarks) -> bytes:
     try:
         document = json.loads(body)
     except ValueError:  # another plugin has rendered the response

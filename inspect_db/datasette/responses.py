@@ -33,9 +33,9 @@ from cursus.console.display import safe_text, strict_json
 from inspect_db.datasette import databases, markup, permissions
 from inspect_db.datasette.connections import EvidenceDatabase
 from inspect_db.datasette.filters import FILTERS, finalize, truncate
-from inspect_db.datasette.urls import PageUrls, decode, page_urls, typed_name
-from inspect_db.db.record_reader import EvidenceReader, SqlConnection
-from inspect_db.pages import JsonObject, is_manifest_missing, partial_note
+from inspect_db.datasette.urls import PageUrls, decode, page_urls, unescape_form_name
+from inspect_db.db.record_reader import EvidenceReader, Rows
+from inspect_db.pages import JsonObject, is_manifest_missing, read_partial_note
 from inspect_db.pages.legacy_keys import add_old_keys
 from inspect_db.pages.pagination import ListOptions, ParameterError
 from inspect_db.pages.suggestions import find_similar_names
@@ -109,26 +109,26 @@ class Page:
         self.request_path = "/-/cursus" + str(request.path).partition("/-/cursus")[2]
         self.json = bool(self.url_vars.get("json"))
 
-    def name(self, kind: str, part: str) -> Any:
+    def decode_path_name(self, kind: str, part: str) -> Any:
         """Decode a name in the URL to its stored form."""
         name = decode(self.rows, kind, self.url_vars[part])
         if name is None:
             raise PageNotFound(f"no {kind} of this name is in the database")
         return name
 
-    def number(self, part: str) -> int:
+    def parse_path_number(self, part: str) -> int:
         """Parse a number in the URL."""
         text = self.url_vars[part]
         if len(text) > DIGITS or int(text) >= 1 << 64:
             raise PageNotFound("no number in the database is that large")
         return int(text)
 
-    def name_parameter(self, parameter: str) -> SqlName | None:
+    def parse_query_name(self, parameter: str) -> SqlName | None:
         """A name that the user has typed into a form, or ``None`` for an empty field."""
         text = self.query.get(parameter)
-        return typed_name(text) if text else None
+        return unescape_form_name(text) if text else None
 
-    def number_parameter(self, parameter: str) -> int | None:
+    def parse_query_number(self, parameter: str) -> int | None:
         """A number in the query string. It can have separators, as our pages print them."""
         text = self.query.get(parameter, "").replace(",", "").strip()
         if not text:
@@ -141,8 +141,8 @@ class Page:
     def list_options(self) -> ListOptions:
         """How the user wants a list to be filtered and sorted, and which page of it."""
         get = self.query.get
-        page = self.number_parameter("page") or 1
-        return ListOptions(self.name_parameter("q") or "", get("only", ""), get("sort", ""), page)
+        page = self.parse_query_number("page") or 1
+        return ListOptions(self.parse_query_name("q") or "", get("only", ""), get("sort", ""), page)
 
     def unknown_name_error(
         self, kind: str, unknown_name: SqlName, url_of: Callable[[str], str]
@@ -151,8 +151,7 @@ class Page:
         return PageNotFound(
             f'the database has no {kind} "{truncate(from_name(unknown_name), 80)}"',
             suggestions=(
-                (found, url_of(found))
-                for found in find_similar_names(self.rows, kind, unknown_name)
+                (name, url_of(name)) for name in find_similar_names(self.rows, kind, unknown_name)
             ),
         )
 
@@ -173,7 +172,7 @@ class Page:
         """
         if document is None:
             raise PageNotFound("nothing in the database has this URL")
-        document |= partial_note(self.rows)
+        document |= read_partial_note(self.rows)
         if self.json:
             add_old_keys(self.rows, template.removesuffix(".html"), document)
             return json_response(document, status)
@@ -196,9 +195,9 @@ class Page:
         # Omit the database: a dot in its name can be in the URL with or without encoding.
         page = self.request_path.removeprefix("/-/cursus/").partition("/")[2].rstrip("/")
         # `inventory.json` is the report of `cursus-storage`.
-        other = {"": "/overview", "inventory": "/inventory/page"}
-        if page in other:
-            path = self.urls.home + other[page]
+        json_paths = {"": "/overview", "inventory": "/inventory/page"}
+        if page in json_paths:
+            path = self.urls.home + json_paths[page]
         _, mark, query = self.url_with().partition("?")
         return f"{path}.json{mark}{query}"
 
@@ -222,10 +221,10 @@ def html_response(datasette: Any, template: str, status: int = 200, **values: An
 
 def json_response(document: Any, status: int = 200) -> Any:
     """Create a JSON response. In names, bytes that are not valid UTF-8 become lone surrogates."""
-    return json_text_response(f"{_indented(document)}\n", status)
+    return json_text_response(f"{_dump_indented(document)}\n", status)
 
 
-def _indented(document: Any) -> str:
+def _dump_indented(document: Any) -> str:
     """``json.dumps(document, indent=2)``, but several times faster if all names are UTF-8."""
     text = strict_json(document)
     try:

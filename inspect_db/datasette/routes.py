@@ -7,8 +7,8 @@ the page without those sections.
 
 ``page.rows`` is the database connection, and ``page.shows_optional`` is true if the user may view
 the optional tables. A route with ``evidence`` also gets ``page.reader``, which reads payloads from
-the log directory. ``if_known`` returns ``None`` if a query reads a table that the database lacks.
-In templates and tables, ``way_out`` means the recovery steps.
+the log directory. ``read_if_available`` returns ``None`` if a query reads a table that the database
+lacks. In templates and tables, ``way_out`` means the recovery steps.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from inspect_db.datasette.responses import (
     json_response,
     json_text_response,
 )
-from inspect_db.datasette.urls import page_urls, typed_name
+from inspect_db.datasette.urls import page_urls, unescape_form_name
 from inspect_db.failure import Failure
 from inspect_db.files.inventory import reference_inventory
 from inspect_db.incident import verdict
@@ -46,10 +46,10 @@ from inspect_db.pages import (
     fetch_all,
     findings,
     groups,
-    if_known,
     inventory,
     missed_records,
     overview,
+    read_if_available,
     record_list,
     records,
     search,
@@ -110,7 +110,7 @@ def _search(page: Page) -> Any:
     document = search.search_records(
         page.rows, page.reader, text, seconds, lost=page.shows_optional
     )
-    return page.respond("search.html", document, wanted=typed_name(text), searched=text)
+    return page.respond("search.html", document, wanted=unescape_form_name(text), searched=text)
 
 
 def _timeline(page: Page) -> Any:
@@ -123,7 +123,7 @@ def _timeline(page: Page) -> Any:
         files="files" in page.query,
         fold=bool(require_choice("fold", fold, {"on": "on", "off": ""})),
         start=page.query.get("start"),
-        skip=min(page.number_parameter("skip") or 0, SIGNED_MAX // 2),
+        skip=min(page.parse_query_number("skip") or 0, SIGNED_MAX // 2),
         lost=page.shows_optional,
     )
     try:
@@ -153,7 +153,7 @@ def _findings(page: Page) -> Any:
 
 
 def _code(page: Page) -> Any:
-    code = page.name("code", "code")
+    code = page.decode_path_name("code", "code")
     document = findings.describe_code(page.rows, code, page.list_options)
     if document is None:
         raise page.unknown_name_error("code", code, page.urls.code)
@@ -161,7 +161,9 @@ def _code(page: Page) -> Any:
 
 
 def _finding(page: Page) -> Any:
-    document = findings.describe_finding(page.rows, min(page.number("finding"), SIGNED_MAX))
+    document = findings.describe_finding(
+        page.rows, min(page.parse_path_number("finding"), SIGNED_MAX)
+    )
     return page.respond("finding.html", document, way_out=_recovery_steps_url(page))
 
 
@@ -171,13 +173,15 @@ def _finding(page: Page) -> Any:
 def _inventory(page: Page) -> Any:
     document = inventory.list_inventory(page.rows, page.list_options)
     unread_folder_notes = (
-        if_known(lambda: notes.notes_on_unread_folders(page.rows)) if page.shows_optional else None
+        read_if_available(lambda: notes.on_unread_folders(page.rows))
+        if page.shows_optional
+        else None
     )
     return page.respond("inventory.html", document | {"notes": list(unread_folder_notes or ())})
 
 
 def _directory(page: Page) -> Any:
-    topic = page.name("topic", "topic")
+    topic = page.decode_path_name("topic", "topic")
     document = inventory.describe_directory(page.rows, topic, page.list_options)
     if document is None:
         raise page.unknown_name_error("topic", topic, page.urls.directory)
@@ -235,7 +239,7 @@ def _groups(page: Page) -> Any:
 
 
 def _group(page: Page) -> Any:
-    name = page.name("group", "group")
+    name = page.decode_path_name("group", "group")
     document = groups.describe_group(page.rows, name)
     if document is None:
         raise page.unknown_name_error("group", name, page.urls.group)
@@ -259,7 +263,7 @@ def _transactions(page: Page) -> Any:
 
 
 def _transaction(page: Page) -> Any:
-    name = page.name("transaction", "transaction")
+    name = page.decode_path_name("transaction", "transaction")
     document = transactions.describe_transaction(
         page.rows, page.reader, name, page.list_options.page, records=page.shows_optional
     )
@@ -274,7 +278,7 @@ def _transaction(page: Page) -> Any:
 def _topics(page: Page) -> Any:
     document = topics.TOPICS.read(page.rows, page.list_options)
     # Only test whether the table can be read. ``or 1`` keeps an empty table from giving None.
-    has_groups = if_known(
+    has_groups = read_if_available(
         lambda: page.rows.execute("select 1 from consumer_groups").fetchone() or 1
     )
     return page.respond(
@@ -285,7 +289,7 @@ def _topics(page: Page) -> Any:
 
 
 def _topic(page: Page) -> Any:
-    name = page.name("topic", "topic")
+    name = page.decode_path_name("topic", "topic")
     document = topics.describe_topic(page.rows, name, page.list_options.page)
     if document is None:
         raise page.unknown_name_error("topic", name, page.urls.topic)
@@ -301,7 +305,7 @@ def _topic(page: Page) -> Any:
 
 
 def _parse_topic_partition(page: Page) -> tuple[SqlName, SqlNumber]:
-    return page.name("topic", "topic"), to_sql_number(page.number("partition"))
+    return page.decode_path_name("topic", "topic"), number(page.parse_path_number("partition"))
 
 
 def _no_partition_error(page: Page) -> PageNotFound:
@@ -343,7 +347,7 @@ def _payload_format(page: Page) -> str:
 
 def _start_location(page: Page) -> record_list.RecordLocation | None:
     """The location at which a list of records continues."""
-    file_id, position = page.number_parameter("file"), page.number_parameter("position")
+    file_id, position = page.parse_query_number("file"), page.parse_query_number("position")
     return None if file_id is None else (min(file_id, SIGNED_MAX), min(position or 0, SIGNED_MAX))
 
 
@@ -352,11 +356,11 @@ def _records(page: Page) -> Any:
         "order", page.query.get("order", "oldest"), {"oldest": "", "newest": "newest"}
     )
     selection = record_list.RecordSelection(
-        offset=page.number_parameter("offset"),
+        offset=page.parse_query_number("offset"),
         location=_start_location(page),
         newest=bool(order),
-        key=page.name_parameter("key"),
-        transaction=page.name_parameter("transaction"),
+        key=page.parse_query_name("key"),
+        transaction=page.parse_query_name("transaction"),
         lost=page.shows_optional,
     )
     document = record_list.list_records(
@@ -376,7 +380,7 @@ def _records(page: Page) -> Any:
 
 
 def _redirect_to_offset(page: Page) -> Any:
-    topic_partition, offset = _parse_topic_partition(page), page.number("offset")
+    topic_partition, offset = _parse_topic_partition(page), page.parse_path_number("offset")
     location = record_list.next_record(page.rows, *topic_partition, offset)
     if location is None:  # the list says why there is no such record
         return Response.redirect(page.urls.records(*topic_partition, offset=offset))
@@ -388,32 +392,34 @@ def _redirect_to_offset(page: Page) -> Any:
 
 def _record(page: Page) -> Any:
     try:
-        location = page.number("file"), page.number("position")
+        location = page.parse_path_number("file"), page.parse_path_number("position")
         document = records.describe_record(
-            page.rows, page.reader, *location, page.number_parameter("item") or 0
+            page.rows, page.reader, *location, page.parse_query_number("item") or 0
         )
     except OverflowError:
         document = None
     gap = None
     if document and document["record"] and not page.json:
-        gap = record_list.gap_before(page.rows, document["record"], page.number_parameter("offset"))
+        gap = record_list.gap_before(
+            page.rows, document["record"], page.parse_query_number("offset")
+        )
     return page.respond("record.html", document, gap=gap)
 
 
 def _redirect_to_path(page: Page) -> Any:
     """Redirect from the path of a file to its row, or to the record at a position in it."""
-    path = page.name("path", "path")
+    path = page.decode_path_name("path", "path")
     row = page.rows.execute("select file_id from files where path = ?", (path,)).fetchone()
     if row is None:
         raise page.unknown_name_error("path", path, page.urls.place)
     position = page.url_vars.get("position")
     if position is None:
         return Response.redirect(page.urls.file(row[0]))
-    return Response.redirect(page.urls.record(row[0], page.number("position")))
+    return Response.redirect(page.urls.record(row[0], page.parse_path_number("position")))
 
 
 def _aggregates(page: Page) -> Any:
-    name = page.name("topic", "topic")
+    name = page.decode_path_name("topic", "topic")
     document = aggregates.list_aggregates(page.rows, name, page.list_options)
     if document is None:
         raise page.unknown_name_error("topic", name, page.urls.aggregates)
@@ -421,7 +427,7 @@ def _aggregates(page: Page) -> Any:
 
 
 def _aggregate(page: Page) -> Any:
-    aggregate_id = (*_parse_topic_partition(page), page.name("key", "key"))
+    aggregate_id = (*_parse_topic_partition(page), page.decode_path_name("key", "key"))
     document = aggregates.describe_aggregate(
         page.rows, page.reader, aggregate_id, _start_location(page)
     )

@@ -21,10 +21,10 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from cursus.console.display import safe_text, unescape_text
-from inspect_db.db.record_reader import SqlConnection
-from inspect_db.pages import if_known
-from inspect_db.values import SqlName, from_name, name_bytes, to_sql_name
+from cursus.console.display import safe_text, unescaped
+from inspect_db.db.record_reader import Rows
+from inspect_db.pages import read_if_available
+from inspect_db.values import SqlName, from_name, name, name_bytes
 
 _UNRESERVED: Final = frozenset(b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_")
 _DIGEST: Final = "~sha256-"
@@ -89,7 +89,7 @@ def decode(rows: SqlConnection, kind: str, text: str) -> SqlName | None:
 def _find_by_digest(rows: SqlConnection, kind: str, digest: str) -> SqlName | None:
     for table, column in _SOURCES[kind]:
         sql = f"select distinct {column} from {table} where length(cast({column} as blob)) >= ?"
-        for (value,) in if_known(partial(rows.execute, sql, (_SHORTEST,))) or ():
+        for (value,) in read_if_available(partial(rows.execute, sql, (_SHORTEST,))) or ():
             if hashlib.sha256(name_bytes(value)).hexdigest() == digest:
                 return to_sql_name(value)
     return None
@@ -98,7 +98,7 @@ def _find_by_digest(rows: SqlConnection, kind: str, digest: str) -> SqlName | No
 # -- names in forms ---------------------------------------------------------------------------
 
 
-def typed_name(text: str) -> SqlName:
+def unescape_form_name(text: str) -> SqlName:
     """Convert ``text``, which a user typed in a form, to a stored name.
 
     A backslash that does not begin an escape remains a backslash.
@@ -106,8 +106,8 @@ def typed_name(text: str) -> SqlName:
     return to_sql_name(unescape_text(text))
 
 
-def as_typed(value: SqlName) -> str:
-    """Convert a stored name to text for a form. :func:`typed_name` is the inverse."""
+def escape_form_name(value: SqlName) -> str:
+    """Convert a stored name to text for a form. :func:`unescape_form_name` is the inverse."""
     # Write these characters as \u escapes, because a \x escape would mean a raw byte.
     return "".join(
         f"\\u{ord(character):04x}" if "\x80" <= character <= "\xad" else safe_text(character)
@@ -240,7 +240,7 @@ def _parameter_text(value: SqlName | int) -> str:
         return str(value)
     # If a name is too long for a link, do not waste time escaping it.
     return (
-        as_typed(value)
+        escape_form_name(value)
         if len(value) <= MAX_PARAMETERS_LENGTH
         else "x" * (MAX_PARAMETERS_LENGTH + 1)
     )

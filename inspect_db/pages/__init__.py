@@ -77,7 +77,7 @@ def fetch_int(rows: SqlConnection, sql: str, values: Sequence[Any] = ()) -> int:
     return int(rows.execute(sql, values).fetchone()[0])
 
 
-def if_known(read: Callable[[], _T]) -> _T | None:
+def read_if_available(read: Callable[[], _T]) -> _T | None:
     """Call ``read``. Return ``None`` if it queries data that the build could not load.
 
     That happens in a partial database, which was built from reports or from one topic directory.
@@ -90,7 +90,7 @@ def if_known(read: Callable[[], _T]) -> _T | None:
         return None
 
 
-def partial_note(rows: SqlConnection) -> JsonObject:
+def read_partial_note(rows: Rows) -> JsonObject:
     """Return the key ``partial`` if the database was not built from a whole log directory."""
     coverage = coverage_of(rows)
     return {} if coverage is None else {"partial": coverage.note}
@@ -115,7 +115,7 @@ FINDING_COLUMNS: Final = (
 )
 
 
-def findings_where(rows: SqlConnection, condition: str, values: Sequence[Any]) -> JsonObject:
+def list_findings_where(rows: Rows, condition: str, values: Sequence[Any]) -> JsonObject:
     """The first findings that match an SQL condition, and the number of all that match.
 
     In the condition, ``f`` is the alias of the table ``findings``.

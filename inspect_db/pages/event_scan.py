@@ -70,23 +70,30 @@ class Scan:
     With ``files``, the modification time of each file is an event too.
     """
 
-    def __init__(self, rows: SqlConnection, values: Mapping[str, SqlValue], *, files: bool) -> None:
-        self._rows, self._values = rows, dict(values)
-        self.chunks = [*self._commit_chunks(), *self._lifecycle_chunks(), *self._journal_chunks()]
+    def __init__(self, rows: Rows, values: Mapping[str, SqlValue], *, files: bool) -> None:
+        self._rows = rows
+        self._values = dict(values)
+        self.chunks = [
+            *self._split_commits(),
+            *self._split_lifecycle_records(),
+            *self._split_journal(),
+        ]
         if files:
-            where = self._where("type = 'file'", topic="topic = :topic")
+            where = self._join_conditions("type = 'file'", topic="topic = :topic")
             self.chunks.append(Chunk("files", "modified_at", where))
 
-    def _where(self, *always: str, **if_given: str) -> str:
+    def _join_conditions(self, *always: str, **if_given: str) -> str:
         """Join conditions. One in ``if_given`` applies only if the parameter of its name is set."""
         optional = (sql for key, sql in if_given.items() if self._values[key] is not None)
         return " and ".join((*always, *optional))
 
-    def _commit_chunks(self) -> Iterator[Chunk]:
+    def _split_commits(self) -> Iterator[Chunk]:
         if self._values["kind"] not in {None, "commit"}:
             return
         # The unary plus keeps SQLite from reading all commits of the group for each chunk.
-        where = self._where("state <> 'deleted'", who="+group_name = :who", topic="+topic = :topic")
+        where = self._join_conditions(
+            "state <> 'deleted'", who="+group_name = :who", topic="+topic = :topic"
+        )
         yield Chunk("snapshots", "committed_at", f"{where} and code is not null")
         ranges = ["group_name = :who"]
         if self._values["who"] is None or self._count_commits() > _FEW_COMMITS:
@@ -97,7 +104,10 @@ class Scan:
             ]
         for in_range in ranges:
             yield Chunk(
-                "snapshots", "committed_at", f"{in_range} and {where} and code is null", True
+                "snapshots",
+                "committed_at",
+                f"{in_range} and {where} and code is null",
+                routine=True,
             )
 
     def _count_commits(self) -> int:
@@ -105,18 +115,20 @@ class Scan:
         sql = "select total(commits) from group_lives where group_name = :who"
         return int(self._rows.execute(sql, self._values).fetchone()[0])
 
-    def _lifecycle_chunks(self) -> Iterator[Chunk]:
+    def _split_lifecycle_records(self) -> Iterator[Chunk]:
         types = {None: "group_*", "registration": "group_registration", "deletion": "*_tombstone"}
         for kind, pattern in types.items():
             if kind == self._values["kind"]:
                 always = f"state <> 'deleted' and type glob '{pattern}'"
-                where = self._where(always, who="group_name = :who", topic="topic = :topic")
+                where = self._join_conditions(
+                    always, who="group_name = :who", topic="topic = :topic"
+                )
                 yield Chunk("lifecycle_records", "written_at", where)
 
-    def _journal_chunks(self) -> Iterator[Chunk]:
+    def _split_journal(self) -> Iterator[Chunk]:
         if self._values["kind"] not in {None, "transaction", "abort"}:
             return
-        where = self._where(
+        where = self._join_conditions(
             # A watermark frame belongs to no transaction.
             "kind <> 'watermark'",
             who="transactional_id = :who",
@@ -149,7 +161,7 @@ class Scan:
             next_start -= size
 
     def _from_clause(self, chunk: Chunk) -> str:
-        span = self._where(
+        span = self._join_conditions(
             f"{chunk.time_column} is not null",
             since=f"{chunk.time_column} >= :since",
             until=f"{chunk.time_column} <= :until",
@@ -178,15 +190,22 @@ class Scan:
             key=lambda candidate: candidate.last if newest else candidate.first,
             reverse=newest,
         ):
-            if len(events) == count and (
-                chunk.last < events[-1].at if newest else chunk.first > events[-1].at
-            ):
+            is_page_full = len(events) == count
+            if newest:
+                is_beyond_page = is_page_full and chunk.last < events[-1].at
+                reaches_start = start is None or chunk.first <= start
+                comparison = "<="
+            else:
+                is_beyond_page = is_page_full and chunk.first > events[-1].at
+                reaches_start = start is None or chunk.last >= start
+                comparison = ">="
+            if is_beyond_page:
                 break
-            if start is None or (chunk.first <= start if newest else chunk.last >= start):
-                condition = (
-                    f"{chunk.time_column} {'<=' if newest else '>='} :start" if start else "true"
+            if reaches_start:
+                condition = f"{chunk.time_column} {comparison} :start" if start else "true"
+                events += self._locate_events(
+                    chunk, condition, {"start": start}, count, newest=newest
                 )
-                events += self._locate_events(chunk, condition, {"start": start}, count, newest)
                 events = sorted(events, reverse=newest)[:count]
         return events
 
@@ -198,16 +217,18 @@ class Scan:
                 f"t{n}": time for n, time in enumerate(times) if chunk.first <= time <= chunk.last
             }:
                 condition = f"{chunk.time_column} in ({', '.join(f':{key}' for key in parameters)})"
-                events += self._locate_events(chunk, condition, parameters, len(times), False)
+                events += self._locate_events(
+                    chunk, condition, parameters, len(times), newest=False
+                )
         return events
 
     def _locate_events(
-        self, chunk: Chunk, condition: str, values: Mapping[str, Any], count: int, newest: bool
+        self, chunk: Chunk, condition: str, values: Mapping[str, Any], count: int, *, newest: bool
     ) -> list[EventLocation]:
         """Return the first ``count`` events of a chunk that match the SQL ``condition``."""
         # The event of a file has no byte position, so it gets 0.
         columns = (chunk.time_column, "file_id", "0" if chunk.table == "files" else "position")
-        order = ", ".join(f"{number}{' desc' * newest}" for number in (1, 2, 3))
+        order = "1 desc, 2 desc, 3 desc" if newest else "1, 2, 3"
         cursor = self._rows.execute(
             f"select {', '.join(columns)} {self._from_clause(chunk)} and {condition} "
             f"order by {order} limit {count}",

@@ -37,8 +37,7 @@ _MAX_OFFSETS: Final = 4
 #: A run of at most this many routine events is not folded. It has only a first and a last one.
 _SHORT_RUN: Final = 2
 _NO_ZONE: Final = re.compile(r" *\d{4}-\d\d-\d\d[ T][\d:.]+ *")
-#: A time of day. Group 1 matches the seconds, and group 2 the start of a fraction.
-_CLOCK: Final = re.compile(r"\d:\d\d(:\d\d)?([.,]\d)?")
+_TIME_OF_DAY: Final = re.compile(r"\d:\d\d(?P<seconds>:\d\d)?(?P<fraction>[.,]\d)?")
 _FILE: Final = """
 select modified_at as at, 'file_written' as event, topic, path, kind, file_id from files
 where file_id = ?
@@ -104,8 +103,10 @@ def build_timeline(
     if values["until"] is not None:
         values["until"] = _end_of_period(_assume_utc(parameters)["until"])
     start = None if options.start is None else str(parse_time_parameter("start", options.start))
-    newest, limit = values["order"] == "newest", options.skip + PAGE_SIZE + 1
-    scan, histogram = Scan(rows, values, files=options.files), Histogram()
+    newest = values["order"] == "newest"
+    limit = options.skip + PAGE_SIZE + 1  # the extra event begins the next page
+    scan = Scan(rows, values, files=options.files)
+    histogram = Histogram()
     folded = [chunk for chunk in scan.chunks if options.fold and chunk.routine]
     separate = [chunk for chunk in scan.chunks if chunk not in folded]
     separate_with_events = [chunk for chunk, _ in _read_chunks(scan, separate, histogram)]
@@ -113,7 +114,8 @@ def build_timeline(
     runs, folded = _group_into_runs(_read_chunks(scan, folded, histogram), locations, newest)
     # Run n comes before locations[n]. The previous page has shown the run before this page's first
     # event, and the next page shows the runs after its own first event.
-    first_run = options.skip + bool(start or options.skip)
+    is_first_page = not start and not options.skip
+    first_run = 0 if is_first_page else options.skip + 1
     runs = {number: run for number, run in runs.items() if first_run <= number < limit}
     short_run_times = [
         time for run in runs.values() if run.counts.total() <= _SHORT_RUN for time in run.edge_times
@@ -127,6 +129,9 @@ def build_timeline(
             items += [_load_event(rows, event) for event in unfolded if event.at in run.edge_times]
         if number < min(len(locations), limit - 1):
             items.append(_load_event(rows, locations[number]))
+    next_page = None
+    if len(locations) == limit:
+        next_page = _locate_next_page(locations, with_until=newest and not options.fold)
     filters = {key: decode_stored(key, values[key]) for key in FIELDS}
     page_notes += notes.notes_on_query(rows, query, values)
     return {
@@ -136,31 +141,31 @@ def build_timeline(
         "items": items,
         "items_total": histogram.total,
         "histogram": histogram.document(filters["since"], filters["until"]),
-        "next": _next_page(locations, newest and not options.fold)
-        if len(locations) == limit
-        else None,
-        "notes": [
-            *page_notes,
-            *(limit_notes.notes_on_gaps(rows, query, values) if options.lost else ()),
-        ],
+        "next": next_page,
+        "notes": [*page_notes, *(limit_notes.on_gaps(rows, query, values) if options.lost else ())],
     }
 
 
 def _assume_utc(parameters: Mapping[str, str]) -> dict[str, str]:
     """Add the time zone to ``since`` and ``until`` if they have none. The form says UTC."""
     return {
-        key: f"{text.strip()}Z" if key in FIELDS[:2] and _NO_ZONE.fullmatch(text) else text
+        key: f"{text.strip()}Z" if key in {"since", "until"} and _NO_ZONE.fullmatch(text) else text
         for key, text in parameters.items()
     }
 
 
 def _end_of_period(text: str) -> str | None:
     """Return the last nanosecond of the day, minute or second that the user has entered."""
-    clock = _CLOCK.search(text)
-    # The period is the smallest unit that the text has. A time with a fraction is exact.
-    seconds = 86_400 if clock is None else 1 if clock[1] else 60
-    nanoseconds = 0 if clock and clock[2] else seconds * timestamps.SECOND - 1
-    return to_sql_time(timestamps.parse_user_time(text) + nanoseconds)
+    time_of_day = _TIME_OF_DAY.search(text)
+    if time_of_day is None:
+        period_ns = 86_400 * timestamps.SECOND
+    elif time_of_day["fraction"]:
+        period_ns = 1  # the time is exact
+    elif time_of_day["seconds"]:
+        period_ns = timestamps.SECOND
+    else:
+        period_ns = 60 * timestamps.SECOND
+    return time_text(timestamps.parse_user_time(text) + period_ns - 1)
 
 
 def _read_chunks(
@@ -174,13 +179,13 @@ def _read_chunks(
 
 
 def _group_into_runs(
-    scanned: Iterator[tuple[Chunk, Times]], others: list[EventLocation], newest: bool
+    scanned: Iterator[tuple[Chunk, Times]], separators: list[EventLocation], newest: bool
 ) -> tuple[dict[int, _Run], list[Chunk]]:
-    """Divide the routine events into runs between the ``others``.
+    """Divide the routine events into runs between the ``separators``.
 
     Return the runs by the index of the event that follows them on the page, and the chunks.
     """
-    edges = np.array(sorted(location.at for location in others), TIME_DTYPE)
+    edges = np.array(sorted(location.at for location in separators), TIME_DTYPE)
     runs: dict[int, _Run] = {}
     chunks = []
     for chunk, times in scanned:
@@ -188,12 +193,12 @@ def _group_into_runs(
         ends = [0, *np.searchsorted(times, edges, "right").tolist(), len(times)]
         for number, (low, high) in enumerate(pairwise(ends)):
             if low < high:
-                run = runs.setdefault(len(others) - number if newest else number, _Run())
+                run = runs.setdefault(len(separators) - number if newest else number, _Run())
                 run.add(chunk.table, times[low:high])
     return runs, chunks
 
 
-def _next_page(locations: list[EventLocation], with_until: bool) -> JsonObject:
+def _locate_next_page(locations: list[EventLocation], *, with_until: bool) -> JsonObject:
     """Return the parameters of the page that begins with the last of these events.
 
     ``with_until`` also returns ``until``, which programs for earlier releases use to page.

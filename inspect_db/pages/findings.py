@@ -3,9 +3,9 @@
 A finding is one observation of the startup check, such as a damaged record. Its code says which
 kind it is. The overview page also uses the summaries at the end of this module.
 
-``rows`` is the database connection. ``if_known`` returns ``None`` if the database was built from
-only a part of a log directory, and lacks a table that the query reads. The key ``places`` lists
-example rows with their path and position.
+``rows`` is the database connection. ``read_if_available`` returns ``None`` if the database was
+built from only a part of a log directory, and lacks a table that the query reads. The key
+``places`` lists example rows with their path and position.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from inspect_db.pages import (
     fetch_all,
     fetch_int,
     fetch_one,
-    if_known,
+    read_if_available,
 )
 from inspect_db.pages.pagination import Listing, ListOptions
 
@@ -42,7 +42,7 @@ def summarize_findings(rows: SqlConnection) -> JsonObject:
     return {
         "steps": summarize_steps(rows),
         **group_findings(rows),
-        "actions": if_known(lambda: group_actions(rows)),
+        "actions": read_if_available(lambda: group_actions(rows)),
         **list_losses(rows),
     }
 
@@ -71,13 +71,13 @@ def describe_finding(rows: SqlConnection, finding_id: int) -> JsonObject | None:
     topic_exists = (
         "select count(*) from topics where topic = (select topic from files where file_id = ?)"
     )
-    if not if_known(lambda: fetch_int(rows, topic_exists, (item["file_id"],))):
+    if not read_if_available(lambda: fetch_int(rows, topic_exists, (item["file_id"],))):
         item["topic"] = None  # not every directory is a topic
     return item | {
         "same_code": fetch_int(
             rows, "select count(*) from findings where code = ?", (item["code"],)
         ),
-        "groups": if_known(
+        "groups": read_if_available(
             lambda: fetch_all(
                 rows,
                 "select group_name from snapshots where (file_id, position) = (?1, ?2) union "

@@ -9,8 +9,8 @@ rejects it. A group or snapshot is ``disputed`` if the disk has two snapshots wi
 but different offsets. *Historical* offsets are in the formats of older upstream releases, which no
 current broker uses. ``group_lives`` has one row for each epoch.
 
-``rows`` is the database connection. ``if_known`` returns ``None`` if the database was built from
-only a part of a log directory, and lacks a table that the query reads.
+``rows`` is the database connection. ``read_if_available`` returns ``None`` if the database was
+built from only a part of a log directory, and lacks a table that the query reads.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from inspect_db.pages import (
     fetch_all,
     fetch_int,
     fetch_one,
-    findings_where,
-    if_known,
+    list_findings_where,
     list_uncommitted,
-    partial_note,
+    read_if_available,
+    read_partial_note,
 )
 from inspect_db.pages.offset_history import build_offset_timeline, list_offset_losses
 from inspect_db.pages.pagination import Listing
@@ -108,7 +108,7 @@ def describe_group(rows: SqlConnection, name: SqlName) -> JsonObject | None:
     )
     lifecycle_records = _list_lifecycle_records(rows, name)
     snapshots = fetch_int(rows, "select count(*) from snapshots where group_name = ?", (name,))
-    historical_offsets = if_known(
+    historical_offsets = read_if_available(
         lambda: fetch_all(
             rows,
             "select topic, partition, committed_offset, unread from historical_offsets "
@@ -131,7 +131,7 @@ def describe_group(rows: SqlConnection, name: SqlName) -> JsonObject | None:
         "group": from_name(name),
         **(state or {**unknown, "state": "unregistered", "disputed": 0}),
         "recovered": are_groups_recovered(rows),
-        **partial_note(rows),
+        **read_partial_note(rows),
         **_list_committed(rows, name),
         "totals": fetch_one(
             rows,
@@ -147,7 +147,7 @@ def describe_group(rows: SqlConnection, name: SqlName) -> JsonObject | None:
         "revisions_total": snapshots,
         "historical_offsets": historical_offsets,
         "later_records": later_records,
-        **findings_where(rows, _OF_GROUP, (name, name)),
+        **list_findings_where(rows, _OF_GROUP, (name, name)),
     }
 
 
@@ -156,13 +156,13 @@ def count_partitions(rows: SqlConnection, groups: list[JsonObject]) -> dict[str,
     names = list({to_sql_name(item["topic"]) for item in groups if item["topic"] is not None})
     placeholders = ", ".join("?" * len(names))
     sql = f"select topic, partitions_on_disk from topics where topic in ({placeholders})"
-    topics = if_known(lambda: fetch_all(rows, sql, names))
+    topics = read_if_available(lambda: fetch_all(rows, sql, names))
     return {item["topic"]: item["partitions_on_disk"] for item in topics or ()}
 
 
 def list_historical_groups(rows: SqlConnection) -> list[JsonObject] | None:
     """List the groups that only an older upstream release stored, with the lag that they had."""
-    return if_known(
+    return read_if_available(
         lambda: fetch_all(
             rows,
             "select group_name, topic, sum(unread) as unread from historical_partitions "
@@ -194,7 +194,7 @@ def _list_committed(rows: SqlConnection, name: SqlName) -> JsonObject:
             rows, "select count(*) from committed_offsets where group_name = ?", (name,)
         ),
         **(
-            if_known(lambda: list_uncommitted(rows, "group_name = ?", (name,)))
+            read_if_available(lambda: list_uncommitted(rows, "group_name = ?", (name,)))
             or {"uncommitted": None, "uncommitted_total": None}
         ),
     }
@@ -293,12 +293,12 @@ def _list_epochs(
 
 def count_later_records(rows: SqlConnection) -> int | None:
     """Count the consumer records of later upstream releases. Return ``None`` if unknown."""
-    return if_known(lambda: fetch_int(rows, "select count(*) from later_consumer_records"))
+    return read_if_available(lambda: fetch_int(rows, "select count(*) from later_consumer_records"))
 
 
 def list_later_records(rows: SqlConnection, group: SqlName) -> list[JsonObject] | None:
     """List a group's newest records of later upstream releases. Return ``None`` if unknown."""
-    return if_known(
+    return read_if_available(
         lambda: fetch_all(
             rows,
             "select type, version, topic, epoch, revision, transactional_id, members, written_at, "

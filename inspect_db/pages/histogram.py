@@ -6,7 +6,7 @@ offset commits, from all others, which are *notable*.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,13 +24,18 @@ _WIDTHS: Final = (
 )
 
 
+class _CountsPerSecond(NamedTuple):
+    seconds: NDArray[np.int64]  # distinct and ascending
+    counts: NDArray[np.int64]
+    routine: bool
+
+
 class Histogram:
     """Collects times, and keeps only their number in each second."""
 
     def __init__(self) -> None:
         self.total = 0
-        # For each call of add(): the distinct seconds, their counts, and the flag `routine`.
-        self._seconds: list[tuple[NDArray[np.int64], NDArray[np.int64], bool]] = []
+        self._batches: list[_CountsPerSecond] = []
 
     def add(self, times: Times, *, routine: bool) -> None:
         """Count times that are in ascending order."""
@@ -40,7 +45,8 @@ class Histogram:
         texts = times.astype("S19")
         starts = np.flatnonzero(np.append(True, texts[1:] != texts[:-1]))
         seconds = texts[starts].astype("datetime64[s]").astype(np.int64)
-        self._seconds.append((seconds, np.diff(starts, append=len(times)), routine))
+        counts = np.diff(starts, append=len(times))
+        self._batches.append(_CountsPerSecond(seconds, counts, routine))
         self.total += len(times)
 
     def document(self, since: str | None, until: str | None) -> JsonObject | None:
@@ -50,27 +56,29 @@ class Histogram:
         """
         if not self.total:
             return None
-        first = min(int(seconds[0]) for seconds, _, _ in self._seconds)
-        last = max(int(seconds[-1]) for seconds, _, _ in self._seconds)
+        first = min(int(batch.seconds[0]) for batch in self._batches)
+        last = max(int(batch.seconds[-1]) for batch in self._batches)
         width = next(
             candidate for candidate in _WIDTHS if last // candidate - first // candidate < _MAX_BARS
         )
         starts = range(first - first % width, last + 1, width)
-        # Row 0 counts the notable events of each bar, and row 1 the routine ones.
-        counts = np.zeros((2, len(starts)), np.int64)
-        for seconds, numbers, routine in self._seconds:
-            np.add.at(counts[int(routine)], (seconds - starts[0]) // width, numbers)
+        notable_counts = np.zeros(len(starts), np.int64)
+        routine_counts = np.zeros(len(starts), np.int64)
+        for batch in self._batches:
+            bar_indexes = (batch.seconds - starts[0]) // width
+            bar_counts = routine_counts if batch.routine else notable_counts
+            np.add.at(bar_counts, bar_indexes, batch.counts)
         bars = []
-        for start, notable, routine_count in zip(starts, *counts.tolist(), strict=True):
-            low, high = (
-                _format_second(max(start, first)),
-                _format_second(min(start + width - 1, last)),
-            )
+        for start, notable, routine in zip(
+            starts, notable_counts.tolist(), routine_counts.tolist(), strict=True
+        ):
+            low = _format_second(max(start, first))
+            high = _format_second(min(start + width - 1, last))
             bars.append(
                 {
                     "since": since if since and since > f"{low}.000000000Z" else f"{low}Z",
                     "until": until if until and until < f"{high}.999999999Z" else f"{high}Z",
-                    "events": notable + routine_count,
+                    "events": notable + routine,
                     "notable": notable,
                 }
             )

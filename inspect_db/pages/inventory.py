@@ -5,9 +5,9 @@ whose files do not match the manifest: directories that it does not declare (orp
 topics with missing partitions. The last section derives the reports of ``cursus-storage`` from the
 stored inventory.
 
-``rows`` is the database connection. ``name`` and ``to_sql_number`` convert a value to its stored
-form, and ``from_name`` converts a name back to text. A *partial* database was built from less than
-a whole log directory, for example from the saved output of ``cursus-storage``. There, ``if_known``
+``rows`` is the database connection. ``name`` and ``number`` convert a value to its stored form, and
+``from_name`` converts a name back to text. A *partial* database was built from less than a whole
+log directory, for example from the saved output of ``cursus-storage``. There, ``read_if_available``
 returns ``None`` for a query that reads a missing table.
 
 In the documents, ``parts`` are partitions and ``data_records`` are records other than transaction
@@ -30,9 +30,9 @@ from inspect_db.pages import (
     fetch_all,
     fetch_int,
     fetch_one,
-    findings_where,
-    if_known,
     is_manifest_missing,
+    list_findings_where,
+    read_if_available,
 )
 from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.topics import TOPICS, TORN_TAIL, list_missing_partitions
@@ -147,7 +147,7 @@ def list_strays(rows: SqlConnection, limit: int = LIST_LIMIT) -> JsonObject:
         )
 
     # A partial database can lack ``orphan_contents``. Then sort by size only.
-    topics = if_known(lambda: fetch_ordered(_URGENCY)) or fetch_ordered()
+    topics = read_if_available(lambda: fetch_ordered(_URGENCY)) or fetch_ordered()
     for item in topics:
         item["contents"] = orphan_contents(rows, to_sql_name(item["topic"]))
     return {"strays": topics, "strays_total": fetch_int(rows, f"select count(*) {source}")}
@@ -159,7 +159,7 @@ def orphan_contents(rows: SqlConnection, topic: SqlName) -> JsonObject | None:
     The result is ``None`` if the topic is no orphan, or if the build could not read its files.
     """
     sql = "select * from orphan_contents where topic = ?"
-    return next(iter(if_known(lambda: fetch_all(rows, sql, (topic,))) or ()), None)
+    return next(iter(read_if_available(lambda: fetch_all(rows, sql, (topic,))) or ()), None)
 
 
 def describe_directory(
@@ -197,8 +197,8 @@ def describe_directory(
         and "damage" not in coverage.tables,
         "contents": orphan_contents(rows, topic),
         "missing": list_missing_partitions(rows, topic) if summary["missing_partitions"] else [],
-        "groups": if_known(lambda: fetch_all(rows, groups_sql, (topic, LIST_LIMIT))),
-        **findings_where(rows, _IN_DIRECTORY, (topic, prefix)),
+        "groups": read_if_available(lambda: fetch_all(rows, groups_sql, (topic, LIST_LIMIT))),
+        **list_findings_where(rows, _IN_DIRECTORY, (topic, prefix)),
     }
 
 

@@ -90,9 +90,7 @@ def _find_snapshot_after(
     )
 
 
-def build_offset_timeline(
-    rows: SqlConnection, group: SqlName, lost: list[JsonObject]
-) -> JsonObject:
+def build_offset_timeline(rows: Rows, group: SqlName, losses: list[JsonObject]) -> JsonObject:
     """Return the data for the chart of a group's offsets.
 
     ``series`` lists the partitions to draw, and each of the ``points`` has an offset for each of
@@ -108,7 +106,7 @@ def build_offset_timeline(
     shown = histories[:_MAX_HISTORIES]
     sampled = [_sample_history(rows, group, item, SAMPLES // len(shown)) for item in shown]
     points = [point for snapshots, _ in sampled for point in snapshots]
-    points += _find_notable_snapshots(rows, group, lost)
+    points += _find_notable_snapshots(rows, group, losses)
     oldest = min((item["epoch"] for item in shown), default=0)
     unique = {
         (snapshot["file_id"], snapshot["position"]): snapshot
@@ -119,7 +117,7 @@ def build_offset_timeline(
         unique.values(),
         key=lambda snapshot: (snapshot["epoch"], snapshot["topic"], snapshot["revision"]),
     )
-    series, has_more = _choose_series(rows, points, lost)
+    series, has_more = _choose_series(rows, points, losses)
     for point in points:
         point["offsets"] = _read_offsets(rows, point, series)
     return {
@@ -156,19 +154,15 @@ def _sample_history(
 
 
 def _find_notable_snapshots(
-    rows: SqlConnection, group: SqlName, lost: list[JsonObject]
+    rows: Rows, group: SqlName, losses: list[JsonObject]
 ) -> list[JsonObject]:
     """The rejected and disputed snapshots, and the snapshots on both sides of each loss."""
     snapshots = []
     for condition in ("code is not null", "disputed = 1"):  # each has an index of its own
         snapshots += fetch_all(rows, f"{_SNAPSHOT} and {condition} limit {LIST_LIMIT}", (group,))
     snapshots_after_loss = dict.fromkeys(
-        (
-            to_sql_name(loss["topic"]),
-            to_sql_number(loss["epoch_after"]),
-            to_sql_number(loss["snapshot"]["revision"]),
-        )
-        for loss in lost
+        (name(loss["topic"]), number(loss["epoch_after"]), number(loss["snapshot"]["revision"]))
+        for loss in losses
         if loss["snapshot"] is not None
     )
     for key in snapshots_after_loss:
@@ -178,11 +172,11 @@ def _find_notable_snapshots(
 
 
 def _choose_series(
-    rows: SqlConnection, points: list[JsonObject], lost: list[JsonObject]
+    rows: Rows, points: list[JsonObject], losses: list[JsonObject]
 ) -> tuple[list[tuple[str, int]], bool]:
     """The partitions to draw, and whether there are more. Those with a loss are preferred."""
     last_of_history = {(point["epoch"], point["topic"]): point for point in points}
-    candidates = [(loss["topic"], loss["partition"]) for loss in lost]
+    candidates = [(loss["topic"], loss["partition"]) for loss in losses]
     for point in reversed(last_of_history.values()):
         cursor = rows.execute(
             "select partition from snapshot_offsets where file_id = ? and position = ? "

@@ -4,8 +4,7 @@ It has the verdict (whether a broker would start), its cause, and a summary of t
 section is null if the database was built from reports or from one topic directory, and so has no
 data for it.
 
-In that case, ``coverage_of`` describes which tables the database has, and ``if_known`` returns
-``None`` for a query that reads another one. For a whole log directory, the coverage is ``None``.
+``coverage_of`` lists the tables of such a partial database, and is ``None`` for a complete one.
 ``rows`` is the database connection.
 
 In the document, ``word`` and ``sentence`` are the verdict's headline. ``way_out`` has the
@@ -16,6 +15,7 @@ upstream release stored, and ``blocking`` the transactions at which read-committ
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
@@ -31,9 +31,9 @@ from inspect_db.pages import (
     fetch_int,
     fetch_one,
     findings,
-    if_known,
     incidents,
-    partial_note,
+    read_if_available,
+    read_partial_note,
 )
 from inspect_db.pages.groups import GROUPS, list_historical_groups
 from inspect_db.pages.inventory import HAS_INVENTORY, list_strays
@@ -64,47 +64,42 @@ def build_overview(rows: SqlConnection) -> JsonObject:
     )
     if build is None:
         raise LookupError("the table build is empty")
-    word, sentence = read_headline(rows, build["verdict"])
-    coverage, assessment = coverage_of(rows), read_assessment(rows)
+    word, sentence = stored_headline(rows, build["verdict"])
+    is_partial = coverage_of(rows) is not None
+    assessment = stored_assessment(rows)
     return {
-        **partial_note(rows),
+        **read_partial_note(rows),
         "build": build,
         "word": word,
         "sentence": sentence,
         "release": read_release(rows).notice or None,
         **incidents.describe_assessment(rows, assessment),
-        **(
-            if_known(lambda: incidents.list_damaged_logs(rows))
-            or dict.fromkeys(("damaged_logs", "damaged_logs_total"))
-        ),
+        **_read_list_or_nulls("damaged_logs", lambda: incidents.list_damaged_logs(rows)),
         "way_out_is_outdated": assessment is not None and has_outdated_steps(rows),
         "steps": findings.summarize_steps(rows),
-        "first_cause": _first_cause(rows),
+        "first_cause": _read_first_cause(rows),
         **findings.group_findings(rows),
-        "actions": if_known(lambda: findings.group_actions(rows)),
+        "actions": read_if_available(lambda: findings.group_actions(rows)),
         **findings.list_losses(rows),
-        **(if_known(lambda: _list_topics(rows)) or dict.fromkeys(("topics", "topics_total"))),
-        **(if_known(lambda: _list_groups(rows)) or dict.fromkeys(("groups", "groups_total"))),
+        **_read_list_or_nulls("topics", lambda: _list_topics(rows)),
+        **_read_list_or_nulls("groups", lambda: _list_groups(rows)),
         **(
             dict.fromkeys(("records", "data_records", "files", "bytes"))
-            if coverage
+            if is_partial
             else _count_totals(rows)
         ),
-        "largest_topics": if_known(lambda: _read_top_rows(rows, TOPICS)),
-        "most_lag": if_known(
+        "largest_topics": read_if_available(lambda: _read_top_rows(rows, TOPICS)),
+        "most_lag": read_if_available(
             lambda: _read_top_rows(
                 rows, replace(GROUPS, where=f"s.lag > 0 and not {_UNUSED_DEFAULT_GROUP}")
             )
         ),
         "historical": list_historical_groups(rows),
-        "troubled_groups": if_known(
+        "troubled_groups": read_if_available(
             lambda: _read_top_rows(rows, replace(GROUPS, where=GROUPS.filters["troubled"]))
         ),
-        **(
-            if_known(lambda: list_strays(rows, _TOP_ROWS))
-            or dict.fromkeys(("strays", "strays_total"))
-        ),
-        **(if_known(lambda: list_blocking(rows)) or dict.fromkeys(("blocking", "blocking_total"))),
+        **_read_list_or_nulls("strays", lambda: list_strays(rows, _TOP_ROWS)),
+        **_read_list_or_nulls("blocking", lambda: list_blocking(rows)),
         "queries": list_queries(rows),
     }
 
@@ -117,7 +112,7 @@ def has_recovery_steps(rows: SqlConnection) -> bool:
 
 def log_bytes(rows: SqlConnection) -> int | None:
     """Return the size of all segments. Indexes are excluded, because they are preallocated."""
-    return if_known(lambda: fetch_int(rows, "select total(size) from segments"))
+    return read_if_available(lambda: fetch_int(rows, "select total(size) from segments"))
 
 
 def summarize_database(rows: SqlConnection) -> JsonObject:
@@ -144,7 +139,12 @@ def list_queries(rows: SqlConnection) -> list[JsonObject]:
     ]
 
 
-def _read_top_rows(rows: SqlConnection, listing: Listing) -> JsonObject:
+def _read_list_or_nulls(key: str, read: Callable[[], JsonObject]) -> JsonObject:
+    """Read a list and its total. Both are null if the database has no data for them."""
+    return read_if_available(read) or {key: None, f"{key}_total": None}
+
+
+def _read_top_rows(rows: Rows, listing: Listing) -> JsonObject:
     page = replace(listing, size=_TOP_ROWS).read(rows, ListOptions())
     return {key: page[key] for key in ("items", "items_total")}
 
@@ -160,7 +160,7 @@ def _count_totals(rows: SqlConnection) -> JsonObject:
     }
 
 
-def _first_cause(rows: SqlConnection) -> JsonObject | None:
+def _read_first_cause(rows: Rows) -> JsonObject | None:
     return fetch_one(
         rows,
         f"select {FINDING_COLUMNS}, c.meaning from build as b join findings as f "

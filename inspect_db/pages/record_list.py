@@ -3,10 +3,10 @@
 The database has no index of offsets or keys. An offset is found by bisecting the byte positions of
 a segment. A search for a key examines a limited number of records, and says where it can continue.
 
-``rows`` is the database connection, and ``reader`` reads payloads from the log directory.
-``to_sql_name`` and ``to_sql_number`` convert values to their stored form. The table ``damage``
-lists ranges of lost offsets, and *unreachable* ranges, whose records are intact but follow damage.
-``if_known`` returns ``None`` if the database was built without that table.
+``rows`` is the database connection, and ``reader`` reads payloads from the log directory. ``name``
+and ``number`` convert values to their stored form. The table ``damage`` lists ranges of lost
+offsets, and *unreachable* ranges, whose records are intact but follow damage. ``read_if_available``
+returns ``None`` if the database was built without that table.
 """
 
 from __future__ import annotations
@@ -15,9 +15,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from inspect_db.db.record_reader import EvidenceReader, SqlConnection
-from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_one, if_known, payloads
-from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name, to_sql_number
+from inspect_db.db.record_reader import EvidenceReader, Rows
+from inspect_db.pages import (
+    LIST_LIMIT,
+    JsonObject,
+    fetch_all,
+    fetch_one,
+    payloads,
+    read_if_available,
+)
+from inspect_db.values import SqlName, SqlNumber, from_name, name, number
 
 #: A search examines about this many records for one page.
 MAX_SEARCHED: Final = 400_000
@@ -78,19 +85,23 @@ def list_records(
     )
     if summary is None:
         return None
-    spans = _byte_ranges(
+    spans = _iter_byte_ranges(
         rows, _list_segments(rows, topic, partition, selection.location), selection
     )
     items, next_location = _read_page(rows, spans, selection)
+    shown_records = payloads.with_payloads(rows, reader, items[:LIST_LIMIT])
+    lost_ranges = None
+    if selection.lost:
+        lost_ranges = read_if_available(
+            lambda: _list_lost_ranges(rows, (topic, partition), items, selection)
+        )
     return summary | {
         "offset": selection.offset,
         "newest": selection.newest,
         "key": None if selection.key is None else from_name(selection.key),
         "transaction": None if selection.transaction is None else from_name(selection.transaction),
-        "items": payloads.with_payloads(rows, reader, items[:LIST_LIMIT]),
-        "lost": if_known(lambda: _list_lost_ranges(rows, (topic, partition), items, selection))
-        if selection.lost
-        else None,
+        "items": shown_records,
+        "lost": lost_ranges,
         "next": next_location and {"file_id": next_location[0], "position": next_location[1]},
         "searched_all": next_location is None or len(items) > LIST_LIMIT,
         "has_evidence": reader is not None,
@@ -153,20 +164,20 @@ def _list_segments(
     )
 
 
-def _byte_ranges(
-    rows: SqlConnection, segments: list[JsonObject], selection: RecordSelection
+def _iter_byte_ranges(
+    rows: Rows, segments: list[JsonObject], selection: RecordSelection
 ) -> Iterator[tuple[JsonObject, int, int]]:
     """Each segment to read, with the first and last byte position of the records to read in it."""
     location = selection.location
     if location is None and selection.offset is not None and segments:
         location = _locate_offset(rows, segments, selection.offset, newest=selection.newest)
-    begun = location is None
+    has_reached_start = location is None
     for segment in reversed(segments) if selection.newest else segments:
         low, high = 0, segment["size"]
         if location is not None and location[0] == segment["file_id"]:
-            begun = True
+            has_reached_start = True
             low, high = (0, min(location[1], high)) if selection.newest else (location[1], high)
-        if begun and low <= high:
+        if has_reached_start and low <= high:
             yield segment, low, high
 
 
@@ -186,8 +197,11 @@ def _locate_offset(
             "where file_id = ? and position >= ? order by position limit 1",
             (to_sql_number(offset), segment["file_id"], middle),
         ).fetchone()
-        # The row has a record's position, and whether that record is before the wanted position.
-        low, high = (row[0] + 1, high) if row and row[1] else (low, middle)
+        position, is_before_target = row or (0, False)
+        if is_before_target:
+            low = position + 1
+        else:
+            high = middle
     location = segment["file_id"], low - 1 if newest else low
     return _find_out_of_order(rows, segments, location, offset) or location
 
@@ -201,13 +215,10 @@ def _find_out_of_order(
             same_file = segment["file_id"] == expected[0]
             sql = "select position from _record_rows where file_id = ? and record_offset = ? and "
             middle = expected[1] if same_file else 0
-            for low, high in (
-                (middle - _NEAR_BYTES, middle + _NEAR_BYTES),
-                (middle - _FAR_BYTES, middle + _FAR_BYTES),
-            ):
-                values = (segment["file_id"], to_sql_number(offset), low, high)
+            for distance in (_NEAR_BYTES, _FAR_BYTES):
+                values = (segment["file_id"], number(offset), middle - distance, middle + distance)
                 if row := rows.execute(f"{sql}position between ? and ? limit 1", values).fetchone():
-                    return values[0], row[0]
+                    return segment["file_id"], row[0]
     return None
 
 
@@ -223,8 +234,8 @@ def _read_page(
         if records_left <= 0:
             return items, (file_id, high if selection.newest else low)
         max_bytes = records_left * average_bytes if where else _UNLIMITED
-        stopped = high - low > max_bytes
-        if stopped:
+        exceeds_search_limit = high - low > max_bytes
+        if exceeds_search_limit:
             low, high = (high - max_bytes, high) if selection.newest else (low, low + max_bytes)
         items += fetch_all(
             rows,
@@ -235,7 +246,7 @@ def _read_page(
         )
         if len(items) > LIST_LIMIT:
             return items, (file_id, items[-1]["position"])
-        if stopped:
+        if exceeds_search_limit:
             return items, (file_id, low - 1 if selection.newest else high + 1)
         records_left -= (high - low) // average_bytes
     return items, None
@@ -267,7 +278,9 @@ def next_record(
     """Find the first record from ``offset`` on. Transaction markers are skipped."""
     selection = RecordSelection(offset=offset)
     items, _ = _read_page(
-        rows, _byte_ranges(rows, _list_segments(rows, topic, partition, None), selection), selection
+        rows,
+        _iter_byte_ranges(rows, _list_segments(rows, topic, partition, None), selection),
+        selection,
     )
     data = (item for item in items if item["transaction_marker"] is None)
     return next(((item["file_id"], item["position"]) for item in data), None)
@@ -288,10 +301,8 @@ def gap_before(rows: SqlConnection, record: JsonObject, requested: int | None) -
     it leads to this record. Without it, only damage directly before the record is reported. The
     ``kind`` is ``None`` if no damage is known at the offset.
     """
-    topic_partition, offset = (
-        (to_sql_name(record["topic"]), to_sql_number(record["partition"])),
-        record["record_offset"],
-    )
+    topic_partition = (name(record["topic"]), number(record["partition"]))
+    offset = record["record_offset"]
     location = (record["file_id"], record["position"])
     if offset is None:
         return None
@@ -301,7 +312,7 @@ def gap_before(rows: SqlConnection, record: JsonObject, requested: int | None) -
         requested = None
     if requested is None and (offset == 0 or record["state"] == "deleted"):
         return None
-    damage = if_known(
+    damage = read_if_available(
         lambda: fetch_one(
             rows,
             "select kind, first_offset, last_offset from damage where topic = ? and partition = ? "

@@ -7,7 +7,7 @@ record, split into fields.
 ``rows`` is the database connection. A *frame* is a record, or an entry of the transaction journal,
 with its 4-byte length prefix. Bytes are ``proven`` if they match a digest from the build, and
 ``grown`` means that the file has become longer since. A record's ``generation`` is its format
-version. ``if_known`` returns ``None`` if the database lacks a table that the query reads.
+version. ``read_if_available`` returns ``None`` if the database lacks a table that the query reads.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from inspect_db.pages import (
     JsonObject,
     fetch_all,
     fetch_one,
-    findings_where,
-    if_known,
+    list_findings_where,
+    read_if_available,
     staged_records,
 )
 from inspect_db.pages.record_fields import Field, fields_of
@@ -84,11 +84,13 @@ def describe_record(
         "file": file,
         "position": position,
         "record": stored_record,
-        "consumer_record": if_known(lambda: _describe_consumer_record(rows, file_id, position)),
+        "consumer_record": read_if_available(
+            lambda: _describe_consumer_record(rows, file_id, position)
+        ),
         "journal_frame": frame,
         "neighbours": _find_neighbours(rows, file, position),
         "bytes": _describe_bytes(rows, reader, file, position, _raw_length(frame)),
-        **findings_where(
+        **list_findings_where(
             rows,
             "f.file_id = ? and f.position <= ? and f.position + max(coalesce(f.length, 1), 1) > ?",
             (file_id, position, position),
@@ -161,7 +163,9 @@ def _nearest_in_file(
     rows: SqlConnection, file_id: int, position: int, *, back: bool
 ) -> JsonObject | None:
     """The nearest record before or after a position in a file."""
-    return _nearest_in_table(rows, "_record_rows", file_id, position, back=back) or if_known(
+    return _nearest_in_table(
+        rows, "_record_rows", file_id, position, back=back
+    ) or read_if_available(
         lambda: _nearest_in_table(rows, "consumer_records", file_id, position, back=back)
     )
 

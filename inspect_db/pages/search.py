@@ -6,8 +6,8 @@ payload of each hit, the outcome of its transaction, and the groups that have co
 
 An *orphaned* directory is one that the manifest does not declare. A journal record is ``in_log`` if
 a live segment has it too, so that the search of the logs reports it. ``rows`` is the database
-connection, and ``reader`` reads the log directory. ``if_known`` returns ``None`` if the database
-lacks a table that the query reads.
+connection, and ``reader`` reads the log directory. ``read_if_available`` returns ``None`` if the
+database lacks a table that the query reads.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from inspect_db.pages import (
     decode_stored,
     fetch_all,
     fetch_one,
-    if_known,
     is_manifest_missing,
     payloads,
+    read_if_available,
     staged_records,
 )
 from inspect_db.schema.coverage import why_no_staged_records
@@ -110,7 +110,7 @@ def search_records(
             section = "journal" if query == _JOURNAL else _section_of(hit, orphans)
             location = (hit.get("path"), hit["position"], hit.get("item"))
             hits[section].setdefault(location, hit | {"matches": []})["matches"].append(parameter)
-    if text and (unread := if_known(lambda: notes_on_unread_folders(rows))):
+    if text and (unread := read_if_available(lambda: on_unread_folders(rows))):
         notes += unread
         complete = False
     if text and lost:
@@ -144,7 +144,9 @@ def _decode_rows(result: searching.SearchResult) -> Iterator[JsonObject]:
 def _find_orphans(rows: SqlConnection) -> set[str]:
     if is_manifest_missing(rows):
         return set()
-    topics = if_known(lambda: fetch_all(rows, "select topic from topics where declared = 0"))
+    topics = read_if_available(
+        lambda: fetch_all(rows, "select topic from topics where declared = 0")
+    )
     return {item["topic"] for item in topics or ()}
 
 
@@ -169,8 +171,8 @@ def _describe_log_hits(
     groups: Callable[[str, int], list[JsonObject] | None],
 ) -> list[JsonObject]:
     for hit in hits:
-        hit |= fetch_one(rows, _RECORD, (to_sql_name(hit["path"]), hit["position"])) or {}
-        hit["outcome"] = if_known(partial(_find_outcome, rows, hit))
+        hit |= fetch_one(rows, _RECORD, (name(hit["path"]), hit["position"])) or {}
+        hit["outcome"] = read_if_available(partial(_find_outcome, rows, hit))
         hit["groups"] = _split_by_progress(
             groups(hit["topic"], hit["partition"]), hit["record_offset"]
         )
@@ -186,7 +188,7 @@ def _find_outcome(rows: SqlConnection, hit: JsonObject) -> str | None:
 def _list_groups(rows: SqlConnection, topic: str, partition: int) -> list[JsonObject] | None:
     """The groups of a partition, including those of older releases, or ``None`` if unknown."""
     source = "where topic = ?1 and partition = ?2"
-    return if_known(
+    return read_if_available(
         lambda: fetch_all(
             rows,
             f"select group_name, committed_offset, 0 as historical from group_partitions {source} "

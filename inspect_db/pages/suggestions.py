@@ -9,9 +9,9 @@ from __future__ import annotations
 from difflib import SequenceMatcher
 from typing import Final
 
-from inspect_db.db.record_reader import SqlConnection
-from inspect_db.pages import if_known
-from inspect_db.values import SqlName, from_name, to_sql_name
+from inspect_db.db.record_reader import Rows
+from inspect_db.pages import read_if_available
+from inspect_db.values import SqlName, from_name, name
 
 #: For each kind of name, the table that has it as its key.
 _KEYS: Final = {
@@ -36,7 +36,9 @@ def find_similar_names(rows: SqlConnection, kind: str, unknown_name: SqlName) ->
     similarity = {
         candidate: SequenceMatcher(None, text, candidate[:_COMPARED_LENGTH].lower()).ratio()
         + (text in candidate.lower())
-        for candidate in if_known(lambda: _find_candidates(rows, *_KEYS[kind], unknown_name, text))
+        for candidate in read_if_available(
+            lambda: _find_candidates(rows, *_KEYS[kind], unknown_name, text)
+        )
         or ()
     }
     best = sorted(similarity, key=lambda candidate: (-similarity[candidate], candidate))[

@@ -4,8 +4,8 @@ They have the definition from the manifest, the segments, the damage and the con
 record is *unreachable* if it is intact, but comes after damage at which a broker stops reading.
 
 ``rows`` is the database connection, and ``from_name`` converts a stored name to text. If the
-database was built from only a part of a log directory, ``if_known`` returns ``None`` for a query
-that reads a missing table, and ``partial_note`` adds a note that says so.
+database was built from only a part of a log directory, ``read_if_available`` returns ``None`` for a
+query that reads a missing table, and ``read_partial_note`` adds a note that says so.
 
 In the documents, ``parts`` are partitions, and ``data_records`` are records other than transaction
 markers. ``blocking`` lists the transactions at which read-committed consumers wait. Of a segment,
@@ -26,10 +26,10 @@ from inspect_db.pages import (
     fetch_all,
     fetch_int,
     fetch_one,
-    findings_where,
-    if_known,
+    list_findings_where,
     list_uncommitted,
-    partial_note,
+    read_if_available,
+    read_partial_note,
 )
 from inspect_db.pages.pagination import Listing, locate_page
 from inspect_db.pages.transactions import list_blocking
@@ -89,7 +89,7 @@ def count_unreachable(rows: SqlConnection) -> dict[str, int]:
         "select topic, sum(coalesce(unreachable_data_records, unreachable_records)) as records "
         "from partitions where unreachable_records group by topic"
     )
-    topics = if_known(lambda: fetch_all(rows, sql))
+    topics = read_if_available(lambda: fetch_all(rows, sql))
     return {item["topic"]: item["records"] for item in topics or ()}
 
 
@@ -125,7 +125,7 @@ def describe_topic(rows: SqlConnection, name: SqlName, page: int = 1) -> JsonObj
     if (
         definition is None
         and not partitions
-        and not if_known(lambda: _is_in_consumer_metadata(rows, name))
+        and not read_if_available(lambda: _is_in_consumer_metadata(rows, name))
     ):
         return None
     sums = fetch_one(
@@ -151,10 +151,18 @@ def describe_topic(rows: SqlConnection, name: SqlName, page: int = 1) -> JsonObj
             rows, "select total(data_records) from _topic_totals where topic = ?", (name,)
         ),
         "sums": sums,
-        **(if_known(lambda: _list_groups(rows, name)) or {"groups": None, "groups_total": None}),
-        **(if_known(lambda: list_blocking(rows, "topic = ?", (name,))) or _UNKNOWN_BLOCKING),
-        **findings_where(rows, "f.file_id in (select file_id from files where topic = ?)", (name,)),
-        **partial_note(rows),
+        **(
+            read_if_available(lambda: _list_groups(rows, name))
+            or {"groups": None, "groups_total": None}
+        ),
+        **(
+            read_if_available(lambda: list_blocking(rows, "topic = ?", (name,)))
+            or _UNKNOWN_BLOCKING
+        ),
+        **list_findings_where(
+            rows, "f.file_id in (select file_id from files where topic = ?)", (name,)
+        ),
+        **read_partial_note(rows),
     }
 
 
@@ -238,19 +246,21 @@ def describe_partition(
         "segments_total": count,
         **page_info,
         **(
-            if_known(lambda: list_blocking(rows, "topic = ? and partition = ?", topic_partition))
+            read_if_available(
+                lambda: list_blocking(rows, "topic = ? and partition = ?", topic_partition)
+            )
             or _UNKNOWN_BLOCKING
         ),
         **(
-            if_known(lambda: _list_damage(rows, topic_partition))
+            read_if_available(lambda: _list_damage(rows, topic_partition))
             or {"damage": None, "damage_total": None}
         ),
         **(
-            if_known(lambda: _list_committed(rows, topic_partition))
+            read_if_available(lambda: _list_committed(rows, topic_partition))
             or dict.fromkeys(_COMMITTED_KEYS)
         ),
-        **partial_note(rows),
-        **findings_where(
+        **read_partial_note(rows),
+        **list_findings_where(
             rows,
             "f.file_id in (select file_id from files where topic = ? and partition = ?)",
             topic_partition,
@@ -323,6 +333,6 @@ def read_diagram_data(rows: SqlConnection, name: SqlName, number: int | str) -> 
             f"compacted, seam from segments {where.format('state desc, base_offset')}",
             topic_partition,
         ),
-        "damage": if_known(lambda: fetch_all(rows, damage, topic_partition)) or [],
-        "committed": if_known(lambda: fetch_all(rows, committed, topic_partition)) or [],
+        "damage": read_if_available(lambda: fetch_all(rows, damage, topic_partition)) or [],
+        "committed": read_if_available(lambda: fetch_all(rows, committed, topic_partition)) or [],
     }

@@ -22,7 +22,7 @@ from inspect_db.pages import (
     fetch_all,
     fetch_int,
     fetch_one,
-    findings_where,
+    list_findings_where,
     staged_records,
 )
 from inspect_db.pages.pagination import Listing, ListOptions, locate_page
@@ -151,7 +151,7 @@ def describe_transaction(
         ),
         **blocked,
         "blocking": [item | _find_waiting_groups(rows, item) for item in blocked["blocking"]],
-        **findings_where(
+        **list_findings_where(
             rows, "json_valid(f.detail) and json_extract(f.detail, '$.transactional_id') = ?", key
         ),
     }

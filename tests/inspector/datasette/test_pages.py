@@ -419,7 +419,7 @@ def test_an_address_gives_the_name_back(value: str | bytes) -> None:
     "value", ["a\\nb", "a\nb", "\x85", b"\x85", b"a\0", "\u202e", "\\x41", "\xad"]
 )
 def test_a_typed_name_is_the_name(value: str | bytes) -> None:
-    assert urls.typed_name(urls.as_typed(value)) == value
+    assert urls.unescape_form_name(urls.escape_form_name(value)) == value
 
 
 # -- bytes with names, and diagrams --------------------------------------------------------------

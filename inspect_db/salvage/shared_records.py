@@ -27,6 +27,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 import numpy as np
+from msgspec import structs
 from numpy.typing import NDArray
 
 from cursus.console.progress import tick
@@ -524,8 +525,8 @@ def _compare_chunks(
     for index, own_record, backup_record in zip(
         differing, own_records, backup_records, strict=True
     ):
-        if own_record == backup_record:
-            continue  # the same record in two formats
+        if is_same_record(own_record, backup_record):
+            continue  # for example, in two formats
         add_anchors(index)
         position = int(own_chunk.positions[own_indexes[index]]) + LENGTH_BYTES
         change = _describe_change(
@@ -541,6 +542,17 @@ def _compare_chunks(
         next_index, change_count = index + 1, change_count + 1
     add_anchors(len(offsets))
     return change_count
+
+
+def is_same_record(ours: Record, theirs: Record) -> bool:
+    """Are the records equal, apart from the last two fields of a transaction marker?
+
+    Damage to the next record can begin in these fields. They do not affect the transaction's
+    outcome, so a difference there must not make a salvage incomplete.
+    """
+    return ours == structs.replace(
+        theirs, control_key=ours.control_key, control_value=ours.control_value
+    )
 
 
 def _describe_change(

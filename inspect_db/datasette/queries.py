@@ -59,7 +59,7 @@ class Remarks:
 
 
 def prepare_named_query(
-    rows: Rows,
+    rows: SqlConnection,
     table: str,
     sql: str,
     form: Mapping[str, str],
@@ -90,7 +90,7 @@ def prepare_named_query(
     # directory can supply that data, run the real query instead.
     problem = checks.why_unanswerable(rows, variants[0])
     if problem and sql == metadata.message_sql(problem):
-        if checks.why_unanswerable(rows, search.with_evidence(variants[0], reader)):
+        if checks.why_unanswerable(rows, search.drop_payload_need_if_readable(variants[0], reader)):
             remarks.named = True
             remarks.missing_data = problem
             return AdaptedStatement(sql, {}), {}
@@ -220,7 +220,7 @@ def prepare_statement(
     return AdaptedStatement(sql, {}), {} if values is None else values
 
 
-def require_available_columns(rows: Rows, path: str, sql: str) -> None:
+def require_available_columns(rows: SqlConnection, path: str, sql: str) -> None:
     """Raise :class:`QueryError` if a statement uses a column that a partial database lacks.
 
     The statement must have passed the authorizer, because it is compiled again without one.

@@ -34,7 +34,7 @@ from inspect_db.datasette import databases, markup, permissions
 from inspect_db.datasette.connections import EvidenceDatabase
 from inspect_db.datasette.filters import FILTERS, finalize, truncate
 from inspect_db.datasette.urls import PageUrls, decode, page_urls, unescape_form_name
-from inspect_db.db.record_reader import EvidenceReader, Rows
+from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.pages import JsonObject, is_manifest_missing, read_partial_note
 from inspect_db.pages.legacy_keys import add_old_keys
 from inspect_db.pages.pagination import ListOptions, ParameterError

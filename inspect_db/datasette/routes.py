@@ -173,7 +173,7 @@ def _finding(page: Page) -> Any:
 def _inventory(page: Page) -> Any:
     document = inventory.list_inventory(page.rows, page.list_options)
     unread_folder_notes = (
-        read_if_available(lambda: notes.on_unread_folders(page.rows))
+        read_if_available(lambda: notes.notes_on_unread_folders(page.rows))
         if page.shows_optional
         else None
     )
@@ -305,7 +305,9 @@ def _topic(page: Page) -> Any:
 
 
 def _parse_topic_partition(page: Page) -> tuple[SqlName, SqlNumber]:
-    return page.decode_path_name("topic", "topic"), number(page.parse_path_number("partition"))
+    return page.decode_path_name("topic", "topic"), to_sql_number(
+        page.parse_path_number("partition")
+    )
 
 
 def _no_partition_error(page: Page) -> PageNotFound:

@@ -21,10 +21,10 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from cursus.console.display import safe_text, unescaped
-from inspect_db.db.record_reader import Rows
+from cursus.console.display import safe_text, unescape_text
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import read_if_available
-from inspect_db.values import SqlName, from_name, name, name_bytes
+from inspect_db.values import SqlName, from_name, name_bytes, to_sql_name
 
 _UNRESERVED: Final = frozenset(b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_")
 _DIGEST: Final = "~sha256-"

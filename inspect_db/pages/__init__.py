@@ -90,7 +90,7 @@ def read_if_available(read: Callable[[], _T]) -> _T | None:
         return None
 
 
-def read_partial_note(rows: Rows) -> JsonObject:
+def read_partial_note(rows: SqlConnection) -> JsonObject:
     """Return the key ``partial`` if the database was not built from a whole log directory."""
     coverage = coverage_of(rows)
     return {} if coverage is None else {"partial": coverage.note}
@@ -115,7 +115,7 @@ FINDING_COLUMNS: Final = (
 )
 
 
-def list_findings_where(rows: Rows, condition: str, values: Sequence[Any]) -> JsonObject:
+def list_findings_where(rows: SqlConnection, condition: str, values: Sequence[Any]) -> JsonObject:
     """The first findings that match an SQL condition, and the number of all that match.
 
     In the condition, ``f`` is the alias of the table ``findings``.

@@ -70,7 +70,7 @@ class Scan:
     With ``files``, the modification time of each file is an event too.
     """
 
-    def __init__(self, rows: Rows, values: Mapping[str, SqlValue], *, files: bool) -> None:
+    def __init__(self, rows: SqlConnection, values: Mapping[str, SqlValue], *, files: bool) -> None:
         self._rows = rows
         self._values = dict(values)
         self.chunks = [

@@ -142,7 +142,10 @@ def build_timeline(
         "items_total": histogram.total,
         "histogram": histogram.document(filters["since"], filters["until"]),
         "next": next_page,
-        "notes": [*page_notes, *(limit_notes.on_gaps(rows, query, values) if options.lost else ())],
+        "notes": [
+            *page_notes,
+            *(limit_notes.notes_on_gaps(rows, query, values) if options.lost else ()),
+        ],
     }
 
 
@@ -165,7 +168,7 @@ def _end_of_period(text: str) -> str | None:
         period_ns = timestamps.SECOND
     else:
         period_ns = 60 * timestamps.SECOND
-    return time_text(timestamps.parse_user_time(text) + period_ns - 1)
+    return to_sql_time(timestamps.parse_user_time(text) + period_ns - 1)
 
 
 def _read_chunks(

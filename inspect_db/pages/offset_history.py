@@ -90,7 +90,9 @@ def _find_snapshot_after(
     )
 
 
-def build_offset_timeline(rows: Rows, group: SqlName, losses: list[JsonObject]) -> JsonObject:
+def build_offset_timeline(
+    rows: SqlConnection, group: SqlName, losses: list[JsonObject]
+) -> JsonObject:
     """Return the data for the chart of a group's offsets.
 
     ``series`` lists the partitions to draw, and each of the ``points`` has an offset for each of
@@ -154,14 +156,18 @@ def _sample_history(
 
 
 def _find_notable_snapshots(
-    rows: Rows, group: SqlName, losses: list[JsonObject]
+    rows: SqlConnection, group: SqlName, losses: list[JsonObject]
 ) -> list[JsonObject]:
     """The rejected and disputed snapshots, and the snapshots on both sides of each loss."""
     snapshots = []
     for condition in ("code is not null", "disputed = 1"):  # each has an index of its own
         snapshots += fetch_all(rows, f"{_SNAPSHOT} and {condition} limit {LIST_LIMIT}", (group,))
     snapshots_after_loss = dict.fromkeys(
-        (name(loss["topic"]), number(loss["epoch_after"]), number(loss["snapshot"]["revision"]))
+        (
+            to_sql_name(loss["topic"]),
+            to_sql_number(loss["epoch_after"]),
+            to_sql_number(loss["snapshot"]["revision"]),
+        )
         for loss in losses
         if loss["snapshot"] is not None
     )
@@ -172,7 +178,7 @@ def _find_notable_snapshots(
 
 
 def _choose_series(
-    rows: Rows, points: list[JsonObject], losses: list[JsonObject]
+    rows: SqlConnection, points: list[JsonObject], losses: list[JsonObject]
 ) -> tuple[list[tuple[str, int]], bool]:
     """The partitions to draw, and whether there are more. Those with a loss are preferred."""
     last_of_history = {(point["epoch"], point["topic"]): point for point in points}

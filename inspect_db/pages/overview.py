@@ -64,9 +64,9 @@ def build_overview(rows: SqlConnection) -> JsonObject:
     )
     if build is None:
         raise LookupError("the table build is empty")
-    word, sentence = stored_headline(rows, build["verdict"])
+    word, sentence = read_headline(rows, build["verdict"])
     is_partial = coverage_of(rows) is not None
-    assessment = stored_assessment(rows)
+    assessment = read_assessment(rows)
     return {
         **read_partial_note(rows),
         "build": build,
@@ -144,7 +144,7 @@ def _read_list_or_nulls(key: str, read: Callable[[], JsonObject]) -> JsonObject:
     return read_if_available(read) or {key: None, f"{key}_total": None}
 
 
-def _read_top_rows(rows: Rows, listing: Listing) -> JsonObject:
+def _read_top_rows(rows: SqlConnection, listing: Listing) -> JsonObject:
     page = replace(listing, size=_TOP_ROWS).read(rows, ListOptions())
     return {key: page[key] for key in ("items", "items_total")}
 
@@ -160,7 +160,7 @@ def _count_totals(rows: SqlConnection) -> JsonObject:
     }
 
 
-def _read_first_cause(rows: Rows) -> JsonObject | None:
+def _read_first_cause(rows: SqlConnection) -> JsonObject | None:
     return fetch_one(
         rows,
         f"select {FINDING_COLUMNS}, c.meaning from build as b join findings as f "

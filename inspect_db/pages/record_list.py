@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from inspect_db.db.record_reader import EvidenceReader, Rows
+from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.pages import (
     LIST_LIMIT,
     JsonObject,
@@ -24,7 +24,7 @@ from inspect_db.pages import (
     payloads,
     read_if_available,
 )
-from inspect_db.values import SqlName, SqlNumber, from_name, name, number
+from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name, to_sql_number
 
 #: A search examines about this many records for one page.
 MAX_SEARCHED: Final = 400_000
@@ -165,7 +165,7 @@ def _list_segments(
 
 
 def _iter_byte_ranges(
-    rows: Rows, segments: list[JsonObject], selection: RecordSelection
+    rows: SqlConnection, segments: list[JsonObject], selection: RecordSelection
 ) -> Iterator[tuple[JsonObject, int, int]]:
     """Each segment to read, with the first and last byte position of the records to read in it."""
     location = selection.location
@@ -216,7 +216,12 @@ def _find_out_of_order(
             sql = "select position from _record_rows where file_id = ? and record_offset = ? and "
             middle = expected[1] if same_file else 0
             for distance in (_NEAR_BYTES, _FAR_BYTES):
-                values = (segment["file_id"], number(offset), middle - distance, middle + distance)
+                values = (
+                    segment["file_id"],
+                    to_sql_number(offset),
+                    middle - distance,
+                    middle + distance,
+                )
                 if row := rows.execute(f"{sql}position between ? and ? limit 1", values).fetchone():
                     return segment["file_id"], row[0]
     return None
@@ -301,7 +306,7 @@ def gap_before(rows: SqlConnection, record: JsonObject, requested: int | None) -
     it leads to this record. Without it, only damage directly before the record is reported. The
     ``kind`` is ``None`` if no damage is known at the offset.
     """
-    topic_partition = (name(record["topic"]), number(record["partition"]))
+    topic_partition = (to_sql_name(record["topic"]), to_sql_number(record["partition"]))
     offset = record["record_offset"]
     location = (record["file_id"], record["position"])
     if offset is None:

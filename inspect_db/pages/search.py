@@ -110,7 +110,7 @@ def search_records(
             section = "journal" if query == _JOURNAL else _section_of(hit, orphans)
             location = (hit.get("path"), hit["position"], hit.get("item"))
             hits[section].setdefault(location, hit | {"matches": []})["matches"].append(parameter)
-    if text and (unread := read_if_available(lambda: on_unread_folders(rows))):
+    if text and (unread := read_if_available(lambda: notes_on_unread_folders(rows))):
         notes += unread
         complete = False
     if text and lost:
@@ -171,7 +171,7 @@ def _describe_log_hits(
     groups: Callable[[str, int], list[JsonObject] | None],
 ) -> list[JsonObject]:
     for hit in hits:
-        hit |= fetch_one(rows, _RECORD, (name(hit["path"]), hit["position"])) or {}
+        hit |= fetch_one(rows, _RECORD, (to_sql_name(hit["path"]), hit["position"])) or {}
         hit["outcome"] = read_if_available(partial(_find_outcome, rows, hit))
         hit["groups"] = _split_by_progress(
             groups(hit["topic"], hit["partition"]), hit["record_offset"]

@@ -9,9 +9,9 @@ from __future__ import annotations
 from difflib import SequenceMatcher
 from typing import Final
 
-from inspect_db.db.record_reader import Rows
+from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import read_if_available
-from inspect_db.values import SqlName, from_name, name
+from inspect_db.values import SqlName, from_name, to_sql_name
 
 #: For each kind of name, the table that has it as its key.
 _KEYS: Final = {

@@ -76,9 +76,7 @@ class Topics(ManifestStore):
         found = plan_of(directory)
         assert found.verdict != "refuses", found.first_refusal
         pending = [name for name, t in found.topics.topics.items() if t.state == "resumable"]
-        return cls(
-            files(tape), str(directory), found.manifest.definitions or (), pending=pending
-        )
+        return cls(files(tape), str(directory), found.manifest.definitions or (), pending=pending)
 
     def delete(self, name: str) -> bool:
         return self.undeclare(name) and self.remove_leftover(name)

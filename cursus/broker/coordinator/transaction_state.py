@@ -101,9 +101,12 @@ class Transactions:
     def require_possible_commit(self, values: Mapping[str, Any]) -> None:
         """Raise an error if this commit cannot be completed. Call this before the decision.
 
-        ``values`` is the state for the journal. Raises ``StoreError`` or ``FormatError`` with the
-        code of the problem. If the commit were decided, this problem would prevent the next
-        startup.
+        This is for programs that embed the engine and write journal entries themselves. The
+        broker's coordinator uses the stricter :meth:`require_committable`.
+
+        ``values`` has the fields of the journal entry. Raises ``StoreError`` or ``FormatError``
+        with the code of the problem. If the commit were decided, this problem would prevent the
+        next startup.
         """
         self._require_recoverable(self._build_state(values))
 
@@ -113,7 +116,12 @@ class Transactions:
         return structs.replace(state, id=self.resolve_name(state.id))
 
     def _require_recoverable(self, state: Transaction) -> None:
-        """Plan the commit as a startup would, with only the topics and groups that it needs."""
+        """Raise an error if a startup after a crash could not complete this commit.
+
+        For example, a topic may be missing, or a sequence number may be wrong. To apply the same
+        rules, this runs the startup's planner on a small model of the storage, which has only the
+        topics, logs and groups that the transaction touches.
+        """
         definitions = self._topics.definitions
         topic_names = {layout.INTERNAL_TOPIC, *state.topics()}
         topics = {name: definitions[name] for name in topic_names if name in definitions}
@@ -143,8 +151,8 @@ class Transactions:
         """Raise an error unless a startup and this process can both complete a commit.
 
         This also refuses offsets below the committed ones, and logs that cannot be written now.
-        ``records_validated`` means that every record is known to be valid and numbered from 1 in
-        its partition. The first record of each partition then stands for the others.
+        ``records_validated`` saves time: the caller has checked each record and numbered it from 1
+        in its partition, so only the first record of each partition is checked again.
         """
         if self._closed:
             raise StoreError("storage_closed")
@@ -260,6 +268,7 @@ class Transactions:
             staged = records.get(key, [])
             marker = control_record.commit_marker(state.id, state.epoch, *key)
             missing = _missing_records(staged, idempotence)
+            # A marker commits only the records before it, so new records need a new marker.
             has_marker = _has_marker(partition, marker) and not missing
             missing_markers = [] if has_marker else [marker]
             data_writes.append(_PartitionWrite(partition, staged, missing))
@@ -321,7 +330,10 @@ def _missing_records(records: Sequence[Record], idempotence: Idempotence) -> lis
 def _add_missing(
     partition: Partition, records: Sequence[Record], missing: Sequence[Record]
 ) -> Accepted:
-    """Add the ``missing`` ones of ``records``. The others may not be on disk yet either."""
+    """Append the ``missing`` ones of ``records``. Return a handle to wait until all are durable.
+
+    Even if none is missing, an earlier attempt may still be writing them.
+    """
     if missing:
         return partition.add_transactional(missing)
     return Accepted(partition.log, offsets=range(0), end=partition.producers.end_of(records))
@@ -330,8 +342,9 @@ def _add_missing(
 def _has_marker(partition: Partition, marker: Record) -> bool:
     """Does the partition have a marker with this transactional ID and epoch?
 
-    The producer rules cannot answer this question, because a client of an older broker may have
-    used the producer name of the markers (docs/spec/README.md, decision 60).
+    Markers are written under a producer ID that is derived from the transactional ID. A client of
+    an older broker may have used that ID too, so the usual check of sequence numbers could reject
+    the marker. Only the epoch is compared instead (docs/spec/README.md, decision 60).
     """
     entry = partition.producers.state.get(marker.producer_id.decode("utf-8", "surrogateescape"))
     return entry is not None and entry.epoch == marker.epoch

@@ -4,7 +4,7 @@ The engine takes them with ``flock``, on files that are never written and never 
 processes share such a lock, so they use a :class:`LastWriterRecord` to agree which of them writes.
 
 The existence of a lock file does not mean that it is locked. The kernel holds the lock, and
-releases it when the process ends. The broker does not use POSIX record locks, because a process
+releases it when the process ends. These files do not use ``lockf``, because a process
 loses such a lock when it closes *any* descriptor of the file. The two kinds of locks do not exclude
 each other. Programs that only inspect a directory take no lock, but read ``/proc/locks``.
 
@@ -119,8 +119,9 @@ def lock_partition(log_dir: str, topic: str, partition: int) -> FileLock:
 class LastWriter(NamedTuple):
     """The process that wrote last.
 
-    ``calls`` counts the writing calls of all processes so far. ``fork_depth`` counts the forks
-    between the process that started the engine and this process.
+    ``calls`` counts the writing calls of all processes so far. ``fork_depth`` is 0 for the process
+    that opened the storage, 1 for its children, and so on. A process may take over from a living
+    writer only if its own depth is lower.
     """
 
     calls: int
@@ -129,16 +130,22 @@ class LastWriter(NamedTuple):
 
 
 class LastWriterRecord:
-    """An anonymous file that tells forked copies of a blocking engine which process wrote last.
+    """An anonymous file that tells forked processes which of them wrote to the storage last.
 
-    ``blocking_lock`` uses it, and ``with`` locks it. These are POSIX record locks, because a child
-    does not inherit them. The first byte is locked during a call. A writer also locks the byte at
-    its process ID until it closes the file or ends, which shows the others that it is alive.
+    After a fork, both processes have the state of the logs in memory. Once one of them writes, the
+    other's state is outdated, and its next append would overwrite records. So each process locks
+    this file (``with``) around a call that writes, and compares the stored number of calls with the
+    number that it has seen. If they differ, it reloads the storage or fails (``blocking_lock``).
 
-    The process that created the record is not told of a fork from C, but should not need a lock for
-    each call. So it begins in *solo* mode, in which it takes no lock and counts its calls in shared
-    memory (:meth:`count_solo`), until a child calls :meth:`end_solo`. Each side first stores its
-    own value and then loads the other's, so at least one of them notices the other.
+    Unlike :class:`FileLock`, this class uses ``lockf``, because a child must not inherit its locks.
+    Byte 0 is locked during a call. A writer also locks the byte at the position of its process ID
+    until it closes the file or exits, so that the others can test whether it is alive.
+
+    Most programs never fork, and should not pay for a system call on each write. But the parent
+    cannot wait for Python's fork handlers, because a server written in C does not run them. So the
+    parent begins in *solo* mode, in which it only increments a counter in shared memory. Before a
+    child first writes, it sets a flag there that ends solo mode. Each side stores its own value
+    before it loads the other's, so at least one of them notices the other.
     """
 
     _FORMAT: Final = struct.Struct("qqq")
@@ -154,7 +161,7 @@ class LastWriterRecord:
         self._locked_pid = 0
         #: The number of solo calls, and whether a child has ended them.
         self._shared_memory = memoryview(mmap.mmap(-1, 16)).cast("q")
-        #: The number of solo calls whose results this process has.
+        #: A private copy of that number. In a child, it keeps its value from the time of the fork.
         self._solo_calls = 0
         self._has_compared_solo_calls = False
         self.write(calls=0, fork_depth=0)
@@ -171,9 +178,10 @@ class LastWriterRecord:
         return not shared[_SOLO_ENDED]
 
     def end_solo(self) -> bool:
-        """Make the first process take the lock from now on. The caller holds the lock.
+        """Make the parent take the lock from now on. A child calls this while it holds the lock.
 
-        Returns False, once, if that process has begun a solo call since the fork.
+        Returns False if the parent has written since the fork, so that the child's state is
+        outdated. Only the first call checks that, because all later writes are counted in the file.
         """
         shared = self._shared_memory
         if not shared[_SOLO_ENDED]:

@@ -53,7 +53,7 @@ def _is_loopback(name: str) -> bool:
         return name == "localhost" or name.endswith(".localhost")
 
 
-def _headers(scope: Mapping[str, Any]) -> list[tuple[str, str]]:
+def _decode_headers(scope: Mapping[str, Any]) -> list[tuple[str, str]]:
     return [
         (key.decode("latin-1").lower(), value.decode("latin-1")) for key, value in scope["headers"]
     ]
@@ -61,7 +61,7 @@ def _headers(scope: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 def _requested_hosts(scope: Mapping[str, Any]) -> list[str]:
     """List the host names of a request, including forwarded ones. An invalid name is empty."""
-    headers = _headers(scope)
+    headers = _decode_headers(scope)
     hosts = [value for key, value in headers if key == "host"] or [""]
     for key, value in headers:
         if key == "x-forwarded-host":
@@ -75,7 +75,7 @@ def _is_proxied(scope: Mapping[str, Any]) -> bool:
     # By default, nginx adds no header and sends the loopback address as the host, but it speaks
     # HTTP/1.0.
     return scope.get("http_version") == "1.0" or any(
-        _PROXY_HEADER.fullmatch(key) for key, _ in _headers(scope)
+        _PROXY_HEADER.fullmatch(key) for key, _ in _decode_headers(scope)
     )
 
 
@@ -128,7 +128,8 @@ class HostRules:
         origin = "through a proxy" if name is None else origin
         if origin not in self._warned and len(self._warned) < _MAX_WARNINGS:
             self._warned.add(origin)
-            suffix = " Further names are not reported." * (len(self._warned) == _MAX_WARNINGS)
+            is_last = len(self._warned) == _MAX_WARNINGS
+            suffix = " Further names are not reported." if is_last else ""
             self.print_warning(f"warning: a request {origin} {outcome}.{suffix}")
 
 

@@ -48,7 +48,7 @@ def render(
     link = _LINKS.get(column)
     url = link(_Row(row), value, urls) if link else None
     if url is not None:
-        return _anchor(url, _printable(value, MAX_NAME_LENGTH))
+        return _render_link(url, _to_printable(value, MAX_NAME_LENGTH))
     if isinstance(value, bytes):
         if column in _DIGEST_COLUMNS:
             return Markup("<code>{}</code>").format(value.hex())
@@ -64,10 +64,10 @@ def _render_blob(row: _Row, value: bytes, column: str, urls: PageUrls) -> Markup
     """Render a binary value. Datasette's download link needs a primary key, which views lack."""
     text = f"<Binary: {format_quantity(len(value), 'byte')}>"
     if column == "inventory":
-        return _anchor(urls.page("inventory.json"), text)
+        return _render_link(urls.page("inventory.json"), text)
     text = f"{text} {value[:_FIRST_BYTES].hex(' ')}{'…' * (len(value) > _FIRST_BYTES)}"
     url = _position_url(row, row["position"], urls)
-    return escape(text) if url is None else _anchor(url, text)
+    return escape(text) if url is None else _render_link(url, text)
 
 
 def _render_number(column: str, value: int) -> Markup:
@@ -89,7 +89,7 @@ def format_file_time(nanoseconds: int) -> str:
     return f"{whole:%Y-%m-%d %H:%M:%S}.{nanoseconds % 10**9:09d}Z"
 
 
-def _printable(value: Any, limit: int | None) -> str:
+def _to_printable(value: Any, limit: int | None) -> str:
     if isinstance(value, bytes):
         # A character has at most four bytes.
         return safe_bytes(value if limit is None else value[: 4 * limit], limit)
@@ -97,10 +97,10 @@ def _printable(value: Any, limit: int | None) -> str:
 
 
 def _render_text(value: str | bytes, limit: int | None) -> Markup:
-    return escape(_printable(value, limit))
+    return escape(_to_printable(value, limit))
 
 
-def _anchor(url: str, text: str) -> Markup:
+def _render_link(url: str, text: str) -> Markup:
     return Markup('<a href="{}">{}</a>').format(url, text)
 
 
@@ -111,11 +111,11 @@ def _render_foreign_key(
     target, label = value.get("value"), value.get("label")
     if column == "file_id" and isinstance(target, int):
         # The label is the path, which must not be in the row twice.
-        return _anchor(
-            urls.file(target), _printable(target if row["path"] else label, MAX_NAME_LENGTH)
+        return _render_link(
+            urls.file(target), _to_printable(target if row["path"] else label, MAX_NAME_LENGTH)
         )
     if column == "code" and isinstance(target, str):
-        return _anchor(urls.code(target), _printable(label, MAX_NAME_LENGTH))
+        return _render_link(urls.code(target), _to_printable(label, MAX_NAME_LENGTH))
     return None
 
 

@@ -212,10 +212,11 @@ def render_match(item: Mapping[str, Any], search_text: SqlName) -> Markup:
                 len(item["payload"].encode("utf-8", "surrogateescape")) == item["payload_bytes"]
             )
             return Markup('<span class="payload">{}<mark>{}</mark>{}</span>').format(
-                "…" * (len(before) > _CONTEXT_LENGTH) + _escape_fragment(before[-_CONTEXT_LENGTH:]),
+                ("…" if len(before) > _CONTEXT_LENGTH else "")
+                + _escape_fragment(before[-_CONTEXT_LENGTH:]),
                 _escape_fragment(match),
                 _escape_fragment(after[:_CONTEXT_LENGTH])
-                + "…" * (len(after) > _CONTEXT_LENGTH or not is_complete),
+                + ("…" if len(after) > _CONTEXT_LENGTH or not is_complete else ""),
             )
     return render_payload(item, "brief")
 
@@ -270,14 +271,14 @@ def format_change(value: Any) -> Any:
 
 def split_payload_lines(text: str) -> Iterator[Markup]:
     """Split a payload into lines. JSON is indented, and a long payload is truncated."""
-    pretty = _pretty(text)
+    pretty = _indent_json(text)
     shown = pretty if pretty is not None else text
     yield from (escape(safe_line(line)) for line in shown[:_MAX_PAYLOAD_LENGTH].split("\n"))
     if len(shown) > _MAX_PAYLOAD_LENGTH:
         yield escape(f"… {len(shown) - _MAX_PAYLOAD_LENGTH:,} more characters")
 
 
-def _pretty(text: str) -> str | None:
+def _indent_json(text: str) -> str | None:
     """Indent JSON, or return ``None`` if the text is not a JSON object or array.
 
     Only white space changes. Decoding would round numbers and drop duplicate keys.

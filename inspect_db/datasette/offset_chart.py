@@ -59,13 +59,13 @@ class _Axes:
     def x(self, time: datetime) -> float:
         assert self.begin is not None
         assert self.end is not None
-        return _percent((time - self.begin) / (self.end - self.begin))
+        return _to_chart_percent((time - self.begin) / (self.end - self.begin))
 
     def y(self, offset: int) -> float:
         return BOTTOM - (BOTTOM - TOP) * offset / self.highest
 
 
-def _percent(share: float) -> float:
+def _to_chart_percent(share: float) -> float:
     return MARGIN + (100 - 2 * MARGIN) * min(max(share, 0), 1)
 
 
@@ -98,14 +98,14 @@ def choose_default_axis(timeline: JsonObject) -> str | None:
 
     The result is ``None`` if there is no choice, because times are missing or all equal.
     """
-    times = sorted(_times(timeline))
+    times = sorted(_list_times(timeline))
     if not times or times[0] == times[-1]:
         return None
     pause = max(later - earlier for earlier, later in pairwise(times))
     return "commits" if 2 * pause > times[-1] - times[0] else "time"
 
 
-def _times(timeline: JsonObject) -> list[datetime]:
+def _list_times(timeline: JsonObject) -> list[datetime]:
     """Return the times of all points and then of the epochs, or nothing if a point has no time."""
     times = [parse_time(point["committed_at"]) for point in timeline["points"]]
     epoch_times = [
@@ -122,13 +122,15 @@ def _compute_axes(timeline: JsonObject, *, by_time: bool) -> _Axes:
     step = next(step for step in steps if 5 * step >= max_offset)
     highest = max(-(-max_offset // step), 1) * step
     if by_time:
-        times = _times(timeline)
+        times = _list_times(timeline)
         begin, end = min(times), max(times)
-        positions = [_percent((time - begin) / (end - begin)) for time in times[: len(points)]]
+        positions = [
+            _to_chart_percent((time - begin) / (end - begin)) for time in times[: len(points)]
+        ]
         ticks = [begin + (end - begin) * share / 4 for share in range(5)]
         return _Axes(positions, ticks, begin, end, step, highest)
     count = len(points)
-    positions = [_percent(index / count) for index in range(count)]
+    positions = [_to_chart_percent(index / count) for index in range(count)]
     return _Axes(positions, [], None, None, step, highest, (100 - 2 * MARGIN) / count)
 
 
@@ -206,7 +208,7 @@ def _draw_labels(axes: _Axes) -> Iterator[Markup]:
     kinds = ("first", "between", "between", "between", "last")
     for share, (kind, text) in enumerate(zip(kinds, texts, strict=True)):
         yield Markup('<text class="{}" x="{:.0f}%" y="{}">{}</text>').format(
-            kind, _percent(share / 4), BOTTOM + 18, text
+            kind, _to_chart_percent(share / 4), BOTTOM + 18, text
         )
 
 
@@ -232,7 +234,7 @@ def _draw_lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
                     len({y for _, y in steps}) == 1 and steps[-1][0] + axes.slot < steps[0][0] + 1
                 )
                 yield Markup('<path class="series s{}{}" d="{}"/>').format(
-                    index, " dot" * is_dot, path
+                    index, " dot" if is_dot else "", path
                 )
 
 

@@ -76,7 +76,7 @@ def draw_partition(document: dict[str, Any], outline: dict[str, Any]) -> Markup:
     data for its diagram.
     """
     segments = outline["segments"]
-    spans = list(_spans(segments))
+    spans = list(_list_spans(segments))
     damage = [
         (item["kind"], item["first_offset"], item["last_offset"]) for item in outline["damage"]
     ]
@@ -109,14 +109,14 @@ def draw_partition(document: dict[str, Any], outline: dict[str, Any]) -> Markup:
         ),
         *(_draw_line(f"mark {name}", scale(value), 0, height) for name, value in marks),
     ]
-    title = Markup("<title>{}</title>").format(_title(document, len(segments)))
+    title = Markup("<title>{}</title>").format(_format_title(document, len(segments)))
     return Markup(
         '<svg class="drawing" viewBox="-6 0 {} {}" preserveAspectRatio="none" role="img" '
         'width="100%" height="{}">{}{}{}</svg>'
     ).format(WIDTH + 12, height, height, title, _HATCH, Markup("").join(shapes))
 
 
-def _title(document: dict[str, Any], count: int) -> str:
+def _format_title(document: dict[str, Any], count: int) -> str:
     return (
         f"{format_quantity(count, 'segment')} from log start {document['log_start']:,} "
         f"to log end {document['log_end']:,}"
@@ -126,7 +126,7 @@ def _title(document: dict[str, Any], count: int) -> str:
 # -- segments ---------------------------------------------------------------------------------
 
 
-def _spans(segments: Sequence[dict[str, Any]]) -> Iterator[_Span]:
+def _list_spans(segments: Sequence[dict[str, Any]]) -> Iterator[_Span]:
     """Yield the offset range of each segment, and a second range for each misnamed one."""
     live = [item["base_offset"] for item in segments if item["state"] != "deleted"]
     following = dict(pairwise(live))
@@ -136,16 +136,16 @@ def _spans(segments: Sequence[dict[str, Any]]) -> Iterator[_Span]:
         if not isinstance(base, int):
             continue
         if first is None or last is None:
-            yield _Span(base, base, _kind(item))
+            yield _Span(base, base, _choose_css_class(item))
         elif item["seam"] == "misnamed":
             yield _Span(base, following.get(base, base), "named")
             misnamed.append(_Span(first, last + 1, "misnamed", row=1))
         else:
-            yield _Span(first, max(first, last + 1), _kind(item))
+            yield _Span(first, max(first, last + 1), _choose_css_class(item))
     yield from sorted(misnamed, key=lambda span: span.start)
 
 
-def _kind(item: dict[str, Any]) -> str:
+def _choose_css_class(item: dict[str, Any]) -> str:
     """Return the CSS class of a segment."""
     if item["state"] == "deleted":
         return "deleted"

@@ -7,10 +7,10 @@ A *note* warns that a result may be incomplete or misleading. Pages show the not
 JSON has them in the key ``notes`` if it is an object with metadata, and every download has them in
 the header ``Cursus-Note``.
 
-``rows`` is the database connection. ``evidence`` says whether the user may read the files of the
-log directory. ``typed`` values were entered as text by a user, and ``escaped`` text can contain the
-backslash escapes that our pages print. A *partial* database was built from less than a whole log
-directory; for any other, ``coverage_of`` returns ``None``.
+``evidence`` says whether the user may read the files of the log directory. ``typed`` values were
+entered as text by a user, and ``escaped`` text can contain the backslash escapes that our pages
+print. A *partial* database was built from less than a whole log directory; for any other,
+``coverage_of`` returns ``None``.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Remarks:
 
 
 def prepare_named_query(
-    rows: SqlConnection,
+    connection: SqlConnection,
     table: str,
     sql: str,
     form: Mapping[str, str],
@@ -85,12 +85,14 @@ def prepare_named_query(
     ]
     if not table.startswith(QUERY_PREFIX) or not variants:
         return None
-    reader = functions.reader_of(rows) if evidence else None
+    reader = functions.reader_of(connection) if evidence else None
     # Datasette was given a placeholder that only selects the message about missing data. If the log
     # directory can supply that data, run the real query instead.
-    problem = checks.why_unanswerable(rows, variants[0])
+    problem = checks.why_unanswerable(connection, variants[0])
     if problem and sql == metadata.message_sql(problem):
-        if checks.why_unanswerable(rows, search.drop_payload_need_if_readable(variants[0], reader)):
+        if checks.why_unanswerable(
+            connection, search.drop_payload_need_if_readable(variants[0], reader)
+        ):
             remarks.named = True
             remarks.missing_data = problem
             return AdaptedStatement(sql, {}), {}
@@ -112,7 +114,7 @@ def prepare_named_query(
     remarks.executed = query, parameters
     if search.is_search(query, parameters):
         result = search.run_search(
-            rows,
+            connection,
             reader,
             query,
             parameters,
@@ -122,8 +124,8 @@ def prepare_named_query(
         )
         remarks.notes += result.notes
         return result
-    query, values, check_notes = checks.validate_query(rows, query, parameters, escaped=True)
-    remarks.notes += [*check_notes, *notes.notes_on_query(rows, query, values)]
+    query, values, check_notes = checks.validate_query(connection, query, parameters, escaped=True)
+    remarks.notes += [*check_notes, *notes.notes_on_query(connection, query, values)]
     remarks.values = values
     return AdaptedStatement(query.sql, {}), values
 
@@ -156,10 +158,10 @@ def list_note_finders(
 
 
 def _run_limit_check(
-    check: limit_notes.Check, query: NamedQuery, remarks: Remarks, rows: SqlConnection
+    check: limit_notes.Check, query: NamedQuery, remarks: Remarks, connection: SqlConnection
 ) -> tuple[str, ...]:
     try:
-        return check(rows, query, remarks.values)
+        return check(connection, query, remarks.values)
     except sqlite3.OperationalError as error:
         if error.args != ("interrupted",):
             raise
@@ -171,13 +173,13 @@ def _find_journal_notes(
     parameters: Mapping[str, str],
     seconds: float,
     evidence: bool,
-    rows: SqlConnection,
+    connection: SqlConnection,
 ) -> tuple[str, ...]:
     """Return notes about matching records that are only in the transaction journal."""
-    reader = functions.reader_of(rows) if evidence else None
+    reader = functions.reader_of(connection) if evidence else None
     try:
         return search.notes_on_journal(
-            rows, reader, query, parameters, seconds=seconds * _SEARCHING, escaped=True
+            connection, reader, query, parameters, seconds=seconds * _SEARCHING, escaped=True
         )
     except sqlite3.OperationalError as error:
         if error.args != ("interrupted",):
@@ -210,11 +212,13 @@ def _read_filled_fields(
 
 
 def prepare_statement(
-    rows: SqlConnection, sql: str, values: Any, *, typed: bool
+    connection: SqlConnection, sql: str, values: Any, *, typed: bool
 ) -> tuple[AdaptedStatement, Any]:
     """Prepare a statement that is not a named query, and convert its values."""
     if isinstance(values, Mapping) and (values or typed):
-        adapted, values = resolve_and_adapt(rows, sql, dict(values.items()), entered_as_text=typed)
+        adapted, values = resolve_and_adapt(
+            connection, sql, dict(values.items()), entered_as_text=typed
+        )
         unique_notes = dict.fromkeys((*adapted.notes, *notes.notes_on_escapes(sql, values)))
         return replace(adapted, notes=tuple(unique_notes)), values
     return AdaptedStatement(sql, {}), {} if values is None else values
@@ -232,14 +236,14 @@ def require_available_columns(rows: SqlConnection, path: str, sql: str) -> None:
 
 
 def _find_sql_notes(
-    note: Callable[[SqlConnection, str], tuple[str, ...]], sql: str, rows: SqlConnection
+    note: Callable[[SqlConnection, str], tuple[str, ...]], sql: str, connection: SqlConnection
 ) -> tuple[str, ...]:
-    return note(rows, sql) if _is_ours(rows) else ()
+    return note(connection, sql) if _is_ours(connection) else ()
 
 
-def _is_ours(rows: SqlConnection) -> bool:
+def _is_ours(connection: SqlConnection) -> bool:
     try:
-        coverage_of(rows)
+        coverage_of(connection)
     except sqlite3.Error:  # another file has replaced the database
         return False
     return True

@@ -8,8 +8,8 @@ Our pages need no scripts, and their content security policy forbids scripts. Th
 template environment, so that the templates of other plugins cannot change them. This environment
 escapes every text automatically.
 
-``rows`` is the database connection. The *evidence* is the log directory, from which a ``reader``
-reads payloads. A *stored* name is text, or bytes if it is not UTF-8 or contains NUL.
+The *evidence* is the log directory, from which a ``reader`` reads payloads. A *stored* name is
+text, or bytes if it is not UTF-8 or contains NUL.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class Page:
         datasette: Any,
         database: Any,
         request: Any,
-        rows: SqlConnection,
+        connection: SqlConnection,
         reader: EvidenceReader | None,
     ) -> None:
         self.reader = reader
@@ -104,7 +104,7 @@ class Page:
         self.urls = page_urls(datasette, database)
         self.datasette = datasette
         self.database = database
-        self.rows = rows
+        self.rows = connection
         self.url_vars: dict[str, str] = request.url_vars
         self.request_path = "/-/cursus" + str(request.path).partition("/-/cursus")[2]
         self.json = bool(self.url_vars.get("json"))

@@ -63,7 +63,7 @@ from inspect_db.sql.catalogue import QueryError, named_queries
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, to_sql_number
 
 
-async def _summary(database: Any) -> Any:
+async def _read_summary(database: Any) -> Any:
     try:
         return await database.execute_fn(overview.summarize_database)
     except (Forbidden, sqlite3.Error, LookupError, TypeError, ValueError):
@@ -75,7 +75,7 @@ async def _list_databases(datasette: Any, request: Any) -> Any:
         {
             "name": name,
             "href": page_urls(datasette, database).home,
-            "build": await _summary(database),
+            "build": await _read_summary(database),
         }
         for name, database in databases.list_ours(datasette)
         if await permissions.may_view(datasette, request.actor, name)
@@ -83,7 +83,7 @@ async def _list_databases(datasette: Any, request: Any) -> Any:
     return html_response(datasette, "list.html", at=None, databases=entries)
 
 
-def _overview(page: Page) -> Any:
+def _show_overview(page: Page) -> Any:
     document = overview.build_overview(page.rows)
     evidence = databases.evidence_of(page.datasette, page.database.name)
     return page.respond(
@@ -95,15 +95,15 @@ def _overview(page: Page) -> Any:
     )
 
 
-def _verdict(page: Page) -> Any:
+def _show_verdict(page: Page) -> Any:
     return json_response(verdict.verdict_json(read_judgement(page.rows)))
 
 
-def _queries(page: Page) -> Any:
+def _show_queries(page: Page) -> Any:
     return page.respond("queries.html", {"queries": overview.list_queries(page.rows)})
 
 
-def _search(page: Page) -> Any:
+def _show_search(page: Page) -> Any:
     # The hits are looked up afterwards, within the same time limit.
     seconds = 0.7 * page.datasette.setting("sql_time_limit_ms") / 1000
     text = page.query.get("q", "")
@@ -113,7 +113,7 @@ def _search(page: Page) -> Any:
     return page.respond("search.html", document, wanted=unescape_form_name(text), searched=text)
 
 
-def _timeline(page: Page) -> Any:
+def _show_timeline(page: Page) -> Any:
     if problem := checks.why_unanswerable(page.rows, named_queries()["timeline"]):
         raise PageNotFound(problem)
     parameters = {field: page.query[field] for field in events.FIELDS if field in page.query}
@@ -146,13 +146,13 @@ def _recovery_steps_url(page: Page) -> str | None:
     return page.urls.home if shown else None
 
 
-def _findings(page: Page) -> Any:
+def _show_findings(page: Page) -> Any:
     return page.respond(
         "findings.html", findings.summarize_findings(page.rows), way_out=_recovery_steps_url(page)
     )
 
 
-def _code(page: Page) -> Any:
+def _show_code(page: Page) -> Any:
     code = page.decode_path_name("code", "code")
     document = findings.describe_code(page.rows, code, page.list_options)
     if document is None:
@@ -160,7 +160,7 @@ def _code(page: Page) -> Any:
     return page.respond("code.html", document, way_out=_recovery_steps_url(page))
 
 
-def _finding(page: Page) -> Any:
+def _show_finding(page: Page) -> Any:
     document = findings.describe_finding(
         page.rows, min(page.parse_path_number("finding"), SIGNED_MAX)
     )
@@ -170,7 +170,7 @@ def _finding(page: Page) -> Any:
 # -- the inventory -----------------------------------------------------------------------------
 
 
-def _inventory(page: Page) -> Any:
+def _show_inventory(page: Page) -> Any:
     document = inventory.list_inventory(page.rows, page.list_options)
     unread_folder_notes = (
         read_if_available(lambda: notes.notes_on_unread_folders(page.rows))
@@ -180,7 +180,7 @@ def _inventory(page: Page) -> Any:
     return page.respond("inventory.html", document | {"notes": list(unread_folder_notes or ())})
 
 
-def _directory(page: Page) -> Any:
+def _show_directory(page: Page) -> Any:
     topic = page.decode_path_name("topic", "topic")
     document = inventory.describe_directory(page.rows, topic, page.list_options)
     if document is None:
@@ -225,7 +225,7 @@ def _orphan_report(page: Page) -> Any:
 # -- groups and transactions -------------------------------------------------------------------
 
 
-def _groups(page: Page) -> Any:
+def _show_groups(page: Page) -> Any:
     document = groups.GROUPS.read(page.rows, page.list_options)
     document |= {
         "recovered": are_groups_recovered(page.rows),
@@ -238,7 +238,7 @@ def _groups(page: Page) -> Any:
     return page.respond("groups.html", document, partitions=partitions)
 
 
-def _group(page: Page) -> Any:
+def _show_group(page: Page) -> Any:
     name = page.decode_path_name("group", "group")
     document = groups.describe_group(page.rows, name)
     if document is None:
@@ -254,7 +254,7 @@ def _group(page: Page) -> Any:
     return page.respond("group.html", document, image=image, axis=axis, causes=causes)
 
 
-def _transactions(page: Page) -> Any:
+def _show_transactions(page: Page) -> Any:
     document = transactions.list_transactions(page.rows, page.list_options)
     earlier = (
         transactions.count_earlier_aborts(page.rows) if page.list_options.only == "aborted" else 0
@@ -262,7 +262,7 @@ def _transactions(page: Page) -> Any:
     return page.respond("transactions.html", document, earlier_aborts=earlier)
 
 
-def _transaction(page: Page) -> Any:
+def _show_transaction(page: Page) -> Any:
     name = page.decode_path_name("transaction", "transaction")
     document = transactions.describe_transaction(
         page.rows, page.reader, name, page.list_options.page, records=page.shows_optional
@@ -275,7 +275,7 @@ def _transaction(page: Page) -> Any:
 # -- topics, partitions and records ------------------------------------------------------------
 
 
-def _topics(page: Page) -> Any:
+def _show_topics(page: Page) -> Any:
     document = topics.TOPICS.read(page.rows, page.list_options)
     # Only test whether the table can be read. ``or 1`` keeps an empty table from giving None.
     has_groups = read_if_available(
@@ -288,7 +288,7 @@ def _topics(page: Page) -> Any:
     )
 
 
-def _topic(page: Page) -> Any:
+def _show_topic(page: Page) -> Any:
     name = page.decode_path_name("topic", "topic")
     document = topics.describe_topic(page.rows, name, page.list_options.page)
     if document is None:
@@ -326,7 +326,7 @@ def _no_partition_error(page: Page) -> PageNotFound:
     )
 
 
-def _partition(page: Page) -> Any:
+def _show_partition(page: Page) -> Any:
     topic_partition = _parse_topic_partition(page)
     document = topics.describe_partition(page.rows, *topic_partition, page.list_options.page)
     if document is None:
@@ -353,7 +353,7 @@ def _start_location(page: Page) -> record_list.RecordLocation | None:
     return None if file_id is None else (min(file_id, SIGNED_MAX), min(position or 0, SIGNED_MAX))
 
 
-def _records(page: Page) -> Any:
+def _show_records(page: Page) -> Any:
     order = require_choice(
         "order", page.query.get("order", "oldest"), {"oldest": "", "newest": "newest"}
     )
@@ -392,7 +392,7 @@ def _redirect_to_offset(page: Page) -> Any:
     return Response.redirect(page.urls.record(*location) + query_string)
 
 
-def _record(page: Page) -> Any:
+def _show_record(page: Page) -> Any:
     try:
         location = page.parse_path_number("file"), page.parse_path_number("position")
         document = records.describe_record(
@@ -420,7 +420,7 @@ def _redirect_to_path(page: Page) -> Any:
     return Response.redirect(page.urls.record(row[0], page.parse_path_number("position")))
 
 
-def _aggregates(page: Page) -> Any:
+def _show_aggregates(page: Page) -> Any:
     name = page.decode_path_name("topic", "topic")
     document = aggregates.list_aggregates(page.rows, name, page.list_options)
     if document is None:
@@ -428,7 +428,7 @@ def _aggregates(page: Page) -> Any:
     return page.respond("aggregates.html", document)
 
 
-def _aggregate(page: Page) -> Any:
+def _show_aggregate(page: Page) -> Any:
     aggregate_id = (*_parse_topic_partition(page), page.decode_path_name("key", "key"))
     document = aggregates.describe_aggregate(
         page.rows, page.reader, aggregate_id, _start_location(page)
@@ -463,49 +463,54 @@ _TOPIC: Final = r"topic/(?P<topic>[^/.]+)"
 _PARTITION: Final = rf"{_TOPIC}/(?P<partition>[0-9]+)"
 
 
-def _route(path: str, view: View, **needs: Any) -> tuple[str, Callable[..., Any]]:
+def _make_route(path: str, view: View, **needs: Any) -> tuple[str, Callable[..., Any]]:
     """The route of a page, and of its JSON document."""
     return rf"{_BASE}/{path}(?P<json>\.json)?$", create_handler(view, **needs)
 
 
 ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     (r"^/-/cursus/?$", _list_databases),
-    (rf"{_BASE}/?$", create_handler(_overview)),
-    (rf"{_BASE}/verdict\.json$", create_handler(_verdict)),
-    (rf"{_BASE}/overview(?P<json>\.json)$", create_handler(_overview)),
+    (rf"{_BASE}/?$", create_handler(_show_overview)),
+    (rf"{_BASE}/verdict\.json$", create_handler(_show_verdict)),
+    (rf"{_BASE}/overview(?P<json>\.json)$", create_handler(_show_overview)),
     (rf"{_BASE}/inventory\.json$", create_handler(_inventory_report)),
     (rf"{_BASE}/consumer-records\.json$", create_handler(_consumer_report)),
     (rf"{_BASE}/orphans\.json$", create_handler(_orphan_report)),
-    (rf"{_BASE}/inventory$", create_handler(_inventory, optional=["files"])),
-    (rf"{_BASE}/inventory/page(?P<json>\.json)$", create_handler(_inventory, optional=["files"])),
-    _route(r"directory/(?P<topic>[^/.]+)", _directory),
-    _route("findings", _findings, optional=_RECOVERY_TABLES),
-    _route(r"findings/(?P<code>[^/.]+)", _code, optional=_RECOVERY_TABLES),
-    _route(r"finding/(?P<finding>[0-9]+)", _finding, optional=_RECOVERY_TABLES),
-    _route("groups", _groups, optional=["topics"]),
-    _route(
-        r"group/(?P<group>[^/.]+)", _group, optional=(*missed_records.TABLES, *topic_history.TABLES)
+    (rf"{_BASE}/inventory$", create_handler(_show_inventory, optional=["files"])),
+    (
+        rf"{_BASE}/inventory/page(?P<json>\.json)$",
+        create_handler(_show_inventory, optional=["files"]),
     ),
-    _route("transactions", _transactions),
-    _route(
+    _make_route(r"directory/(?P<topic>[^/.]+)", _show_directory),
+    _make_route("findings", _show_findings, optional=_RECOVERY_TABLES),
+    _make_route(r"findings/(?P<code>[^/.]+)", _show_code, optional=_RECOVERY_TABLES),
+    _make_route(r"finding/(?P<finding>[0-9]+)", _show_finding, optional=_RECOVERY_TABLES),
+    _make_route("groups", _show_groups, optional=["topics"]),
+    _make_route(
+        r"group/(?P<group>[^/.]+)",
+        _show_group,
+        optional=(*missed_records.TABLES, *topic_history.TABLES),
+    ),
+    _make_route("transactions", _show_transactions),
+    _make_route(
         r"transaction/(?P<transaction>[^/.]+)",
-        _transaction,
+        _show_transaction,
         evidence=True,
         optional=["staged_records"],
     ),
-    _route("topics", _topics),
-    _route(_TOPIC, _topic, optional=(*topic_history.TABLES, "orphan_contents")),
-    _route(f"{_TOPIC}/aggregates", _aggregates),
-    _route(_PARTITION, _partition),
-    _route(f"{_PARTITION}/records", _records, evidence=True, optional=["damage"]),
-    _route(rf"{_PARTITION}/aggregate/(?P<key>[^/.]+)", _aggregate, evidence=True),
+    _make_route("topics", _show_topics),
+    _make_route(_TOPIC, _show_topic, optional=(*topic_history.TABLES, "orphan_contents")),
+    _make_route(f"{_TOPIC}/aggregates", _show_aggregates),
+    _make_route(_PARTITION, _show_partition),
+    _make_route(f"{_PARTITION}/records", _show_records, evidence=True, optional=["damage"]),
+    _make_route(rf"{_PARTITION}/aggregate/(?P<key>[^/.]+)", _show_aggregate, evidence=True),
     (rf"{_BASE}/{_PARTITION}/offset/(?P<offset>[0-9]+)$", create_handler(_redirect_to_offset)),
-    _route(r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)", _record, evidence=True),
+    _make_route(r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)", _show_record, evidence=True),
     (rf"{_BASE}/at/(?P<path>[^/.]+)$", create_handler(_redirect_to_path)),
     (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", create_handler(_redirect_to_path)),
-    _route("search", _search, evidence=True, optional=["damage"]),
-    _route("timeline", _timeline, optional=["damage"]),
-    _route("queries", _queries),
+    _make_route("search", _show_search, evidence=True, optional=["damage"]),
+    _make_route("timeline", _show_timeline, optional=["damage"]),
+    _make_route("queries", _show_queries),
     (rf"{_BASE}/(?P<rest>.+)$", create_handler(_suggest_section)),
     (r"^/-/cursus/", _not_found),
 ]

@@ -1,4 +1,4 @@
-r"""URLs of our pages, for names that can contain arbitrary bytes.
+""" "URLs of our pages, for names that can contain arbitrary bytes.
 
 A name can have up to 65,535 bytes. In a URL, letters, digits, ``-`` and ``_`` are unchanged, and
 every other byte becomes ``~`` and two hexadecimal digits. If a name is too long for a URL,
@@ -10,7 +10,7 @@ In a form, users type a name as our pages show it. Invisible characters are writ
 as ``\n`` and ``\u202e``. ``\xff`` is a byte that is not UTF-8.
 
 The *stored* form of a name (``SqlName``) is text, or bytes if it is not UTF-8 or contains NUL.
-``name`` converts to this form, and ``from_name`` back to text. ``rows`` is the database connection.
+``to_sql_name`` converts to this form, and ``from_name`` back to text.
 """
 
 from __future__ import annotations
@@ -74,10 +74,10 @@ def encode(value: SqlName) -> str:
     return _DIGEST + hashlib.sha256(data).hexdigest()
 
 
-def decode(rows: SqlConnection, kind: str, text: str) -> SqlName | None:
+def decode(connection: SqlConnection, kind: str, text: str) -> SqlName | None:
     """Decode a part of a URL to a stored name. Return ``None`` if it is invalid."""
     if text.startswith(_DIGEST):
-        return _find_by_digest(rows, kind, text.removeprefix(_DIGEST))
+        return _find_by_digest(connection, kind, text.removeprefix(_DIGEST))
     if text == _EMPTY:
         return ""
     if re.fullmatch(r"(?:[A-Za-z0-9_-]|~[0-9A-Fa-f]{2})+", text) is None:
@@ -86,10 +86,10 @@ def decode(rows: SqlConnection, kind: str, text: str) -> SqlName | None:
     return to_sql_name(data)
 
 
-def _find_by_digest(rows: SqlConnection, kind: str, digest: str) -> SqlName | None:
+def _find_by_digest(connection: SqlConnection, kind: str, digest: str) -> SqlName | None:
     for table, column in _SOURCES[kind]:
         sql = f"select distinct {column} from {table} where length(cast({column} as blob)) >= ?"
-        for (value,) in read_if_available(partial(rows.execute, sql, (_SHORTEST,))) or ():
+        for (value,) in read_if_available(partial(connection.execute, sql, (_SHORTEST,))) or ():
             if hashlib.sha256(name_bytes(value)).hexdigest() == digest:
                 return to_sql_name(value)
     return None

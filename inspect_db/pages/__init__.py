@@ -5,8 +5,7 @@ document, so its keys are public. Names are text (with ``surrogateescape``), and
 any size. Long lists are truncated, and ``…_total`` is the full length of a list.
 
 Each page has one module; start with ``overview``. This module has the query helpers that they
-share. Their argument ``rows`` is a connection to the database. :mod:`inspect_db.datasette` renders
-the documents.
+share. :mod:`inspect_db.datasette` renders the documents.
 
 :mod:`inspect_db.values` defines the stored forms: a name that is not plain text is a blob, and a
 number beyond 64 signed bits is a text of ``DIGITS`` digits. The comments in ``schema/*.sql``
@@ -47,34 +46,34 @@ def decode_stored(column: str, value: Any) -> Any:
 
 
 def fetch_all(
-    rows: SqlConnection, sql: str, values: Sequence[Any] | Mapping[str, Any] = ()
+    connection: SqlConnection, sql: str, values: Sequence[Any] | Mapping[str, Any] = ()
 ) -> list[JsonObject]:
     """Run a query, and return its rows as dictionaries.
 
     In a finding, advice that an earlier release stored is replaced by the current advice.
     """
-    cursor = rows.execute(sql, values)
+    cursor = connection.execute(sql, values)
     columns = [item[0] for item in cursor.description]
     items = [
         {column: decode_stored(column, value) for column, value in zip(columns, row, strict=True)}
         for row in cursor.fetchall()
     ]
     if items and {"code", "action"} <= set(columns):
-        schema = fetch_int(rows, "select schema_version from build")
+        schema = fetch_int(connection, "select schema_version from build")
         for item in items:
             item["action"] = advice.current_advice(item["code"], item["action"], schema)
     return items
 
 
-def fetch_one(rows: SqlConnection, sql: str, values: Sequence[Any] = ()) -> JsonObject | None:
+def fetch_one(connection: SqlConnection, sql: str, values: Sequence[Any] = ()) -> JsonObject | None:
     """Run a query, and return its first row as a dictionary, or ``None`` if it has no rows."""
-    items = fetch_all(rows, sql, values)
+    items = fetch_all(connection, sql, values)
     return items[0] if items else None
 
 
-def fetch_int(rows: SqlConnection, sql: str, values: Sequence[Any] = ()) -> int:
+def fetch_int(connection: SqlConnection, sql: str, values: Sequence[Any] = ()) -> int:
     """Run a query that returns one number, and return that number."""
-    return int(rows.execute(sql, values).fetchone()[0])
+    return int(connection.execute(sql, values).fetchone()[0])
 
 
 def read_if_available(read: Callable[[], _T]) -> _T | None:
@@ -90,21 +89,21 @@ def read_if_available(read: Callable[[], _T]) -> _T | None:
         return None
 
 
-def read_partial_note(rows: SqlConnection) -> JsonObject:
+def read_partial_note(connection: SqlConnection) -> JsonObject:
     """Return the key ``partial`` if the database was not built from a whole log directory."""
-    coverage = coverage_of(rows)
+    coverage = coverage_of(connection)
     return {} if coverage is None else {"partial": coverage.note}
 
 
-def is_manifest_missing(rows: SqlConnection) -> bool:
+def is_manifest_missing(connection: SqlConnection) -> bool:
     """Is the manifest missing? Then no topic is declared, and none can be called an orphan."""
     sql = "select count(*) from findings where code = 'manifest_missing_with_persisted_topics'"
-    return bool(fetch_int(rows, sql))
+    return bool(fetch_int(connection, sql))
 
 
-def are_groups_recovered(rows: SqlConnection) -> bool | None:
+def are_groups_recovered(connection: SqlConnection) -> bool | None:
     """Would a broker restore the groups? The result is ``None`` if this is unknown."""
-    (ready,) = rows.execute("select ready from consumer_recovery").fetchone()
+    (ready,) = connection.execute("select ready from consumer_recovery").fetchone()
     return None if ready is None else bool(ready)
 
 
@@ -115,26 +114,28 @@ FINDING_COLUMNS: Final = (
 )
 
 
-def list_findings_where(rows: SqlConnection, condition: str, values: Sequence[Any]) -> JsonObject:
+def list_findings_where(
+    connection: SqlConnection, condition: str, values: Sequence[Any]
+) -> JsonObject:
     """The first findings that match an SQL condition, and the number of all that match.
 
     In the condition, ``f`` is the alias of the table ``findings``.
     """
     return {
         "findings": fetch_all(
-            rows,
+            connection,
             f"select {FINDING_COLUMNS}, c.meaning from findings as f "
             "join finding_codes as c on c.code = f.code "
             f"where {condition} order by f.finding_id limit {LIST_LIMIT}",
             values,
         ),
         "findings_total": fetch_int(
-            rows, f"select count(*) from findings as f where {condition}", values
+            connection, f"select count(*) from findings as f where {condition}", values
         ),
     }
 
 
-def list_uncommitted(rows: SqlConnection, where: str, values: Sequence[Any]) -> JsonObject:
+def list_uncommitted(connection: SqlConnection, where: str, values: Sequence[Any]) -> JsonObject:
     """List the partitions that a group reads, but for which it has never committed an offset.
 
     ``place`` says whether the partition has a log. ``disputed`` is 1 if the group has two
@@ -143,11 +144,11 @@ def list_uncommitted(rows: SqlConnection, where: str, values: Sequence[Any]) -> 
     source = f"from group_partitions where committed_offset is null and {where}"
     return {
         "uncommitted": fetch_all(
-            rows,
+            connection,
             "select group_name, topic, partition, committed_offset, log_start, log_end, unread, "
             f"unreachable, place, disputed {source} "
             f"order by group_name, topic, partition limit {LIST_LIMIT}",
             values,
         ),
-        "uncommitted_total": fetch_int(rows, f"select count(*) {source}", values),
+        "uncommitted_total": fetch_int(connection, f"select count(*) {source}", values),
     }

@@ -3,8 +3,8 @@
 An aggregate is the sequence of events with one key in one partition. A snapshot stores the state of
 an aggregate at one version. :mod:`inspect_db.datasette.routes` calls these functions.
 
-``rows`` is the database connection, and ``reader`` reads bytes from the log directory, if the
-server has one. ``from_name`` converts a stored name to text.
+``reader`` reads bytes from the log directory, if the server has one. ``from_name`` converts a
+stored name to text.
 """
 
 from __future__ import annotations
@@ -30,15 +30,17 @@ _LIST: Final = Listing(
 _WHERE_AGGREGATE: Final = "where topic = ? and partition = ? and key = ?"
 
 
-def list_aggregates(rows: SqlConnection, topic: SqlName, choice: ListOptions) -> JsonObject | None:
+def list_aggregates(
+    connection: SqlConnection, topic: SqlName, options: ListOptions
+) -> JsonObject | None:
     """A page of the aggregates of a topic, or ``None`` if the topic is unknown."""
-    if not fetch_int(rows, "select count(*) from topics where topic = ?", (topic,)):
+    if not fetch_int(connection, "select count(*) from topics where topic = ?", (topic,)):
         return None
-    return {"topic": from_name(topic), **_LIST.read(rows, choice, (topic,))}
+    return {"topic": from_name(topic), **_LIST.read(connection, options, (topic,))}
 
 
 def describe_aggregate(
-    rows: SqlConnection,
+    connection: SqlConnection,
     reader: EvidenceReader | None,
     aggregate_id: tuple[SqlName, SqlNumber, SqlName],
     start: RecordLocation | None,
@@ -49,9 +51,11 @@ def describe_aggregate(
     not including, ``found`` are missing. A snapshot is ``current`` if a broker uses it.
     """
     topic, partition, key = aggregate_id
-    current = fetch_one(rows, f"select version from aggregates {_WHERE_AGGREGATE}", aggregate_id)
+    current = fetch_one(
+        connection, f"select version from aggregates {_WHERE_AGGREGATE}", aggregate_id
+    )
     snapshots = fetch_all(
-        rows,
+        connection,
         "select version, payload_bytes, current, file_id, position, length "
         f"from aggregate_snapshots {_WHERE_AGGREGATE} "
         f"order by current desc, version desc, position desc limit {LIST_LIMIT}",
@@ -65,21 +69,23 @@ def describe_aggregate(
         "partition": int(partition),
         "key": from_name(key),
         "version": current and current["version"],
-        "events": list_records(rows, reader, topic, partition, selection),
+        "events": list_records(connection, reader, topic, partition, selection),
         "gaps": fetch_all(
-            rows,
+            connection,
             f"select expected, found from aggregate_gaps {_WHERE_AGGREGATE} limit {LIST_LIMIT}",
             aggregate_id,
         ),
-        "snapshots": [item | _read_snapshot_payload(rows, reader, key, item) for item in snapshots],
+        "snapshots": [
+            item | _read_snapshot_payload(connection, reader, key, item) for item in snapshots
+        ],
         "snapshots_total": fetch_int(
-            rows, f"select count(*) from aggregate_snapshots {_WHERE_AGGREGATE}", aggregate_id
+            connection, f"select count(*) from aggregate_snapshots {_WHERE_AGGREGATE}", aggregate_id
         ),
     }
 
 
 def _read_snapshot_payload(
-    rows: SqlConnection, reader: EvidenceReader | None, key: SqlName, snapshot: JsonObject
+    connection: SqlConnection, reader: EvidenceReader | None, key: SqlName, snapshot: JsonObject
 ) -> JsonObject:
     """Read the beginning of a snapshot's payload, or return in ``refused`` why that failed."""
     if reader is None:
@@ -90,15 +96,17 @@ def _read_snapshot_payload(
     start = snapshot["position"] + key_bytes + aggregate_files.VERSION_LENGTH.size
     try:
         excerpt = read(
-            rows, reader, snapshot["file_id"], start, min(size, payloads.MAX_SHOWN_BYTES)
+            connection, reader, snapshot["file_id"], start, min(size, payloads.MAX_SHOWN_BYTES)
         )
     except ReadRefused as error:
         return {"payload": None, "refused": str(error)}
     return {"payload": payloads.excerpt(excerpt.data if excerpt else b""), "refused": None}
 
 
-def find_adjacent_aggregates(rows: SqlConnection, topic: SqlName, key: SqlName) -> list[JsonObject]:
+def find_adjacent_aggregates(
+    connection: SqlConnection, topic: SqlName, key: SqlName
+) -> list[JsonObject]:
     """The aggregates of a topic that come just before and after a key, in any partition."""
     sql = "select key, partition from aggregates where topic = ? and key {} ? order by key {}"
-    before = fetch_all(rows, f"{sql.format('<', 'desc')} limit 2", (topic, key))
-    return before[::-1] + fetch_all(rows, f"{sql.format('>=', 'asc')} limit 3", (topic, key))
+    before = fetch_all(connection, f"{sql.format('<', 'desc')} limit 2", (topic, key))
+    return before[::-1] + fetch_all(connection, f"{sql.format('>=', 'asc')} limit 3", (topic, key))

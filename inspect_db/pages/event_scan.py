@@ -10,7 +10,7 @@ Offset commits and ordinary transaction steps are *routine* events, which the pa
 
 In the parameters of that query, ``who`` is a group name or a transactional ID. The table
 ``snapshots`` has one row for each offset commit; its ``code`` says why a broker rejects the commit,
-and is otherwise null. ``rows`` is the database connection.
+and is otherwise null.
 """
 
 from __future__ import annotations
@@ -70,8 +70,10 @@ class Scan:
     With ``files``, the modification time of each file is an event too.
     """
 
-    def __init__(self, rows: SqlConnection, values: Mapping[str, SqlValue], *, files: bool) -> None:
-        self._rows = rows
+    def __init__(
+        self, connection: SqlConnection, values: Mapping[str, SqlValue], *, files: bool
+    ) -> None:
+        self._rows = connection
         self._values = dict(values)
         self.chunks = [
             *self._split_commits(),

@@ -5,8 +5,8 @@ files. Offset commits and ordinary transaction steps are *routine* events. The p
 *run* of adjacent routine events into one line, so that the other events stand out.
 :mod:`inspect_db.pages.event_scan` finds the events.
 
-``rows`` is the database connection. In an event, ``who`` is the group name or transactional ID. The
-table ``snapshots`` has the offset commits, and ``journal_frames`` has the transaction steps.
+In an event, ``who`` is the group name or transactional ID. The table ``snapshots`` has the offset
+commits, and ``journal_frames`` has the transaction steps.
 """
 
 from __future__ import annotations
@@ -94,18 +94,18 @@ class _Run:
 
 
 def build_timeline(
-    rows: SqlConnection, parameters: Mapping[str, str], options: TimelineOptions
+    connection: SqlConnection, parameters: Mapping[str, str], options: TimelineOptions
 ) -> JsonObject:
     """Return a page of events, and the histogram of all events. Raises :class:`QueryError`."""
     query, values, page_notes = checks.validate_query(
-        rows, named_queries()["timeline"], _assume_utc(parameters), escaped=True
+        connection, named_queries()["timeline"], _assume_utc(parameters), escaped=True
     )
     if values["until"] is not None:
         values["until"] = _end_of_period(_assume_utc(parameters)["until"])
     start = None if options.start is None else str(parse_time_parameter("start", options.start))
     newest = values["order"] == "newest"
     limit = options.skip + PAGE_SIZE + 1  # the extra event begins the next page
-    scan = Scan(rows, values, files=options.files)
+    scan = Scan(connection, values, files=options.files)
     histogram = Histogram()
     folded = [chunk for chunk in scan.chunks if options.fold and chunk.routine]
     separate = [chunk for chunk in scan.chunks if chunk not in folded]
@@ -126,14 +126,16 @@ def build_timeline(
         if (run := runs.get(number)) and run.counts.total() > _SHORT_RUN:
             items.append(run.to_json())
         elif run:
-            items += [_load_event(rows, event) for event in unfolded if event.at in run.edge_times]
+            items += [
+                _load_event(connection, event) for event in unfolded if event.at in run.edge_times
+            ]
         if number < min(len(locations), limit - 1):
-            items.append(_load_event(rows, locations[number]))
+            items.append(_load_event(connection, locations[number]))
     next_page = None
     if len(locations) == limit:
         next_page = _locate_next_page(locations, with_until=newest and not options.fold)
     filters = {key: decode_stored(key, values[key]) for key in FIELDS}
-    page_notes += notes.notes_on_query(rows, query, values)
+    page_notes += notes.notes_on_query(connection, query, values)
     return {
         **filters,
         "files": options.files,
@@ -144,7 +146,7 @@ def build_timeline(
         "next": next_page,
         "notes": [
             *page_notes,
-            *(limit_notes.notes_on_gaps(rows, query, values) if options.lost else ()),
+            *(limit_notes.notes_on_gaps(connection, query, values) if options.lost else ()),
         ],
     }
 
@@ -211,26 +213,26 @@ def _locate_next_page(locations: list[EventLocation], *, with_until: bool) -> Js
     return {"start": start, "skip": skip} | ({"until": start} if with_until else {})
 
 
-def _load_event(rows: SqlConnection, location: EventLocation) -> JsonObject:
+def _load_event(connection: SqlConnection, location: EventLocation) -> JsonObject:
     if location.table == "files":
-        (event,) = fetch_all(rows, _FILE, (location.file_id,))
+        (event,) = fetch_all(connection, _FILE, (location.file_id,))
     else:
-        (event,) = fetch_all(rows, _EVENT, (location.file_id, location.position))
-    return dict.fromkeys(_KEYS) | event | _load_details(rows, event)
+        (event,) = fetch_all(connection, _EVENT, (location.file_id, location.position))
+    return dict.fromkeys(_KEYS) | event | _load_details(connection, event)
 
 
-def _load_details(rows: SqlConnection, event: JsonObject) -> JsonObject:
+def _load_details(connection: SqlConnection, event: JsonObject) -> JsonObject:
     """The offsets of a commit and why it is rejected, or the topics of a transaction."""
     location = (event["file_id"], event.get("position"))
     source = "where file_id = ? and position = ?"
     if event["event"].startswith("transaction_"):
-        return fetch_one(rows, f"select topics from journal_frames {source}", location) or {}
+        return fetch_one(connection, f"select topics from journal_frames {source}", location) or {}
     if event["event"] != "offset_snapshot":
         return {}
-    rejection = fetch_one(rows, f"select code from snapshots {source}", location) or {}
+    rejection = fetch_one(connection, f"select code from snapshots {source}", location) or {}
     source = f"from snapshot_offsets {source}"
     sql = f"select partition, committed_offset {source} order by partition limit {_MAX_OFFSETS}"
     return rejection | {
-        "offsets": fetch_all(rows, sql, location),
-        "offsets_total": fetch_int(rows, f"select count(*) {source}", location),
+        "offsets": fetch_all(connection, sql, location),
+        "offsets_total": fetch_int(connection, f"select count(*) {source}", location),
     }

@@ -3,9 +3,9 @@
 A finding is one observation of the startup check, such as a damaged record. Its code says which
 kind it is. The overview page also uses the summaries at the end of this module.
 
-``rows`` is the database connection. ``read_if_available`` returns ``None`` if the database was
-built from only a part of a log directory, and lacks a table that the query reads. The key
-``places`` lists example rows with their path and position.
+``read_if_available`` returns ``None`` if the database was built from only a part of a log
+directory, and lacks a table that the query reads. The key ``places`` lists example rows with their
+path and position.
 """
 
 from __future__ import annotations
@@ -37,28 +37,28 @@ _OF_CODE: Final = Listing(
 )
 
 
-def summarize_findings(rows: SqlConnection) -> JsonObject:
+def summarize_findings(connection: SqlConnection) -> JsonObject:
     """All kinds of findings, what is lost, and what a broker would change at startup."""
     return {
-        "steps": summarize_steps(rows),
-        **group_findings(rows),
-        "actions": read_if_available(lambda: group_actions(rows)),
-        **list_losses(rows),
+        "steps": summarize_steps(connection),
+        **group_findings(connection),
+        "actions": read_if_available(lambda: group_actions(connection)),
+        **list_losses(connection),
     }
 
 
-def describe_code(rows: SqlConnection, code: str, choice: ListOptions) -> JsonObject | None:
+def describe_code(connection: SqlConnection, code: str, options: ListOptions) -> JsonObject | None:
     """What a code means, and its findings. The result is ``None`` for an unknown code."""
     description = fetch_one(
-        rows, "select code, meaning, action from finding_codes where code = ?", (code,)
+        connection, "select code, meaning, action from finding_codes where code = ?", (code,)
     )
-    return description and description | _OF_CODE.read(rows, choice, (code,))
+    return description and description | _OF_CODE.read(connection, options, (code,))
 
 
-def describe_finding(rows: SqlConnection, finding_id: int) -> JsonObject | None:
+def describe_finding(connection: SqlConnection, finding_id: int) -> JsonObject | None:
     """One finding with its whole advice, or ``None`` if there is no such finding."""
     item = fetch_one(
-        rows,
+        connection,
         f"select {FINDING_COLUMNS}, c.meaning, p.topic, p.partition, "
         "f.finding_id is (select first_cause from build) as first_cause "
         "from findings as f join finding_codes as c on c.code = f.code "
@@ -71,15 +71,15 @@ def describe_finding(rows: SqlConnection, finding_id: int) -> JsonObject | None:
     topic_exists = (
         "select count(*) from topics where topic = (select topic from files where file_id = ?)"
     )
-    if not read_if_available(lambda: fetch_int(rows, topic_exists, (item["file_id"],))):
+    if not read_if_available(lambda: fetch_int(connection, topic_exists, (item["file_id"],))):
         item["topic"] = None  # not every directory is a topic
     return item | {
         "same_code": fetch_int(
-            rows, "select count(*) from findings where code = ?", (item["code"],)
+            connection, "select count(*) from findings where code = ?", (item["code"],)
         ),
         "groups": read_if_available(
             lambda: fetch_all(
-                rows,
+                connection,
                 "select group_name from snapshots where (file_id, position) = (?1, ?2) union "
                 "select group_name from lifecycle_records where (file_id, position) = (?1, ?2)",
                 location,
@@ -91,10 +91,10 @@ def describe_finding(rows: SqlConnection, finding_id: int) -> JsonObject | None:
 # -- summaries, which the overview shows too -------------------------------------------------
 
 
-def summarize_steps(rows: SqlConnection) -> list[JsonObject]:
+def summarize_steps(connection: SqlConnection) -> list[JsonObject]:
     """The five startup steps, with the numbers of their findings."""
     summaries = fetch_all(
-        rows,
+        connection,
         "select s.step, s.name, s.outcome, "
         "coalesce(sum(f.severity = 'error'), 0) as errors, "
         "coalesce(sum(f.severity = 'warning'), 0) as warnings, "
@@ -105,13 +105,13 @@ def summarize_steps(rows: SqlConnection) -> list[JsonObject]:
     return [{**step, "title": STEP_TITLES[step["step"]]} for step in summaries]
 
 
-def group_findings(rows: SqlConnection) -> JsonObject:
+def group_findings(connection: SqlConnection) -> JsonObject:
     """The findings, grouped by step, code, severity and effect.
 
     Each group lists the locations of its first few findings.
     """
     examples = fetch_all(
-        rows,
+        connection,
         f"select {FINDING_COLUMNS}, c.meaning, n.total from (select finding_id, "
         "row_number() over (partition by step, code, severity, effect order by finding_id) as n, "
         "count(*) over (partition by step, code, severity, effect) as total from findings) as n "
@@ -156,10 +156,10 @@ def group_findings(rows: SqlConnection) -> JsonObject:
     }
 
 
-def group_actions(rows: SqlConnection) -> list[JsonObject]:
+def group_actions(connection: SqlConnection) -> list[JsonObject]:
     """What a broker would change at startup, by kind."""
     examples = fetch_all(
-        rows,
+        connection,
         "select a.step, a.kind, a.path, a.file_id, a.position, a.message, n.total from "
         "(select action_id, row_number() over (partition by kind order by action_id) as n, "
         "count(*) over (partition by kind) as total from recovery_actions) as n "
@@ -180,14 +180,14 @@ _REPORTS_LOSS: Final = (
 )
 
 
-def list_losses(rows: SqlConnection) -> JsonObject:
+def list_losses(connection: SqlConnection) -> JsonObject:
     """The findings that say how much data is lost or at risk."""
     return {
         "lost": fetch_all(
-            rows,
+            connection,
             "select finding_id, code, effect, path, file_id, position, lost_bytes, lost_records, "
             f"lost_first_offset, lost_last_offset from findings where {_REPORTS_LOSS} "
             f"order by finding_id limit {LIST_LIMIT}",
         ),
-        "lost_total": fetch_int(rows, f"select count(*) from findings where {_REPORTS_LOSS}"),
+        "lost_total": fetch_int(connection, f"select count(*) from findings where {_REPORTS_LOSS}"),
     }

@@ -9,8 +9,8 @@ rejects it. A group or snapshot is ``disputed`` if the disk has two snapshots wi
 but different offsets. *Historical* offsets are in the formats of older upstream releases, which no
 current broker uses. ``group_lives`` has one row for each epoch.
 
-``rows`` is the database connection. ``read_if_available`` returns ``None`` if the database was
-built from only a part of a log directory, and lacks a table that the query reads.
+``read_if_available`` returns ``None`` if the database was built from only a part of a log
+directory, and lacks a table that the query reads.
 """
 
 from __future__ import annotations
@@ -95,28 +95,30 @@ GROUPS: Final = Listing(
 )
 
 
-def describe_group(rows: SqlConnection, name: SqlName) -> JsonObject | None:
+def describe_group(connection: SqlConnection, name: SqlName) -> JsonObject | None:
     """The JSON document that describes a group.
 
     The result is ``None`` if the database does not contain the group.
     """
     state = fetch_one(
-        rows,
+        connection,
         "select state, topic, partition_count, epoch, next_epoch, disputed "
         "from consumer_groups where group_name = ?",
         (name,),
     )
-    lifecycle_records = _list_lifecycle_records(rows, name)
-    snapshots = fetch_int(rows, "select count(*) from snapshots where group_name = ?", (name,))
+    lifecycle_records = _list_lifecycle_records(connection, name)
+    snapshots = fetch_int(
+        connection, "select count(*) from snapshots where group_name = ?", (name,)
+    )
     historical_offsets = read_if_available(
         lambda: fetch_all(
-            rows,
+            connection,
             "select topic, partition, committed_offset, unread from historical_offsets "
             f"where group_name = ? order by topic, partition limit {LIST_LIMIT}",
             (name,),
         )
     )
-    later_records = list_later_records(rows, name)
+    later_records = list_later_records(connection, name)
     if (
         state is None
         and not lifecycle_records
@@ -126,45 +128,45 @@ def describe_group(rows: SqlConnection, name: SqlName) -> JsonObject | None:
     ):
         return None
     unknown = dict.fromkeys(("topic", "partition_count", "epoch", "next_epoch"))
-    offset_losses = list_offset_losses(rows, name)
+    offset_losses = list_offset_losses(connection, name)
     return {
         "group": from_name(name),
         **(state or {**unknown, "state": "unregistered", "disputed": 0}),
-        "recovered": are_groups_recovered(rows),
-        **read_partial_note(rows),
-        **_list_committed(rows, name),
+        "recovered": are_groups_recovered(connection),
+        **read_partial_note(connection),
+        **_list_committed(connection, name),
         "totals": fetch_one(
-            rows,
+            connection,
             "select lag, bytes, last_activity, lost from _group_totals where group_name = ?",
             (name,),
         ),
         **offset_losses,
-        "timeline": build_offset_timeline(rows, name, offset_losses["losses"]),
-        "epochs": _list_epochs(rows, name, lifecycle_records),
+        "timeline": build_offset_timeline(connection, name, offset_losses["losses"]),
+        "epochs": _list_epochs(connection, name, lifecycle_records),
         "recreations": fetch_int(
-            rows, "select max(count(*) - 1, 0) from group_lives where group_name = ?", (name,)
+            connection, "select max(count(*) - 1, 0) from group_lives where group_name = ?", (name,)
         ),
         "revisions_total": snapshots,
         "historical_offsets": historical_offsets,
         "later_records": later_records,
-        **list_findings_where(rows, _OF_GROUP, (name, name)),
+        **list_findings_where(connection, _OF_GROUP, (name, name)),
     }
 
 
-def count_partitions(rows: SqlConnection, groups: list[JsonObject]) -> dict[str, int]:
+def count_partitions(connection: SqlConnection, groups: list[JsonObject]) -> dict[str, int]:
     """Return the number of partitions on disk for each topic of these groups."""
     names = list({to_sql_name(item["topic"]) for item in groups if item["topic"] is not None})
     placeholders = ", ".join("?" * len(names))
     sql = f"select topic, partitions_on_disk from topics where topic in ({placeholders})"
-    topics = read_if_available(lambda: fetch_all(rows, sql, names))
+    topics = read_if_available(lambda: fetch_all(connection, sql, names))
     return {item["topic"]: item["partitions_on_disk"] for item in topics or ()}
 
 
-def list_historical_groups(rows: SqlConnection) -> list[JsonObject] | None:
+def list_historical_groups(connection: SqlConnection) -> list[JsonObject] | None:
     """List the groups that only an older upstream release stored, with the lag that they had."""
     return read_if_available(
         lambda: fetch_all(
-            rows,
+            connection,
             "select group_name, topic, sum(unread) as unread from historical_partitions "
             f"group by group_name, topic order by unread desc, group_name limit {LIST_LIMIT}",
         )
@@ -180,29 +182,29 @@ _OF_GROUP: Final = (
 )
 
 
-def _list_committed(rows: SqlConnection, name: SqlName) -> JsonObject:
+def _list_committed(connection: SqlConnection, name: SqlName) -> JsonObject:
     """List the group's offsets. ``place`` says whether each is in, below or beyond its log."""
     return {
         "committed": fetch_all(
-            rows,
+            connection,
             "select topic, partition, committed_offset, revision, committed_at, log_start, "
             "log_end, unread, unreachable, place, disputed from committed_offsets "
             f"where group_name = ? order by topic, partition limit {LIST_LIMIT}",
             (name,),
         ),
         "committed_total": fetch_int(
-            rows, "select count(*) from committed_offsets where group_name = ?", (name,)
+            connection, "select count(*) from committed_offsets where group_name = ?", (name,)
         ),
         **(
-            read_if_available(lambda: list_uncommitted(rows, "group_name = ?", (name,)))
+            read_if_available(lambda: list_uncommitted(connection, "group_name = ?", (name,)))
             or {"uncommitted": None, "uncommitted_total": None}
         ),
     }
 
 
-def _list_lifecycle_records(rows: SqlConnection, name: SqlName) -> list[JsonObject]:
+def _list_lifecycle_records(connection: SqlConnection, name: SqlName) -> list[JsonObject]:
     records = fetch_all(
-        rows,
+        connection,
         "select type, topic, partition_count, epoch, written_at, disposition, code, state, "
         "file_id, position from lifecycle_records "
         f"where group_name = ? order by epoch desc, file_id, position limit {MAX_REVISIONS * 2}",
@@ -221,19 +223,19 @@ def _add_mark(item: JsonObject) -> JsonObject:
     return {**item, "mark": mark, "reason": _REASONS.get(item["disposition"])}
 
 
-def _oldest_shown(rows: SqlConnection, name: SqlName) -> tuple[SqlNumber, SqlNumber]:
+def _oldest_shown(connection: SqlConnection, name: SqlName) -> tuple[SqlNumber, SqlNumber]:
     """Return an epoch and revision below which the page shows no snapshot.
 
     This bound avoids sorting a long history.
     """
     # A row of ``snapshot_runs`` summarises snapshots with consecutive revisions.
-    histories = rows.execute(
+    histories = connection.execute(
         "select topic, epoch from snapshot_runs where group_name = ? group by topic, epoch "
         f"order by epoch desc, max(last_revision) desc limit {MAX_REVISIONS}",
         (name,),
     )
     for topic, epoch in histories.fetchall():
-        row = rows.execute(
+        row = connection.execute(
             "select revision from snapshots where group_name = ? and topic = ? and epoch = ? "
             f"order by revision desc limit 1 offset {MAX_REVISIONS}",
             (name, topic, epoch),
@@ -244,18 +246,18 @@ def _oldest_shown(rows: SqlConnection, name: SqlName) -> tuple[SqlNumber, SqlNum
 
 
 def _list_epochs(
-    rows: SqlConnection, name: SqlName, lifecycle_records: list[JsonObject]
+    connection: SqlConnection, name: SqlName, lifecycle_records: list[JsonObject]
 ) -> list[JsonObject]:
     """The epochs of a group, newest first, with their lifecycle records and revisions."""
     revisions = [
         _add_mark(item)
         for item in fetch_all(
-            rows,
+            connection,
             "select topic, epoch, revision, committed_at, disposition, code, disputed, state, "
             "file_id, position from snapshots where group_name = ?1 "
             "and epoch >= ?2 and revision >= iif(epoch = ?2, ?3, 0) "
             f"order by epoch desc, revision desc, file_id, position limit {MAX_REVISIONS}",
-            (name, *_oldest_shown(rows, name)),
+            (name, *_oldest_shown(connection, name)),
         )
     ]
     # Go from old to new, to compute how far each offset has moved since the previous revision.
@@ -263,7 +265,7 @@ def _list_epochs(
     for item in reversed(revisions):
         location = (item["file_id"], item["position"])
         offsets = fetch_all(
-            rows,
+            connection,
             "select partition, committed_offset from snapshot_offsets "
             "where file_id = ? and position = ? order by partition",
             location,
@@ -291,16 +293,18 @@ def _list_epochs(
 # -- consumer records that only later upstream releases write (docs/older-releases.md) --------
 
 
-def count_later_records(rows: SqlConnection) -> int | None:
+def count_later_records(connection: SqlConnection) -> int | None:
     """Count the consumer records of later upstream releases. Return ``None`` if unknown."""
-    return read_if_available(lambda: fetch_int(rows, "select count(*) from later_consumer_records"))
+    return read_if_available(
+        lambda: fetch_int(connection, "select count(*) from later_consumer_records")
+    )
 
 
-def list_later_records(rows: SqlConnection, group: SqlName) -> list[JsonObject] | None:
+def list_later_records(connection: SqlConnection, group: SqlName) -> list[JsonObject] | None:
     """List a group's newest records of later upstream releases. Return ``None`` if unknown."""
     return read_if_available(
         lambda: fetch_all(
-            rows,
+            connection,
             "select type, version, topic, epoch, revision, transactional_id, members, written_at, "
             "current, problem, file_id, position from later_consumer_records "
             "where group_name = ? order by current desc, epoch desc, written_at desc "

@@ -4,8 +4,7 @@ An *incident* is a sentence of the verdict that says what happened. The *impact*
 that are lost or redelivered. This module adds the findings, files, groups and topics that each one
 refers to, so that the page can link to them.
 
-The key ``place`` has such a link target: a file and a byte position. ``rows`` is the database
-connection, and ``to_sql_name`` and ``to_sql_number`` convert values to their stored form.
+The key ``place`` has such a link target: a file and a byte position.
 """
 
 from __future__ import annotations
@@ -58,34 +57,34 @@ limit {LIST_LIMIT}
 """
 
 
-def list_damaged_logs(rows: SqlConnection) -> JsonObject:
+def list_damaged_logs(connection: SqlConnection) -> JsonObject:
     """Each log with damaged bytes or lost offsets, and the number of these offsets by kind."""
-    logs = fetch_all(rows, _DAMAGED_LOGS)
+    logs = fetch_all(connection, _DAMAGED_LOGS)
     count = logs[0]["logs"] if logs else 0
     for log in logs:
         del log["logs"]
         log["offsets"] = {}
         sql = "select kind, records from damage where (topic, partition) = (?, ?) order by kind"
-        for kind, records in rows.execute(
+        for kind, records in connection.execute(
             sql, (to_sql_name(log["topic"]), to_sql_number(log["partition"]))
         ):
             log["offsets"][kind] = log["offsets"].get(kind, 0) + int(records)
         sql = "select file_id, position from findings where finding_id = ?"
-        log["place"] = fetch_one(rows, sql, (log["finding_id"],))
+        log["place"] = fetch_one(connection, sql, (log["finding_id"],))
     return {"damaged_logs": logs, "damaged_logs_total": count}
 
 
-def describe_assessment(rows: SqlConnection, stored: Assessment | None) -> JsonObject:
+def describe_assessment(connection: SqlConnection, stored: Assessment | None) -> JsonObject:
     """Return the fields of the verdict's JSON, with labels and link targets for each row."""
     document = assessment_json(stored)
     if stored is not None:
         for incident in document["incidents"]:
-            incident["place"] = _find_location(rows, incident["text"])
+            incident["place"] = _find_location(connection, incident["text"])
         shown = text.pick_largest_impacts(stored.impact, text.ROWS)
         document["impact"] = [
             msgspec.structs.asdict(item)
             | {"subject": text.format_subject(item), "what": text.format_measure(item)}
-            | {"figure": text.format_figure(item), "about": _list_known_subjects(rows, item)}
+            | {"figure": text.format_figure(item), "about": _list_known_subjects(connection, item)}
             | {"redundant": text.is_redundant(item, shown)}
             for item in shown
         ]
@@ -95,7 +94,7 @@ def describe_assessment(rows: SqlConnection, stored: Assessment | None) -> JsonO
     }
 
 
-def _find_location(rows: SqlConnection, sentence: str) -> JsonObject | None:
+def _find_location(connection: SqlConnection, sentence: str) -> JsonObject | None:
     """Find the finding that an incident quotes, or else the file that it mentions.
 
     A database stores only the sentence, which has the path, the position and the message.
@@ -104,7 +103,7 @@ def _find_location(rows: SqlConnection, sentence: str) -> JsonObject | None:
     # SQL that tests whether the sentence contains the beginning of the finding's message.
     quoted = "instr(?1, cast(rtrim(substr(f.message, 1, 30), '.') as blob))"
     return fetch_one(
-        rows,
+        connection,
         "select f.finding_id, f.path, f.file_id, f.position, p.type from findings as f "
         "left join files as p using (file_id) "
         f"where {_MENTIONS_POSITION} or {quoted} and (f.path = '' or {_MENTIONS_PATH}) "
@@ -112,7 +111,7 @@ def _find_location(rows: SqlConnection, sentence: str) -> JsonObject | None:
         f"{quoted} desc, f.finding_id limit 1",
         data,
     ) or fetch_one(
-        rows,
+        connection,
         "select null as finding_id, f.path, f.file_id, null as position, f.type from files as f "
         f"where instr(?1, cast(f.path as blob)) and ({_MENTIONS_PATH}) "
         "order by length(f.path) desc limit 1",
@@ -120,7 +119,7 @@ def _find_location(rows: SqlConnection, sentence: str) -> JsonObject | None:
     )
 
 
-def _list_known_subjects(rows: SqlConnection, item: Impact) -> list[str]:
+def _list_known_subjects(connection: SqlConnection, item: Impact) -> list[str]:
     """List the subjects of an impact row that exist in the database, and so have a page.
 
     Damage can have removed the group, aggregate, partition or topic.
@@ -146,5 +145,5 @@ def _list_known_subjects(rows: SqlConnection, item: Impact) -> list[str]:
     return [
         subject
         for subject, (source, values) in sources.items()
-        if fetch_one(rows, f"select 1 from {source}", values)
+        if fetch_one(connection, f"select 1 from {source}", values)
     ]

@@ -5,10 +5,9 @@ whose files do not match the manifest: directories that it does not declare (orp
 topics with missing partitions. The last section derives the reports of ``cursus-storage`` from the
 stored inventory.
 
-``rows`` is the database connection. ``name`` and ``number`` convert a value to its stored form, and
-``from_name`` converts a name back to text. A *partial* database was built from less than a whole
-log directory, for example from the saved output of ``cursus-storage``. There, ``read_if_available``
-returns ``None`` for a query that reads a missing table.
+A *partial* database was built from less than a whole log directory, for example from the saved
+output of ``cursus-storage``. There, ``read_if_available`` returns ``None`` for a query that reads a
+missing table.
 
 In the documents, ``parts`` are partitions and ``data_records`` are records other than transaction
 markers. An *unreachable* record is intact, but follows damage at which a broker stops reading.
@@ -75,20 +74,20 @@ _FILES: Final = Listing(
 )
 
 
-def list_inventory(rows: SqlConnection, choice: ListOptions) -> JsonObject:
+def list_inventory(connection: SqlConnection, options: ListOptions) -> JsonObject:
     """A page of topics, each with its first partitions and their newest segments."""
-    listing = replace(TOPICS, size=_MAX_TOPICS).read(rows, choice)
+    listing = replace(TOPICS, size=_MAX_TOPICS).read(connection, options)
     for topic in listing["items"]:
-        topic |= _list_partitions(rows, to_sql_name(topic["topic"]))
+        topic |= _list_partitions(connection, to_sql_name(topic["topic"]))
         topic["missing"] = (
-            list_missing_partitions(rows, to_sql_name(topic["topic"]))[:_MAX_PARTITIONS]
+            list_missing_partitions(connection, to_sql_name(topic["topic"]))[:_MAX_PARTITIONS]
             if topic["missing_partitions"]
             else []
         )
     return {
         **listing,
-        **list_strays(rows),
-        **(fetch_one(rows, _REPORTS) or {}),
+        **list_strays(connection),
+        **(fetch_one(connection, _REPORTS) or {}),
     }
 
 
@@ -100,7 +99,7 @@ _REPORTS: Final = (
 )
 
 
-def _list_partitions(rows: SqlConnection, topic: SqlName) -> JsonObject:
+def _list_partitions(connection: SqlConnection, topic: SqlName) -> JsonObject:
     """List the first partitions of a topic, each with its newest segments.
 
     ``torn_tail`` is 1 if the only damage is an unfinished last record. Of a segment, ``ends`` says
@@ -108,7 +107,7 @@ def _list_partitions(rows: SqlConnection, topic: SqlName) -> JsonObject:
     the previous segment (such as ``contiguous`` or ``gap``).
     """
     partitions = fetch_all(
-        rows,
+        connection,
         "select partition, log_start, log_end, live_records, live_segments + deleted_segments "
         "as segments_total, damaged_offsets, missing_offsets, unreachable_records, "
         f"{TORN_TAIL} as torn_tail, "
@@ -119,28 +118,28 @@ def _list_partitions(rows: SqlConnection, topic: SqlName) -> JsonObject:
     )
     for partition in partitions:
         partition["segments"] = fetch_all(
-            rows,
+            connection,
             "select file_id, base_offset, state, active, compacted, size, first_offset, "
             "last_offset, records, records - reachable_records as unreachable_records, ends, seam, "
             "control_records from segments where topic = ? and partition = ? "
             f"order by base_offset desc limit {_MAX_SEGMENTS}",
             (topic, to_sql_number(partition["partition"])),
         )[::-1]
-    count = fetch_int(rows, "select count(*) from partitions where topic = ?", (topic,))
+    count = fetch_int(connection, "select count(*) from partitions where topic = ?", (topic,))
     return {"parts": partitions, "parts_total": count}
 
 
-def list_strays(rows: SqlConnection, limit: int = LIST_LIMIT) -> JsonObject:
+def list_strays(connection: SqlConnection, limit: int = LIST_LIMIT) -> JsonObject:
     """List the orphaned directories, and the declared topics with missing partitions.
 
     Directories that may be deleted come last, so that a short list hides none that must be kept.
     """
-    condition = "false" if is_manifest_missing(rows) else _STRAY
+    condition = "false" if is_manifest_missing(connection) else _STRAY
     source = f"from topics as t join _topic_totals as s using (topic) where {condition}"
 
     def fetch_ordered(*by: str) -> list[JsonObject]:
         return fetch_all(
-            rows,
+            connection,
             "select t.topic, t.declared, t.declared_partitions, t.partitions_on_disk, "
             f"t.missing_partitions, t.segments, s.bytes {source} "
             f"order by {', '.join((*by, 's.bytes desc', 't.topic'))} limit {limit}",
@@ -149,21 +148,21 @@ def list_strays(rows: SqlConnection, limit: int = LIST_LIMIT) -> JsonObject:
     # A partial database can lack ``orphan_contents``. Then sort by size only.
     topics = read_if_available(lambda: fetch_ordered(_URGENCY)) or fetch_ordered()
     for item in topics:
-        item["contents"] = orphan_contents(rows, to_sql_name(item["topic"]))
-    return {"strays": topics, "strays_total": fetch_int(rows, f"select count(*) {source}")}
+        item["contents"] = orphan_contents(connection, to_sql_name(item["topic"]))
+    return {"strays": topics, "strays_total": fetch_int(connection, f"select count(*) {source}")}
 
 
-def orphan_contents(rows: SqlConnection, topic: SqlName) -> JsonObject | None:
+def orphan_contents(connection: SqlConnection, topic: SqlName) -> JsonObject | None:
     """Return what an orphaned directory contains, and whether it is safe to delete.
 
     The result is ``None`` if the topic is no orphan, or if the build could not read its files.
     """
     sql = "select * from orphan_contents where topic = ?"
-    return next(iter(read_if_available(lambda: fetch_all(rows, sql, (topic,))) or ()), None)
+    return next(iter(read_if_available(lambda: fetch_all(connection, sql, (topic,))) or ()), None)
 
 
 def describe_directory(
-    rows: SqlConnection, topic: SqlName, choice: ListOptions
+    connection: SqlConnection, topic: SqlName, options: ListOptions
 ) -> JsonObject | None:
     """Describe the files and missing partitions of a topic. Return ``None`` if it is unknown.
 
@@ -171,7 +170,7 @@ def describe_directory(
     ``marker_epoch`` according to the epoch file in its directory.
     """
     summary = fetch_one(
-        rows,
+        connection,
         "select topic, declared, state, declared_partitions, partitions_on_disk, "
         "missing_partitions, segments, lifecycle_epoch, marker_epoch, bytes, "
         "(select coalesce(sum(records), 0) from segments where topic = ?1) as records, "
@@ -190,15 +189,17 @@ def describe_directory(
     groups_sql = "select group_name from consumer_groups where topic = ? order by 1 limit ?"
     return {
         **summary,
-        **_FILES.read(rows, choice, (topic, prefix)),
+        **_FILES.read(connection, options, (topic, prefix)),
         # ``coverage`` lists the tables of a partial database, and is None for a whole one. One
         # without ``damage`` was built from reports, which list no other files of a topic.
-        "only_segments": (coverage := coverage_of(rows)) is not None
+        "only_segments": (coverage := coverage_of(connection)) is not None
         and "damage" not in coverage.tables,
-        "contents": orphan_contents(rows, topic),
-        "missing": list_missing_partitions(rows, topic) if summary["missing_partitions"] else [],
-        "groups": read_if_available(lambda: fetch_all(rows, groups_sql, (topic, LIST_LIMIT))),
-        **list_findings_where(rows, _IN_DIRECTORY, (topic, prefix)),
+        "contents": orphan_contents(connection, topic),
+        "missing": list_missing_partitions(connection, topic)
+        if summary["missing_partitions"]
+        else [],
+        "groups": read_if_available(lambda: fetch_all(connection, groups_sql, (topic, LIST_LIMIT))),
+        **list_findings_where(connection, _IN_DIRECTORY, (topic, prefix)),
     }
 
 
@@ -206,10 +207,10 @@ def _path_prefix(topic: SqlName) -> bytes:
     return from_name(topic).encode("utf-8", "surrogateescape") + b"/"
 
 
-def findings_by_code(rows: SqlConnection, topic: SqlName) -> list[JsonObject]:
+def findings_by_code(connection: SqlConnection, topic: SqlName) -> list[JsonObject]:
     """For each code, the number of findings in a directory, and the first few as ``places``."""
     findings = fetch_all(
-        rows,
+        connection,
         f"select {FINDING_COLUMNS}, n.total from (select finding_id, "
         "count(*) over (partition by code) as total, "
         "row_number() over (partition by code order by finding_id) as n "

@@ -4,8 +4,8 @@ Programs that were written for release 8a1d6e4 still read these keys. The values
 deprecated columns of the schema. :mod:`inspect_db.datasette.responses` adds them only to JSON
 responses, because the HTML pages do not use them.
 
-``rows`` is the database connection. A *path* such as ``group.epochs.records`` is the name of a
-page, followed by the keys that lead to objects in its document.
+A *path* such as ``group.epochs.records`` is the name of a page, followed by the keys that lead to
+objects in its document.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ _OLD_KEY_QUERIES: Final = {
 _PARAMETER: Final = re.compile(r":(\w+)")
 
 
-def add_old_keys(rows: SqlConnection, page: str, document: JsonObject) -> None:
+def add_old_keys(connection: SqlConnection, page: str, document: JsonObject) -> None:
     """Add the keys to ``document``. A key is null if the database has no row for its object."""
-    if coverage_of(rows) is not None:
+    if coverage_of(connection) is not None:
         return  # built from only a part of a log directory, which that release could not do
     for path, query in _OLD_KEY_QUERIES.items():
         page_name, *steps = path.split(".")
@@ -72,7 +72,7 @@ def add_old_keys(rows: SqlConnection, page: str, document: JsonObject) -> None:
             continue
         for item, context in _walk_objects(document, steps, document.get("file") or {}):
             values = [to_stored(context[key]) for key in _PARAMETER.findall(query)]
-            cursor = rows.execute(f"select {_PARAMETER.sub('?', query)} limit 1", values)
+            cursor = connection.execute(f"select {_PARAMETER.sub('?', query)} limit 1", values)
             keys = [column[0] for column in cursor.description]
             for key, value in zip(keys, cursor.fetchone() or [None] * len(keys), strict=True):
                 # No old key holds a name, so each value can be decoded as an offset is.

@@ -3,7 +3,7 @@
 It combines two named queries. ``never_received`` finds the offsets that the group cannot have read.
 ``forward_steps`` finds the largest jumps between two commits, which can come from an offset reset.
 
-Such a jump is called a *step*. ``rows`` is the database connection.
+Such a jump is called a *step*.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ cross join offset_history as o
 """
 
 
-def list_missed_records(rows: SqlConnection, group: SqlName) -> JsonObject:
+def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject:
     """Return the results of ``never_received`` and ``forward_steps`` for a group.
 
     ``undecided`` has the ranges that the group may or may not have read, and ``ended_epochs`` has
     those from its earlier epochs. If ``min_step`` is above 1, smaller steps were not searched.
     """
     query, values = named_queries()["never_received"], {"group": group}
-    if checks.why_unanswerable(rows, query):
+    if checks.why_unanswerable(connection, query):
         unknown = dict.fromkeys(("never_received", "undecided", "unassigned", "forward_steps"))
         return unknown | {"min_step": 1, "notes": []}
-    ranges = fetch_all(rows, query.sql, values)
+    ranges = fetch_all(connection, query.sql, values)
     missed_ranges = [item for item in ranges if item["certainty"] != "unknown"]
     uncertain = [item for item in ranges if item["certainty"] == "unknown"]
     ended = [item for item in uncertain if item["reason"] == "ended_epoch"]
@@ -72,13 +72,13 @@ def list_missed_records(rows: SqlConnection, group: SqlName) -> JsonObject:
         "unassigned": {"partitions": len(unassigned_counts), "records": sum(unassigned_counts)}
         if unassigned_counts
         else None,
-        "notes": list(limit_notes.notes_on_gaps(rows, query, values)),
-        **_find_forward_steps(rows, group),
+        "notes": list(limit_notes.notes_on_gaps(connection, query, values)),
+        **_find_forward_steps(connection, group),
     }
 
 
-def _find_forward_steps(rows: SqlConnection, group: SqlName) -> JsonObject:
-    offset_count, progress = rows.execute(_HISTORY_SIZE, {"group": group}).fetchone()
+def _find_forward_steps(connection: SqlConnection, group: SqlName) -> JsonObject:
+    offset_count, progress = connection.execute(_HISTORY_SIZE, {"group": group}).fetchone()
     min_step = (
         1
         if offset_count <= _SHORT_HISTORY
@@ -91,5 +91,5 @@ def _find_forward_steps(rows: SqlConnection, group: SqlName) -> JsonObject:
         "min_step": min_step,
         "limit": MAX_STEPS,
     }
-    steps = fetch_all(rows, named_queries()["forward_steps"].sql, values)
+    steps = fetch_all(connection, named_queries()["forward_steps"].sql, values)
     return {"forward_steps": steps, "min_step": min_step}

@@ -8,8 +8,7 @@ the snapshots that are rejected, disputed, or next to a loss.
 
 A snapshot is *rejected* if it has an error ``code``, and *disputed* if another one has the same
 revision but different offsets. A *loss* is a row of ``offset_losses``: a later commit was lower, or
-the group was registered again (``began_again``). ``rows`` is the database connection, and
-``to_sql_name`` and ``to_sql_number`` convert values to their stored form.
+the group was registered again (``began_again``).
 """
 
 from __future__ import annotations
@@ -35,10 +34,10 @@ _SNAPSHOT: Final = (
 _IN_HISTORY: Final = f"{_SNAPSHOT} and topic = ? and epoch = ?"
 
 
-def list_offset_losses(rows: SqlConnection, group: SqlName) -> JsonObject:
+def list_offset_losses(connection: SqlConnection, group: SqlName) -> JsonObject:
     """The offsets that a group lost, each with the first snapshot after the loss."""
     items = fetch_all(
-        rows,
+        connection,
         "select topic, partition, epoch_before, offset_before, committed_before, epoch_after, "
         "offset_after, committed_after, cause, began_again, repeated_at_most, explanation "
         "from offset_losses where group_name = ? "
@@ -47,16 +46,18 @@ def list_offset_losses(rows: SqlConnection, group: SqlName) -> JsonObject:
         (group,),
     )
     return {
-        "losses": [item | {"snapshot": _find_snapshot_after(rows, group, item)} for item in items],
+        "losses": [
+            item | {"snapshot": _find_snapshot_after(connection, group, item)} for item in items
+        ],
         "losses_total": fetch_int(
-            rows, "select count(*) from offset_losses where group_name = ?", (group,)
+            connection, "select count(*) from offset_losses where group_name = ?", (group,)
         ),
-        "losses_notes": list(notes_on_older_losses(rows, group)),
+        "losses_notes": list(notes_on_older_losses(connection, group)),
     }
 
 
 def _find_snapshot_after(
-    rows: SqlConnection, group: SqlName, loss: JsonObject
+    connection: SqlConnection, group: SqlName, loss: JsonObject
 ) -> JsonObject | None:
     """Find the first snapshot after a loss.
 
@@ -67,7 +68,7 @@ def _find_snapshot_after(
     if loss["offset_after"] is None:
         return None
     return fetch_one(
-        rows,
+        connection,
         "select h.revision, h.file_id, h.position from snapshot_runs as r "
         "cross join offset_history as h on (h.group_name, h.topic, h.epoch, h.revision) "
         "= (r.group_name, r.topic, r.epoch, r.first_revision) "
@@ -91,7 +92,7 @@ def _find_snapshot_after(
 
 
 def build_offset_timeline(
-    rows: SqlConnection, group: SqlName, losses: list[JsonObject]
+    connection: SqlConnection, group: SqlName, losses: list[JsonObject]
 ) -> JsonObject:
     """Return the data for the chart of a group's offsets.
 
@@ -99,16 +100,16 @@ def build_offset_timeline(
     them. ``lives`` has the epochs of the group.
     """
     histories = fetch_all(
-        rows,
+        connection,
         "select topic, epoch, min(first_revision) as low, max(last_revision) as high "
         "from snapshot_runs where group_name = ? group by topic, epoch "
         f"order by epoch desc, topic limit {_MAX_HISTORIES + 1}",
         (group,),
     )
     shown = histories[:_MAX_HISTORIES]
-    sampled = [_sample_history(rows, group, item, SAMPLES // len(shown)) for item in shown]
+    sampled = [_sample_history(connection, group, item, SAMPLES // len(shown)) for item in shown]
     points = [point for snapshots, _ in sampled for point in snapshots]
-    points += _find_notable_snapshots(rows, group, losses)
+    points += _find_notable_snapshots(connection, group, losses)
     oldest = min((item["epoch"] for item in shown), default=0)
     unique = {
         (snapshot["file_id"], snapshot["position"]): snapshot
@@ -119,9 +120,9 @@ def build_offset_timeline(
         unique.values(),
         key=lambda snapshot: (snapshot["epoch"], snapshot["topic"], snapshot["revision"]),
     )
-    series, has_more = _choose_series(rows, points, losses)
+    series, has_more = _choose_series(connection, points, losses)
     for point in points:
-        point["offsets"] = _read_offsets(rows, point, series)
+        point["offsets"] = _read_offsets(connection, point, series)
     return {
         "series": [{"topic": topic, "partition": partition} for topic, partition in series],
         "more_series": has_more,
@@ -129,7 +130,7 @@ def build_offset_timeline(
         "sampled": len(histories) > len(shown)
         or not all(is_complete for _, is_complete in sampled),
         "lives": fetch_all(
-            rows,
+            connection,
             "select epoch, state, began, ended, epoch in (select epoch_after from offset_losses "
             "where group_name = ?1 and began_again) as began_again "
             "from group_lives where group_name = ?1 "
@@ -140,28 +141,30 @@ def build_offset_timeline(
 
 
 def _sample_history(
-    rows: SqlConnection, group: SqlName, history: JsonObject, limit: int
+    connection: SqlConnection, group: SqlName, history: JsonObject, limit: int
 ) -> tuple[list[JsonObject], bool]:
     """About ``limit`` snapshots of a history, and whether these are all."""
     key = (group, to_sql_name(history["topic"]), to_sql_number(history["epoch"]))
-    snapshots = fetch_all(rows, f"{_IN_HISTORY} order by revision limit {limit + 1}", key)
+    snapshots = fetch_all(connection, f"{_IN_HISTORY} order by revision limit {limit + 1}", key)
     if len(snapshots) <= limit:
         return snapshots, True
     low, high = int(history["low"]), int(history["high"])
     sql = f"{_IN_HISTORY} and revision >= ? order by revision limit 1"
     revisions = (to_sql_number(low + (high - low) * step // limit) for step in range(limit + 1))
     return [
-        point for revision in revisions for point in fetch_all(rows, sql, (*key, revision))
+        point for revision in revisions for point in fetch_all(connection, sql, (*key, revision))
     ], False
 
 
 def _find_notable_snapshots(
-    rows: SqlConnection, group: SqlName, losses: list[JsonObject]
+    connection: SqlConnection, group: SqlName, losses: list[JsonObject]
 ) -> list[JsonObject]:
     """The rejected and disputed snapshots, and the snapshots on both sides of each loss."""
     snapshots = []
     for condition in ("code is not null", "disputed = 1"):  # each has an index of its own
-        snapshots += fetch_all(rows, f"{_SNAPSHOT} and {condition} limit {LIST_LIMIT}", (group,))
+        snapshots += fetch_all(
+            connection, f"{_SNAPSHOT} and {condition} limit {LIST_LIMIT}", (group,)
+        )
     snapshots_after_loss = dict.fromkeys(
         (
             to_sql_name(loss["topic"]),
@@ -173,18 +176,18 @@ def _find_notable_snapshots(
     )
     for key in snapshots_after_loss:
         sql = f"{_IN_HISTORY} and revision <= ? order by revision desc limit 2"
-        snapshots += fetch_all(rows, sql, (group, *key))
+        snapshots += fetch_all(connection, sql, (group, *key))
     return snapshots
 
 
 def _choose_series(
-    rows: SqlConnection, points: list[JsonObject], losses: list[JsonObject]
+    connection: SqlConnection, points: list[JsonObject], losses: list[JsonObject]
 ) -> tuple[list[tuple[str, int]], bool]:
     """The partitions to draw, and whether there are more. Those with a loss are preferred."""
     last_of_history = {(point["epoch"], point["topic"]): point for point in points}
     candidates = [(loss["topic"], loss["partition"]) for loss in losses]
     for point in reversed(last_of_history.values()):
-        cursor = rows.execute(
+        cursor = connection.execute(
             "select partition from snapshot_offsets where file_id = ? and position = ? "
             f"order by partition limit {MAX_SERIES + 1}",
             (point["file_id"], point["position"]),
@@ -195,12 +198,12 @@ def _choose_series(
 
 
 def _read_offsets(
-    rows: SqlConnection, point: JsonObject, series: list[tuple[str, int]]
+    connection: SqlConnection, point: JsonObject, series: list[tuple[str, int]]
 ) -> list[int | None]:
     """Return a snapshot's offset for each partition in ``series``, or ``None`` if it has none."""
     partitions = [partition for topic, partition in series if topic == point["topic"]]
     items = fetch_all(
-        rows,
+        connection,
         "select partition, committed_offset from snapshot_offsets where file_id = ? "
         f"and position = ? and partition in ({', '.join('?' * len(partitions))})",
         (point["file_id"], point["position"], *partitions),

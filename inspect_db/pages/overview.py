@@ -5,7 +5,6 @@ section is null if the database was built from reports or from one topic directo
 data for it.
 
 ``coverage_of`` lists the tables of such a partial database, and is ``None`` for a complete one.
-``rows`` is the database connection.
 
 In the document, ``word`` and ``sentence`` are the verdict's headline. ``way_out`` has the
 recovery steps for the operator, and ``steps`` the steps of a broker's startup. ``strays`` are
@@ -52,80 +51,80 @@ _UNUSED_DEFAULT_GROUP: Final = (
 )
 
 
-def build_overview(rows: SqlConnection) -> JsonObject:
+def build_overview(connection: SqlConnection) -> JsonObject:
     """The JSON document for the first page.
 
     Raises ``LookupError`` if the database contains a value that a build never writes.
     """
     build = fetch_one(
-        rows,
+        connection,
         "select tool_version, built_at, log_dir, as_of, in_use, verdict, records, "
         f"payload_bytes, hashed, changed_files, {HAS_INVENTORY} from build",
     )
     if build is None:
         raise LookupError("the table build is empty")
-    word, sentence = read_headline(rows, build["verdict"])
-    is_partial = coverage_of(rows) is not None
-    assessment = read_assessment(rows)
+    word, sentence = read_headline(connection, build["verdict"])
+    is_partial = coverage_of(connection) is not None
+    assessment = read_assessment(connection)
     return {
-        **read_partial_note(rows),
+        **read_partial_note(connection),
         "build": build,
         "word": word,
         "sentence": sentence,
-        "release": read_release(rows).notice or None,
-        **incidents.describe_assessment(rows, assessment),
-        **_read_list_or_nulls("damaged_logs", lambda: incidents.list_damaged_logs(rows)),
-        "way_out_is_outdated": assessment is not None and has_outdated_steps(rows),
-        "steps": findings.summarize_steps(rows),
-        "first_cause": _read_first_cause(rows),
-        **findings.group_findings(rows),
-        "actions": read_if_available(lambda: findings.group_actions(rows)),
-        **findings.list_losses(rows),
-        **_read_list_or_nulls("topics", lambda: _list_topics(rows)),
-        **_read_list_or_nulls("groups", lambda: _list_groups(rows)),
+        "release": read_release(connection).notice or None,
+        **incidents.describe_assessment(connection, assessment),
+        **_read_list_or_nulls("damaged_logs", lambda: incidents.list_damaged_logs(connection)),
+        "way_out_is_outdated": assessment is not None and has_outdated_steps(connection),
+        "steps": findings.summarize_steps(connection),
+        "first_cause": _read_first_cause(connection),
+        **findings.group_findings(connection),
+        "actions": read_if_available(lambda: findings.group_actions(connection)),
+        **findings.list_losses(connection),
+        **_read_list_or_nulls("topics", lambda: _list_topics(connection)),
+        **_read_list_or_nulls("groups", lambda: _list_groups(connection)),
         **(
             dict.fromkeys(("records", "data_records", "files", "bytes"))
             if is_partial
-            else _count_totals(rows)
+            else _count_totals(connection)
         ),
-        "largest_topics": read_if_available(lambda: _read_top_rows(rows, TOPICS)),
+        "largest_topics": read_if_available(lambda: _read_top_rows(connection, TOPICS)),
         "most_lag": read_if_available(
             lambda: _read_top_rows(
-                rows, replace(GROUPS, where=f"s.lag > 0 and not {_UNUSED_DEFAULT_GROUP}")
+                connection, replace(GROUPS, where=f"s.lag > 0 and not {_UNUSED_DEFAULT_GROUP}")
             )
         ),
-        "historical": list_historical_groups(rows),
+        "historical": list_historical_groups(connection),
         "troubled_groups": read_if_available(
-            lambda: _read_top_rows(rows, replace(GROUPS, where=GROUPS.filters["troubled"]))
+            lambda: _read_top_rows(connection, replace(GROUPS, where=GROUPS.filters["troubled"]))
         ),
-        **_read_list_or_nulls("strays", lambda: list_strays(rows, _TOP_ROWS)),
-        **_read_list_or_nulls("blocking", lambda: list_blocking(rows)),
-        "queries": list_queries(rows),
+        **_read_list_or_nulls("strays", lambda: list_strays(connection, _TOP_ROWS)),
+        **_read_list_or_nulls("blocking", lambda: list_blocking(connection)),
+        "queries": list_queries(connection),
     }
 
 
-def has_recovery_steps(rows: SqlConnection) -> bool:
+def has_recovery_steps(connection: SqlConnection) -> bool:
     """Does the overview show recovery steps?"""
-    assessment = read_assessment(rows)
-    return bool(assessment and assessment.way_out) and not has_outdated_steps(rows)
+    assessment = read_assessment(connection)
+    return bool(assessment and assessment.way_out) and not has_outdated_steps(connection)
 
 
-def log_bytes(rows: SqlConnection) -> int | None:
+def log_bytes(connection: SqlConnection) -> int | None:
     """Return the size of all segments. Indexes are excluded, because they are preallocated."""
-    return read_if_available(lambda: fetch_int(rows, "select total(size) from segments"))
+    return read_if_available(lambda: fetch_int(connection, "select total(size) from segments"))
 
 
-def summarize_database(rows: SqlConnection) -> JsonObject:
+def summarize_database(connection: SqlConnection) -> JsonObject:
     """The path and the verdict, for the list of databases."""
-    build = fetch_one(rows, "select log_dir, verdict from build")
+    build = fetch_one(connection, "select log_dir, verdict from build")
     if build is None:
         raise LookupError("the table build is empty")
-    return build | {"word": read_headline(rows, build["verdict"])[0]}
+    return build | {"word": read_headline(connection, build["verdict"])[0]}
 
 
-def list_queries(rows: SqlConnection) -> list[JsonObject]:
+def list_queries(connection: SqlConnection) -> list[JsonObject]:
     """List the named queries that the browser can run on this database."""
-    coverage = coverage_of(rows)
+    coverage = coverage_of(connection)
     return [
         {
             "name": query.name,
@@ -144,55 +143,58 @@ def _read_list_or_nulls(key: str, read: Callable[[], JsonObject]) -> JsonObject:
     return read_if_available(read) or {key: None, f"{key}_total": None}
 
 
-def _read_top_rows(rows: SqlConnection, listing: Listing) -> JsonObject:
-    page = replace(listing, size=_TOP_ROWS).read(rows, ListOptions())
+def _read_top_rows(connection: SqlConnection, listing: Listing) -> JsonObject:
+    page = replace(listing, size=_TOP_ROWS).read(connection, ListOptions())
     return {key: page[key] for key in ("items", "items_total")}
 
 
-def _count_totals(rows: SqlConnection) -> JsonObject:
+def _count_totals(connection: SqlConnection) -> JsonObject:
     return {
-        "records": fetch_int(rows, "select coalesce(sum(live_records), 0) from partitions"),
+        "records": fetch_int(connection, "select coalesce(sum(live_records), 0) from partitions"),
         "data_records": fetch_int(
-            rows, "select coalesce(sum(coalesce(data_records, live_records)), 0) from partitions"
+            connection,
+            "select coalesce(sum(coalesce(data_records, live_records)), 0) from partitions",
         ),
-        "files": fetch_int(rows, "select count(*) from files where type = 'file'"),
-        "bytes": fetch_int(rows, "select coalesce(sum(size), 0) from files where type = 'file'"),
+        "files": fetch_int(connection, "select count(*) from files where type = 'file'"),
+        "bytes": fetch_int(
+            connection, "select coalesce(sum(size), 0) from files where type = 'file'"
+        ),
     }
 
 
-def _read_first_cause(rows: SqlConnection) -> JsonObject | None:
+def _read_first_cause(connection: SqlConnection) -> JsonObject | None:
     return fetch_one(
-        rows,
+        connection,
         f"select {FINDING_COLUMNS}, c.meaning from build as b join findings as f "
         "on f.finding_id = b.first_cause join finding_codes as c on c.code = f.code",
     )
 
 
-def _list_topics(rows: SqlConnection) -> JsonObject:
+def _list_topics(connection: SqlConnection) -> JsonObject:
     damaged = "(select count(distinct d.partition) from damage as d where d.topic = t.topic)"
-    if (coverage := coverage_of(rows)) and "damage" not in coverage.tables:
+    if (coverage := coverage_of(connection)) and "damage" not in coverage.tables:
         damaged = "null"
     return {
         "topics": fetch_all(
-            rows,
+            connection,
             "select t.topic, t.state, t.declared, t.declared_partitions, t.partitions_on_disk, "
             "t.cleanup_policy, (select sum(live_records) from partitions as p "
             f"where p.topic = t.topic) as live_records, {damaged} as damaged "
             f"from topics as t order by t.topic limit {LIST_LIMIT}",
         ),
-        "topics_total": fetch_int(rows, "select count(*) from topics"),
+        "topics_total": fetch_int(connection, "select count(*) from topics"),
     }
 
 
-def _list_groups(rows: SqlConnection) -> JsonObject:
+def _list_groups(connection: SqlConnection) -> JsonObject:
     return {
         "groups": fetch_all(
-            rows,
+            connection,
             "select g.group_name, g.state, g.topic, g.epoch, g.partition_count, g.disputed, "
             "(select count(*) from committed_offsets as c where c.group_name = g.group_name) "
             "as committed_partitions from consumer_groups as g "
             f"order by g.group_name limit {LIST_LIMIT}",
         ),
-        "groups_total": fetch_int(rows, "select count(*) from consumer_groups"),
-        "recovered": are_groups_recovered(rows),
+        "groups_total": fetch_int(connection, "select count(*) from consumer_groups"),
+        "recovered": are_groups_recovered(connection),
     }

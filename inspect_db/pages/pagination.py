@@ -2,8 +2,6 @@
 
 A page module declares the SQL of a list as a :class:`Listing`. The parameters of the URL arrive as
 a :class:`ListOptions`.
-
-``rows`` is the database connection.
 """
 
 from __future__ import annotations
@@ -55,29 +53,29 @@ class Listing:
     size: int = PAGE_SIZE
 
     def read(
-        self, rows: SqlConnection, choice: ListOptions, values: Sequence[Any] = ()
+        self, connection: SqlConnection, options: ListOptions, values: Sequence[Any] = ()
     ) -> JsonObject:
         """One page of the list. ``values`` are for ``where``. Raises :class:`ParameterError`."""
-        sort = choice.sort or next(iter(self.sorts))
+        sort = options.sort or next(iter(self.sorts))
         orders = {name.removeprefix("-"): sql for name, sql in self.sorts.items()}
         order = require_choice("sort", sort.removeprefix("-"), orders)
         where = [self.where]
-        if choice.only:
-            where.append(require_choice("only", choice.only, self.filters))
-        if choice.text:
+        if options.only:
+            where.append(require_choice("only", options.only, self.filters))
+        if options.text:
             # lower() stops at NUL, so the exact bytes are searched too.
             where.append(
                 f"instr(lower({self.searched}), lower(?)) "
                 f"or instr(cast({self.searched} as blob), cast(? as blob))"
             )
-            values = (*values, choice.text, choice.text)
+            values = (*values, options.text, options.text)
         source = f"from {self.source} where ({') and ('.join(where)})"
-        count = fetch_int(rows, f"select count(*) {source}", values)
-        page_info = locate_page(choice.page, count, self.size)
+        count = fetch_int(connection, f"select count(*) {source}", values)
+        page_info = locate_page(options.page, count, self.size)
         direction = "desc" if sort.startswith("-") else "asc"
         return {
             "items": fetch_all(
-                rows,
+                connection,
                 f"select {self.columns} {source} order by {order} {direction} nulls last, "
                 f"{self.key} limit {self.size} offset {page_info['skipped']}",
                 values,
@@ -85,8 +83,8 @@ class Listing:
             "items_total": count,
             **page_info,
             "sort": sort,
-            "only": choice.only,
-            "search": from_name(choice.text),
+            "only": options.only,
+            "search": from_name(options.text),
         }
 
 

@@ -4,8 +4,7 @@ The bytes come from the log directory, and only if they still match the database
 (:mod:`inspect_db.db.record_reader`). Without a directory, a list shows what ``--payload-bytes`` has
 copied.
 
-``rows`` is the database connection, and ``reader`` reads the log directory. A *frame* is a record
-with its 4-byte length prefix.
+``reader`` reads the log directory. A *frame* is a record with its 4-byte length prefix.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ def excerpt(data: bytes) -> str:
 
 
 def with_payloads(
-    rows: SqlConnection, reader: EvidenceReader | None, items: list[JsonObject]
+    connection: SqlConnection, reader: EvidenceReader | None, items: list[JsonObject]
 ) -> list[JsonObject]:
     """Set the ``payload`` of each record, or say in ``refused`` why it cannot be shown."""
     for item in items:
@@ -42,7 +41,7 @@ def with_payloads(
     if reader is not None:
         for batch in _batch_nearby(items):
             try:
-                _read_payloads(rows, reader, batch)
+                _read_payloads(connection, reader, batch)
             except ReadRefused as error:
                 for item in batch:
                     item["payload"], item["refused"] = None, str(error)
@@ -64,17 +63,21 @@ def _batch_nearby(items: list[JsonObject]) -> Iterator[list[JsonObject]]:
         yield batch
 
 
-def _read_payloads(rows: SqlConnection, reader: EvidenceReader, batch: list[JsonObject]) -> None:
+def _read_payloads(
+    connection: SqlConnection, reader: EvidenceReader, batch: list[JsonObject]
+) -> None:
     """Set the ``payload`` of nearby records with one read. Raises :class:`ReadRefused`."""
     file_id, start = batch[0]["file_id"], batch[0]["position"]
     end = batch[-1]["position"] + min(batch[-1]["length"], _HEAD_BYTES)
-    span = read(rows, reader, file_id, start, end - start)
+    span = read(connection, reader, file_id, start, end - start)
     if span is None:
         return
     for item in batch:
         # The file has grown since the build, and no stored digest confirms these bytes.
         if span.grown and not span.proven:
-            read_frame(rows, reader, file_id, item["position"])  # compares it with the database
+            read_frame(
+                connection, reader, file_id, item["position"]
+            )  # compares it with the database
         begin = item["position"] - start
         item["payload"] = excerpt(
             _extract_payload(span.data[begin : begin + min(item["length"], _HEAD_BYTES)])

@@ -3,10 +3,9 @@
 The database has no index of offsets or keys. An offset is found by bisecting the byte positions of
 a segment. A search for a key examines a limited number of records, and says where it can continue.
 
-``rows`` is the database connection, and ``reader`` reads payloads from the log directory. ``name``
-and ``number`` convert values to their stored form. The table ``damage`` lists ranges of lost
-offsets, and *unreachable* ranges, whose records are intact but follow damage. ``read_if_available``
-returns ``None`` if the database was built without that table.
+``reader`` reads payloads from the log directory. The table ``damage`` lists ranges of lost offsets,
+and *unreachable* ranges, whose records are intact but follow damage. ``read_if_available`` returns
+``None`` if the database was built without that table.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ class RecordSelection:
 
 
 def list_records(
-    rows: SqlConnection,
+    connection: SqlConnection,
     reader: EvidenceReader | None,
     topic: SqlName,
     partition: SqlNumber,
@@ -74,7 +73,7 @@ def list_records(
     """
     # ``stored`` says whether the build has loaded the records of this topic.
     summary = fetch_one(
-        rows,
+        connection,
         "select topic, partition, log_start, log_end, live_records, unreachable_records, "
         "data_records, unreachable_data_records, "
         "(select event_sourcing from topics where topic = ?1) as event_sourcing, "
@@ -86,14 +85,14 @@ def list_records(
     if summary is None:
         return None
     spans = _iter_byte_ranges(
-        rows, _list_segments(rows, topic, partition, selection.location), selection
+        connection, _list_segments(connection, topic, partition, selection.location), selection
     )
-    items, next_location = _read_page(rows, spans, selection)
-    shown_records = payloads.with_payloads(rows, reader, items[:LIST_LIMIT])
+    items, next_location = _read_page(connection, spans, selection)
+    shown_records = payloads.with_payloads(connection, reader, items[:LIST_LIMIT])
     lost_ranges = None
     if selection.lost:
         lost_ranges = read_if_available(
-            lambda: _list_lost_ranges(rows, (topic, partition), items, selection)
+            lambda: _list_lost_ranges(connection, (topic, partition), items, selection)
         )
     return summary | {
         "offset": selection.offset,
@@ -109,7 +108,7 @@ def list_records(
 
 
 def _list_lost_ranges(
-    rows: SqlConnection,
+    connection: SqlConnection,
     topic_partition: tuple[SqlName, SqlNumber],
     items: list[JsonObject],
     selection: RecordSelection,
@@ -129,7 +128,7 @@ def _list_lost_ranges(
     elif any(item["state"] == "deleted" for item in items) or (selection.location and not items):
         return []
     losses = fetch_all(
-        rows,
+        connection,
         "select kind, first_offset, last_offset, records from damage "
         "where topic = ? and partition = ? and kind <> 'unreachable' "
         "and coalesce(last_offset >= ?, 1) and coalesce(first_offset <= ?, 1) "
@@ -151,11 +150,11 @@ def _list_lost_ranges(
 
 
 def _list_segments(
-    rows: SqlConnection, topic: SqlName, partition: SqlNumber, location: RecordLocation | None
+    connection: SqlConnection, topic: SqlName, partition: SqlNumber, location: RecordLocation | None
 ) -> list[JsonObject]:
     """The live segments by offset, or the deleted ones if ``location`` is in such a segment."""
     return fetch_all(
-        rows,
+        connection,
         "select file_id, coalesce(first_offset, base_offset) as first_offset, last_offset, size, "
         "records from segments where topic = ? and partition = ? and records > 0 "
         "and state = coalesce((select state from segments where file_id = ?), 'live') "
@@ -165,12 +164,12 @@ def _list_segments(
 
 
 def _iter_byte_ranges(
-    rows: SqlConnection, segments: list[JsonObject], selection: RecordSelection
+    connection: SqlConnection, segments: list[JsonObject], selection: RecordSelection
 ) -> Iterator[tuple[JsonObject, int, int]]:
     """Each segment to read, with the first and last byte position of the records to read in it."""
     location = selection.location
     if location is None and selection.offset is not None and segments:
-        location = _locate_offset(rows, segments, selection.offset, newest=selection.newest)
+        location = _locate_offset(connection, segments, selection.offset, newest=selection.newest)
     has_reached_start = location is None
     for segment in reversed(segments) if selection.newest else segments:
         low, high = 0, segment["size"]
@@ -182,7 +181,7 @@ def _iter_byte_ranges(
 
 
 def _locate_offset(
-    rows: SqlConnection, segments: Sequence[JsonObject], offset: int, *, newest: bool
+    connection: SqlConnection, segments: Sequence[JsonObject], offset: int, *, newest: bool
 ) -> RecordLocation:
     """Find the record with this offset by bisection, or the gap in which it would be."""
     below = [item for item in segments if item["first_offset"] <= offset] or [segments[0]]
@@ -192,7 +191,7 @@ def _locate_offset(
     comparison = "<=" if newest else "<"
     while low < high:
         middle = (low + high) // 2
-        row = rows.execute(
+        row = connection.execute(
             f"select position, record_offset {comparison} ? from _record_rows "
             "where file_id = ? and position >= ? order by position limit 1",
             (to_sql_number(offset), segment["file_id"], middle),
@@ -203,11 +202,11 @@ def _locate_offset(
         else:
             high = middle
     location = segment["file_id"], low - 1 if newest else low
-    return _find_out_of_order(rows, segments, location, offset) or location
+    return _find_out_of_order(connection, segments, location, offset) or location
 
 
 def _find_out_of_order(
-    rows: SqlConnection, segments: Sequence[JsonObject], expected: RecordLocation, offset: int
+    connection: SqlConnection, segments: Sequence[JsonObject], expected: RecordLocation, offset: int
 ) -> RecordLocation | None:
     """Find a record that bisection has missed, because an older broker wrote it out of order."""
     for segment in segments:
@@ -222,13 +221,17 @@ def _find_out_of_order(
                     middle - distance,
                     middle + distance,
                 )
-                if row := rows.execute(f"{sql}position between ? and ? limit 1", values).fetchone():
+                if row := connection.execute(
+                    f"{sql}position between ? and ? limit 1", values
+                ).fetchone():
                     return segment["file_id"], row[0]
     return None
 
 
 def _read_page(
-    rows: SqlConnection, spans: Iterator[tuple[JsonObject, int, int]], selection: RecordSelection
+    connection: SqlConnection,
+    spans: Iterator[tuple[JsonObject, int, int]],
+    selection: RecordSelection,
 ) -> tuple[list[JsonObject], RecordLocation | None]:
     """Return one record more than a page shows, and the location at which the next page begins."""
     where, values = _filter_clause(selection)
@@ -243,7 +246,7 @@ def _read_page(
         if exceeds_search_limit:
             low, high = (high - max_bytes, high) if selection.newest else (low, low + max_bytes)
         items += fetch_all(
-            rows,
+            connection,
             f"select {_COLUMNS} from records where file_id = ?1 and position between ?2 and ?3 "
             f"{where} order by position {'desc' if selection.newest else ''} "
             f"limit {LIST_LIMIT + 1 - len(items)}",
@@ -278,28 +281,32 @@ def _filter_clause(selection: RecordSelection) -> tuple[str, list[Any]]:
 
 
 def next_record(
-    rows: SqlConnection, topic: SqlName, partition: SqlNumber, offset: int
+    connection: SqlConnection, topic: SqlName, partition: SqlNumber, offset: int
 ) -> RecordLocation | None:
     """Find the first record from ``offset`` on. Transaction markers are skipped."""
     selection = RecordSelection(offset=offset)
     items, _ = _read_page(
-        rows,
-        _iter_byte_ranges(rows, _list_segments(rows, topic, partition, None), selection),
+        connection,
+        _iter_byte_ranges(
+            connection, _list_segments(connection, topic, partition, None), selection
+        ),
         selection,
     )
     data = (item for item in items if item["transaction_marker"] is None)
     return next(((item["file_id"], item["position"]) for item in data), None)
 
 
-def offset_at(rows: SqlConnection, location: RecordLocation) -> int | None:
+def offset_at(connection: SqlConnection, location: RecordLocation) -> int | None:
     """Return the offset of the record at a location."""
     sql = "select record_offset from _record_rows where file_id = ? and position = ?"
-    row = fetch_one(rows, sql, location)
+    row = fetch_one(connection, sql, location)
     offset = None if row is None else row["record_offset"]
     return None if offset is None else int(offset)
 
 
-def gap_before(rows: SqlConnection, record: JsonObject, requested: int | None) -> JsonObject | None:
+def gap_before(
+    connection: SqlConnection, record: JsonObject, requested: int | None
+) -> JsonObject | None:
     """Describe the missing offsets before a record, or return ``None`` if there are none.
 
     ``requested`` is the offset that the user asked for. It comes from a URL, so it counts only if
@@ -312,14 +319,14 @@ def gap_before(rows: SqlConnection, record: JsonObject, requested: int | None) -
     if offset is None:
         return None
     if requested is not None and (
-        requested == offset or next_record(rows, *topic_partition, requested) != location
+        requested == offset or next_record(connection, *topic_partition, requested) != location
     ):
         requested = None
     if requested is None and (offset == 0 or record["state"] == "deleted"):
         return None
     damage = read_if_available(
         lambda: fetch_one(
-            rows,
+            connection,
             "select kind, first_offset, last_offset from damage where topic = ? and partition = ? "
             "and kind <> 'unreachable' and ? between first_offset and last_offset",
             (*topic_partition, to_sql_number(offset - 1 if requested is None else requested)),

@@ -4,10 +4,10 @@ The document has what the database knows about the record, and the positions of 
 next records. If the server can read the log directory (``reader``), it also has the bytes of the
 record, split into fields.
 
-``rows`` is the database connection. A *frame* is a record, or an entry of the transaction journal,
-with its 4-byte length prefix. Bytes are ``proven`` if they match a digest from the build, and
-``grown`` means that the file has become longer since. A record's ``generation`` is its format
-version. ``read_if_available`` returns ``None`` if the database lacks a table that the query reads.
+A *frame* is a record, or an entry of the transaction journal, with its 4-byte length prefix. Bytes
+are ``proven`` if they match a digest from the build, and ``grown`` means that the file has become
+longer since. A record's ``generation`` is its format version. ``read_if_available`` returns
+``None`` if the database lacks a table that the query reads.
 """
 
 from __future__ import annotations
@@ -48,7 +48,11 @@ _FIELD_BYTES: Final = DEFAULT_LIMIT
 
 
 def describe_record(
-    rows: SqlConnection, reader: EvidenceReader | None, file_id: int, position: int, item: int = 0
+    connection: SqlConnection,
+    reader: EvidenceReader | None,
+    file_id: int,
+    position: int,
+    item: int = 0,
 ) -> JsonObject | None:
     """The JSON document that describes what is at a position in a file.
 
@@ -56,7 +60,7 @@ def describe_record(
     the end of the file. The records of a journal frame are listed from the index ``item`` on.
     """
     file = fetch_one(
-        rows,
+        connection,
         "select file_id, path, kind, type, size, mtime_ns, topic, partition, base_offset "
         "from files where file_id = ?",
         (file_id,),
@@ -65,33 +69,35 @@ def describe_record(
         return None
     location = (file_id, position)
     stored_record = fetch_one(
-        rows, "select * from records where file_id = ? and position = ?", location
+        connection, "select * from records where file_id = ? and position = ?", location
     )
     if stored_record is not None:
         stored_record.pop("payload", None)
     frame = None
     if file["kind"] == "journal":
         frame = fetch_one(
-            rows,
+            connection,
             "select transactional_id, kind, state, producer_epoch, revision, updated_at, "
             "after_damage, initialisation, outcome, length, file_id, position "
             "from journal_frames where file_id = ? and position = ?",
             location,
         )
     if frame is not None:
-        frame["content"] = staged_records.describe_frame_content(rows, reader, frame, start=item)
+        frame["content"] = staged_records.describe_frame_content(
+            connection, reader, frame, start=item
+        )
     return {
         "file": file,
         "position": position,
         "record": stored_record,
         "consumer_record": read_if_available(
-            lambda: _describe_consumer_record(rows, file_id, position)
+            lambda: _describe_consumer_record(connection, file_id, position)
         ),
         "journal_frame": frame,
-        "neighbours": _find_neighbours(rows, file, position),
-        "bytes": _describe_bytes(rows, reader, file, position, _raw_length(frame)),
+        "neighbours": _find_neighbours(connection, file, position),
+        "bytes": _describe_bytes(connection, reader, file, position, _raw_length(frame)),
         **list_findings_where(
-            rows,
+            connection,
             "f.file_id = ? and f.position <= ? and f.position + max(coalesce(f.length, 1), 1) > ?",
             (file_id, position, position),
         ),
@@ -99,12 +105,12 @@ def describe_record(
 
 
 def _describe_consumer_record(
-    rows: SqlConnection, file_id: int, position: int
+    connection: SqlConnection, file_id: int, position: int
 ) -> JsonObject | None:
     """The effect of the record on consumer metadata, or ``None`` if it has none."""
     location = (file_id, position)
     row = fetch_one(
-        rows,
+        connection,
         "select log_partition, log_offset, state, disposition, code, generation, length "
         "from consumer_records where file_id = ? and position = ?",
         location,
@@ -112,13 +118,13 @@ def _describe_consumer_record(
     if row is None:
         return None
     lifecycle_record = fetch_one(
-        rows,
+        connection,
         "select type, group_name, topic, partition_count, epoch, written_at "
         "from lifecycle_records where file_id = ? and position = ?",
         location,
     )
     snapshot = fetch_one(
-        rows,
+        connection,
         "select 'offset_snapshot' as type, group_name, topic, epoch, revision, committed_at "
         "from snapshots "
         "where file_id = ? and position = ?",
@@ -130,29 +136,29 @@ def _describe_consumer_record(
 # -- neighbours ----------------------------------------------------------------------------
 
 
-def _find_neighbours(rows: SqlConnection, file: JsonObject, position: int) -> JsonObject:
+def _find_neighbours(connection: SqlConnection, file: JsonObject, position: int) -> JsonObject:
     """The previous record and the next record. They can be in other segments."""
     if file["kind"] == "journal":
         return {
             "previous": _nearest_in_table(
-                rows, "journal_frames", file["file_id"], position, back=True
+                connection, "journal_frames", file["file_id"], position, back=True
             ),
             "next": _nearest_in_table(
-                rows, "journal_frames", file["file_id"], position, back=False
+                connection, "journal_frames", file["file_id"], position, back=False
             ),
         }
     return {
-        "previous": _nearest_in_partition(rows, file, position, back=True),
-        "next": _nearest_in_partition(rows, file, position, back=False),
+        "previous": _nearest_in_partition(connection, file, position, back=True),
+        "next": _nearest_in_partition(connection, file, position, back=False),
     }
 
 
 def _nearest_in_table(
-    rows: SqlConnection, table: str, file_id: int, position: int, *, back: bool
+    connection: SqlConnection, table: str, file_id: int, position: int, *, back: bool
 ) -> JsonObject | None:
     comparison, order = ("<", "desc") if back else (">", "asc")
     return fetch_one(
-        rows,
+        connection,
         f"select file_id, position from {table} where file_id = ? and position {comparison} ? "
         f"order by position {order} limit 1",
         (file_id, position),
@@ -160,35 +166,37 @@ def _nearest_in_table(
 
 
 def _nearest_in_file(
-    rows: SqlConnection, file_id: int, position: int, *, back: bool
+    connection: SqlConnection, file_id: int, position: int, *, back: bool
 ) -> JsonObject | None:
     """The nearest record before or after a position in a file."""
     return _nearest_in_table(
-        rows, "_record_rows", file_id, position, back=back
+        connection, "_record_rows", file_id, position, back=back
     ) or read_if_available(
-        lambda: _nearest_in_table(rows, "consumer_records", file_id, position, back=back)
+        lambda: _nearest_in_table(connection, "consumer_records", file_id, position, back=back)
     )
 
 
 def _nearest_in_partition(
-    rows: SqlConnection, file: JsonObject, position: int, *, back: bool
+    connection: SqlConnection, file: JsonObject, position: int, *, back: bool
 ) -> JsonObject | None:
     """The nearest record before or after a position, in this segment or in another one."""
-    if nearest := _nearest_in_file(rows, file["file_id"], position, back=back):
+    if nearest := _nearest_in_file(connection, file["file_id"], position, back=back):
         return nearest
     # A position after the end, or before the start, of any file.
     edge = 1 << 62 if back else -1
-    for other in _adjacent_segments(rows, file, back=back):
-        if nearest := _nearest_in_file(rows, other["file_id"], edge, back=back):
+    for other in _adjacent_segments(connection, file, back=back):
+        if nearest := _nearest_in_file(connection, other["file_id"], edge, back=back):
             return nearest
     return None
 
 
-def _adjacent_segments(rows: SqlConnection, file: JsonObject, *, back: bool) -> list[JsonObject]:
+def _adjacent_segments(
+    connection: SqlConnection, file: JsonObject, *, back: bool
+) -> list[JsonObject]:
     """The previous or next live segments of the same partition, nearest first."""
     comparison, order = ("<", "desc") if back else (">", "asc")
     return fetch_all(
-        rows,
+        connection,
         "select o.file_id from segments as s join segments as o on o.topic = s.topic "
         "and o.partition = s.partition and o.state = 'live' "
         f"and o.base_offset {comparison} s.base_offset where s.file_id = ? "
@@ -205,17 +213,21 @@ def _raw_length(frame: JsonObject | None) -> int:
 
 
 def _describe_bytes(
-    rows: SqlConnection, reader: EvidenceReader | None, file: JsonObject, position: int, length: int
+    connection: SqlConnection,
+    reader: EvidenceReader | None,
+    file: JsonObject,
+    position: int,
+    length: int,
 ) -> JsonObject:
     """The bytes of the record, or the reason why they are not shown."""
     if reader is None:
         return {"state": "no_evidence", "reason": "no directory with the evidence is named"}
     file_id = file["file_id"]
     try:
-        frame = read_frame(rows, reader, file_id, position)
+        frame = read_frame(connection, reader, file_id, position)
         if frame is not None:
-            return _describe_frame(rows, file, frame)
-        raw = read(rows, reader, file_id, position, DEFAULT_LIMIT)
+            return _describe_frame(connection, file, frame)
+        raw = read(connection, reader, file_id, position, DEFAULT_LIMIT)
     except ReadRefused as error:
         return {"state": "refused", "reason": str(error)}
     if raw is None:
@@ -256,7 +268,7 @@ def _why_no_record(raw: Excerpt) -> str | None:
     return f"a record of {length:,} bytes was begun, and {remaining - 4:,} bytes are left"
 
 
-def _describe_frame(rows: SqlConnection, file: JsonObject, frame: Excerpt) -> JsonObject:
+def _describe_frame(connection: SqlConnection, file: JsonObject, frame: Excerpt) -> JsonObject:
     """Describe the bytes of a complete record: its format, its fields, and its decoded form."""
     topic, partition = file["topic"] or "", file["partition"]
     try:
@@ -271,7 +283,7 @@ def _describe_frame(rows: SqlConnection, file: JsonObject, frame: Excerpt) -> Js
     # The oldest upstream release stored no offsets, so take the one that the build counted.
     if decoded is not None:
         decoded = with_counted_offset(
-            rows, file["file_id"], frame.position, frame.data[4:], decoded
+            connection, file["file_id"], frame.position, frame.data[4:], decoded
         )
     unversioned = generation == "unversioned"
     return {

@@ -5,9 +5,9 @@ sections: logs, orphaned directories, the transaction journal and the internal t
 payload of each hit, the outcome of its transaction, and the groups that have committed past it.
 
 An *orphaned* directory is one that the manifest does not declare. A journal record is ``in_log`` if
-a live segment has it too, so that the search of the logs reports it. ``rows`` is the database
-connection, and ``reader`` reads the log directory. ``read_if_available`` returns ``None`` if the
-database lacks a table that the query reads.
+a live segment has it too, so that the search of the logs reports it. ``reader`` reads the log
+directory. ``read_if_available`` returns ``None`` if the database lacks a table that the query
+reads.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ where (r.file_id, r.position) = (?, ?) and r.record_offset between t.first_offse
 
 
 def search_records(
-    rows: SqlConnection,
+    connection: SqlConnection,
     reader: EvidenceReader | None,
     text: str,
     seconds: float,
@@ -78,9 +78,9 @@ def search_records(
     """
     deadline = time.monotonic() + seconds
     hits: dict[str, dict[tuple[object, ...], JsonObject]] = {section: {} for section in _SECTIONS}
-    journal_problem = why_no_staged_records(rows) if text else None
+    journal_problem = why_no_staged_records(connection) if text else None
     notes, complete = [journal_problem] if journal_problem else [], not journal_problem
-    orphans = _find_orphans(rows)
+    orphans = _find_orphans(connection)
     for query, parameter, share in _QUERIES if text else ():
         if journal_problem and query == _JOURNAL:
             continue
@@ -88,7 +88,7 @@ def search_records(
         subject += "journal" if query == _JOURNAL else "logs"
         try:
             result = searching.run_search(
-                rows,
+                connection,
                 reader,
                 named_queries()[query],
                 {parameter: text},
@@ -110,14 +110,14 @@ def search_records(
             section = "journal" if query == _JOURNAL else _section_of(hit, orphans)
             location = (hit.get("path"), hit["position"], hit.get("item"))
             hits[section].setdefault(location, hit | {"matches": []})["matches"].append(parameter)
-    if text and (unread := read_if_available(lambda: notes_on_unread_folders(rows))):
+    if text and (unread := read_if_available(lambda: notes_on_unread_folders(connection))):
         notes += unread
         complete = False
     if text and lost:
-        notes += notes_on_losses(rows)
+        notes += notes_on_losses(connection)
         for query in ("payload_search", _JOURNAL):
-            notes += limit_notes.notes_on_gaps(rows, named_queries()[query], {})
-    groups = cache(partial(_list_groups, rows))
+            notes += limit_notes.notes_on_gaps(connection, named_queries()[query], {})
+    groups = cache(partial(_list_groups, connection))
     document: JsonObject = {
         "search": text,
         "complete": complete,
@@ -127,9 +127,9 @@ def search_records(
         shown = list(section_hits.values())[:LIST_LIMIT]
         document[f"{section}_total"] = len(section_hits)
         document[section] = (
-            _describe_journal_hits(rows, reader, shown)
+            _describe_journal_hits(connection, reader, shown)
             if section == "journal"
-            else _describe_log_hits(rows, reader, shown, groups)
+            else _describe_log_hits(connection, reader, shown, groups)
         )
     return document | {"has_evidence": reader is not None, "not_searched": _NOT_SEARCHED}
 
@@ -141,11 +141,11 @@ def _decode_rows(result: searching.SearchResult) -> Iterator[JsonObject]:
         }
 
 
-def _find_orphans(rows: SqlConnection) -> set[str]:
-    if is_manifest_missing(rows):
+def _find_orphans(connection: SqlConnection) -> set[str]:
+    if is_manifest_missing(connection):
         return set()
     topics = read_if_available(
-        lambda: fetch_all(rows, "select topic from topics where declared = 0")
+        lambda: fetch_all(connection, "select topic from topics where declared = 0")
     )
     return {item["topic"] for item in topics or ()}
 
@@ -157,40 +157,42 @@ def _section_of(hit: JsonObject, orphans: set[str]) -> str:
 
 
 def _describe_journal_hits(
-    rows: SqlConnection, reader: EvidenceReader | None, hits: list[JsonObject]
+    connection: SqlConnection, reader: EvidenceReader | None, hits: list[JsonObject]
 ) -> list[JsonObject]:
     sql = f"select {staged_records.COLUMNS} from staged_records where (position, item) = (?, ?)"
-    records = [hit | (fetch_one(rows, sql, (hit["position"], hit["item"])) or {}) for hit in hits]
-    return staged_records.with_payloads(rows, reader, records)
+    records = [
+        hit | (fetch_one(connection, sql, (hit["position"], hit["item"])) or {}) for hit in hits
+    ]
+    return staged_records.with_payloads(connection, reader, records)
 
 
 def _describe_log_hits(
-    rows: SqlConnection,
+    connection: SqlConnection,
     reader: EvidenceReader | None,
     hits: list[JsonObject],
     groups: Callable[[str, int], list[JsonObject] | None],
 ) -> list[JsonObject]:
     for hit in hits:
-        hit |= fetch_one(rows, _RECORD, (to_sql_name(hit["path"]), hit["position"])) or {}
-        hit["outcome"] = read_if_available(partial(_find_outcome, rows, hit))
+        hit |= fetch_one(connection, _RECORD, (to_sql_name(hit["path"]), hit["position"])) or {}
+        hit["outcome"] = read_if_available(partial(_find_outcome, connection, hit))
         hit["groups"] = _split_by_progress(
             groups(hit["topic"], hit["partition"]), hit["record_offset"]
         )
-    return payloads.with_payloads(rows, reader, hits)
+    return payloads.with_payloads(connection, reader, hits)
 
 
-def _find_outcome(rows: SqlConnection, hit: JsonObject) -> str | None:
+def _find_outcome(connection: SqlConnection, hit: JsonObject) -> str | None:
     """Return the outcome of the transaction of a record, if it has one."""
-    row = fetch_one(rows, _OUTCOME, (hit["file_id"], hit["position"]))
+    row = fetch_one(connection, _OUTCOME, (hit["file_id"], hit["position"]))
     return row["outcome"] if row else None
 
 
-def _list_groups(rows: SqlConnection, topic: str, partition: int) -> list[JsonObject] | None:
+def _list_groups(connection: SqlConnection, topic: str, partition: int) -> list[JsonObject] | None:
     """The groups of a partition, including those of older releases, or ``None`` if unknown."""
     source = "where topic = ?1 and partition = ?2"
     return read_if_available(
         lambda: fetch_all(
-            rows,
+            connection,
             f"select group_name, committed_offset, 0 as historical from group_partitions {source} "
             f"union all select group_name, committed_offset, 1 from historical_offsets {source} "
             "order by historical, group_name",

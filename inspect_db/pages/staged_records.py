@@ -4,9 +4,9 @@ A *staged* record is stored in the transaction journal until its transaction is 
 database lists these records. Their payloads are decoded from the journal file, if the server can
 read the log directory (``reader``).
 
-``rows`` is the database connection. A *frame* is one entry of the journal. A record is identified
-by the ``position`` of its frame, and by ``item``, its index in the frame. A decoded frame
-(``envelope``) has either the whole state of a transaction, or a ``delta`` to the previous state.
+A *frame* is one entry of the journal. A record is identified by the ``position`` of its frame, and
+by ``item``, its index in the frame. A decoded frame (``envelope``) has either the whole state of a
+transaction, or a ``delta`` to the previous state.
 """
 
 from __future__ import annotations
@@ -39,28 +39,28 @@ _NO_RECORDS: Final = "The database has no records. Build it again with --records
 
 
 def list_staged_records(
-    rows: SqlConnection, reader: EvidenceReader | None, transactional_id: SqlName
+    connection: SqlConnection, reader: EvidenceReader | None, transactional_id: SqlName
 ) -> JsonObject:
     """The newest staged records of a transactional ID, or the ``reason`` why they are unknown."""
-    if problem := why_no_staged_records(rows):
+    if problem := why_no_staged_records(connection):
         return {"reason": problem}
-    if fetch_int(rows, "select records <> 'all' from build"):
+    if fetch_int(connection, "select records <> 'all' from build"):
         return {"reason": _NO_RECORDS}
     source = "from staged_records where transactional_id = ?"
     sql = f"select {COLUMNS} {source} order by position desc, item desc limit {LIST_LIMIT}"
     return {
-        "items": with_payloads(rows, reader, fetch_all(rows, sql, (transactional_id,))),
-        "items_total": fetch_int(rows, f"select count(*) {source}", (transactional_id,)),
+        "items": with_payloads(connection, reader, fetch_all(connection, sql, (transactional_id,))),
+        "items_total": fetch_int(connection, f"select count(*) {source}", (transactional_id,)),
         "has_evidence": reader is not None,
     }
 
 
 def with_payloads(
-    rows: SqlConnection, reader: EvidenceReader | None, items: list[JsonObject]
+    connection: SqlConnection, reader: EvidenceReader | None, items: list[JsonObject]
 ) -> list[JsonObject]:
     """Set the ``payload`` of each record, or say in ``refused`` why it cannot be shown."""
     if reader is None:
-        return payloads.with_payloads(rows, None, items)
+        return payloads.with_payloads(connection, None, items)
     bytes_left = MAX_DECODED_BYTES
     sql = (
         "select file_id, position, length, producer_epoch, revision from journal_frames "
@@ -68,10 +68,10 @@ def with_payloads(
     )
     ordered = sorted(items, key=lambda item: -item["position"])
     for position, frame_items in groupby(ordered, key=lambda item: item["position"]):
-        frame = fetch_one(rows, sql, (position,)) or {}
+        frame = fetch_one(connection, sql, (position,)) or {}
         try:
             records = journal.list_records_of_frame(
-                _decode_frame(rows, reader, frame, bytes_left)[0]
+                _decode_frame(connection, reader, frame, bytes_left)[0]
             )
         except (ReadRefused, FormatError) as error:
             for item in frame_items:
@@ -84,7 +84,7 @@ def with_payloads(
 
 
 def describe_frame_content(
-    rows: SqlConnection,
+    connection: SqlConnection,
     reader: EvidenceReader | None,
     frame: JsonObject,
     max_bytes: int = MAX_DECODED_BYTES,
@@ -97,7 +97,7 @@ def describe_frame_content(
     if reader is None:
         return {"reason": "the server has no log directory"}
     try:
-        envelope, payload = _decode_frame(rows, reader, frame, max_bytes)
+        envelope, payload = _decode_frame(connection, reader, frame, max_bytes)
     except (ReadRefused, FormatError) as error:
         return {"reason": str(error)}
     records = journal.list_records_of_frame(envelope)
@@ -122,12 +122,12 @@ def describe_frame_content(
 
 
 def _decode_frame(
-    rows: SqlConnection, reader: EvidenceReader, frame: JsonObject, max_bytes: int
+    connection: SqlConnection, reader: EvidenceReader, frame: JsonObject, max_bytes: int
 ) -> tuple[journal.Envelope, bytes]:
     """Read and decode a frame. Raises :class:`ReadRefused` or :class:`FormatError`."""
     if frame["length"] > max_bytes:
         raise ReadRefused("the frame is too large for this page; `inspect-db dump` prints it")
-    excerpt = read(rows, reader, frame["file_id"], frame["position"], frame["length"])
+    excerpt = read(connection, reader, frame["file_id"], frame["position"], frame["length"])
     data = excerpt.data if excerpt else b""
     # The payload is between a 4-byte length and a 4-byte checksum.
     payload = data[4:-4]

@@ -1,8 +1,4 @@
-"""Suggest similar names, for the error page that says that a group, topic or file is unknown.
-
-``rows`` is the database connection. ``to_sql_name`` and ``from_name`` convert a name to and from
-its stored form.
-"""
+"""Suggest similar names, for the error page that says that a group, topic or file is unknown."""
 
 from __future__ import annotations
 
@@ -27,7 +23,7 @@ _COMPARED_LENGTH: Final = 80
 _CANDIDATES: Final = 100
 
 
-def find_similar_names(rows: SqlConnection, kind: str, unknown_name: SqlName) -> list[str]:
+def find_similar_names(connection: SqlConnection, kind: str, unknown_name: SqlName) -> list[str]:
     """At most five names of this kind, the most similar first."""
     if kind not in _KEYS:
         return []
@@ -37,7 +33,7 @@ def find_similar_names(rows: SqlConnection, kind: str, unknown_name: SqlName) ->
         candidate: SequenceMatcher(None, text, candidate[:_COMPARED_LENGTH].lower()).ratio()
         + (text in candidate.lower())
         for candidate in read_if_available(
-            lambda: _find_candidates(rows, *_KEYS[kind], unknown_name, text)
+            lambda: _find_candidates(connection, *_KEYS[kind], unknown_name, text)
         )
         or ()
     }
@@ -48,7 +44,7 @@ def find_similar_names(rows: SqlConnection, kind: str, unknown_name: SqlName) ->
 
 
 def _find_candidates(
-    rows: SqlConnection, table: str, column: str, unknown_name: SqlName, text: str
+    connection: SqlConnection, table: str, column: str, unknown_name: SqlName, text: str
 ) -> list[str]:
     """The neighbours in sort order, and the names that contain either half of the text."""
     half = len(text) // 2
@@ -63,7 +59,7 @@ def _find_candidates(
     return [
         from_name(candidate)
         for where, value in searches
-        for (candidate,) in rows.execute(
+        for (candidate,) in connection.execute(
             f"select {column} from {table} where {where} limit {_CANDIDATES}", (value,)
         ).fetchall()
     ]

@@ -4,9 +4,7 @@ The named query ``topic_history`` infers when a topic was created, truncated or 
 one row for each such event, and one row for each group epoch that ended.
 
 The rows of events have no ``group_name``. In the row of a group, ``stood_at`` has its last
-committed offsets, and ``ended_with`` is the time of the topic event that ended it, if any. ``rows``
-is the database connection. ``to_sql_name`` and ``from_name`` convert a name to and from its stored
-form.
+committed offsets, and ``ended_with`` is the time of the topic event that ended it, if any.
 """
 
 from __future__ import annotations
@@ -34,12 +32,12 @@ _ONLY_GROUP_DELETED: Final = "only the group was deleted"
 _MAX_TOPICS: Final = 3
 
 
-def read_history(rows: SqlConnection, topic: SqlName) -> JsonObject:
+def read_history(connection: SqlConnection, topic: SqlName) -> JsonObject:
     """The latest events of a topic, and the groups that ended last. Both are oldest first."""
     query, values = named_queries()["topic_history"], {"topic": topic}
-    if checks.why_unanswerable(rows, query):
+    if checks.why_unanswerable(connection, query):
         return {"history": None, "ended_groups": None, "notes": []}
-    items = fetch_all(rows, query.sql, values)
+    items = fetch_all(connection, query.sql, values)
     events = [item for item in items if item["group_name"] is None]
     ended = [item for item in items if item["group_name"] is not None]
     return {
@@ -49,11 +47,13 @@ def read_history(rows: SqlConnection, topic: SqlName) -> JsonObject:
             item | _parse_offsets(item["stood_at"] or "") for item in ended[-LIST_LIMIT:]
         ],
         "ended_groups_total": len(ended),
-        "notes": list(limit_notes.notes_on_gaps(rows, query, values)),
+        "notes": list(limit_notes.notes_on_gaps(connection, query, values)),
     }
 
 
-def find_loss_causes(rows: SqlConnection, group: SqlName, losses: list[JsonObject]) -> list[str]:
+def find_loss_causes(
+    connection: SqlConnection, group: SqlName, losses: list[JsonObject]
+) -> list[str]:
     """Return the cause of each of a group's offset losses.
 
     If the group was deleted, the history of its topic says whether the topic was truncated or
@@ -63,24 +63,33 @@ def find_loss_causes(rows: SqlConnection, group: SqlName, losses: list[JsonObjec
     query = named_queries()["topic_history"]
     topics = dict.fromkeys(item["topic"] for item in losses if item["cause"] in _DELIBERATE)
     by_epoch: dict[tuple[str, int], str] = {}
-    for topic in (
-        [] if not topics or checks.why_unanswerable(rows, query) else list(topics)[:_MAX_TOPICS]
-    ):
-        items = fetch_all(rows, query.sql, {"topic": to_sql_name(topic)})
-        events = {item["at"]: item["event"] for item in items if item["group_name"] is None}
-        for item in items:
-            if item["group_name"] == from_name(group) and item["at"]:
-                fallback = (
-                    "group_deleted" if _ONLY_GROUP_DELETED in item["why"] else "last_group_ended"
-                )
-                event = item["ended_with"] and events.get(item["ended_with"])
-                by_epoch[topic, item["epoch"]] = f"topic_{event}" if event else fallback
+    if topics and not checks.why_unanswerable(connection, query):
+        for topic in list(topics)[:_MAX_TOPICS]:
+            history = fetch_all(connection, query.sql, {"topic": to_sql_name(topic)})
+            for epoch, cause in _explain_ended_epochs(history, from_name(group)).items():
+                by_epoch[topic, epoch] = cause
     return [
         by_epoch.get((item["topic"], item["epoch_before"]), str(item["cause"]))
         if item["cause"] in _DELIBERATE
         else item["cause"]
         for item in losses
     ]
+
+
+def _explain_ended_epochs(history: list[JsonObject], group: str) -> dict[int, str]:
+    """Return why each epoch of a group ended, such as ``{1: "topic_truncated"}``."""
+    events_by_time = {row["at"]: row["event"] for row in history if row["group_name"] is None}
+    causes = {}
+    for row in history:
+        if row["group_name"] != group or not row["at"]:
+            continue
+        if row["ended_with"] and (event := events_by_time.get(row["ended_with"])):
+            causes[row["epoch"]] = f"topic_{event}"
+        elif _ONLY_GROUP_DELETED in row["why"]:
+            causes[row["epoch"]] = "group_deleted"
+        else:
+            causes[row["epoch"]] = "last_group_ended"
+    return causes
 
 
 def _parse_offsets(text: str) -> JsonObject:

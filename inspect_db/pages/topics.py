@@ -3,9 +3,9 @@
 They have the definition from the manifest, the segments, the damage and the consumer groups. A
 record is *unreachable* if it is intact, but comes after damage at which a broker stops reading.
 
-``rows`` is the database connection, and ``from_name`` converts a stored name to text. If the
-database was built from only a part of a log directory, ``read_if_available`` returns ``None`` for a
-query that reads a missing table, and ``read_partial_note`` adds a note that says so.
+``from_name`` converts a stored name to text. If the database was built from only a part of a log
+directory, ``read_if_available`` returns ``None`` for a query that reads a missing table, and
+``read_partial_note`` adds a note that says so.
 
 In the documents, ``parts`` are partitions, and ``data_records`` are records other than transaction
 markers. ``blocking`` lists the transactions at which read-committed consumers wait. Of a segment,
@@ -83,24 +83,24 @@ TOPICS: Final = Listing(
 )
 
 
-def count_unreachable(rows: SqlConnection) -> dict[str, int]:
+def count_unreachable(connection: SqlConnection) -> dict[str, int]:
     """The number of unreachable records of each topic that has any."""
     sql = (
         "select topic, sum(coalesce(unreachable_data_records, unreachable_records)) as records "
         "from partitions where unreachable_records group by topic"
     )
-    topics = read_if_available(lambda: fetch_all(rows, sql))
+    topics = read_if_available(lambda: fetch_all(connection, sql))
     return {item["topic"]: item["records"] for item in topics or ()}
 
 
-def describe_topic(rows: SqlConnection, name: SqlName, page: int = 1) -> JsonObject | None:
+def describe_topic(connection: SqlConnection, name: SqlName, page: int = 1) -> JsonObject | None:
     """The JSON document that describes a topic.
 
     The result is ``None`` if the database does not contain the topic. If only consumer metadata
     refers to a topic, its document has no definition and no partitions.
     """
     definition = fetch_one(
-        rows,
+        connection,
         "select declared, state, lifecycle_epoch, marker_epoch, revision, declared_partitions, "
         "missing_partitions, "
         "partitions_on_disk, replication_factor, idempotent, event_sourcing, cleanup_policy, "
@@ -112,10 +112,10 @@ def describe_topic(rows: SqlConnection, name: SqlName, page: int = 1) -> JsonObj
     for key in ("read_acl", "write_acl"):
         if definition and definition[key] is not None:
             definition[key] = json.loads(definition[key])
-    count = fetch_int(rows, "select count(*) from partitions where topic = ?", (name,))
+    count = fetch_int(connection, "select count(*) from partitions where topic = ?", (name,))
     page_info = locate_page(page, count, ROWS_PER_PAGE)
     partitions = fetch_all(
-        rows,
+        connection,
         f"select {_PARTITION}, {TORN_TAIL} as torn_tail, "
         "(select coalesce(sum(size), 0) from segments as s "
         "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes from partitions as p "
@@ -125,11 +125,11 @@ def describe_topic(rows: SqlConnection, name: SqlName, page: int = 1) -> JsonObj
     if (
         definition is None
         and not partitions
-        and not read_if_available(lambda: _is_in_consumer_metadata(rows, name))
+        and not read_if_available(lambda: _is_in_consumer_metadata(connection, name))
     ):
         return None
     sums = fetch_one(
-        rows,
+        connection,
         "select count(*) as segments, coalesce(sum(size), 0) as bytes, "
         "iif(count(*), sum(payload_bytes), 0) as payload_bytes, "
         "max(largest_record) as largest_record from segments where topic = ?",
@@ -140,38 +140,40 @@ def describe_topic(rows: SqlConnection, name: SqlName, page: int = 1) -> JsonObj
         "definition": definition,
         "parts": partitions,
         "parts_total": count,
-        "missing": list_missing_partitions(rows, name)
+        "missing": list_missing_partitions(connection, name)
         if definition and definition["missing_partitions"] and not page_info["skipped"]
         else [],
         **page_info,
         "records": fetch_int(
-            rows, "select coalesce(sum(live_records), 0) from partitions where topic = ?", (name,)
+            connection,
+            "select coalesce(sum(live_records), 0) from partitions where topic = ?",
+            (name,),
         ),
         "data_records": fetch_int(
-            rows, "select total(data_records) from _topic_totals where topic = ?", (name,)
+            connection, "select total(data_records) from _topic_totals where topic = ?", (name,)
         ),
         "sums": sums,
         **(
-            read_if_available(lambda: _list_groups(rows, name))
+            read_if_available(lambda: _list_groups(connection, name))
             or {"groups": None, "groups_total": None}
         ),
         **(
-            read_if_available(lambda: list_blocking(rows, "topic = ?", (name,)))
+            read_if_available(lambda: list_blocking(connection, "topic = ?", (name,)))
             or _UNKNOWN_BLOCKING
         ),
         **list_findings_where(
-            rows, "f.file_id in (select file_id from files where topic = ?)", (name,)
+            connection, "f.file_id in (select file_id from files where topic = ?)", (name,)
         ),
-        **read_partial_note(rows),
+        **read_partial_note(connection),
     }
 
 
 _UNKNOWN_BLOCKING: Final = dict.fromkeys(("blocking", "blocking_total"))
 
 
-def list_missing_partitions(rows: SqlConnection, topic: SqlName) -> list[int]:
+def list_missing_partitions(connection: SqlConnection, topic: SqlName) -> list[int]:
     """The first declared partitions that have no live segment."""
-    cursor = rows.execute(
+    cursor = connection.execute(
         "with recursive n (n) as (select 0 union all select n + 1 from n "
         "where n + 1 < (select declared_partitions from topics where topic = ?1)) "
         "select n from n where not exists (select 1 from partitions "
@@ -181,32 +183,32 @@ def list_missing_partitions(rows: SqlConnection, topic: SqlName) -> list[int]:
     return [partition for (partition,) in cursor.fetchall()]
 
 
-def _list_groups(rows: SqlConnection, name: SqlName) -> JsonObject:
+def _list_groups(connection: SqlConnection, name: SqlName) -> JsonObject:
     """List the groups of a topic. ``lost`` counts a group's partitions whose log is missing."""
     return {
         "groups": fetch_all(
-            rows,
+            connection,
             "select group_name, state, epoch, partition_count, lag, last_activity, lost "
             "from consumer_groups left join _group_totals using (group_name) "
             f"where topic = ? order by group_name limit {LIST_LIMIT}",
             (name,),
         ),
         "groups_total": fetch_int(
-            rows, "select count(*) from consumer_groups where topic = ?", (name,)
+            connection, "select count(*) from consumer_groups where topic = ?", (name,)
         ),
     }
 
 
-def _is_in_consumer_metadata(rows: SqlConnection, name: SqlName) -> bool:
+def _is_in_consumer_metadata(connection: SqlConnection, name: SqlName) -> bool:
     """Does consumer metadata refer to this topic?"""
     return any(
-        fetch_int(rows, f"select exists (select 1 from {table} where topic = ?)", (name,))
+        fetch_int(connection, f"select exists (select 1 from {table} where topic = ?)", (name,))
         for table in ("lifecycle_records", "snapshots", "committed_offsets")
     )
 
 
 def describe_partition(
-    rows: SqlConnection, name: SqlName, number: int | str, page: int = 1
+    connection: SqlConnection, name: SqlName, number: int | str, page: int = 1
 ) -> JsonObject | None:
     """The JSON document that describes a partition.
 
@@ -216,24 +218,26 @@ def describe_partition(
     """
     topic_partition = (name, number)
     summary = fetch_one(
-        rows,
+        connection,
         f"select {_PARTITION}, {TORN_TAIL} as torn_tail from partitions "
         "where topic = ? and partition = ?",
         topic_partition,
     )
     if summary is None:
-        if not _is_expected(rows, name, number):
+        if not _is_expected(connection, name, number):
             return None
         summary = dict.fromkeys((*_PARTITION.split(", "), "torn_tail"))
         summary |= {"partition": decode_stored("partition", number)}
     where = "s.topic = ? and s.partition = ?"
-    count = fetch_int(rows, f"select count(*) from segments as s where {where}", topic_partition)
+    count = fetch_int(
+        connection, f"select count(*) from segments as s where {where}", topic_partition
+    )
     page_info = locate_page(page, count, ROWS_PER_PAGE)
     return {
         **summary,
         "topic": from_name(name),
         "segments": fetch_all(
-            rows,
+            connection,
             "select s.file_id, f.path, s.base_offset, s.state, s.active, s.compacted, s.size, "
             "s.ends, s.end_position, s.first_offset, s.last_offset, s.records, "
             "s.control_records, "
@@ -247,44 +251,48 @@ def describe_partition(
         **page_info,
         **(
             read_if_available(
-                lambda: list_blocking(rows, "topic = ? and partition = ?", topic_partition)
+                lambda: list_blocking(connection, "topic = ? and partition = ?", topic_partition)
             )
             or _UNKNOWN_BLOCKING
         ),
         **(
-            read_if_available(lambda: _list_damage(rows, topic_partition))
+            read_if_available(lambda: _list_damage(connection, topic_partition))
             or {"damage": None, "damage_total": None}
         ),
         **(
-            read_if_available(lambda: _list_committed(rows, topic_partition))
+            read_if_available(lambda: _list_committed(connection, topic_partition))
             or dict.fromkeys(_COMMITTED_KEYS)
         ),
-        **read_partial_note(rows),
+        **read_partial_note(connection),
         **list_findings_where(
-            rows,
+            connection,
             "f.file_id in (select file_id from files where topic = ? and partition = ?)",
             topic_partition,
         ),
     }
 
 
-def _list_damage(rows: SqlConnection, topic_partition: tuple[SqlName, int | str]) -> JsonObject:
+def _list_damage(
+    connection: SqlConnection, topic_partition: tuple[SqlName, int | str]
+) -> JsonObject:
     source = "from damage where topic = ? and partition = ?"
     return {
         "damage": fetch_all(
-            rows,
+            connection,
             f"select kind, first_offset, last_offset, records {source} "
             f"order by first_offset limit {LIST_LIMIT}",
             topic_partition,
         ),
-        "damage_total": fetch_int(rows, f"select count(*) {source}", topic_partition),
+        "damage_total": fetch_int(connection, f"select count(*) {source}", topic_partition),
     }
 
 
 _COMMITTED_KEYS: Final = ("committed", "committed_total", "uncommitted", "uncommitted_total")
 
 
-def _list_committed(rows: SqlConnection, topic_partition: tuple[SqlName, int | str]) -> JsonObject:
+def _list_committed(
+    connection: SqlConnection, topic_partition: tuple[SqlName, int | str]
+) -> JsonObject:
     """List the groups of a partition, with and without a committed offset.
 
     ``place`` says whether the offset is in the log, below its start, or beyond its end.
@@ -293,20 +301,20 @@ def _list_committed(rows: SqlConnection, topic_partition: tuple[SqlName, int | s
     source = "from committed_offsets where topic = ? and partition = ?"
     return {
         "committed": fetch_all(
-            rows,
+            connection,
             f"select group_name, committed_offset, unread, unreachable, place, disputed {source} "
             f"order by committed_offset limit {LIST_LIMIT}",
             topic_partition,
         ),
-        "committed_total": fetch_int(rows, f"select count(*) {source}", topic_partition),
-        **list_uncommitted(rows, "topic = ? and partition = ?", topic_partition),
+        "committed_total": fetch_int(connection, f"select count(*) {source}", topic_partition),
+        **list_uncommitted(connection, "topic = ? and partition = ?", topic_partition),
     }
 
 
-def _is_expected(rows: SqlConnection, name: SqlName, number: int | str) -> bool:
+def _is_expected(connection: SqlConnection, name: SqlName, number: int | str) -> bool:
     """Is the partition declared, or does a group read it?"""
     exists = fetch_int(
-        rows,
+        connection,
         "select exists (select 1 from group_partitions where topic = ?1 and partition = ?2) "
         "or exists (select 1 from topics where topic = ?1 and declared_partitions > ?2) "
         "or exists (select 1 from offset_history where topic = ?1 and partition = ?2)",
@@ -319,7 +327,7 @@ def _is_expected(rows: SqlConnection, name: SqlName, number: int | str) -> bool:
 MAX_DRAWN: Final = 5000
 
 
-def read_diagram_data(rows: SqlConnection, name: SqlName, number: int | str) -> JsonObject:
+def read_diagram_data(connection: SqlConnection, name: SqlName, number: int | str) -> JsonObject:
     """The segments, damaged ranges and committed offsets that the diagram of a partition shows."""
     topic_partition = (name, number)
     # Each query fills in the ``{}`` with its own sort order.
@@ -328,11 +336,12 @@ def read_diagram_data(rows: SqlConnection, name: SqlName, number: int | str) -> 
     committed = f"select committed_offset from committed_offsets {where.format('committed_offset')}"
     return {
         "segments": fetch_all(
-            rows,
+            connection,
             "select base_offset, first_offset, last_offset, previous_last, active, state, "
             f"compacted, seam from segments {where.format('state desc, base_offset')}",
             topic_partition,
         ),
-        "damage": read_if_available(lambda: fetch_all(rows, damage, topic_partition)) or [],
-        "committed": read_if_available(lambda: fetch_all(rows, committed, topic_partition)) or [],
+        "damage": read_if_available(lambda: fetch_all(connection, damage, topic_partition)) or [],
+        "committed": read_if_available(lambda: fetch_all(connection, committed, topic_partition))
+        or [],
     }

@@ -5,9 +5,7 @@ a partition: read-committed consumers cannot get past its first record.
 
 *Staged* records and offsets are stored in the journal until their transaction is decided. An
 *initialisation* is the frame that gives a producer its epoch. A frame is ``after_damage`` if it
-follows a damaged part of the journal, so that no broker reads it. ``rows`` is the database
-connection, and ``to_sql_name``, ``to_sql_number`` and ``from_name`` convert values to and from
-their stored form.
+follows a damaged part of the journal, so that no broker reads it.
 """
 
 from __future__ import annotations
@@ -57,39 +55,39 @@ _LIST: Final = Listing(
 )
 
 
-def list_transactions(rows: SqlConnection, choice: ListOptions) -> JsonObject:
+def list_transactions(connection: SqlConnection, options: ListOptions) -> JsonObject:
     """A page of transactional IDs, and the partitions that are blocked."""
-    return _LIST.read(rows, choice) | list_blocking(rows)
+    return _LIST.read(connection, options) | list_blocking(connection)
 
 
-def count_earlier_aborts(rows: SqlConnection) -> int:
+def count_earlier_aborts(connection: SqlConnection) -> int:
     """Count the aborts that the list does not show, because their ID has a later state."""
     return fetch_int(
-        rows,
+        connection,
         "select count(*) from journal_frames where outcome = 'aborted' "
         "and position not in (select position from transactions)",
     )
 
 
 def list_blocking(
-    rows: SqlConnection, where: str = "1", values: Iterable[SqlName | SqlNumber] = ()
+    connection: SqlConnection, where: str = "1", values: Iterable[SqlName | SqlNumber] = ()
 ) -> JsonObject:
     """The records of transactions at which read-committed consumers have to wait."""
     source = f"from transaction_partitions where {_BLOCKS} and {where}"
     values = tuple(values)
     return {
         "blocking": fetch_all(
-            rows,
+            connection,
             "select transactional_id, producer_epoch, topic, partition, outcome, first_offset, "
             f"written_records {source} order by topic, partition, first_offset limit {LIST_LIMIT}",
             values,
         ),
-        "blocking_total": fetch_int(rows, f"select count(*) {source}", values),
+        "blocking_total": fetch_int(connection, f"select count(*) {source}", values),
     }
 
 
 def describe_transaction(
-    rows: SqlConnection,
+    connection: SqlConnection,
     reader: EvidenceReader | None,
     transactional_id: SqlName,
     page: int,
@@ -102,14 +100,14 @@ def describe_transaction(
     """
     key = (transactional_id,)
     frame_count, partition_count = (
-        fetch_int(rows, f"select count(*) from {table} where transactional_id = ?", key)
+        fetch_int(connection, f"select count(*) from {table} where transactional_id = ?", key)
         for table in ("journal_frames", "transaction_partitions")
     )
     if not frame_count and not partition_count:
         return None
     page_info = locate_page(page, frame_count, LIST_LIMIT)
     history = fetch_all(
-        rows,
+        connection,
         "select file_id, position, length, kind, state, producer_epoch, revision, updated_at, "
         "after_damage, initialisation, outcome from journal_frames where transactional_id = ? "
         f"order by position desc limit {LIST_LIMIT} offset {page_info['skipped']}",
@@ -118,24 +116,24 @@ def describe_transaction(
     bytes_left = staged_records.MAX_DECODED_BYTES
     for item in history:
         item["content"] = staged_records.describe_frame_content(
-            rows, reader, item, max_bytes=bytes_left
+            connection, reader, item, max_bytes=bytes_left
         )
         bytes_left -= item["length"] if "records" in item["content"] else 0
         item["content"].pop("json", None)
-    blocked = list_blocking(rows, "transactional_id = ?", key)
+    blocked = list_blocking(connection, "transactional_id = ?", key)
     return {
         "transactional_id": from_name(transactional_id),
         "last": fetch_one(
-            rows, f"select {_STATE} from transactions where transactional_id = ?", key
+            connection, f"select {_STATE} from transactions where transactional_id = ?", key
         ),
-        "staged": staged_records.list_staged_records(rows, reader, transactional_id)
+        "staged": staged_records.list_staged_records(connection, reader, transactional_id)
         if records
         else None,
         "frames": history,
         "frames_total": frame_count,
         **page_info,
         "parts": fetch_all(
-            rows,
+            connection,
             "select producer_epoch, topic, partition, outcome, written_records, first_offset, "
             "last_offset, marker, marker_offset, staged_records, staged_offsets "
             "from transaction_partitions where transactional_id = ? "
@@ -144,27 +142,31 @@ def describe_transaction(
         ),
         "parts_total": partition_count,
         "offsets": fetch_all(
-            rows,
+            connection,
             "select group_name, topic, partition, committed_offset from staged_offsets "
             f"where transactional_id = ? order by item limit {LIST_LIMIT}",
             key,
         ),
         **blocked,
-        "blocking": [item | _find_waiting_groups(rows, item) for item in blocked["blocking"]],
+        "blocking": [item | _find_waiting_groups(connection, item) for item in blocked["blocking"]],
         **list_findings_where(
-            rows, "json_valid(f.detail) and json_extract(f.detail, '$.transactional_id') = ?", key
+            connection,
+            "json_valid(f.detail) and json_extract(f.detail, '$.transactional_id') = ?",
+            key,
         ),
     }
 
 
-def _find_waiting_groups(rows: SqlConnection, blocked: JsonObject) -> JsonObject:
+def _find_waiting_groups(connection: SqlConnection, blocked: JsonObject) -> JsonObject:
     """The end of a blocked partition, and the groups that have not passed the blocking record."""
     topic_partition = (to_sql_name(blocked["topic"]), to_sql_number(blocked["partition"]))
     end = fetch_one(
-        rows, "select log_end from partitions where topic = ? and partition = ?", topic_partition
+        connection,
+        "select log_end from partitions where topic = ? and partition = ?",
+        topic_partition,
     )
     groups = fetch_all(
-        rows,
+        connection,
         "select group_name from committed_offsets where topic = ? and partition = ? "
         "and committed_offset <= ? limit 6",
         (*topic_partition, to_sql_number(blocked["first_offset"])),

@@ -79,9 +79,9 @@ def check_with_scanner(kind: type[LogDirectory], log_dir: Path, as_of: int = 0) 
 
 def complete_remaining(index, named):
     """A finished transaction stays an object if a batch ends between two of its records."""
-    for name, epoch in sorted((index.open.keys() & index.markers.keys()) - index.reused):
+    for name, epoch in sorted((index.data_records.keys() & index.markers.keys()) - index.reused):
         if index.is_committed((name, epoch)) and epoch not in named.get(name, ()):
-            del index.open[name, epoch]
+            del index.data_records[name, epoch]
             offset = np.uint64(index.markers.pop((name, epoch)).offset)
             index.settled_offsets = np.sort(np.append(index.settled_offsets, offset))
             index.settled_epochs[name] = max(epoch, index.settled_epochs.get(name, epoch))

@@ -1,18 +1,23 @@
 """Track the records that a producer has failed to deliver, and raise them from ``flush()``.
 
-The producer's queue and senders add each failure to its :class:`LossTracker`. A failed record is a
-*loss* unless its own ``send()`` or awaited delivery has raised the error. Several tasks and threads
-(*contexts*) may share a producer, and each must learn about its own losses. So a flush raises:
+The producer's queue and senders add each failure to its :class:`LossTracker`. ``send()`` waits for
+its record and raises the error itself. ``put()`` only queues the record and returns a *delivery*,
+which the program need not await. A failed record whose error nobody has received in these ways is a
+*loss*. Several tasks and threads (*contexts*) may share a producer, and each must learn about its
+own losses. So a flush raises:
 
 1. the losses among the records for which it has waited,
 2. earlier losses of its own context, unless a flush has already raised them there,
 3. losses that no flush has raised.
 
 The event loop adds losses, and the thread that flushes removes them. So a flush that a signal
-interrupts leaves them to the next one. That needs no lock, because a :class:`Loss` no longer
-changes once a flush has ended.
+interrupts leaves them to the next one. That needs no lock, because no record is added to a
+:class:`Loss` once a flush has ended.
 
-For rule 2, each context has a counter of its own records in each loss.
+For example, tasks A and B each put a record, and both records fail. A flushes first and gets an
+error for both (rule 3). B must still not believe that its record is stored, so its next flush
+raises that one record again (rule 2). For this, each context has a counter of its own records in
+each loss.
 """
 
 from __future__ import annotations
@@ -71,8 +76,8 @@ class Flush:
 
     Records are stamped with the current *flush generation*, a counter that each flush increments. A
     flush waits for the records up to its ``generation``. Its error reaches the ``notified``
-    contexts. The ``maybe_notified`` contexts await it among other things, and may never see the
-    error.
+    contexts. The ``maybe_notified`` contexts await it together with other work, as in
+    ``gather()``, and may never see the error.
     """
 
     def __init__(self) -> None:
@@ -109,7 +114,11 @@ class LossTracker:
     # -- in the event loop -----------------------------------------------------------------
 
     def get_counters(self, caller: object) -> CallerCounters:
-        """Return the counters of a caller."""
+        """Return the counter of each context of a caller, and create those that are missing.
+
+        The first context makes the call, and the others wait for it. Their counters are linked to
+        it, so that its flush also clears the same records there.
+        """
         contexts = list_live_contexts(caller)
         counters = [self._counters.setdefault(context, {}) for context in contexts]
         if len(counters) > 1:
@@ -127,7 +136,8 @@ class LossTracker:
     ) -> Loss:
         """Count records of one caller that have failed."""
         flushes = [flush for flush in self._flushes if flush.generation >= generation]
-        # Failures are merged if they have the same error and the same flushes wait for them.
+        # Failures are merged if they have the same error and the same flushes wait for them. These
+        # are always the newest flushes, so their number identifies them.
         kind = type(error), getattr(error, "code", ""), before_batching, len(flushes)
         loss = self._open_losses.get(kind)
         if loss is None:
@@ -220,13 +230,16 @@ class LossTracker:
     def _collect_losses(self, flush: Flush) -> dict[Loss, int]:
         """Return the losses that a flush has to raise, with their numbers of records."""
         counts: dict[Loss, int] = {}
+        # Rule 2: only the caller's own records of each loss.
         for context in (*flush.notified, *flush.maybe_notified):
             raised = () if context in flush.notified else self._raised_for.get(context, ())
             for loss, records in self._counters.get(context, {}).copy().items():
                 if loss not in raised:  # a record can be in several of these counters
                     counts[loss] = max(counts.get(loss, 0), records)
+        # Rules 1 and 3: all records of these losses, whoever has sent them.
         counts |= {loss: loss.record_count for loss in (*flush.losses, *list(self._unreported))}
         in_order = sorted(counts, key=attrgetter("creation_order"))
+        # The event loop may still add to an incomplete loss, so the next flush raises that one.
         return {loss: counts[loss] for loss in in_order if loss.is_complete}
 
     def _mark_reported(self, flush: Flush, counts: dict[Loss, int]) -> int:
@@ -272,10 +285,11 @@ class LossTracker:
             raise queue_error
         repeated = self._mark_reported(flush, counts)
         total = sum(counts.values())
-        if total <= 0:
+        if total <= 0:  # awaited deliveries have raised all of them; see ``uncount_record``
             return
         cause = queue_error or next(loss.error for loss in counts if counts[loss] > 0)
         unknown = sum(counts[loss] for loss in counts if isinstance(loss.error, OutcomeUnknown))
+        # An error from before batching keeps its class too, so that ``except`` can match either.
         kind = RecordsLost if queue_error is None else records_lost_class(type(queue_error))
         error = kind(
             f"{total} records were lost: {total - unknown} were not accepted, the outcome of "

@@ -5,8 +5,14 @@ module processes all records of a batch together, which is faster. The producer 
 :class:`Outgoing` with :func:`encode`, and the consumer decodes each response into a
 :class:`FetchedPage`.
 
-``presence_bits`` is a mask of the optional fields that occur in a batch, such as ``KEY``.
-Applications never see the control markers that end transactions.
+A column holds one field of all records. Numbers are NumPy arrays, and byte strings are a
+``TextColumn``: for example, ``b"ab"`` and ``b"c"`` become the single buffer ``b"abc"`` with the
+starts 0 and 2 and the lengths 2 and 1. Columns pay off only for many records, so small batches are
+still processed one record at a time. The column decoder also returns ``presence_bits``, with one
+bit (such as ``KEY``) for each optional field that occurs in the batch.
+
+A response can contain the control markers that end transactions. They occupy offsets, so the next
+fetch must begin after them, but the application never receives them.
 
 Source: docs/spec/wire-v2.md, sections 5 and 6.
 """
@@ -154,7 +160,10 @@ _NO_EXTRAS: Final = Extras()
 
 
 def encode_columns(fields: Mapping[str, Any], head: BatchHead, numbering: Numbering) -> Payload:
-    """Like :func:`encode`, for some fields of ``RecordColumns``. One of them is ``payload``."""
+    """Encode the payload of a ``PUBLISH`` from records that are already in columns.
+
+    ``fields`` maps field names of ``RecordColumns`` to their columns, and must include ``payload``.
+    """
     count = len(fields["payload"])
     first = numbering.first_sequence
     head = msgspec.structs.replace(head, first_sequence=first, last_sequence=first + count - 1)
@@ -220,7 +229,11 @@ _ZERO_NUMBERS: Final = (
 
 
 class Fingerprint(msgspec.Struct, frozen=True):
-    """The offset of a record and a hash of its contents, by which this process recognises it."""
+    """The offset of a record and a hash of its contents.
+
+    After a reconnection, the consumer reads its last record again and compares the fingerprints. If
+    they differ, the topic was truncated or recreated in the meantime.
+    """
 
     offset: int
     digest: int
@@ -297,7 +310,11 @@ class FetchedPage:
             self._records_end = int(columns.offset[-1]) + 1
 
     def find_records_end(self, end: int | None) -> int | None:
-        """Return the offset after the last record of ``records(end)``, or ``None`` without any."""
+        """Return the offset after the last record of ``records(end)``, or ``None`` without any.
+
+        ``end`` is the offset at which the consumer stops reading, if it has one. Unlike
+        ``next_offset``, the result does not include markers that follow the last record.
+        """
         if end is None or self._records_end is None or self._records_end <= end:
             return self._records_end
         records = self.records(end)

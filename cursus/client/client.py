@@ -118,7 +118,7 @@ class Client:
         #: Counters for metrics. Their names are the same as in the official client.
         self.counters: Counter[str] = Counter()
         self.backoff = Backoff(_now, random=self.random)
-        #: Connections that no transaction is using.
+        #: Idle connections of finished transactions, which the next transactions reuse.
         self.spare: list[LazyConnection] = []
         self._dial = dial
         #: The connection for all requests that need none of their own.
@@ -176,7 +176,8 @@ class Client:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        # close() cannot see that a bare ``raise`` has ended the block.
+        # After an exception, consumers must not commit their last records. Tell them here, because
+        # close() would take an exception from a bare ``raise`` for one that predates those records.
         if error is not None and self._affinity.check_close():
             for part in list(self._open_components):
                 if isinstance(part, _Consumer):

@@ -11,9 +11,6 @@ An aggregate is the sequence of events with one key. They have the versions 1, 2
 The broker accepts only the next version of an aggregate. So an append that is sent twice is stored
 once, and only one of two competing writers succeeds.
 
-``attempts.unknown_outcome`` is the error of an earlier attempt that the broker may have executed.
-The *upstream broker* is the original one, written in Go.
-
 Source: docs/spec/wire-v2.md, section 8.7; docs/spec/journal.md, section 7.4.
 """
 
@@ -156,7 +153,10 @@ class EventStore:
     ) -> Appended:
         """Make one attempt.
 
-        Clears ``attempts.unknown_outcome`` if no earlier attempt can have succeeded.
+        ``attempts.unknown_outcome`` is set if the response to an earlier attempt was lost. A
+        version conflict may then be a conflict with our own event, so the stored event is compared
+        with ``content``. If they differ, the earlier attempt has certainly failed. This method then
+        clears ``unknown_outcome``, so that :meth:`append` raises the conflict.
         """
         try:
             response = await self.client.shared.ask(
@@ -240,7 +240,8 @@ class EventStore:
     ) -> History:
         """Return at most ``max_events`` events, and the current version of the aggregate.
 
-        The upstream broker ignores ``snapshot`` and ``max_events``, and does not send the version.
+        The original Cursus broker, written in Go, ignores ``snapshot`` and ``max_events``, and does
+        not send the version.
         """
         fields = {
             "topic": self.topic,
@@ -320,9 +321,10 @@ class _Version(msgspec.Struct, frozen=True):
 
 
 def _encode_key(key: bytes | str) -> bytes | str:
-    """Convert a key to bytes, unless it is an enum member that needs a look-up.
+    """Convert a key to bytes, but keep an enum member whose ``str()`` is not its value.
 
-    Its events may be stored under ``str(member)``; see :mod:`cursus.client.network.enum_names`.
+    Older clients may have stored its events under ``str(member)``, so the connection first asks the
+    broker which of the two keys is in use (:mod:`cursus.client.network.enum_names`).
     """
     return key if old_name(key) else to_bytes(key)
 

@@ -8,11 +8,17 @@ A *job* is one call that was submitted to a thread pool, represented by its
 application code: an asyncio task, a job, or a thread that is running neither. The main entry points
 are :func:`current_context` and :func:`find_waiter`.
 
-Python has no public API for finding the waiter of a task before 3.14, and none across threads. So
-this module reads the callbacks of futures and the stack frames of threads, and no other module
-does. If it does not recognise a way of waiting, it finds no waiter. That is the safe result: the
-consumer then does not commit the record. Under gevent, each greenlet counts as a thread, and only
-the frames of the running greenlet are visible.
+Python has no public API for finding the waiter of a task before 3.14, and none across threads. But
+whoever waits for a future leaves a trace, which this module follows::
+
+    await task            the task has a done callback that is a method of the waiting task
+    await gather(task)    the callback's closure holds an "outer" future; repeat the search there
+    await to_thread(f)    the same, starting at a callback of the job
+    job.result()          the waiting thread has a stack frame of result() for this job
+
+No other module reads these internals. If this one does not recognise a way of waiting, it finds no
+waiter. That is the safe result: the consumer then does not commit the record. Under gevent, each
+greenlet counts as a thread, and only the frames of the running greenlet are visible.
 
 ``tests/client/consumer/test_closing.py`` fails if a new Python version changes these internals.
 """
@@ -75,7 +81,11 @@ _AWAITED_ATTRIBUTES: Final = {
 
 
 class DetachableWait(NamedTuple):
-    """A running ``future``, and the future on which its waiting task is suspended."""
+    """A running ``future``, and the future on which its waiting task is suspended.
+
+    If the task is no longer suspended on that second future when ``future`` ends, it has stopped
+    waiting, for example after a timeout, and does not receive the result.
+    """
 
     future: asyncio.Future[Any]
     suspended_on: object
@@ -177,7 +187,8 @@ def find_sole_waiting_task(context: ExecutionContext) -> asyncio.Task[Any] | Non
 def find_waiting_task(future: AnyFuture) -> tuple[asyncio.Task[Any] | None, bool]:
     """Return a task that waits for ``future``, and whether that task waits for nothing else.
 
-    Unlike :func:`find_waiter`, this takes constant time for any number of sibling futures.
+    The producer uses this instead of :func:`find_waiter`, because a program may gather thousands of
+    ``put()`` calls. It lists no sibling futures, so it takes constant time. It finds no threads.
     """
     is_job = isinstance(future, Job)
     for item in list(getattr(future, "_done_callbacks" if is_job else "_callbacks", None) or ()):
@@ -202,7 +213,11 @@ def find_waiting_task(future: AnyFuture) -> tuple[asyncio.Task[Any] | None, bool
 
 
 def find_sole_function_callback(task: asyncio.Task[Any]) -> object:
-    """Return the only callback of a task if that is a function, as with ``gather()``."""
+    """Return the only callback of a task if that is a function, as with ``gather()``.
+
+    All tasks of one ``gather()`` share this function. The producer compares it to recognise them,
+    and so looks for their waiting task only once.
+    """
     callbacks = getattr(task, "_callbacks", None)
     if callbacks and len(callbacks) == 1 and type(callback := callbacks[0][0]) is FunctionType:
         return callback
@@ -234,6 +249,9 @@ def waits_for_own_lock(task: asyncio.Task[Any]) -> bool:
     """Does a suspended task wait for a lock inside an ``async with`` of the same lock?
 
     The block may also be in a task that waits for this one.
+
+    Such a task is deadlocked. The producer checks for this while it calls a subclass's ``flush()``
+    or ``close()``, and then interrupts that call.
     """
     calls = list(_walk_coroutines(task))
     # In such a wait, the innermost call is Lock.acquire(), and its caller is Lock.__aenter__().

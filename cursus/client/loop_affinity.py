@@ -7,7 +7,11 @@ belongs to the parent process, the object *migrates*: it drops its connections a
 An object whose state depends on its connections, such as an open transaction, is *pinned* and
 refuses the call instead.
 
-A forked child that keeps running its parent's loop is treated as a daemon that replaces the parent.
+For example, one client can be used in two consecutive ``asyncio.run()`` calls, and migrates in the
+second. Two threads cannot use it in their own loops at the same time.
+
+A program can also fork inside a coroutine to become a daemon: the parent exits, and the child keeps
+running the same loop. Such a child may go on using all objects, including the pinned ones.
 """
 
 from __future__ import annotations
@@ -31,7 +35,11 @@ _NO_LOOP: Final = object()
 
 
 class ThreadMarker(Protocol):
-    """Identifies a thread. Checking it takes a quarter of the time of comparing ``get_ident()``."""
+    """Lets the producer check for each record that it is still called from the same thread.
+
+    A marker is an ``RLock`` that the thread holds for ever. Asking the lock whether the caller owns
+    it takes a quarter of the time of comparing ``get_ident()``.
+    """
 
     def _is_owned(self) -> bool:
         """Is the caller running in the marked thread?"""
@@ -105,7 +113,12 @@ class LoopAffinity:
             self._bind(loop, self._pinned)
 
     def check_close(self) -> bool:
-        """Return whether the caller may close the object. A forked child may only as a daemon."""
+        """Like :meth:`check_call`, for a close. If the result is False, the close must do nothing.
+
+        A forked child must not close what its parent still uses: it would, for example, make the
+        parent's consumer leave its group. So it may close an inherited object only as a daemon
+        whose parent has exited. A pinned object may migrate in order to close.
+        """
         detect_fork()
         loop = running_loop()
         if self._parent_pid is not None and self.loop is not None:
@@ -175,6 +188,7 @@ class LoopAffinity:
         return InvalidRequest(text, code="other_event_loop")
 
     def _after_fork(self, parent_pid: int) -> None:
+        """Mark the object as inherited in a forked child, so that its next call is checked."""
         self._bind_lock = threading.RLock()
         self._checked_loop = _NO_LOOP
         self._parent_pid = self._parent_pid or parent_pid

@@ -72,7 +72,12 @@ class _Call(Generic[_Result]):
 
 
 class Portal:
-    """An event loop in a background thread, with methods to call into it from other threads."""
+    """An event loop in a background thread, with methods to call into it from other threads.
+
+    :meth:`call` runs a coroutine and waits for its result, while :meth:`begin` returns a future
+    without waiting. :meth:`end` is the form of :meth:`call` for ``close()`` methods, which must not
+    fail if the loop has already stopped. Only :meth:`close` stops the loop itself.
+    """
 
     def __init__(self) -> None:
         detect_fork()
@@ -228,7 +233,9 @@ call_after_fork(_mark_inherited)
 def _log_in_other_thread(record: logging.LogRecord) -> bool:
     """Hand log records of the loop's thread to another thread, and wait only briefly for it.
 
-    A signal may have interrupted the program while it held the lock of a logging handler.
+    A signal may have interrupted the program while it held the lock of a logging handler. If the
+    signal handler then waits for the loop, and the loop for that lock, both hang. This function is
+    a logging filter: it returns False if the other thread logs the record instead of the caller.
     """
     if threading.current_thread().name != _THREAD_NAME:
         return True

@@ -13,10 +13,14 @@ event loop in a background thread (``portal``). So heartbeats continue while the
 record, and Ctrl-C interrupts every call immediately. Several threads can use the same client,
 producer or consumer. A forked process does not have the thread, so it needs a new client.
 
-A *job* is one call in a thread pool. A consumer's ``cursor`` hands out the fetched records, and
-tracks those that are delivered but not yet processed. ``portal.inherited`` is true and
-``SAME_PROCESS`` is false in a forked child. ``portal.call()`` runs a coroutine and waits for it,
-and ``portal.end()`` does the same unless the client is already closed.
+Most methods simply pass their coroutine to ``portal.call()``, which waits for the result. Closing
+uses ``portal.end()``, which does nothing if the client is already closed. In a forked child
+(``portal.inherited``), the connections are left to the parent.
+
+Switching threads for every record would be slow, so two paths bypass the portal. ``Producer.put()``
+appends directly to the asyncio producer's queue, and the consumer takes fetched records directly
+from the asyncio consumer's ``cursor``. They wait for the event loop only if the buffer is full or
+no record is left. They notice a fork by the cheap flag ``SAME_PROCESS``.
 """
 
 from __future__ import annotations
@@ -194,7 +198,8 @@ class Producer:
     A signal handler may use the producer at any time, so no call holds a lock.
     """
 
-    #: How many records may be queued while the buffer is full, before :meth:`put` waits too.
+    #: How many records may be queued while the buffer is full, before :meth:`put` waits too. The
+    #: subclass behind ``cursus.producer.Producer`` raises this number.
     _backlog = 0
 
     def __init__(self, client: Client, **options: Unpack[ProducerOptions]) -> None:
@@ -354,7 +359,12 @@ class Producer:
 
 
 class Consumer:
-    """The consumer for programs without asyncio; see :class:`cursus.client.Consumer`."""
+    """The consumer for programs without asyncio; see :class:`cursus.client.Consumer`.
+
+    A close commits the last delivered records only if it comes from their *reader*, because anyone
+    else could be interrupting the work on them. So each read tells the cursor who is reading: a
+    thread, an asyncio task, or a *job* (one call in a thread pool).
+    """
 
     def __init__(self, client: Client, topic: str, **options: Unpack[ConsumerOptions]) -> None:
         self.portal = client.portal
@@ -430,8 +440,9 @@ class Consumer:
 
         Raises ``TimeoutError``, or :class:`ClientClosed` if the consumer has ended.
         """
-        # The list has at most one record. The tracker may be watching for the first use of the
-        # list, and must now watch the record.
+        # The list has at most one record. To learn which thread ends up with it, the commit tracker
+        # may be watching for the first use of the list. The application gets only the record, so
+        # the tracker must watch that instead.
         for record in (records := self.get_many(timeout, max_records=1)):
             return self._cursor.commit_tracker.transfer_watch(records, record)
         raise async_consumer.consumer_ended_error()

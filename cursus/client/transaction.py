@@ -168,7 +168,7 @@ class Transaction:
 
     @property
     def _id_name(self) -> str:
-        """The ID at the broker, for messages. It differs from the text of an enum member."""
+        """The ID for messages. If it was given as an enum member, the name sent for it."""
         return self._client.shared.get_sent_name("transactional_id", self.transactional_id)
 
     async def __aenter__(self) -> Self:

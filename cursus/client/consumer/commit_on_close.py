@@ -18,11 +18,20 @@ A *context* is an asyncio task, a job in a thread pool, or a thread. The tracker
 In every other case the group receives the records again, unless their owner later asks for more or
 closes the consumer itself. One warning says so, except after a close during an exception.
 
-A ``Wait`` (from ``introspection``) describes how one context waits for another. Its ``siblings``
-are other futures that it awaits at the same time, through a ``combinator`` such as ``gather()``. It
-is ``detachable`` if the waiter can stop waiting early, as with ``shield()``, and ``in_group_body``
-if the waiter has not reached the end of its ``TaskGroup`` block. A waiter *collects* a result when
-it actually receives it.
+For example, this close commits the record, although another task has read it::
+
+    async def main():
+        record = await asyncio.create_task(consumer.get())
+        handle(record)
+        await consumer.close()
+
+The inner task is the first owner (rule 1). It ends while ``main`` awaits it, so ``main`` becomes
+the owner (rule 2), and ``main`` then closes (rule 3). If a third task had closed the consumer,
+``main`` might not have handled the record yet, so the record would not be committed.
+
+The tracker therefore works at two moments. At a read, :meth:`CommitTracker.set_reader` records the
+chain of waiters, which is visible only while they wait. At the close, :meth:`CommitTracker.decide`
+follows that chain to the present owner, and compares it with the closing context and its waiters.
 """
 
 from __future__ import annotations
@@ -89,6 +98,14 @@ class RecordOwner:
 
     If the context finishes without an error, ``waiter`` becomes the owner. So these objects form a
     chain from the reader to the outermost context that waits for it.
+
+    The waiter takes over only if it really receives (*collects*) the result. A plain ``await``
+    does, but the ``Wait`` object that describes the wait can show a reason for doubt::
+
+        detachable       the waiter can stop waiting early, as with shield() or asyncio.wait()
+        siblings         it awaits other futures too, and one of them may wake it first
+        combinator       the gather(), wait() or task group of these futures, which may raise
+        in_group_body    it is still running the body of its TaskGroup block
     """
 
     waiter: RecordOwner | None = None
@@ -135,9 +152,11 @@ class RecordOwner:
         self._siblings = tuple(sibling for sibling in self._siblings if sibling.done())
 
     def collect_waiter_exceptions(self) -> list[BaseException]:
-        """Return the exceptions that the chain of waiters is handling, on the first call only.
+        """Return the exceptions that the chain of waiters is already handling at the read.
 
-        A waiter stays suspended until this context ends, so its exceptions cannot change.
+        The caller notes them, so that a close does not mistake them for a failure to process the
+        records. Later calls return an empty list: a waiter stays suspended until this context ends,
+        so there is nothing new to note.
         """
         waiter, wait = self.waiter, self._wait
         if waiter is None or self._has_checked_waiter:
@@ -192,9 +211,10 @@ class RecordOwner:
         self._siblings = ()
 
     def is_handed_over_by(self, wait: Wait) -> bool:
-        """Does the waiter receive the records only when ``wait`` is over?
+        """Are the read and the close in the same ``gather()`` or task group?
 
-        This is the case if the read and the close are in the same ``gather()`` or task group.
+        ``wait`` is a wait for the close. In ``gather(consumer.get(), consumer.close())``, the
+        waiter receives the record only after the close, so it cannot have processed the record.
         """
         if self.waiter is None or wait.combinator is None:
             return False
@@ -202,9 +222,12 @@ class RecordOwner:
         return same_combinator or self.waiter.is_handed_over_by(wait)
 
     def is_continued_only_by(self, close_waiters: list[ExecutionContext]) -> bool:
-        """Did the context return ``None``, leaving only ``close_waiters`` to continue its work?
+        """May a close count as this owner's, although the owner has ended without a known waiter?
 
-        After a job that nobody awaited, the next job in the same thread continues its work.
+        ``close_waiters`` are the closing context and the contexts that wait for it. The owner must
+        have returned ``None``, so that no record is left in its result. If it was a task, no other
+        task may have been active that could still work on the records. If it was a job, the close
+        must run in the same pool thread.
         """
         if isinstance(self.context, Job) and self.waiter is None:
             return self.has_returned(None) and self._thread is threading.current_thread()
@@ -231,8 +254,10 @@ def _find_close_waiters(closer: ExecutionContext, unawaited_jobs: list[Job[Any]]
 class _WaiterSearch(NamedTuple):
     """A pending search for the thread that waits for ``job``.
 
-    The reader (``owner``) is a task that another thread has submitted to the event loop as ``job``.
-    That thread may not have called ``job.result()`` yet.
+    A thread can read with ``run_coroutine_threadsafe(consumer.get(), loop).result()``. The reader
+    (``owner``) is then a task, ``job`` is the future that the thread has received, and the thread
+    is the waiter. But the task may run before the thread has reached ``result()``. So the tracker
+    keeps looking for a short time. ``depth`` is the position of ``owner`` in its chain of waiters.
     """
 
     owner: RecordOwner
@@ -370,7 +395,11 @@ class CommitTracker:
             self._try_finish_search(search)
 
     def set_reader(self, reader: ExecutionContext | RecordOwner) -> bool:
-        """Make a new reader the owner. Return False if it must first wait for the search."""
+        """Make a new reader the owner, and note the exceptions that its waiters are handling.
+
+        Returns False if a search for a waiting thread has just begun. The reader must then take no
+        record, await :meth:`wait_for_search`, and try again.
+        """
         if isinstance(reader, RecordOwner):
             owner = reader
         elif self._result_user is not None and introspection.is_read_task(reader):
@@ -401,7 +430,11 @@ class CommitTracker:
         return watch.value
 
     def transfer_watch(self, original: object, result: _Result) -> _Result:
-        """Move the watch from ``original`` to the ``result`` made from it, and return that."""
+        """Watch ``result`` instead of ``original``, if that is being watched. Return ``result``.
+
+        A wrapper of the consumer calls this when it gives the application another object than the
+        one it has read, such as the only record of a list.
+        """
         return (
             self.watch_first_use(result) if self.watch and self.watch.value is original else result
         )

@@ -14,9 +14,14 @@ The membership has its own connection, so a heartbeat never waits for a fetch.
 After a restart of the broker, a consumer continues at the next offset. It stops when it is closed
 or when an error occurs. With ``until="end"``, it also stops at the end of the log.
 
-In each partition, ``processed <= position <= fetch_offset``: the offsets up to which the
-application has processed and received records, and the consumer has fetched them. ``_affinity``
-refuses calls from another event loop or process.
+For example, the consumer has fetched offsets 0 to 99 of a partition, and the application is working
+on record 41. The partition's ``fetch_offset`` is then 100, its ``position`` is 42, and
+``processed`` is 41, which is what an automatic commit stores.
+
+If the application now closes the consumer, record 41 may or may not be finished. So a close has
+three steps. :meth:`Consumer.await_askers` stops the delivery, and waits until it is known who has
+asked for the close. :meth:`Consumer.let_go` counts the record as processed if that was its reader,
+and no exception is being handled. ``_shut_down`` then commits and leaves the group.
 
 Source: docs/spec/wire-v2.md, sections 8.4 and 8.5; docs/spec/README.md, decisions 70 and 82.
 """
@@ -192,6 +197,7 @@ class Consumer:
         self._failed_commits: dict[int, int] = {}
         #: Has the application received uncommitted records of a partition that is now revoked?
         self._has_revoked_records = False
+        #: Refuses calls from another event loop or process while the consumer is running.
         self._affinity = LoopAffinity(
             "consumer", self._uses_loop, self._migrate, client=client._affinity, pinned=True
         )
@@ -214,7 +220,7 @@ class Consumer:
 
     @property
     def _topic_name(self) -> str:
-        """The name at the broker, for messages. It differs from the text of an enum member."""
+        """The topic's name for messages. If ``topic`` is an enum member, the name sent for it."""
         return self.client.shared.get_sent_name("topic", self.topic)
 
     @property
@@ -599,8 +605,13 @@ class Consumer:
         """Wait until the cursor has records, and take none. Raises ``TimeoutError``.
 
         Returns False if the consumer has ended.
+
+        Every read method calls this when the cursor is empty. The blocking consumer runs only this
+        wait in the event loop, and then takes the records from ``cursor`` in its own thread.
         """
         self._affinity.check_call()
+        # If another thread has submitted this read to the event loop, give the commit tracker time
+        # to find that thread, which will be responsible for the records.
         if self.cursor.commit_tracker.is_search_pending:
             await self.cursor.commit_tracker.wait_for_search()
         if not self._closed:
@@ -694,7 +705,11 @@ class Consumer:
             await self._commit_owned(offsets, self.client.timeout if timeout is None else timeout)
 
     async def _commit_owned(self, offsets: Mapping[int, int], timeout: float) -> None:
-        """Commit offsets. After a rebalance, rejoin and retry for the partitions still owned."""
+        """Commit offsets. After a rebalance, rejoin and retry for the partitions still owned.
+
+        This serves :meth:`commit`, and leaves the rejoin to the membership's background task. A
+        close has already stopped that task, so it uses :meth:`_commit_last`.
+        """
         assert self._membership is not None
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout

@@ -13,9 +13,12 @@ Taking records never waits, so a cancelled call has taken none. The blocking con
 the application's thread, while the event loop adds pages and reads the offsets. The loop takes no
 lock for this, because a signal handler may interrupt the reader and then wait for the loop.
 
-In a ``PartitionState``, ``undelivered`` iterates over the rest of the page, ``position`` is the
-offset after the last delivered record, and ``processed`` is the offset that may be committed. A
-``RecordOwner`` is a reader together with the chain of tasks and threads that wait for it.
+The cursor moves two offsets of the partition: ``position`` follows the last delivered record, and
+``processed`` is the offset that may be committed. For a page with the records 7 and 8::
+
+    take() -> record 7     position 8, processed 7
+    take() -> record 8     position 9, processed 8
+    take() -> None         position 9, processed 9; the consumer waits for the next page
 """
 
 from __future__ import annotations
@@ -38,6 +41,11 @@ class Cursor:
     """Hands out the records of one page after another.
 
     ``name`` identifies the consumer in warnings.
+
+    ``commit_tracker`` makes the decision at the close. It needs to know the reader, which it stores
+    as a ``RecordOwner`` together with the tasks and threads that wait for that reader. It also
+    needs the exceptions that were already being handled at each read (``earlier_exceptions``),
+    because only a later exception means that processing has failed.
     """
 
     __slots__ = (
@@ -53,7 +61,8 @@ class Cursor:
         self.partition_state: PartitionState | None = None
         #: The partition of the unprocessed records, or ``None`` if there are none.
         self.unprocessed_partition: PartitionState | None = None
-        #: The coroutine of the reader, while ``async for`` is the only way of reading.
+        #: The coroutine of the task that reads with ``async for``. While it is running, the
+        #: consumer knows that the reader has not changed, and bypasses :meth:`take` for speed.
         self.iterating_coroutine: CoroutineType[Any, Any, Any] | None = None
         self.commit_tracker = CommitTracker(
             name, lambda: self.has_unprocessed, commits_on_close=commits_on_close
@@ -127,9 +136,11 @@ class Cursor:
         return records or None
 
     def _change_reader(self, reader: ExecutionContext | RecordOwner) -> bool:
-        """Change the reader. Return False if it has to wait, for records or for the commit tracker.
+        """Report a new reader to the commit tracker. Return whether it may take records now.
 
-        This may wait for another thread, so it comes before a record is taken.
+        It may not if the page is exhausted, or if the tracker is still looking for a thread that
+        waits for this reader. The read method then awaits ``Consumer.ready()`` and tries again. The
+        tracker may also block briefly, so this step comes before a record is taken.
         """
         self.request_more(reader)
         if not (self.has_records and self.commit_tracker.set_reader(reader)):
@@ -182,6 +193,11 @@ class Page:
     """The remaining records of the cursor's page, as returned by ``Consumer.page()``.
 
     If a loop over the page stops early, the consumer delivers the other records later.
+
+    A program can also use the list :attr:`records` without a loop, and must then not get the same
+    records from its next read. So that property gives the partition an empty iterator. But the
+    program may only have looked at ``len(page.records)``, so a later loop over the page puts the
+    real iterator back.
     """
 
     def __init__(self, cursor: Cursor, reader: ExecutionContext) -> None:

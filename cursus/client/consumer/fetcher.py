@@ -12,7 +12,10 @@ after the broker has restarted. On one connection, it notices that the topic was
 created again. After a new connection, :mod:`cursus.client.consumer.truncation_check` checks
 for that.
 
-A partition's ``scanned_offset`` is its ``fetch_offset`` after skipping transaction markers.
+Transaction markers occupy offsets, but a read-committed fetch does not return them. If a page ends
+with record 9 and offset 10 is a marker, the partition's ``fetch_offset`` becomes 10. The fetcher
+then looks ahead, finds the marker, and sets ``scanned_offset`` to 11. The consumer can thus commit
+11, and its group does not appear to have a record left to read.
 
 Source: docs/spec/wire-v2.md, sections 8.3 and 9; docs/spec/broker.md, section 8.4;
 docs/spec/README.md, decisions 74, 79 and 85.
@@ -131,7 +134,13 @@ class PollSource:
 
 
 class SharedPollSource(PollSource):
-    """Polls on the connection of a :class:`SharedFetcher`, when the partition has new records."""
+    """Polls on the connection of a :class:`SharedFetcher`, when the partition has new records.
+
+    A long poll would block the other partitions on that connection. So the shared fetcher watches
+    the end offsets of all partitions, and wakes this source when there is something to fetch. The
+    source then takes one of a limited number of *fetch slots*, and holds it until the consumer has
+    opened the page. This limits the memory for buffered pages.
+    """
 
     def __init__(
         self,
@@ -156,6 +165,8 @@ class SharedPollSource(PollSource):
         is_first_fetch = self._last_fetch_offset is None
         made_progress = scanned != self._last_fetch_offset
         has_backlog = scanned < shared_fetcher.end_offsets.get(partition, 0)
+        # Do not wait for new records if there may be some already. A fetch that made no progress is
+        # not repeated at once. A consumer with a stop offset never waits for new records.
         fetch_now = (
             is_first_fetch or (made_progress and has_backlog) or state.stop_offset is not None
         )
@@ -215,6 +226,7 @@ class StreamSource:
         )
 
     def _decode_frame(self, frame: bytes, offset: int) -> FetchedPage | None:
+        """Return the records of a frame, or ``None`` for a keep-alive. The last frame raises."""
         self._next_offset = None
         if frame.startswith(STREAM_CONTROL):
             raise responses.stream_end_error(frame, str(self._client.address))
@@ -271,6 +283,7 @@ class Fetcher:
             await self._fetch_shared(
                 SharedPollSource(self._client, fields, self._shared_fetcher, state), state
             )
+        # The shared fetch returns at the stop offset, or when a connection has become available.
         if state.at_end:
             return
         long_poll = state.stop_offset is None
@@ -397,6 +410,8 @@ class Fetcher:
         is_empty = page is None or page.next_offset is None
         if source.reconnected:
             await self.truncation_check.check(state)
+            # A log is recognised by a hash of the last record that was read. Nothing has been read
+            # yet, so remember the record before the start offset for the next check.
             if state.last_fingerprint is None and is_empty and offset:
                 state.last_fingerprint = await self.truncation_check.read_fingerprint(
                     state.partition, offset - 1

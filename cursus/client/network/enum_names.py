@@ -11,7 +11,12 @@ group, ID            the old name if it exists
 key of an aggregate  the old name if only it has events; only upstream's client sent it
 ===================  =======================================================================
 
-An *aggregate* is the sequence of events with one key. *Upstream* is the original Cursus project.
+For example, a program reads with the group ``Group.MAIL``, whose value is ``"mail"``. If the broker
+has a group named ``Group.MAIL``, the client keeps using it, so that an upgrade does not lose the
+committed offsets. Otherwise it uses ``mail``.
+
+The last row is about event sourcing, where the events with one key form an *aggregate*. Only the
+client of the original (upstream) Cursus project sent such keys under their old names.
 """
 
 from __future__ import annotations
@@ -57,6 +62,7 @@ def choose_encodable_text(field: str, member: str) -> str:
 
 @cache
 def _value_if_encodable(field: str, old: str, value: str) -> str:
+    """Try to encode ``value`` in an arbitrary command. The cache prevents a second warning."""
     try:
         command_payload(Command.HELP, {field: value})
     except WireError:
@@ -103,6 +109,7 @@ class EnumNameResolver:
         return resolved
 
     async def _choose_name(self, field: str, member: str, topic: str, ask: Ask) -> str:
+        """Return the name to send for one field. Ask the broker only the first time."""
         old = old_name(member)
         value = choose_encodable_text(field, member)
         if old is None or old == value:

@@ -5,7 +5,13 @@ or more *contexts*: asyncio tasks, jobs in a thread pool, or threads. There can 
 ``shield()``, ``gather()``, ``wait_for()`` and ``to_thread()`` create a task or job for just one
 call. Such a *wrapper* acts for the task that awaits it, so the call belongs to both.
 
-A context variable could not tell a wrapper from a task with its own work, because both inherit it.
+For example, in ``await shield(producer.put(...))``, a temporary task runs the ``put()``. If the
+record is lost, the ``flush()`` of the awaiting task must raise the error. So the caller is the pair
+of both tasks. A context variable could not tell a wrapper from a task with its own work, because
+both inherit it.
+
+The asyncio producer uses :class:`CallerResolver`, and the blocking one uses :func:`find_caller`.
+Both run for every record, so both cache their last result.
 """
 
 from __future__ import annotations
@@ -57,8 +63,9 @@ class Caller(msgspec.Struct, gc=False):
     contexts: tuple[ref[object], ...]
 
 
-#: ``(probe, expected, caller)``: the thread works for ``caller`` while ``probe() is expected``.
-#: This is a plain tuple because it is unpacked for every record.
+#: The last caller in a thread, as ``(probe, expected, caller)``. ``probe`` is a cheap function,
+#: such as "is that task still running?". The blocking producer reuses ``caller`` while the probe
+#: returns ``expected``. This is a plain tuple because it is unpacked for every record.
 CachedCaller: TypeAlias = tuple[Callable[[], object], object, Caller]
 
 
@@ -99,7 +106,12 @@ class CallerResolver:
         self._gather_caller: Caller | None = None
 
     def find(self, task: asyncio.Task[Any] | None) -> object:
-        """Return the caller of a record that ``task`` puts."""
+        """Return the caller of a record that ``task`` puts.
+
+        An ordinary task is its own caller, and is returned as it is. A wrapper gets a
+        :class:`Caller` that includes the tasks that await it. All tasks of one ``gather(put(),
+        put(), ...)`` share a caller, and are recognised by their common done callback.
+        """
         coroutine = None if task is None else task.get_coro()
         if task is None or type(coroutine) is not CoroutineType:
             return task
@@ -197,6 +209,9 @@ def find_error_receivers(caller: object) -> tuple[list[object], list[object]]:
 
     A task that awaits the flush alone receives its error. A task that awaits several things at once
     may never see it.
+
+    The producer considers the loss reported to the contexts in the first list. Those in the second
+    list still get the error from a flush of their own.
     """
     notified = list_live_contexts(caller)
     maybe_notified: list[object] = []

@@ -22,7 +22,15 @@ _running_overrides: Final[ContextVar[list[object]]] = ContextVar("cursus_overrid
 
 
 async def call_override(method: Callable[[], Awaitable[object]], base: object) -> bool:
-    """Call ``method``. Return False instead if it is the function ``base``, or cannot work."""
+    """Call ``method`` if a subclass has overridden it, and return whether the call completed.
+
+    ``method`` is the producer's bound ``close`` or ``flush``, and ``base`` is that function in the
+    base class. After False, the producer relies on the base implementation alone.
+
+    A deadlock arises if, for example, the subclass's ``close()`` holds a lock around
+    ``super().close()``, and its ``flush()`` takes the same lock. A timer checks whether the task is
+    waiting for a lock that it holds itself, and then cancels the call.
+    """
     task = asyncio.current_task() if introspection.running_loop() else None
     if getattr(method, "__func__", None) is base or task is None:
         return False

@@ -14,8 +14,15 @@ A failed record whose delivery nobody awaits is a *loss*, which ``flush()`` rais
 which task or thread (*caller*) added its records, so that each caller learns of its own losses.
 
 Each flush increments a counter, the flush *generation*. Records and batches carry the value from
-when they were added, so a flush waits only for older ones. ``_affinity`` refuses calls from another
-event loop or process.
+when they were added, so a flush waits only for older ones.
+
+To keep ``put()`` fast, a batch reserves buffer space for many records at once (``free_bytes``).
+``put()`` then tries three paths, from the cheapest to the most general:
+
+1. The batch has reserved space left, and the same task added its last record: append the record.
+2. ``_reserve_directly`` notes a new task, reserves more space or starts a batch, without waiting.
+3. ``_enqueue`` waits in the record queue, which calls ``_add_to_batch`` when it is the record's
+   turn.
 """
 
 from __future__ import annotations
@@ -119,6 +126,8 @@ class Producer:
         self._losses = LossTracker(str(client.address))
         self._caller_resolver = CallerResolver(_BASE_PUT_CODE)
         self._lazy_connection = LazyConnection(client)
+        #: Refuses calls from a second event loop. After a fork, or when the first loop is closed,
+        #: it calls :meth:`_migrate` instead.
         self._affinity = LoopAffinity(
             "producer",
             self._uses_loop,
@@ -566,7 +575,12 @@ class Producer:
                 self.client.leave(self)
 
     def _report_at_end(self, flush: Flush, error: BaseException | None) -> None:
-        """Raise the losses, or add them to the ``error`` that ends the ``with`` block."""
+        """Raise the losses, or add them to the ``error`` that ends the ``with`` block.
+
+        Only the blocking producer calls this. Its ``put()`` returns before the record is checked,
+        so the error of a record that never reached a batch is raised here even if there is an
+        ``error``.
+        """
         losses = self._losses
         if error is None or losses.has_loss_before_batching(flush):
             try:
@@ -616,8 +630,13 @@ def _new_producer_id(client: Client) -> str:
 
 
 def _note_task(batch: Batch, task: asyncio.Task[Any] | None, resolver: CallerResolver) -> None:
-    """Note which task adds the next records to a batch."""
-    # An eager task begins while the one that creates it is still running.
+    """Note which task adds the next records to a batch.
+
+    ``caller_starts`` determines whose flush reports these records if the batch fails. ``thread``
+    and ``coroutine`` let the fast path of ``put()`` recognise the same task again.
+    """
+    # A task factory may create eager tasks, which begin while their creator is still running.
+    # ``cr_running`` then does not identify the current task, so the fast path stays disabled.
     if not batch.thread._is_owned() and batch.sender.loop.get_task_factory() is None:
         batch.thread = mark_current_thread()
     coroutine: object = None if task is None else task.get_coro()

@@ -9,8 +9,13 @@ The blocking producer calls the methods in the section "in any thread" from appl
 other methods run in the event loop. There is no lock, because a signal handler that waits for the
 event loop could interrupt the thread that holds it.
 
-A *look-up* asks the broker for the partition count of a topic. A *loss* is a failed record that
-``flush()`` has to report, because no caller waits for its result.
+For example, the queue holds A1, B1 and A2, and the producer has never sent to topic A.
+:meth:`RecordQueue.drain` starts a *look-up*, which asks the broker for A's partition count. It
+moves A1 and A2 to A's side queue, and B1 into a batch. When the response arrives, A1 and A2 return
+to the front of the queue.
+
+If a record fails here and its caller is waiting for the result, that caller gets the error.
+Otherwise the record is counted as a *loss*, which the next ``flush()`` raises.
 """
 
 from __future__ import annotations
@@ -38,8 +43,10 @@ MAX_RECORD_SIZE: Final = MAX_RECORD_BYTES - 4 * MAX_TEXT
 _MAX_RECORDS_PER_DRAIN: Final = 8192
 _NO_TOPIC: Final = object()
 
-#: What the caller of a record waits for: nothing, buffer space, the record's position in a batch,
-#: or the broker's response. In the first two cases, the next flush reports a failure.
+#: What the caller of a record waits for. A blocking ``put()`` waits for nothing, or for space if
+#: the buffer is full. In both cases, the next flush reports a failure. An asyncio ``put()`` waits
+#: until the record is in a batch, and a blocking ``send()`` waits for the broker's response. These
+#: two raise a failure themselves. The code relies on the order of the values.
 WAIT_NONE: Final = 0
 WAIT_SPACE: Final = 1
 WAIT_BATCH: Final = 2
@@ -285,7 +292,7 @@ class RecordQueue:
         self._losses.add(1, error, entry.generation, counters, before_batching=before_batching)
 
     def withdraw(self, entry: Entry) -> None:
-        """Take a record out of the queue, if it is still there."""
+        """Give up a record that is still queued. It is marked as done, and the drain skips it."""
         if entry.done:
             return
         entry.value = b""
@@ -320,7 +327,11 @@ class RecordQueue:
             await asyncio.wait([entry.receipt])
 
     def abandon(self, entry: Entry) -> None:
-        """Withdraw the record of an interrupted thread, or else let a flush report its error."""
+        """Handle a record whose thread has stopped waiting for it, for example after Ctrl-C.
+
+        A record that is still queued is not sent. If it is already in a batch or has failed, the
+        thread will not see its error, so a flush has to report it.
+        """
         if entry.batch is not None and entry.receipt is not None:
             entry.batch.sender.cancel_waiter(entry.batch, entry.position, entry.receipt)
         elif entry.error is not None and entry.wait_for == WAIT_RECEIPT:
@@ -403,7 +414,10 @@ class RecordQueue:
     # -- the end ---------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Let no more records in, and refuse those whose ``put()`` has not accepted them."""
+        """Begin the producer's close: refuse new records, and fail each waiting asyncio ``put()``.
+
+        The other queued records are still sent by the last flush. :meth:`stop` follows that flush.
+        """
         if not self.closed:
             self.closed = True
             self._entries.append(_CLOSE_SENTINEL)

@@ -9,8 +9,10 @@ sender sends the batch again, and the broker does not store it twice. Without id
 fails with :class:`OutcomeUnknown`. After a failed batch, the sender begins a new epoch, so that the
 broker refuses records of the old epoch that are still in transit.
 
-A ``Loss`` groups records that failed in the same way, and ``CallerCounters`` count them for each
-task or thread that sent some. The flush *generation* is the number of flushes that have begun.
+For example, task A has put records 0 to 2 into a batch, task B has put record 3, and the batch
+fails. B awaits its record, so it gets the error directly. A's three records are added to a
+``Loss``, which groups records with the same failure, and to A's ``CallerCounters``, so that A's own
+flush raises them. If A awaits one of them after all, that record is subtracted again.
 
 Source: docs/spec/wire-v2.md, section 8.2; docs/spec/broker.md, section 8.2.
 """
@@ -269,6 +271,7 @@ class PartitionSender:
         context = self._sender_context
         now = self.loop.time()
         batch = self.batch = Batch(self, now, context.producer, context.losses.generation)
+        # This batch is not sent at once, so limit the time for which it accepts records.
         if self._batches or context.linger:
             batch.timer = self.loop.call_at(now + context.timeout * _OPEN_FRACTION, batch.close)
         self._batches.append(batch)
@@ -316,6 +319,7 @@ class PartitionSender:
             batch.losses_by_caller[index] = caller_loss._replace(loss=loss)
 
     def _make_receipt(self, batch: Batch, position: int) -> Receipt:
+        """Calculate a record's offset. Withdrawn records were not sent, so they have none."""
         if batch.withdrawn:
             position -= sum(other < position for other in batch.withdrawn)
         offset = None if batch.first_offset is None else batch.first_offset + position
@@ -336,6 +340,7 @@ class PartitionSender:
                 await asyncio.sleep(0)
             if batch.withdrawn:
                 batch.remove(batch.withdrawn)
+            # The producer takes a new ID after a fork, and the numbering then starts again.
             if batch.producer != self._producer:
                 self._producer = batch.producer
                 self._epoch = 0
@@ -376,7 +381,12 @@ class PartitionSender:
             self._linger_done.set_result(None)
 
     def expedite(self, generation: int) -> Batch | None:
-        """End the linger time of the batches up to a flush generation, and return the last one."""
+        """End the linger time of the batches up to a flush generation, and return the last one.
+
+        A flush calls this, and then waits for the returned batch. Flushes are numbered, and
+        ``generation`` is the number of this one. Batches with a higher number hold only later
+        records.
+        """
         for batch in reversed(self._batches):
             if batch.generation <= generation:
                 if batch is self.batch:

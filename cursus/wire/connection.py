@@ -4,11 +4,12 @@
 
     NEGOTIATING --> OPEN --> STREAMING --> CLOSED        FAILED, from any state
 
-The server and the client have the same states. The server changes to OPEN when it has accepted an
-offer, and the client when it has received the broker's choice. After an accepted ``STREAM``, the
-server ignores all further requests, and closes the connection after the stream. Input that violates
-the protocol creates one :class:`Violation` event. The connection then stays in the state FAILED,
-because the start of the next frame is unknown.
+The server and the client have the same states. The client begins with an *offer* of protocol
+versions and compression methods. The server changes to OPEN when it has accepted the offer, and the
+client when it has received the broker's choice. After an accepted ``STREAM``, the server ignores
+all further requests, and closes the connection after the stream. Input that violates the protocol
+creates one :class:`Violation` event. The connection then stays in the state FAILED, because the
+start of the next frame is unknown.
 
 The caller reads from and writes to the socket. An ``asyncio.BufferedProtocol`` does this as
 follows::
@@ -23,8 +24,6 @@ For a large request, a server gets an :class:`Announced` event before the buffer
 allocated. The server calls ``next_event`` again when it has admitted the request. If the payload
 must be decompressed, the server makes this call in another thread. While
 ``receiver.has_free_space`` is False, the server stops reading from the socket.
-
-An *offer* lists the protocol versions and compression methods that a client proposes.
 
 Source: docs/spec/wire-v2.md, sections 1, 3, 7.1 and 9.
 """
@@ -191,7 +190,7 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
 
     @property
     def takes_long(self) -> bool:
-        """Is the next event a large request that must be decompressed?"""
+        """Will ``next_event`` decompress a large request? The server then calls it in a thread."""
         return self.compression != Compression.NONE and self.receiver.payload_is_large
 
     def _read_event(self) -> Negotiated | Announced | Request | None:

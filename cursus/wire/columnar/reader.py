@@ -4,8 +4,15 @@ The columnar decoders in this package use :class:`Cursor` to step through the fi
 have the same length, the positions of a field are evenly spaced. Then the field is read without
 copying.
 
-A NumPy *structure* is several adjacent fixed-size fields. A ``TextColumn`` is a buffer with the
-start and length of each record's value, and a ``Mask`` has one boolean for each record.
+For example, two records each consist of a one-byte length and a value::
+
+    data = 2 a b 1 c                          boundaries = [0, 3, 5]
+    sizes = cursor.read_fixed(uint8)          [2, 1]; bytes_read is 1
+    values = cursor.read_variable(sizes)      starts [1, 4], lengths [2, 1]; bytes_read is [3, 2]
+    cursor.finish()                           passes, because these are the record lengths
+
+``values`` is a ``TextColumn``, which points into ``data`` instead of copying the bytes. With a
+structured NumPy type (a *structure*), one call reads several adjacent fixed-size fields.
 """
 
 from __future__ import annotations

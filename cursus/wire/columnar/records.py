@@ -8,9 +8,18 @@ A record has 64 *presence bits*, one for each optional field that it contains.
 :func:`read_records` returns the same values as the codec in :mod:`cursus.wire.record`, which reads
 one record at a time. If it returns ``None``, that codec must read the batch and report any error.
 
-*Routing* is the encoded topic and partition, which every record repeats. A ``TextColumn`` is a
-buffer with the start and length of each record's value. Types are NumPy codes such as ``">u4"``;
-``type_code[1:]`` is the same type in native byte order.
+In a batch, each record has this layout::
+
+    u32 size, u16 version, u64 presence bits
+    u32 length + topic, i32 partition                    the "routing", equal in all records
+    u64 offset, u32 length + payload
+    i64 timestamp                                        only if its presence bit is set
+    u32 length + producer ID, u64 sequence, i64 epoch    likewise
+    the fields of OPTIONAL_FIELDS                        likewise
+
+Both directions go through this layout once, and handle each field for all records together. Byte
+strings are held in a ``TextColumn``: a buffer with the start and length of each record's value. A
+number that is equal in all records is reduced to one ``int``, which saves the array operations.
 
 Source: docs/spec/wire-v2.md, section 5.
 """
@@ -54,7 +63,8 @@ _TOPIC_POSITION: Final = 4 + _VERSION_AND_BITS_BYTES + 4
 _ROUTING_BYTES_WITHOUT_TOPIC: Final = 4 + 4
 _OFFSET_AND_PAYLOAD_LENGTH_BYTES: Final = 8 + 4
 
-#: The optional fields after the producer: presence bit, name, and type (``None`` for text).
+#: The optional fields after the producer: presence bit, name, and NumPy type (``None`` for text).
+#: Without its ``>``, as in ``type_code[1:]``, the type has the native byte order that columns use.
 OPTIONAL_FIELDS: Final[tuple[tuple[int, str, str | None], ...]] = (
     (wire_record.KEY, "key", None),
     (wire_record.EVENT_TYPE, "event_type", None),
@@ -121,7 +131,10 @@ def _head_dtype(routing_size: int) -> np.dtype[Any]:
 
 
 class _Reader(Cursor):
-    """Reads the records of a batch."""
+    """Reads the records of a batch, with one read position in each record.
+
+    Each inherited ``read_*`` method returns the next field of all records, and advances past it.
+    """
 
     def read(self, routing: bytes) -> tuple[RecordColumns, int]:
         count = len(self.record_starts)
@@ -162,6 +175,7 @@ class _Reader(Cursor):
 
         count = len(bits)
         empty = TextColumn(self.data, constant_column(0, count), constant_column(0, count))
+        # Skip the timestamps. They are not stored, so there is no column for them.
         if bits_in_use & wire_record.TIMESTAMP:
             self.read_optional(_I64, find_records_with(wire_record.TIMESTAMP))
         if bits_in_use & wire_record.PRODUCER:
@@ -245,6 +259,10 @@ class _OptionalFields:
 
     ``bits`` contains the presence bits of each record, and ``size`` contains the size of its
     optional fields.
+
+    ``parts`` collects the encoded columns, which :func:`join_rows` interleaves into records. For
+    example, adding the keys ``b"ab"`` and ``b""`` gives ``bits = [KEY, 0]`` and ``size = [6, 0]``.
+    It appends two parts, the length fields and the keys, which are both empty in the second record.
     """
 
     def __init__(self, count: int) -> None:

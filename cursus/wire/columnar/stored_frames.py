@@ -5,8 +5,8 @@ A batch to publish arrives in the format ``CBV2`` and is stored as ``CDM2`` fram
 batches as columns, without creating an object for each record. The offsets are written to the
 finished frames, because the log assigns them last::
 
-    published = convert_batch_to_frames(payload)  # in any thread
-    published.frames.number(first_offset)            # in the thread that owns the log
+    published = convert_batch_to_frames(payload)   # in any thread
+    published.frames.assign_offsets(first_offset)  # in the thread that owns the log
 
     columns = decode_frames_to_columns(find_complete_frames(data))
     payload = encode_columns_as_batch(head, [columns.rows(visible)])
@@ -14,10 +14,18 @@ finished frames, because the log assigns them last::
 For fewer than :data:`MIN_COLUMNAR_RECORDS` records, it is faster to use
 :func:`cursus.wire.batch.decode_batch` and :func:`cursus.wire.batch.encode_batch`.
 
-A *frame* here is one stored record with its 4-byte length, not a network frame. Its *prefix* is
-the magic (4 bytes), the topic's length (2), the topic and the partition (4). *Presence bits* say
-which optional fields a record in a batch has. Types are NumPy codes such as ``">u2"``, whose digit
-is the size in bytes.
+A *frame* here is one stored record, not a network frame. Its fields have these sizes in bytes,
+where ``2+n`` is a 2-byte length followed by the value::
+
+    length 4
+    magic 4, topic 2+n, partition 4       the "prefix", equal in all frames of a partition
+    offset 8, producer ID 2+n, sequence 8, epoch 8, payload 4+n
+    event fields                          16 zero bytes if they are empty
+    key 2+n
+    transaction fields                    22 zero bytes if they are empty
+
+A frame always has all fields. A record in a batch omits the empty ones, and has a *presence bit*
+for each field that it contains. So the conversion to frames fills in zeros for absent fields.
 
 Source: docs/spec/wire-v2.md, section 6; docs/spec/segments.md, sections 3 and 4.
 """
@@ -102,7 +110,10 @@ class PublishedBatch:
 
     @cached_property
     def events(self) -> list[tuple[bytes, int, int]]:
-        """The key, the aggregate version and the index in the batch of each event."""
+        """The key, the version and the index in the batch of each event-sourcing record.
+
+        The broker adds them to its index of the events of each key.
+        """
         columns = decode_frames_to_columns(self.frames)
         rows = np.flatnonzero(columns.key.is_nonempty & (columns.aggregate_version != 0))
         keys = columns.key.rows(rows).values()
@@ -128,6 +139,8 @@ def convert_batch_to_frames(
     stored in a segment, it raises the same errors as :func:`cursus.formats.record.encode`.
     """
     head, count, position = decoded_head or decode_head(data)
+    # Try the fastest converter first: that for records of identical layout, then that for any
+    # columns. Each returns None if it cannot convert the batch. Only the last one reports errors.
     uniform = encode_uniform_frames(data, head, count, position) if count else None
     if uniform is not None:
         frame_bytes, producer_info = uniform
@@ -260,6 +273,7 @@ def _plan_frame_layout(presence_bits: int) -> Sequence[tuple[str, str] | bytes]:
         # Merge adjacent absent fields into one string of zeros.
         zeros = layout.pop() if layout and isinstance(layout[-1], bytes) else b""
         assert isinstance(zeros, bytes)
+        # The digit of a type such as ">u2" is its size in bytes.
         layout.append(zeros + bytes(int(type_code[2:])))
     return layout
 
@@ -300,12 +314,15 @@ def decode_frames_to_columns(frames: RecordFrames) -> RecordColumns:
         return from_records([], [], [])
     start = frames.start[:-1]
     length = np.diff(frames.start)
+    # Try the decoder for records without event and transaction fields, then the general column
+    # decoder. If that stops early, decode one record at a time, which raises the exact error.
     prefix = _read_first_prefix(frames)
     if prefix is not None:
         try:
             return _read_simple_frames(frames, prefix)
         except UnsupportedRecordError:
             pass
+        # The general decoder may read past the end of a damaged frame, so it needs padding.
         data = np.empty(len(frames.data) + PADDING_BYTES, np.uint8)
         data[: len(frames.data)] = frames.data
         columns, _ = decode_frames(data, start, length, start, prefix)

@@ -8,7 +8,14 @@ differ only in payload, sequence and key, and the distance from each record to t
 the same. So this module encodes only the first record as a frame, and copies this frame for every
 record. Then it writes the three fields of all records into the copies.
 
-The *presence bits* of a record say which optional fields it has.
+The two formats order these fields differently. Each ``...`` stands for bytes that must be the same
+in all records::
+
+    record in the batch:   ... payload ... sequence ... key
+    stored frame:          ... sequence ... payload ... key ...
+
+A record without a producer has no sequence. Its *presence bits*, one for each optional field, show
+whether that is the case.
 
 Source: docs/spec/wire-v2.md, section 5; docs/spec/segments.md, section 3.
 """

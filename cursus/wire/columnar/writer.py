@@ -67,6 +67,14 @@ def join_rows(parts: Sequence[FieldValues], count: int, prefix: bytes = b"") -> 
     """Return ``prefix``, followed by the bytes of all parts, row by row.
 
     There must be at least one row. The result is mutable.
+
+    For example, with two rows::
+
+        parts:   b"#", the uint8 array [2, 1], a TextColumn of b"ab" and b"c"
+        result:  # 2 a b # 1 c
+
+    The first two parts have a fixed width, so they are joined into the matrix ``[# 2], [# 1]``. Its
+    rows are copied to the row starts 0 and 4, and the texts then to the positions 2 and 6.
     """
     # Each group is a run of fixed-width fields, and the variable-width field that follows it.
     groups: list[tuple[list[FieldValues], TextColumn | None]] = []

@@ -4,8 +4,15 @@ A *cut* is the set of the log directory's files as they were at one instant. The
 ``cursus.backup.channel``. Each backup is served by its own thread, so a slow or stopped command
 delays nothing. The event loop only chooses the instant of the cut.
 
-The *channel* is the Unix socket between the broker and the command. The command receives open file
-descriptors through it, and reads the files itself.
+The command connects to a Unix socket (the *channel*). It receives open file descriptors through it,
+and reads the files itself::
+
+    broker:   CutStarted, then a CutEntry for each entry that is not a file, such as a directory
+    command:  CutRequest: "I have copied these files; give me the next one"
+    broker:   CutEntry with a descriptor, or CutIntact if no file is left or none was requested
+
+The broker keeps writing meanwhile. If it cannot preserve a file's old contents until the command
+has copied them, the cut is *lost*. It then sends ``CutFailed``, and the backup must be retried.
 """
 
 from __future__ import annotations
@@ -94,8 +101,9 @@ class BackupEndpoint:
     def _serve(self, connection: socket.socket) -> None:
         """Serve one backup. This runs in the backup's own thread."""
         storage = self._storage
-        # Each open log is allotted four descriptors, but needs the fourth only during a disk job.
-        # The backups share these spare ones.
+        # A cut keeps files open that the broker deletes during the backup, which takes descriptors.
+        # Each open log is allotted four, but needs the fourth only during a disk job. The backups
+        # share these spare ones.
         descriptors = storage.open_logs.limit // _MAX_BACKUPS
         cut = Cut(storage.machine.files, storage.log_dir, descriptors, opener=OpenFile.at)
         try:
@@ -160,13 +168,15 @@ def _send_files(cut: Cut, connection: socket.socket, storage: Storage) -> None:
             unexpected_file.close()
         if not isinstance(request, CutRequest):
             return
-        # The request names the files that the command has finished reading. ``copied`` raises an
-        # error if they did not stay intact, and ``take`` asks for the next file.
+        # The request names the files that the command has finished reading. This call raises
+        # ``CutLostError`` unless they have stayed intact until now.
         cut.confirm_copied([os.fsdecode(path) for path in request.copied])
         entry = cut.take() if request.take else None
         if entry is None:
             channel.send(connection, CutIntact())
             continue
+        # An offset index comes with the size of its log in the cut, so that the command can leave
+        # out the index entries that were added later.
         message = CutEntry(os.fsencode(entry.path), entry.status, log_bytes(entry.path, listing))
         content = entry.content
         if isinstance(content, bytes):

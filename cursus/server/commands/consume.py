@@ -3,9 +3,14 @@
 STREAM and READ_STREAM share the functions that parse arguments, fetch records and encode batches.
 Before each read, a handler reserves memory for its response in ``services.responses``.
 
-A *page* is the result of one read of one partition: blocks of consecutive records in their stored
-form, and the offset for the next read. A *cursor* is the read position that a connection remembers
-for a consumer that sends no group generation.
+A request names one partition number, and a topic or a pattern such as ``orders-*``. The handler
+reads one *page* from that partition of each matching topic. A page has blocks of consecutive
+records in their stored form (``runs``), and the offset for the next read (``next``). If all pages
+are empty, the handler releases its memory, waits for new records, and reads again.
+
+The connection remembers where each consumer's last read ended (its *cursor*), so asking twice for
+offset 0 returns successive records. A group member that sends its generation gets no cursor: if it
+asks for the same offset again, for example after its processing failed, it gets the same records.
 
 Source: docs/spec/wire-v2.md, section 8.3; docs/spec/broker.md, section 8.4; docs/spec/README.md,
 decisions 43, 44, 46, 71, 79, 80 and 85.
@@ -384,6 +389,9 @@ async def fetch_page(
     """Read records of one partition, or none if ``offset`` is above the high watermark.
 
     Raises :class:`LargeRecordError` if the first record needs more than ``max_bytes``.
+
+    With ``read_committed``, the read calls ``storage.decision`` to learn the state of each record's
+    transaction, and returns no records of open or aborted ones.
     """
     log = partition.log
     if offset > log.hwm:

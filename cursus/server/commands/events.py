@@ -3,9 +3,14 @@
 An *aggregate* is the sequence of events with one key in an event-sourcing topic, numbered by
 version from 1. A *snapshot* is its state at one version, which a client has saved.
 
-A client saves a snapshot so that it need not replay all earlier events. ``partition.events`` is the
-index of a partition's aggregates and snapshots. A handler returns :class:`AfterDisk` for a response
-that must wait for an fsync.
+For example, the account ``alice`` has the events 1 to 120, and a snapshot at version 100. A read
+returns that snapshot and the events 101 to 120, so the client need not replay the earlier ones. An
+append succeeds only with version 121, so only one of two competing writers wins.
+
+Each handler has two halves. The public function checks the request. The second half works on
+``partition.events``, the index of the aggregates and snapshots in the key's partition. If that
+index must first be loaded, the request waits and then starts again at the public function. A
+handler returns :class:`AfterDisk` for a response that must wait for an fsync.
 
 Source: docs/spec/wire-v2.md, section 8.7; docs/spec/journal.md, section 7.4; docs/spec/README.md,
 decisions 62, 81 and 83.
@@ -142,8 +147,9 @@ def _append_to_partition(call: Call, record: Record, partition: Partition) -> Ou
     """Append an event to its partition, or refuse it if its version is not the next one."""
     events = partition.events
     version = record.aggregate_version
-    # A snapshot is stale if the log lacks its version. It must be superseded on disk before
-    # the aggregate gets its next event.
+    # A snapshot is stale if the log lacks the event with its version. Once new events reached that
+    # version, it would look valid again, although it describes other events. So it must be
+    # withdrawn on disk before the aggregate gets its next event.
     if version == events.next_version(record.key) and events.has_stale_snapshot(record.key):
         return _prepare_and_retry(call, append, partial(events.withdraw_snapshots, [record.key]))
     try:

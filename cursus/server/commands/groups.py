@@ -51,9 +51,11 @@ _REFUSE_IF_FENCED: Final = _RefuseIfFenced()
 
 
 def resolve_group_topic(call: Call, group: GroupState | None, topic: str) -> str:
-    """Return the topic of the request, or the topic of the group if the request has a pattern.
+    """Check that a request's topic belongs to its group, and return the topic to use.
 
-    Refuse the command if the sender may not read the returned topic.
+    Either name can be a pattern. A group on ``orders-*`` accepts a request for ``orders-eu``, and a
+    group on ``orders-eu`` accepts a request for ``orders-*``. Both give ``orders-eu``. Refuse the
+    command if the names do not match, or if the sender may not read the returned topic.
     """
     definition = call.services.storage.topics.definitions.get(topic)
     if definition is not None:

@@ -3,11 +3,13 @@
 The broker checks the records and adds them to the log in one callback of the event loop. It sends
 the response when the records are on disk.
 
-A decoded batch is a list of :class:`Record` if it is small, and otherwise a
-:class:`PublishedBatch`, which has the records in their stored form. :class:`AfterDisk` is a
-response that waits for an fsync. An *aggregate* is the sequence of events with one key in an
-event-sourcing topic. To check a batch of such events, the broker may first have to read the digests
-of stored events.
+:func:`publish` handles a command with one record in its fields, and :func:`publish_batch` handles a
+binary batch. A small batch is decoded to a list of :class:`Record`, and a larger one to a
+:class:`PublishedBatch`, which has the records in their stored form. Both handlers end in
+``_append_records``, which returns :class:`AfterDisk`: a response that waits for the fsync.
+
+A handler returns a coroutine only if it has to wait before the append: for a topic that is being
+created, for a thread that decodes a large batch, or for stored events (see :func:`add_batch`).
 
 Source: docs/spec/wire-v2.md, section 8.2; docs/spec/broker.md, sections 7.5 and 8.2;
 docs/spec/README.md, decisions 54, 55, 60, 78 and 86.
@@ -212,7 +214,13 @@ def add_batch(
     batch: PublishedBatch | Sequence[Record],
     stored_digests: PrefetchedDigests = _NO_DIGESTS,
 ) -> Outcome:
-    """Add the records of a decoded batch; see :func:`publish_batch`."""
+    """Add the records of a decoded batch; see :func:`publish_batch`.
+
+    In an event-sourcing topic, the storage checks the batch against the stored events with the same
+    keys. If that needs a disk read, it adds nothing and raises :class:`NotReadyError`. This
+    function is then called again after the read, with the hashes of those events in
+    ``stored_digests``.
+    """
     topic = head.topic.decode("utf-8", "surrogateescape")
     _refuse_reserved_names(topic, producer="")
     services.refuse_if_unavailable(topic)
@@ -241,7 +249,7 @@ def add_batch(
 async def _prepare_and_retry(
     not_ready: NotReadyError, acks: str, retry: Callable[[PrefetchedDigests], Outcome]
 ) -> Response | TwoFrames | AfterDisk:
-    """Load the aggregate state that a batch of events depends on, then retry the batch."""
+    """Read the stored events that are needed to check a batch, then retry the batch."""
     try:
         stored_digests = await not_ready.prepare()
     except (StoreError, OSError) as error:
@@ -412,6 +420,7 @@ def _format_acknowledgement(batch: PublishedBatch | Sequence[Record], accepted: 
         last_sequence = batch[-1].sequence
         producer, epoch = batch[-1].producer_id, batch[-1].epoch
     producer_id = producer.decode("utf-8", "replace")
+    # The batch repeats stored records, but the broker does not know the offset of the last one.
     if accepted.last is None:
         reason = (
             "duplicate producer sequence offset is unavailable: "

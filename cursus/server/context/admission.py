@@ -35,7 +35,13 @@ _EXEMPT_BYTES: Final = 32 << 10
 
 
 class Admission:
-    """Counts large requests and their bytes, and queues those that would exceed a limit."""
+    """Counts large requests and their bytes, and queues those that would exceed a limit.
+
+    A connection adds to ``arriving_bytes`` as it reads a payload, and puts itself into
+    ``paused_readers`` if the rest would not fit. It then calls :meth:`admit_or_queue` when the
+    payload is complete, :meth:`end_handling` when the handler has returned, and :meth:`release`
+    with the response. The last two differ because a response may still have to wait for the disk.
+    """
 
     def __init__(self, max_requests: int, max_bytes: int) -> None:
         self.max_requests = max_requests

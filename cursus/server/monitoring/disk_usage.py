@@ -1,7 +1,9 @@
 """The number and size of all segments, for the metrics.
 
-The size of an active log is known. The other files change their size only when the segments of a
-partition change, so their sizes are cached until then.
+A segment consists of a log file and an index file. Calling ``stat`` on all of them for each scrape
+would be slow. The storage already knows the size of the log file that each partition appends to
+(the active one). The other files change their size only when a segment is added, deleted or
+compacted, so their total is cached for each partition until then.
 
 Source: docs/spec/broker.md, section 5.2.
 """
@@ -35,7 +37,11 @@ class Usage:
 
 
 class _CachedSize(NamedTuple):
-    """The size of a partition's closed logs and indexes. It is valid while the fingerprint is."""
+    """The size of a partition's indexes and closed log files.
+
+    ``fingerprint`` describes the segments at the time of the measurement. If the partition has a
+    different fingerprint at a later scrape, its files are measured again.
+    """
 
     fingerprint: object
     size: int
@@ -72,8 +78,10 @@ class DiskUsage:
                 usage.bytes += active_bytes
                 if log is not None:  # the partition is in use
                     usage.active_readers += log.readers
+                    # Records between the high watermark and the log end await their fsync.
                     if log.writable:
                         usage.pending_writes += log.next - log.hwm
+                    # A write has failed, or is waiting for files that cannot be opened.
                     if not log.writable or log.stalled is not None:
                         usage.unwritable_partitions += 1
                 if not active_bytes and base_offsets == (0,):
@@ -88,6 +96,7 @@ class DiskUsage:
                     changed.append(_ChangedPartition(key, base_offsets, fingerprint))
             if yielder.should_pause:
                 await yielder.pause()
+        # ``beside`` runs a function in a disk thread, so that ``stat`` does not block the loop.
         for start in range(0, len(changed), _PARTITIONS_PER_JOB):
             batch = changed[start : start + _PARTITIONS_PER_JOB]
             await self._storage.beside(partial(self._measure_files, batch, usage, new_cache))

@@ -6,6 +6,13 @@ lines are the same in the text format and in OpenMetrics.
 
 :func:`collect_rows` copies the values, and :meth:`Rows.render` formats them.
 
+Gauges with the same labels share a *row*, so that the labels are formatted only once. For example,
+the partition row ``('{partition="0",topic="bills"} ', 0, 40, 42)`` becomes::
+
+    cursus_partition_log_start_offset{partition="0",topic="bills"} 0.0
+    cursus_partition_high_watermark{partition="0",topic="bills"} 40.0
+    cursus_partition_log_end_offset{partition="0",topic="bills"} 42.0
+
 Source: docs/spec/broker.md, sections 5.2 and 5.3.
 """
 
@@ -126,6 +133,7 @@ async def collect_rows(storage: Storage, services: Services | None) -> Rows:
 
 
 def _add_offset_rows(rows: Rows, storage: Storage, group: GroupState) -> None:
+    """Add a row with the committed offset and the lag for each partition of a group."""
     name = _escape_label(group.name)
     topics = storage.topics
     for topic, offsets in {group.topic: {}, **group.offsets}.items():
@@ -154,6 +162,7 @@ def _measure_lag(storage: Storage, key: Key, offset: int) -> tuple[int, int, int
 
 
 def _add_group_rows(rows: Rows, services: Services, group: GroupState) -> None:
+    """Add the rows about a group's members and state, and note if its topic is missing."""
     members = services.members.members_of(group)
     definition = services.storage.topics.definitions.get(group.topic)
     if definition is None and "*" not in group.topic and "?" not in group.topic:

@@ -3,8 +3,8 @@
 Gauges are read for each request, so the labels of deleted topics and groups disappear. The page
 can be large, so it is sent in pieces (``cursus.server.monitoring.metric_rows``).
 
-The *plan* is the result of the startup check, and *diagnostics* say why a broker did not start.
-*Upkeep* is the periodic maintenance, such as retention, compaction and checkpoints.
+The page is also served by a broker that has refused to start on its log directory. Such a broker
+has no storage and no clients, so it reports little more than how far its startup got.
 
 Source: docs/spec/broker.md, section 5; docs/spec/README.md, decision 51.
 """
@@ -175,6 +175,11 @@ def collect(readiness: Readiness, runtime: Runtime, clients: Clients | None) -> 
 
 
 def _recovery_metrics(readiness: Readiness, runtime: Runtime) -> Iterator[Metric]:
+    """Yield what the broker restored at startup, up to the step that failed, if one did.
+
+    At startup, the broker checks the manifest (its list of topics), the topics, and then the
+    groups. ``plan`` holds the results of these steps, and ``diagnostics`` names the failed one.
+    """
     plan = runtime.plan
     diagnostics = readiness.diagnostics
     failed_step = diagnostics.step if diagnostics is not None else None
@@ -232,6 +237,7 @@ def _usage_metrics(usage: Usage) -> Iterator[Metric]:
 
 
 def _upkeep_metrics(upkeep: Upkeep) -> Iterator[Metric]:
+    """Yield the results of the periodic maintenance, such as retention and compaction."""
     failing = Counter[str](failure.work for failure in upkeep.failures.values())
     failures = _gauge("cursus_storage_maintenance_failures", ["work"])
     for work in get_args(Work):
@@ -312,6 +318,7 @@ def _publish_metrics(counters: Counters) -> Iterator[Metric]:
 
 
 def _admission_metrics(clients: Clients) -> Iterator[Metric]:
+    """Yield the use of the limits on the number and the memory of large requests."""
     admission = clients.admission
     yield _single_gauge("cursus_broker_requests_inflight", admission.requests)
     yield _single_gauge(

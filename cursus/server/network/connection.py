@@ -104,7 +104,14 @@ class _PendingRequest:
 
 
 class Connection(asyncio.BufferedProtocol):
-    """A client connection. It is also the ``StreamOutput`` through which a stream sends records."""
+    """A client connection. It is also the ``StreamOutput`` through which a stream sends records.
+
+    :meth:`_process_input` drives it. That method handles requests until something makes it wait:
+    missing bytes, an earlier request, the memory limit, or a client that does not read. Whatever
+    ends such a wait calls it again. A request without an immediate response joins
+    ``_pending_requests``, and :meth:`_flush` sends the finished responses from the front of that
+    queue.
+    """
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients
@@ -306,7 +313,12 @@ class Connection(asyncio.BufferedProtocol):
             self._payload_allocated = False
 
     def _receive_large_request(self, large_request: LargeRequest) -> bool:
-        """Count the received bytes of a large request. Return whether it has been admitted."""
+        """Count the received bytes of a large request. Return whether it has been admitted.
+
+        This is called repeatedly, and gets as far as the broker's memory limit allows. It allocates
+        the buffer once the whole payload would fit, counts the bytes as they arrive, and asks for
+        admission when all are there. Only an admitted request is decoded and handled.
+        """
         if large_request.admitted:
             return True
         if self._pending_requests and not self._can_pipeline(large_request.header.command):
@@ -331,7 +343,11 @@ class Connection(asyncio.BufferedProtocol):
         return min(SMALL_BUFFER_BYTES - free_bytes, length)
 
     def _update_admission_while_paused(self, large_request: LargeRequest) -> None:
-        """Update the admission counts of a large request while the client is not reading."""
+        """Keep counting a large request while its client is not reading responses.
+
+        Such a connection normally handles no requests. But only a limited number of requests can be
+        admitted at a time, so an admitted one is handled anyway, or it would block other clients.
+        """
         if large_request.admitted:
             self._handle_next_event()  # it must not go on counting among the admitted requests
         elif self._payload_allocated:
@@ -397,7 +413,12 @@ class Connection(asyncio.BufferedProtocol):
         return response
 
     def _count_until_sent(self, size: int) -> None:
-        """Count a response against the memory limit, in place of its handler's reservation."""
+        """Count a response against the memory limit, in place of its handler's reservation.
+
+        A handler reserves memory before it reads records, and releases it when it returns. The
+        response still occupies memory until the transport has sent it, so the connection takes
+        over.
+        """
         if self._transport is not None:
             self._clients.services.responses.force_reserve(size)
             self._unsent_bytes += size

@@ -3,6 +3,16 @@
 A connection creates a :class:`LargeRequest` when a frame header announces a large payload. The
 request is *arriving* while the payload is read, and reading pauses if the rest would not fit. The
 complete request is then *admitted*, or queued until it fits.
+
+The limits and the totals of all connections are in one shared :class:`Admission` object. The
+connection updates them through these calls::
+
+    try_count_received(n)   after each read; after False, it stops reading from the socket
+    request_admission()     when the payload is complete; after False, the request is queued
+    abandon()               if the client disconnects before the handler gets the request
+
+After False, ``on_resume`` tells the connection when to repeat the call. Once the handler has the
+request, the connection itself returns the memory to the shared object.
 """
 
 from __future__ import annotations
@@ -32,7 +42,7 @@ class LargeRequest:
 
     def __init__(self, admission: Admission, header: Header, on_resume: Callable[[], None]) -> None:
         self.header = header
-        #: The bytes that count while the request is admitted.
+        #: The memory that is counted after admission: the payload as received, and decompressed.
         self.size = header.encoded_length + header.decoded_length
         #: The bytes that count while the request is arriving.
         self.arriving_bytes = 0
@@ -57,7 +67,11 @@ class LargeRequest:
         return self._queued or self.is_paused
 
     def try_count_received(self, received: int) -> bool:
-        """Count the ``received`` bytes of the payload. Return False if the rest has to wait."""
+        """Note that ``received`` bytes of the payload have arrived in total.
+
+        If the rest would not fit, count nothing, register ``on_resume`` with the number of missing
+        bytes, and return False.
+        """
         if received == self.arriving_bytes == self.header.encoded_length:
             return True
         if not self.remainder_fits:

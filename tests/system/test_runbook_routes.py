@@ -109,6 +109,7 @@ def test_a_move_to_a_new_host_keeps_records_and_offsets():
 def test_a_group_gets_corrected_records_instead_of_bad_ones():
     take_orders("log", 5)
     save, *rest = commands("An application wrote bad records")
+    rest = [line.replace("packing", "billing") for line in rest]  # the group that reads orders here
     with serving("log") as client:
         send(client, ["bad 5", 6, "bad 7"])
         shell(save, "sed 's/bad //' suspect.jsonl > corrected.jsonl", *rest, first="5")

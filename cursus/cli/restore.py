@@ -321,7 +321,8 @@ def _write_offset_files(plan: Plan, offsets_file: Path) -> None:
         _write_positions(plan, dated_file, plan.dated_positions, groups_without_offsets={})
         print_message(
             f"{dated_file} has older offsets for the groups whose exact offsets are unknown; "
-            "it does not show whether such a group was deleted later"
+            "it does not show whether such a group was deleted later; to restore them, run: "
+            f"cursus offset reset --from {quote(str(dated_file))}"
         )
     topics_with_offsets = {item.topic for item in (*(plan.positions or ()), *plan.dated_positions)}
     # In ``outrun_topics``, a committed offset was beyond the end of the old log.

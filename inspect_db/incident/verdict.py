@@ -79,11 +79,13 @@ _DIFFERENCES: Final = 3
 _AFTER_SAVING_BOTH: Final = (
     "The directory's record is then in saved/, and the backup's in saved/differing/.",
     "If the directory's record is right, keep it, and pass a newer backup from now on.",
-    "If the backup's is right, replace the directory with the saved records:",
+    "If the backup's is right, do this instead of any numbered steps:",
     "- Stop the applications and the broker. If they were running, remove saved/ and save again.",
     "- Copy the backup's line over the line with the same offset in saved/.",
     "- Start a broker on an empty directory, and pass its address as --broker to "
     "`cursus restore saved --edited --execute`. Then restore the consumer offsets as it says.",
+    "- Stop that broker, and install its directory NEW with "
+    "`cursus replace --log-dir LOG_DIR --with NEW --archive OLD --execute`.",
 )
 UNEXPLAINED: Final = "the verdict has no explanation"
 
@@ -406,7 +408,10 @@ def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator
         if len(lines) > len(shown):
             yield f"  … and {len(lines) - len(shown):,} more (--all shows them)"
     if any(not it.replaced and it.topic != layout.INTERNAL_TOPIC for it in scrub.differences):
-        yield "  Only the application can tell which record is right. This command saves both:"
+        yield (
+            "  Where a recovery keeps the directory's record, only the application can tell which "
+            "version is right. This command saves both:"
+        )
         backups = "".join(f" --fill-from {quote(item.copy)}" for item in scrub.comparisons)
         yield Command(f"      inspect-db salvage {quote(log_dir)} -o saved{backups}")
         yield from (f"  {line}" for line in _AFTER_SAVING_BOTH)

@@ -86,7 +86,7 @@ class CommandContext:
         )
 
 
-RERUN_VERDICT: Final = Step("Run `inspect-db verdict` again.")
+RERUN_VERDICT: Final = Step("Run `inspect-db verdict` again, with the same options.")
 #: A file with offsets from earlier commits, for groups whose exact offsets are lost.
 _DATED_POSITIONS_FILE: Final = re.compile(r"positions-([0-9-]+|undated)\.json")
 _FROM_START: Final = "If you skip this step, consumers read their topics from the beginning."

@@ -349,9 +349,12 @@ def test_a_group_that_has_passed_restored_records_is_named_and_can_reread_them(s
     assert site.read(topic, "late") == make_names("o", 10)
 
 
-def test_the_backups_version_of_the_last_shared_record_can_be_restored(site):
+@pytest.mark.parametrize(("committed", "first_unread"), [(8, 8), (10, 9)])
+def test_the_backups_version_of_the_last_shared_record_can_be_restored(
+    site, committed, first_unread
+):
     site.send("first", make_names("o", 10))
-    site.commit("billing", "first", 8)
+    site.commit("billing", "first", committed)
     damage_after_a_backup(site, "o9")
     site.send("first", ["o10"])
     text = site.run(f"inspect-db verdict {site.evidence} --strict", (4,))
@@ -361,13 +364,18 @@ def test_the_backups_version_of_the_last_shared_record_can_be_restored(site):
     assert "n9" in lines[9]
     lines[9] = (site.work / "saved/differing/first-0.jsonl").read_text()
     saved.write_text("".join(lines))
-    shutil.rmtree(site.logs)
+    site.configure(log_dir=str(site.work / "NEW"))
     site.run("systemctl start cursus")
     restore = re.search(r"`(cursus restore .*?)`", " ".join(text.split()))[1]
     printed = site.run(f"{restore} 2>&1", (0, 3))
     site.run(re.search(r"cursus offset reset --from .*", printed)[0] + " --execute")
+    site.run("systemctl stop cursus")
+    replace = re.search(r"`(cursus replace .*?)`", " ".join(text.split()))[1]
+    site.run(replace.replace("LOG_DIR", "logs"))
+    site.configure()
+    site.run("systemctl start cursus")
     assert site.read("first") == make_names("o", 11)
-    assert site.read("first", "billing") == make_names("o", 11, 8)
+    assert site.read("first", "billing") == make_names("o", 11, first_unread)
 
 
 def test_lost_offsets_do_not_come_from_a_disk_that_has_continued_differently(site):

@@ -98,7 +98,7 @@ def test_no_route_names_a_folder_that_cannot_be_written(accident, logs, tmp_path
     *_, needed, again = (step["text"] for step in document["way_out"])
     assert get_commands(document) == []
     assert f"There is no place for new files now: {tmp_path} is not writable." in needed
-    assert again == "Run `inspect-db verdict` again."
+    assert again == "Run `inspect-db verdict` again, with the same options."
 
 
 @pytest.mark.slow

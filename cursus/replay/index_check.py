@@ -51,7 +51,11 @@ class IndexCheck:
     def add(
         self, code: str, position: int, message: str, length: int = offset_index.ENTRY_BYTES
     ) -> None:
-        """Add a finding about the bytes at ``position`` in the index."""
+        """Add a finding about the bytes at ``position`` in the index.
+
+        A broker truncates an active index at startup, which removes a bad tail ("recovers"). A
+        wrong entry in the middle stays, as does every problem of a closed index ("ignores").
+        """
         self.findings.append(
             finding(
                 code,
@@ -82,7 +86,7 @@ class IndexCheck:
         return self.findings
 
     def _add_usable_count(self, usable: int) -> None:
-        """Add the number of usable entries to the first finding."""
+        """Add the entry counts to the details of all findings, and to the first one's message."""
         for number, item in enumerate(self.findings):
             text = "" if number else f". {usable:,} of {self.entry_count:,} entries can be used"
             detail = {**item.detail, "entries": self.entry_count, "usable": usable}
@@ -125,6 +129,7 @@ class IndexCheck:
 
 def index_prefix(evidence: Evidence, file: Entry) -> offset_index.IndexPrefix | None:
     """Return the usable entries of an index, or ``None`` if it is unreadable."""
+    # ``active`` and ``step`` affect only the findings, which are discarded here.
     check = load_index(evidence, file, active=True, step=TOPICS_STEP)
     return check.prefix if check is not None else None
 
@@ -137,7 +142,11 @@ def load_index(
     step: Step,
     log_bytes: int = MAX_OFFSET,
 ) -> IndexCheck | None:
-    """Read an index. ``log_bytes`` is the size that its log had when it was listed."""
+    """Read an index, and report the problems that show without reading its log.
+
+    ``log_bytes`` is the size that the log had when the directory was listed. Returns ``None`` if
+    there is no index file. If the file is unreadable, the result has a finding but no ``prefix``.
+    """
     if file is None:
         return None
     check = IndexCheck(file, active=active, step=step)

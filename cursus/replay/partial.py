@@ -21,6 +21,8 @@ from cursus.findings import STEP_NAMES, Finding, Step, finding
 from cursus.replay.plan import Plan
 from cursus.replay.verdicts import JOURNAL_STEP, StepOutcome
 
+#: The codes of the findings that say why the input is partial: it is one topic directory, saved
+#: JSON output of ``cursus-storage``, or an incremental archive.
 ONE_TOPIC: Final = "only_one_topic"
 REPORTS: Final = "only_reports"
 INCREMENTAL: Final = "incremental_archive"
@@ -62,15 +64,16 @@ def restrict_to_topic(plan: Plan, topic: str) -> Plan:
 
 def is_incremental(plan: Plan) -> bool:
     """Are files missing because an archive leaves them out? Then their absence is no loss."""
-    # That finding comes first, or directly after the one about a single topic.
+    # ``restrict_to_incremental`` puts its finding first, or directly after ``ONE_TOPIC``.
     return any(item.code == INCREMENTAL for item in plan.findings[:2])
 
 
 def restrict_to_incremental(plan: Plan, omitted: Sequence[str]) -> Plan:
     """Keep only the findings within single segments, for an incremental archive.
 
-    Any other finding can be caused by one of the ``omitted`` files. The usual advice ends with an
-    empty log directory, so each finding gets the advice for incremental archives instead.
+    Any other finding can be caused by one of the ``omitted`` files. The usual advice (``action``)
+    would lead the operator to empty the log directory, so each remaining finding gets the advice
+    for incremental archives instead.
     """
     example = next(filter(layout.is_log_name, omitted), omitted[0])
     text = (

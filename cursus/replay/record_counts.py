@@ -1,11 +1,16 @@
 """Count the records in a log directory that consumers could receive, without reading it again.
 
-The counts come from the result of the startup check, and equal what ``inspect-db salvage`` would
-save. Commands use them to say how much data a directory holds, or would lose.
+The counts come from the ``Plan``, the result of the startup check, and equal what ``inspect-db
+salvage`` would export. Commands use them to say how much data a directory holds, or would lose. For
+each partition, the count is::
 
-That result is the *plan*. A *marker* is the commit or abort record of a transaction. A commit is
-*decided* if the transaction journal has the state ``committing``; its *staged* records are in the
-journal, but may not be in the log yet.
+    records at distinct offsets, including those that follow damage
+    - commit and abort markers
+    - records of aborted transactions
+    + records that a decided commit has yet to write
+
+A transaction first stores (*stages*) its records in the transaction journal. Its commit is
+*decided* once the journal says ``committing``, even if the records are not in the log yet.
 """
 
 from __future__ import annotations
@@ -73,6 +78,7 @@ def count_in_oldest_segments(partition: Partition, segments: int) -> int:
         and key in index.markers
         and index.markers[key].kind == "abort"
     ]
+    # In a damaged log, runs can overlap, so that one record is stored twice.
     has_repeated_offsets = distinct_records != sum(run.records for run in runs)
     if has_repeated_offsets:
         # Markers and aborted records are repeated too, and must be subtracted only once.
@@ -86,7 +92,11 @@ def count_in_oldest_segments(partition: Partition, segments: int) -> int:
 
 
 def _count_repeated_markers(offsets: Sequence[int], runs: Iterable[_OffsetRun], end: int) -> int:
-    """Count the extra copies of the markers at the sorted ``offsets`` in overlapping ``runs``."""
+    """Count the extra copies of the markers at the sorted ``offsets`` in overlapping ``runs``.
+
+    A marker is assumed to occur once in each run that covers its offset. With the runs 0-9 and
+    5-14, a marker at offset 7 has one extra copy.
+    """
     copies = sum(bisect_left(offsets, run.stop) - bisect_left(offsets, run.start) for run in runs)
     distinct = bisect_left(offsets, end)
     return max(copies - distinct, 0)

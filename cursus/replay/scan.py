@@ -69,6 +69,7 @@ def scan(evidence: Evidence, segments: Iterable[SegmentFiles]) -> Iterator[Scann
 
 
 def _scan_to_rows(evidence: Evidence, files: SegmentFiles) -> ScannedSegment:
+    """Scan one segment, and keep the summary of each batch instead of its records."""
     rows: list[RowBatch] = []
 
     def keep(batch: RecordBatch) -> None:
@@ -101,28 +102,38 @@ def scan_segment(
 ) -> SegmentReport:
     """Scan a segment, and compare its index with the log.
 
+    There are three steps: load the index, read the log while matching its records with the index
+    entries, and turn the mismatches into findings (reported problems). ``visit`` is called with
+    each batch of records.
+
     ``resume_from`` can be an earlier scan of the same files that found no problems. The new scan
     then continues where the earlier scan ended.
     """
     ref = files.ref
+    # Retention has marked a ``deleted`` segment for removal. Only a segment of the oldest releases
+    # has a serial ``number`` in its name, instead of a base offset.
     if ref.deleted or ref.number is not None:  # neither has an index
         return SegmentReport(evidence.scan(ref, visit))
+    # Findings are listed under the startup step that reads the log. The internal topic,
+    # ``__consumer_offsets``, has a step of its own.
     step = startup_step_of_log(ref.internal)
     index = load_index(evidence, files.index, active=ref.active, step=step, log_bytes=ref.size)
     prefix = index.prefix if index else None
     scan = evidence.scan(ref, visit, prefix, resume_from=resume_from)
     if index is None:
-        # The broker creates a missing index only for the active segment. If a closed segment has no
-        # index, the broker reads the segment without one.
+        # The effect says what a broker does about the finding. It rebuilds the missing index of an
+        # active segment that has records ("recovers"), and reads a closed segment without one.
         effect: Effect = "recovers" if ref.active and ref.size else "ignores"
         missing = finding("index_missing", ref.path, step=step, effect=effect)
         return SegmentReport(scan, (missing,))
-    # Entries for positions after a damaged part of the log cannot be compared. Do not report that
-    # they point beyond the log.
+    # ``finish`` reports the entries that point beyond the given log size. That is the end of the
+    # last valid record if nothing follows it ("clean"), or only an unfinished record ("torn").
+    # Otherwise, entries may point to records that the scan did not reach, so use the file size.
     is_readable_to_end = scan.end in {"clean", "torn"}
     findings = index.finish(scan.index, scan.end_position if is_readable_to_end else ref.size)
+    # Only the active segment can grow, so only its scan may be resumed later.
     compared = _summarise_match(scan.index, prefix) if ref.active and not findings else None
-    # The findings already contain the result of the comparison.
+    # Drop the raw comparison, ``scan.index``, because the findings now contain its result.
     return SegmentReport(replace(scan, index=None), tuple(findings), compared)
 
 

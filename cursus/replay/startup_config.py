@@ -59,7 +59,10 @@ class StartupConfig:
         return {key: value for key, value in values.items() if value is not None}
 
     def exceeded_default(self, partitions: Mapping[str, int]) -> str:
-        """Like :meth:`exceeded_limit`, but with a broker's default for each limit that is unset."""
+        """Check only the unset limits, using a broker's defaults. See :meth:`exceeded_limit`.
+
+        The caller warns that a broker starts only if its configuration raises this limit.
+        """
         unset = {n: getattr(DEFAULTS, key) for n, key in _KEYS.items() if getattr(self, n) is None}
         return StartupConfig(**unset).exceeded_limit(partitions)
 

@@ -4,13 +4,13 @@ The report begins with the verdict and its first cause, including the position, 
 advice. After that, it lists the five steps and all other findings. Names from the log directory are
 shown with escapes for invisible characters.
 
-A broker that refuses to start writes this report to its log. ``inspect-db verdict`` puts the
-incident between its parts, and prints only :func:`summarize_findings` unless it has ``--all``.
+A broker that refuses to start logs the whole report, :func:`format_report`. ``inspect-db verdict``
+uses the parts: :func:`format_opening`, then its own recovery advice, and then the short
+:func:`summarize_findings` or, with ``--all`` (``everything``), :func:`format_details`.
 
 The *verdict* says whether a broker starts. A *finding* is a reported problem, and its ``action`` is
 the advice for the operator. ``result.actions`` are different: they are the changes that a broker
-would make at startup. The *incident* is the inspector's account of causes, losses and recovery
-steps. A *sign* is a finding that can mean a loss although a broker starts.
+would make at startup.
 """
 
 from __future__ import annotations
@@ -106,8 +106,9 @@ def headline(
 ) -> tuple[str, str]:
     """Return the verdict in capitals, and the sentence that explains it.
 
-    Data may be missing even if no finding shows it. The caller can know this from a backup, or from
-    the losses that release 0.3.0 stored in its databases.
+    A clean start gets the headline ``DOUBTFUL`` if a finding suggests a loss. The caller sets
+    ``may_lack_data`` if it knows of a loss that no finding shows, either from a backup, or from the
+    losses that release 0.3.0 stored in its databases.
     """
     if any(item.code in _PARTIAL_INPUT_CODES for item in findings):
         return PARTIAL
@@ -153,6 +154,7 @@ def format_report(result: CheckResult, *, everything: bool = False) -> Iterator[
 
 def format_opening(result: CheckResult, *, may_lack_data: bool = False) -> Iterator[str]:
     """Return the first lines of the report: the headline and the directory."""
+    # There is a notice if an older or a later release wrote the directory.
     if notice := Release.of(result.findings).notice:
         yield safe_text(notice)
         yield ""
@@ -183,7 +185,8 @@ def summarize_findings(result: CheckResult) -> Iterator[str]:
     release, cause = Release.of(result.findings), result.first_cause
     yield from _format_never_stored(release)
     signs = find_signs_of_loss(result.findings)
-    # Nothing else can show that a payload in a backup has changed.
+    # Notes (severity "info") are omitted, unless they suggest a loss or have this code. Nothing but
+    # a checksum mismatch can show that a payload in a backup has changed.
     checksum_code = "backup_checksum_mismatch"
     items = [
         item for item in result.findings if item.severity != "info" or item.code == checksum_code
@@ -218,6 +221,7 @@ def _is_damage_in_older_storage(item: Finding) -> bool:
 
 
 def _format_never_stored(release: Release) -> Iterator[str]:
+    """List the kinds of data that are absent because an older release did not store them."""
     if release.never_stored:
         yield ""
         yield "That release never stored"
@@ -338,10 +342,10 @@ def _format_step_numbers(group: Sequence[Finding]) -> str:
 
 
 def _format_advice(group: Sequence[Finding], printed: dict[str, list[str]]) -> Iterator[str]:
-    """Return the advice for a group of findings.
+    """Yield the advice for a group of findings, and add it to ``printed``.
 
-    ``printed`` contains the advice that is already in the report, by code. If this is the only
-    advice for another code, the result refers to that code.
+    ``printed`` has the advice that is already in the report, by code. Repeated advice becomes "as
+    for CODE above", unless that code had several texts, which would make the reference ambiguous.
     """
     for action in dict.fromkeys(item.action for item in group):
         code = next((code for code, actions in printed.items() if actions == [action]), None)

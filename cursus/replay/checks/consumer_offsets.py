@@ -1,11 +1,15 @@
 """Check the offset snapshots of an existing group, and apply them to its committed offsets.
 
-A *snapshot* holds all committed offsets of a group in one topic, and has a revision number. A *run*
-is a sequence of snapshots with consecutive revisions whose offsets never decrease.
-``consumer_groups`` passes the runs in the order of their revisions.
+Each commit writes a *snapshot* to ``__consumer_offsets``: all offsets of the group in one topic,
+with a revision number. For speed, snapshots with consecutive revisions whose offsets never decrease
+are handled together, as a *run*. For example, for ``run.partitions`` 0 and 1::
 
-``run.first`` and ``run.last`` are the offsets in its first and last snapshot, in the order of
-``run.partitions``. A *disposition* says what effect a record had.
+    revision 4   [10, 20]   run.revision, run.first
+    revision 5   [12, 20]
+    revision 6   [12, 25]   run.last_revision, run.last
+
+``consumer_groups`` takes the runs in revision order. It calls ``find_problem`` to check the first
+snapshot of a run, and ``apply`` to jump to the last one. At the end, it calls ``store``.
 
 Source: docs/spec/consumer-metadata.md, section 5.5.
 """
@@ -24,7 +28,11 @@ from cursus.replay.rows.snapshot_runs import Run
 
 @dataclass(frozen=True, slots=True)
 class SnapshotProblem:
-    """Why a snapshot has no effect. If a broker rejects it, ``code`` and ``text`` say why."""
+    """Why a snapshot has no effect.
+
+    ``disposition`` says what a broker does with it. A stale or repeated snapshot is just skipped. A
+    ``rejected`` one is an error, which ``code``, ``text`` and the numbers in ``facts`` describe.
+    """
 
     disposition: Disposition
     code: str | None = None
@@ -77,6 +85,7 @@ class CommittedOffsets:
             return SnapshotProblem("rejected", "snapshot_partition_out_of_range", text, facts)
         if run.revision > self.revision:
             return self._find_regression(run)
+        # The snapshot repeats the current revision, so it must have the same offsets.
         if run.first == self.offsets and list(run.partitions) == list(self.partitions):
             return SnapshotProblem("snapshot_equals_initial")
         text = (

@@ -13,10 +13,13 @@ The broker also *forgets* idle producers, and omits them from the checkpoint. Co
 remove the last record of such a producer and keep an earlier one, whose sequence is too low. So a
 producer that the checkpoint lacks is not restored from the compacted part of a log.
 
-A checkpoint of the form ``version_4`` has its own rule. It stores the offset of each producer's
-last record, and an entry counts only if that offset is still in the log.
+Later releases write checkpoints of the form ``version_4``. Those releases do not forget idle
+producers. Instead, they store the offset of each producer's last record, and drop the entry when
+that offset is no longer in the log. This module reads such a checkpoint by the same rule.
 
-Source: docs/spec/journal.md, section 6.2; docs/spec/README.md, decisions 25 and 93.
+Sequences begin at 1. A sequence of 0 means "no sequence", so it says nothing about any record.
+
+Source: docs/spec/journal.md, section 6.2; docs/spec/README.md, decisions 25, 42 and 93.
 """
 
 from __future__ import annotations
@@ -90,13 +93,14 @@ class ProducerIndex:
         self.topic = topic
         self.partition = partition
         self._last_records: dict[bytes, ProducerEntry] = {}
-        #: The highest epoch and sequence, if a later record of the producer had a lower one.
+        # The highest epoch and sequence, if a later record of the producer had a lower one. A
+        # checkpoint proves a loss only if it is above all records, not just the last one.
         self._earlier_peaks: dict[bytes, tuple[int, int]] = {}
 
     def visit(self, batch: RowBatch) -> None:
-        """Add the records of a batch.
+        """Update each producer's last and highest sequence from a batch of scanned records.
 
-        There are no rows for deleted segments, or for records that follow a damaged part of a file.
+        The scan leaves out deleted segments, and records that follow a damaged part of a file.
         """
         # A run is a series of consecutive sequence numbers of one producer and epoch.
         runs = batch.producers
@@ -125,10 +129,13 @@ class ProducerIndex:
         return max(latest, self._earlier_peaks.get(name, (0, 0)))
 
     def finish(self, evidence: Evidence, log: CheckedLog, *, openable: bool) -> ProducerState:
-        """Combine the state from the log with the checkpoint.
+        """Read the checkpoint from the log directory ``evidence``, and combine it with the log.
+
+        Start with the checkpoint's entries, drop those whose records the log has lost, and then
+        take a producer's last record in the log wherever it is at least as new.
 
         If ``openable`` is False, the broker cannot open this partition. The end of its log is then
-        unknown, so the function does not check whether the checkpoint is ahead of the log.
+        unknown, so no entry is dropped.
         """
         path = layout.topic_file(self.topic, layout.producers_file_name(self.partition))
         entry = evidence.get(path)
@@ -149,13 +156,17 @@ class ProducerIndex:
         if openable and not evidence.in_use:
             ahead = self._find_ahead_of_log(checkpointed, log)
             if log.gap is not None:
+                # The records may have been in the gap between two segments. The caller adds these
+                # names to the report of that gap, so that one loss is not reported twice.
                 in_gap = ahead
             elif ahead:
                 findings.append(_report_ahead_of_log(path, ahead, checkpointed, log.next_offset))
+                # Otherwise the broker would discard a retry of a lost record as a duplicate.
                 for name in ahead:
                     del effective[name]
         # The broker writes the checkpoint before it compacts. So if a producer has records only
-        # below this offset and the checkpoint lacks it, the broker had forgotten it.
+        # below this offset and the checkpoint lacks it, the broker had forgotten it. A missing or
+        # version 4 checkpoint cannot show that, so the offset is then 0 and nobody is skipped.
         compacted_end = _compacted_end(log) if checkpoint and checkpoint.form != "version_4" else 0
         for name, item in from_log.items():
             previous = effective.get(name)

@@ -2,8 +2,9 @@
 
 ``survey`` calls :func:`survey_partition` before any segment is checked.
 
-This module also decides which closed segments can have gaps between their offsets. These segments
-need a compaction marker with the current size of the segment and the correct content.
+This module also decides which closed segments may have gaps between their offsets. Compaction
+leaves a *marker* file beside each segment that it rewrites, with fixed content and the segment's
+new size in its name. Gaps are allowed only if the marker is intact and that size still matches.
 
 ``evidence`` gives read-only access to the log directory. A *finding* is a reported problem or fact.
 The *internal* topic is ``__consumer_offsets``. *Leftovers* are temporary files of compaction, and
@@ -120,7 +121,11 @@ def segment_ref(
     next_base: int | None = None,
     later_formats: bool = False,
 ) -> SegmentRef:
-    """Describe the log ``entry`` for a scan. ``gaps`` is True if its offsets can have gaps."""
+    """Describe the log ``entry`` for a scan.
+
+    ``gaps`` is True if its offsets can have gaps. ``next_base`` is the base offset of the next
+    segment. With ``later_formats``, the scan also decodes the record formats of later releases.
+    """
     return SegmentRef(
         path=entry.path,
         topic=entry.topic or "",
@@ -226,13 +231,14 @@ def _report_misspelt_marker(
 
 
 def _find_marker_problem(evidence: Evidence, marker: Entry) -> Finding | str | None:
-    """Return why a compaction marker is invalid, as a text or a finding, or ``None``."""
+    """Return why a marker is invalid (a text) or unreadable (a finding), or else ``None``."""
     if marker.type != "file":
         return describe_wrong_type("the compaction marker", marker.type)
     try:
         data = evidence.read(marker.path, compaction_marker.SIZE)
     except UnreadableError as error:
         return error.finding
+    # If the marker is valid with LF instead of CR LF, say that it was copied in text mode.
     if compaction_marker.is_valid(crlf.undo_text_mode(data) or b""):
         return crlf.CAUSE
     if not compaction_marker.is_valid(data):

@@ -55,6 +55,7 @@ def report_vanished_log(
             data = evidence.read(source, _INDEX_BYTES)[:_INDEX_BYTES]
             log_end = max(offset_index.decode_valid_prefix(data).offsets, default=base - 1) + 1
     if log_end:
+        # An index omits most records, so only the high watermark gives the exact range.
         is_loss_known = not manifest.present and source == hwm_path
         yield finding(
             "partition_log_missing",
@@ -69,7 +70,11 @@ def report_vanished_log(
 
 
 def report_nested_logs(evidence: Evidence, manifest: ManifestReplay) -> Iterator[Finding]:
-    """Report topic logs that lie too deep, as after a start on the parent of a log directory."""
+    """Report topic logs that lie too deep, as after a start on the parent of a log directory.
+
+    A broker reads only ``TOPIC/SEGMENT``. For ``data/orders/SEGMENT``, this reports ``data`` as a
+    log directory. If ``data`` is a declared topic, it reports ``data/orders`` as a misplaced topic.
+    """
     declared = manifest.by_name.keys()
     has_topics = bool(declared - {layout.INTERNAL_TOPIC})
     descriptions: dict[str, str] = {}
@@ -98,6 +103,7 @@ def report_nested_logs(evidence: Evidence, manifest: ManifestReplay) -> Iterator
 
 
 def _is_nested_log(entry: Entry) -> bool:
+    """Is this a file named like a segment, at least two directories deep?"""
     if entry.type != "file" or entry.path.count("/") < 2:
         return False
     name = entry.path.rpartition("/")[2]

@@ -6,8 +6,9 @@ one pattern. :func:`group_extents` picks out the long extents, and these are dec
 Short extents, and those in the formats of later releases, are read record by record instead, with
 the same result.
 
-A column's ``factorize()`` groups equal values: ``[a, b, a]`` gives the distinct values ``[a, b]``
-and the indexes ``[0, 1, 0]``.
+The readers use ``log.trusted_extents``, which omits records that may be corrupt. A *marker* is the
+commit or abort record of a transaction. A column's ``factorize()`` groups equal values: ``[a, b,
+a]`` gives the distinct values ``[a, b]`` and the indexes ``[0, 1, 0]``.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ _EXTENTS_PER_GROUP: Final = 1000
 
 
 def read_sorted_columns(log: Log, extent: Extent) -> RecordColumns | None:
-    """The records of an extent, ordered by offset, or ``None`` if they must be read one by one."""
+    """The records of an extent, ordered by offset, or ``None`` if they must be read one by one.
+
+    Sorting is needed because older releases wrote records out of order.
+    """
     if (columns := decode_columns(log.segments[extent.segment], extent)) is None:
         return None
     expected_offsets = np.arange(extent.record_count, dtype=np.uint64) + np.uint64(extent.offset)
@@ -54,7 +58,13 @@ def read_sorted_columns(log: Log, extent: Extent) -> RecordColumns | None:
 
 
 def decode_columns(segment: Segment, extent: Extent) -> RecordColumns | None:
-    """Like :func:`read_sorted_columns`, but in the order of the file, and with any offsets."""
+    """Decode the records of an extent in file order, without checking their offsets.
+
+    Each record is stored as a *frame*: a length field, a prefix (magic, topic and partition), and
+    the other fields. This detects the format, finds where each frame starts, and decodes all frames
+    at once. It returns ``None`` if the format is unknown or the frames do not match the extent. The
+    caller then reads the records one by one.
+    """
     with segment.evidence.open(segment.ref.path) as source:
         buffer = bytearray(source.pread(extent.length, extent.position))
     bytes_read = len(buffer)
@@ -64,7 +74,8 @@ def decode_columns(segment: Segment, extent: Extent) -> RecordColumns | None:
     min_frame_bytes = MIN_RECORD_BYTES
     older_layout = None
     if not buffer.startswith(MAGIC, LENGTH_BYTES):
-        # Older formats have no magic. The first record shows which fields they have.
+        # Older formats have no magic, so try their field layouts on the first record. Segments
+        # named by a serial ``number`` instead of a base offset have layouts of their own.
         candidates = (
             older_records.UNVERSIONED if segment.ref.number is None else older_records.NUMBERED
         )
@@ -75,9 +86,11 @@ def decode_columns(segment: Segment, extent: Extent) -> RecordColumns | None:
         older_layout, _ = decoded
         prefix = prefix.removeprefix(MAGIC)
         min_frame_bytes = older_records.MIN_OLDER_BYTES
+    # The column decoder may read past the last frame, so it requires padding.
     buffer += bytes(PADDING_BYTES)
     data = np.frombuffer(buffer, np.uint8)
     mean_frame_bytes = extent.length // extent.record_count
+    # Follow the length fields. The prefix and the mean size help to guess where frames start.
     boundaries = walk(
         buffer,
         data,
@@ -95,6 +108,7 @@ def decode_columns(segment: Segment, extent: Extent) -> RecordColumns | None:
         return decode_older(
             data, starts, lengths, file_positions, prefix, older_layout, extent.offset
         )
+    # ``is_uniform`` means that every record begins with the expected prefix.
     columns, is_uniform = decode_frames(data, starts, lengths, file_positions, prefix)
     return columns if is_uniform else None
 
@@ -104,9 +118,12 @@ def group_extents(extents: Extents) -> Iterator[tuple[Extents, Extent | None]]:
 
     A long extent is a group by itself, and shares no offset with another extent. For a group of
     short extents, ``long_extent`` is ``None``.
+
+    For example, extents of 3, 5, 900 and 2 records give the groups (3, 5), (900) and (2).
     """
     long_indexes = np.flatnonzero(extents["record_count"] >= MIN_COLUMN_RECORDS)
-    # Copies of one offset must stay in one part. The other cuts only serve the progress bar.
+    # Also split a long series of short extents, so that the caller can report progress. Split only
+    # where the offset changes, because the caller detects duplicates only within a group.
     offset_changes = np.flatnonzero(extents["offset"][1:] != extents["offset"][:-1]) + 1
     progress_cuts = offset_changes[_EXTENTS_PER_GROUP::_EXTENTS_PER_GROUP]
     cuts = np.unique(np.concatenate([long_indexes, long_indexes + 1, progress_cuts]))
@@ -140,6 +157,8 @@ def read_transaction_entries(log: Log) -> Iterator[Entry]:
 
     Of consecutive records of one transaction, only the first may be yielded, because the same
     marker decides them all. ``marker`` is empty for a record.
+
+    The caller uses the entries to find out which transactions were committed.
     """
     transactional = log.trusted_extents[log.trusted_extents["transactional"]]
     for extents, long_extent in group_extents(transactional):
@@ -147,6 +166,8 @@ def read_transaction_entries(log: Log) -> Iterator[Entry]:
             indexes = np.flatnonzero(
                 is_in_transaction(columns) | columns.transaction_marker.is_nonempty
             )
+            # A run is one marker, or consecutive records of one transaction. ``run_starts`` points
+            # into ``indexes``, so ``indexes[run_starts]`` is the first row of each run.
             run_starts, transaction_keys = columns.split_by_transaction(indexes)
             kinds, kind_indexes = columns.transaction_marker.rows(indexes[run_starts]).factorize()
             markers = map(kinds.__getitem__, kind_indexes.tolist())  # the kind of each marker
@@ -216,7 +237,9 @@ def find_highest_by_name(
 ) -> Iterator[tuple[bytes, tuple[int, ...]]]:
     """Yield the highest ``numbers`` for each name, such as a producer's epoch and sequence.
 
-    Records whose last number is 0 are ignored, because they have no sequence or version.
+    The numbers are compared as tuples. The names ``[a, a, b]`` with the epochs ``[1, 2, 1]`` and
+    the sequences ``[9, 3, 5]`` give ``(a, (2, 3))`` and ``(b, (1, 5))``. Records whose last number
+    is 0 are ignored, because 0 means that the field is not set.
     """
     indexes = np.flatnonzero(numbers[-1])
     if not len(indexes):

@@ -101,13 +101,16 @@ def open_backups(
 
 
 def find_copied_topics(evidence: Evidence, plan: Plan) -> Iterator[Backup]:
-    """The undeclared directories whose records name another topic, as after ``cp -a a a.bak``.
+    """Yield a backup for each undeclared directory whose records name another topic.
 
-    Each is read without the directory's manifest, which would pass for a proof about the copy.
+    After ``cp -a orders orders.bak``, the records in ``orders.bak`` still name ``orders``. The
+    backup is a view that shows only this directory, under the name ``orders``. It omits the
+    manifest, which describes the live topic and proves nothing about the copy.
     """
     topic_by_folder = find_foreign_folders(plan)
     for (folder, _), partition in plan.partitions.items():
-        # After damage, a scan looks only for records with the name of the directory.
+        # The scan can miss a copy that is damaged: after damage, it looks only for records that
+        # name their own directory. So read the topic name from such a log directly.
         if (
             partition.log.damaged
             and folder in plan.topics.undeclared
@@ -124,7 +127,8 @@ def find_copied_topics(evidence: Evidence, plan: Plan) -> Iterator[Backup]:
             continue
         view = view_of_one_folder(evidence, Rename(folder, topic))
         view_plan = startup.plan(view, None, plan.as_of)
-        # A damaged name in a few records does not make a copy.
+        # The view reports each record that names ``folder`` as a mismatch. If there is one, this is
+        # no copy, but a topic in which some records have a damaged name.
         if all(it.detail.get("found_topic") != folder for it in view_plan.findings):
             yield Backup(
                 os.path.join(evidence.log_dir, folder), view, view_plan, folder=folder, topic=topic

@@ -1,6 +1,7 @@
 """Describe where the records of a log are, in memory that does not grow with their number.
 
-The other salvage modules keep these descriptions in NumPy arrays, and query them here.
+A *salvage* exports the readable records of a damaged log. It first locates them, keeps their
+locations in NumPy arrays, and queries these arrays here.
 
 An *extent* is a part of a segment that holds nothing but the records with the offsets ``offset`` to
 ``offset + record_count - 1``, each of them once. In the logs of older releases, their order within
@@ -36,8 +37,9 @@ class Extent(NamedTuple):
     doubtful: bool
     #: A record may have transaction fields.
     transactional: bool
-    #: A record may have an aggregate version, the state ``aborted``, or a control type without
-    #: being a marker. A restore can skip such records, so counting them is not enough.
+    #: The extent may hold records that a restore skips, so ``record_count`` does not say how many
+    #: are restored. These are versioned events, aborted records, and control records other than
+    #: markers.
     needs_decoding: bool
 
 
@@ -169,10 +171,12 @@ def merge_adjacent(extents: Extents, *, older_release: bool) -> Extents:
 
 
 def _link_unordered(extents: Extents, merges_with_next: Mask) -> Mask:
-    """Decide which neighbours of an unordered log can be merged.
+    """Narrow ``merges_with_next`` for a log whose records are out of order.
 
-    It finds the smallest groups of rows that sorting keeps in place, and merges only whole groups.
-    For example, the offsets 1, 0, 2, 4, 3 form the groups (1, 0), (2) and (4, 3).
+    A merged extent must hold a complete range of offsets. So the rows are divided into the smallest
+    groups that sorting keeps in place. For example, the offsets 1, 0, 2, 5, 3 form the groups (1,
+    0), (2) and (5, 3). The first two merge into one extent, 0 to 2. The last lacks offset 4, so it
+    is *broken*, and its rows stay apart.
     """
     highest_so_far = np.maximum.accumulate(get_last_offsets(extents))
     lowest_from_here = np.minimum.accumulate(extents["offset"][::-1])[::-1]
@@ -184,6 +188,7 @@ def _link_unordered(extents: Extents, merges_with_next: Mask) -> Mask:
     # A group is broken if it has a border inside that cannot be merged.
     is_broken = np.zeros(group_numbers[-1] + 1, np.bool_)
     is_broken[group_numbers[1:][~ends_group & ~merges_with_next]] = True
+    # Apply the size limit to the start of each group, so that it never splits a group.
     group_positions = extents["position"][np.append(True, ends_group)]
     file_chunk = (group_positions // _EXTENT_BYTES)[group_numbers]
     in_whole_group = ~is_broken[group_numbers]
@@ -197,10 +202,15 @@ def _link_unordered(extents: Extents, merges_with_next: Mask) -> Mask:
 
 
 def find_suspect_offsets(extents: Extents, start: int, end: int) -> Mask:
-    """Mark the single records of an older release's log that may have a wrong offset.
+    """Mark the one-record extents of an older release's log whose offset may be corrupt.
 
-    Their place in the file says little, so they are compared with the whole log. ``extents`` are in
-    the order of its files. Other files show that it has the offsets from ``start`` up to ``end``.
+    Such a log is unordered, so a jump between neighbours proves nothing. A record is suspect if:
+
+    * its offset is outside the range of the trusted offsets, like 900 in 0, 1, 900, 3, 4; or
+    * it repeats an offset and does not fit its neighbours, like the first 4 in 0, 1, 4, 3, 4.
+
+    ``extents`` are in file order. Other files show that the log has the offsets from ``start`` up
+    to ``end``, so these are always in range.
     """
     is_single: Mask = (extents["record_count"] == 1) & ~extents["estimated"]
     if not is_single.any():

@@ -2,7 +2,12 @@
 
 ``log`` calls this with the *extents* of a partition, which are its runs of readable records.
 
-Retention and compaction explain a gap only if no file contradicts them.
+The reason tells the user whether records were lost. It depends on where the offset belongs::
+
+    before the first segment         expired if retention can apply, or else missing
+    in a segment whose log is gone   missing
+    in unreadable bytes              damaged, or later_release for a newer record format
+    elsewhere in a segment           compacted if the segment is, or else missing
 
 Source: docs/spec/segments.md, sections 12 and 13.
 """
@@ -32,8 +37,8 @@ def _can_head_expire(
     """Can retention have removed the offsets before the first segment?"""
     refs = [segment.ref for segment in segments]
     if predates_manifests:
-        # Segments named by a counter never expired, and a release that leaves .deleted files
-        # leaves all of them.
+        # The releases that named segments by a serial number had no retention. Those that renamed
+        # expired segments to .deleted never removed them. In both cases, no file may be absent.
         return bool(refs) and not any(ref.deleted or ref.number is not None for ref in refs)
     if definition is None or all(ref.deleted for ref in refs):
         return False
@@ -57,7 +62,8 @@ class GapClassifier:
         is_incremental_archive: bool,
     ) -> None:
         self._live_segments = {item.ref.base: item for item in segments if not item.ref.deleted}
-        #: The holes of each live segment, which are byte ranges without a readable record.
+        # The holes of each live segment, which are byte ranges without a readable record. A hole's
+        # ``start`` and ``stop`` are the offsets that it may have held.
         self._holes_by_base = {
             base: sorted(item.list_holes()) for base, item in self._live_segments.items()
         }
@@ -75,9 +81,10 @@ class GapClassifier:
         self.segment_bases = sorted({*self._live_segments, *self.vanished_bases})
 
     def find_gaps(self, extents: Extents, end: int) -> Iterator[Gap]:
-        """The gaps from 0 up to ``end``. ``extents`` are ordered by offset.
+        """Yield the gaps from 0 up to ``end``. ``extents`` are ordered by offset.
 
-        After estimated offsets, nobody knows which offsets the lost records had.
+        The oldest format stores no offsets, so those after damage are only ``estimated``. No gap is
+        reported after such an extent, because its bounds would be unknown.
         """
         if not len(extents):
             yield from self._explain_range(0, end)

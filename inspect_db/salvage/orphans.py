@@ -109,7 +109,7 @@ class Orphan:
 
     @property
     def reason(self) -> str:
-        """The grounds for the answer, as sentences."""
+        """The sentences that explain ``deletion_advice``."""
         records = format_quantity(self.records, "record")
         if self.unshared_records:
             verb = "exists" if self.unshared_records == 1 else "exist"
@@ -150,10 +150,14 @@ def compare_orphan(
     backup: Backup | None,
     read_live_log: Callable[[PartitionKey], Log] | None = None,
 ) -> Orphan:
-    """Read a directory and the live log. Raises ``Failure`` or ``OSError`` if a file changes.
+    """Count what the orphan ``folder`` holds, and how much of it the live topic lacks.
 
-    ``backup`` is the directory under the name in its records, or ``None`` if that is its own name.
-    ``read_live_log`` can add the records that a salvage takes from copies.
+    If ``orders.bak`` has records that name ``orders``, then ``backup`` is a view that shows it as
+    ``orders``, so that both sides have the same paths. If the records name ``folder`` itself,
+    ``backup`` is ``None``: there is no live topic, and nothing is shared.
+
+    ``read_live_log`` can supply a live log whose gaps were filled from backups. Raises ``Failure``
+    or ``OSError`` if a file changes.
     """
     orphan_view = backup or Backup(folder, evidence, plan)
     topic = orphan_view.topic or folder
@@ -172,6 +176,7 @@ def compare_orphan(
         log = orphan_view.read_log(key)
         paths = [segment.ref.path for segment in log.own_segments]
         scanned_paths.update(paths)
+        # First compare the extents of intact records byte by byte, which needs no decoding.
         spans = log.trusted_extents[["segment", "position", "length"]].tolist()
         has_same_bytes = [
             is_in_live_log(paths[number], start, length) for number, start, length in spans
@@ -186,6 +191,7 @@ def compare_orphan(
                 if record.transaction_marker:
                     equal_markers += 1
                 shared_offsets.append(record.offset)
+        # What neither comparison has matched is unshared. Transaction markers count separately.
         records += int(
             (log.trusted_extents["record_count"] - log.trusted_extents["marker_count"]).sum()
         )
@@ -199,6 +205,7 @@ def compare_orphan(
             free_slots = _MAX_RANGES + 1 - len(offset_ranges)  # the extra one gives "and more"
             for first, last in islice(_list_unshared_ranges(unmatched, shared_offsets), free_slots):
                 offset_ranges.append((partition, first, last))
+        # Holes are byte ranges without a readable record, so only their bytes can be compared.
         holes = ((it.ref.path, hole) for it in log.own_segments for hole in it.list_holes())
         unread_bytes += sum(
             it.length for path, it in holes if not is_in_live_log(path, it.position, it.length)

@@ -1,11 +1,11 @@
 """Write the records and snapshots of one partition to a salvage, and report signs of a loss.
 
-``directory`` calls this second pass after ``log`` has located the records. It reads their *extents*
-(byte ranges with consecutive offsets) in offset order. Committed records go to the main file, and
-all others to a subdirectory, the ``folder``, such as ``undecided`` or ``doubtful``. Long extents
-are processed as columns (``blocks``), and short ones record by record.
+A *salvage* exports the readable records of a log directory as JSON lines. A first pass has located
+them, and filled gaps from backups; its result is a ``Log``. This second pass reads the log's
+*extents* (byte ranges with consecutive offsets) in offset order. Long extents are processed as
+NumPy columns (``blocks``), and short ones record by record, with the same result.
 
-The subdirectories hold these records:
+Committed records go to the main file, and all others to a subdirectory, the ``folder``:
 
 * ``undecided``: those of aborted or unfinished transactions;
 * ``doubtful``: those that may be corrupt;
@@ -13,7 +13,11 @@ The subdirectories hold these records:
 * ``replaced`` and ``differing``: the directory's and the backup's version of a record that differs
   between them, whichever was not chosen.
 
-A line has no offset if that is only ``estimated``: the format stores none, and records are lost.
+In an event-sourcing topic, the events of one key form an *aggregate*, and have rising versions. A
+*snapshot* is its state at one version. While it reads, this module notes the highest versions and
+producer sequences. A snapshot or checkpoint that is ahead of them is a sign of lost records.
+
+The oldest format stores no offsets. After damage, they are only ``estimated``, and not written.
 """
 
 from __future__ import annotations
@@ -69,7 +73,11 @@ class _Block(NamedTuple):
 
 
 class PartitionSalvage:
-    """Saves one partition. If ``trusted`` is false, all records of its log are doubtful."""
+    """Saves one partition. Call either :meth:`save` or :meth:`preview`, once.
+
+    ``trusted`` is false if somebody had begun to truncate the topic. All records then go to
+    ``doubtful``, so that a restore does not bring back what was deleted on purpose.
+    """
 
     def __init__(self, log: Log, journal: Journal, *, trusted: bool) -> None:
         self._log = log
@@ -84,6 +92,7 @@ class PartitionSalvage:
         self._versions: dict[bytes, int] = {}
         self._trusted = trusted
         self._has_lost_offsets = any(gap.is_loss for gap in log.gaps)
+        # Knows the outcome of each transaction, from the log's markers and the journal.
         self._decisions = Decisions(journal, log.key, blocks.read_transaction_entries(log))
         self._report_vanished_segments()
 
@@ -191,7 +200,11 @@ class PartitionSalvage:
             report_bytes(int(extents["length"].sum()))
 
     def _preview_lines(self, counts: Counter[str]) -> _Lines:
-        """Like :meth:`_read_log_lines`, but only count the long extents of ordinary records."""
+        """Like :meth:`_read_log_lines`, but add ordinary records of long extents to ``counts``.
+
+        These records are not yielded. They are read only to collect producer sequences, which can
+        reveal a loss. If a loss is already known, they need not be read at all.
+        """
         # Such records are needed only for :meth:`_find_producers_ahead`, which a loss makes
         # pointless.
         for extents, long_extent in blocks.group_extents(self._log.trusted_extents):
@@ -237,7 +250,11 @@ class PartitionSalvage:
         return block
 
     def _split_by_outcome(self, columns: RecordColumns, extent: Extent) -> _Block:
-        """Leave out the markers, and ask for the outcome of the records that may not be good."""
+        """Drop the markers, and separate the committed records from the others.
+
+        Most transactions are plainly committed. Only the records of the other, ``unsettled`` ones
+        and those marked as aborted are classified one by one.
+        """
         is_for_main_file = ~(
             columns.control_type.is_nonempty | columns.transaction_marker.is_nonempty
         )
@@ -305,7 +322,12 @@ class PartitionSalvage:
             yield folder, record, None if extent.estimated else record.offset
 
     def _read_journal_lines(self) -> _Lines:
-        """Yield the committed records that the journal has and the log does not."""
+        """Yield the committed records that the journal has and the log does not.
+
+        A transaction stores its records in the journal, and its commit copies them to the log.
+        Records that a starting broker would still append go to the main file. Records that the log
+        has lost, or that a later release had yet to write, have no known offset and are doubtful.
+        """
         has_lost_records = self._trusted and self._has_lost_offsets
         # The lost records of unfinished commits that are followed by a record in the log.
         skipped_records = self._decisions.pop_skipped_records() if has_lost_records else []
@@ -377,7 +399,9 @@ class PartitionSalvage:
                 yield self._classify_snapshot(snapshot, payload, sound=snapshot.is_intact)
 
     def _classify_snapshot(self, snapshot: SnapshotRow, payload: bytes, *, sound: bool) -> _Line:
-        # The first releases with aggregates stored neither the key nor the version of an event.
+        """Make a snapshot's line. It is doubtful if damaged, or newer than the saved events."""
+        # The first releases with aggregates stored neither the key nor the version of an event. The
+        # only limit for a version is then the length of the log.
         has_no_versions = self._log.is_older_release and not self._versions
         last_version = self._versions.get(snapshot.key, self._log.end if has_no_versions else 0)
         is_intact = sound and len(payload) == snapshot.payload_bytes
@@ -440,6 +464,7 @@ class PartitionSalvage:
                 f"so {format_quantity(count, 'later record')} can "
                 "be saved only without an offset; this format numbers records by their position"
             )
+        # The checks below need the exact end of the log, which is unknown in these cases.
         if count or any(segment.undecoded for segment in self._log.own_segments):
             return
         # The highest log end that an index, a group or a longer backup implies, and which one does.
@@ -454,6 +479,7 @@ class PartitionSalvage:
             )
 
     def _check_lost_keys(self) -> None:
+        """Report the keys that a backup has, and that this compacted log should still have."""
         log = self._log
         for item in log.lost_keys:
             if not item.restored:

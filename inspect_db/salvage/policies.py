@@ -62,12 +62,17 @@ def collect_by_source(
 
 
 def add_access_risks(report: Report, sources: Mapping[str, access_risks.Policies]) -> Report:
-    """Add the access risks to a report, and the policies needed to check other settings later."""
+    """Add to a salvage's report the topics that a restore would leave less protected.
+
+    ``sources`` is the result of :func:`collect_by_source`. The operator can later override the
+    saved settings with an ``expected.json`` file. So the report also keeps each policy that differs
+    from the saved one, and the check can be repeated without the sources.
+    """
     saved_policies = access_risks.policies_by_topic(
         item.definition for item in report.topics if item.definition
     )
     topics = [item.topic for item in report.topics]
-    # Also for a topic that has left no file, because an ``expected.json`` can create it.
+    # Include topics of which nothing was saved, because an ``expected.json`` can create them.
     other_policies = {}
     for name, policies in sources.items():
         differing = {topic: it for topic, it in policies.items() if it != saved_policies.get(topic)}
@@ -100,6 +105,7 @@ def salvage_policy(entry: Mapping[str, Any]) -> Policy:
             topic_manifest.normalize_policy(msgspec.convert({name: value}, Policy))
             valid_fields[name] = value
     policy = topic_manifest.normalize_policy(msgspec.convert(valid_fields, Policy))
+    # The access mode is lost, but the access lists suggest that the topic was restricted.
     if "auth_policy" not in valid_fields and (policy.read_acl or policy.write_acl):
         return replace(policy, auth_policy="acl")
     return policy

@@ -1,8 +1,12 @@
 -- Fill what follows from the other tables. This is a last step of a build, an update and a
 -- conversion.
 
--- A broker gives a new registration the next epoch. So if an epoch was skipped, a tombstone had it,
--- even if compaction has removed that tombstone.
+-- Part 1 explains each row of offset_losses: a consumer group had committed offset_before in
+-- epoch_before, and then committed a lower offset or was registered again, in epoch_after. Each
+-- registration and each deletion (tombstone) of a group takes the next epoch: registered 1, deleted
+-- 2, registered 3. group_lives has a row for 1 and for 3. So a skipped epoch shows a deletion, even
+-- if compaction has removed the tombstone. The macro @minus subtracts unsigned 64-bit numbers, the
+-- largest of which are stored as zero-padded text.
 update offset_losses as o set cause = case
     when o.epoch_after = o.epoch_before then 'moved_back'
     when exists (
@@ -20,6 +24,8 @@ end;
 -- Truncating or deleting a topic deletes all its groups. So a group that is older than the loss, and
 -- still exists, rules out both.
 update offset_losses as o
+-- A topic's lifecycle_epoch begins at 1, and rises with each truncation. At 1, an intact log that
+-- ends before the old commit suggests that the topic was deleted and created again.
 set cause = iif(t.lifecycle_epoch > 1, 'topic_truncated', 'topic_recreated')
 from topics as t
 left join (
@@ -34,8 +40,9 @@ where t.topic = o.topic
         and p.log_end < o.offset_before and p.damaged_offsets = 0 and p.missing_offsets = 0
   ));
 
--- The first commit of a new epoch does not show where the group began. It may have read from offset 0,
--- and so repeat what any earlier epoch had read. The highest offset of each is that of one of its losses.
+-- Compute how many records the group may process twice. In a new epoch, it may have read from
+-- offset 0, so the bound is its highest commit in any earlier epoch: the running maximum of
+-- offset_before. If the files give no bound, `obstacle` says why.
 with internal (damaged, compacted) as materialized (
     select exists (select 1 from damage where topic = '__consumer_offsets' and kind <> 'unreachable'),
         exists (select 1 from segments where topic = '__consumer_offsets' and compacted)
@@ -89,6 +96,8 @@ from bounds as b
 where (o.group_name, o.topic, o.partition, o.epoch_before, o.offset_before, o.epoch_after)
     = (b.group_name, b.topic, b.partition, b.epoch_before, b.offset_before, b.epoch_after);
 
+-- Part 2 stores sums for each topic and group, which would take too long for each page request.
+-- `sizes` has the bytes of each partition, and the mean size of its records.
 create temp table sizes (topic, partition, bytes, record_bytes, modified_at, primary key (topic, partition));
 
 insert into sizes
@@ -98,7 +107,10 @@ from segments as s
 join files as f using (file_id)
 group by s.topic, s.partition;
 
--- Reports have no unread records, and they have the log end only together with the inventory.
+-- `readers` has the lag of each group in each topic. If the database was not built from a `whole`
+-- log directory, its first finding says so, and an absent log does not count as `lost`. If it was
+-- built from JSON reports of cursus-storage, unread records were not `counted`. The lag is then the
+-- distance to the log end, if the reports include that.
 create temp table readers as
 with known (counted, whole) as materialized (
     select not exists (select 1 from findings where finding_id = 1 and code = 'only_reports'),
@@ -148,7 +160,7 @@ left join (
 
 delete from _group_totals;
 
--- Nothing shows that a group had read all records of a lost partition.
+-- With a lost partition, a lag of 0 becomes null: the group may not have read all lost records.
 insert into _group_totals
 select g.group_name, cast(iif(r.lost, nullif(r.lag, 0), r.lag) as integer),
     cast(iif(r.lost, nullif(r.bytes, 0), r.bytes) as integer),

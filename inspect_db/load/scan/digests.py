@@ -69,7 +69,7 @@ class BlockDigester:
 
     @property
     def hashes_whole_file(self) -> bool:
-        """Is the SHA-256 of the whole file computed? Then reading a hole costs little more."""
+        """Is the SHA-256 of the whole file computed? Then every zero of a hole must be hashed."""
         return self._whole is not None
 
     def update(self, data: bytes | memoryview) -> None:
@@ -115,7 +115,15 @@ class BlockDigester:
 
 
 class DigestingDirectory(LogDirectory):
-    """A log directory whose scans also compute digests."""
+    """A log directory whose scans also compute digests.
+
+    Callers of ``scan`` know only the interface of ``LogDirectory``, so digests pass through
+    attributes: the loader sets ``known_digests`` before a scan, and reads ``blocks`` after it.
+
+    For example, a segment had 2.5 MiB at the last scan, and has grown. The digests of its first two
+    blocks are reused. The half block is read again, because a finished SHA-256 cannot be continued,
+    and must match its known digest. The scan then supplies the new bytes.
+    """
 
     # Whether to compute the SHA-256 of each whole file too.
     hashes: bool = False
@@ -135,7 +143,8 @@ class DigestingDirectory(LogDirectory):
     ) -> SegmentScan:
         """Scan a segment, and store its digests in ``blocks``.
 
-        ``blocks`` is ``None`` if the segment could not be read completely.
+        ``blocks`` is ``None`` if the segment could not be read completely, or if the bytes that
+        were read again have changed since the scan ``resume_from``.
         """
         self.blocks = None
         known_digests = self.known_digests if resume_from is not None else ()
@@ -190,8 +199,9 @@ def digest_up_to(source: EvidenceFile, end: int, digester: BlockDigester) -> boo
 
     Raises ``OSError``.
     """
-    # Both methods find the end of a hole. The first skips holes only in the kinds of file
-    # that may have them.
+    # Both methods return the end of a hole. The first skips holes only in offset indexes, and the
+    # second also very long ones in other files. If every zero must be hashed anyway, reading those
+    # holes costs little more.
     skip_hole = source.skip_hole_for_copy if digester.hashes_whole_file else source.data_from
     while digester.position < end:
         hole = min(skip_hole(digester.position), end) - digester.position

@@ -6,8 +6,15 @@ Many records have the same values in fields such as the producer. Each combinati
 (a *header*) is written once, to ``_record_headers``. Each transaction has combinations of its own,
 because its epoch is one of the values.
 
-A *code* is the index of a value among the distinct values of its column. The *stored form* of a
-value is what SQLite holds for it (:mod:`inspect_db.values`).
+To find the headers without a loop over the records, ``factorize()`` replaces each value with a
+*code*, its index among the distinct values of its column. The codes are then combined::
+
+    producer   a a b a   codes 0 0 1 0
+    epoch      7 7 7 8   codes 0 0 0 1
+    combination                0 0 2 1
+
+Only one example of each combination is converted to the form in which SQLite stores it, and looked
+up in :class:`RecordHeaders`.
 """
 
 from __future__ import annotations
@@ -126,7 +133,11 @@ def insert_rows(
     *,
     estimated: bool = False,
 ) -> None:
-    """Write one row for each record of a batch. ``estimated`` offsets are stored as null."""
+    """Write one row for each record of a batch, with at most ``payload_bytes`` of its payload.
+
+    Offsets are ``estimated`` after damage in an old format that does not store them. They become
+    null. ``insert_lists`` takes a list for each column, or one value that all rows share.
+    """
     count = len(columns)
     if not count:
         return
@@ -246,7 +257,8 @@ def _strip_partial_character(data: bytes) -> bytes:
 def _find_shared_keys(columns: RecordColumns) -> _Codes | None:
     """The codes of the keys, if so few keys occur that they belong in the headers.
 
-    The key of an offset snapshot is four times as long as the rest of its row.
+    This saves space for ``__consumer_offsets``, where a group's commits repeat a key that is four
+    times as long as the rest of the row.
     """
     values, codes = columns.key.factorize()
     return (codes, len(values)) if len(values) * _MIN_RECORDS_PER_KEY <= len(columns) else None

@@ -26,6 +26,7 @@ def load_checkpoints(writer: Writer, plan: Plan) -> None:
     writer.insert(
         "checkpoints",
         (
+            # The writer converts the path to the ID of the file.
             row | {"file_id": row["path"]}
             for row in (*_partition_checkpoints(plan), *_topic_checkpoints(writer, plan))
         ),
@@ -33,6 +34,7 @@ def load_checkpoints(writer: Writer, plan: Plan) -> None:
 
 
 def _partition_checkpoints(plan: Plan) -> Iterator[dict[str, object]]:
+    """Yield two rows for each live partition: its high watermark and its producer checkpoint."""
     for partition in plan.partitions.values():
         if not partition.live:
             continue
@@ -52,11 +54,13 @@ def _partition_checkpoints(plan: Plan) -> Iterator[dict[str, object]]:
             "kind": "producers",
             "present": producers.present,
             "form": checkpoint.form if checkpoint else None,
+            # The log offset that the checkpoint covers. Only format version 4 stores it.
             "stored": checkpoint.covered_offset if checkpoint else None,
         }
 
 
 def _topic_checkpoints(writer: Writer, plan: Plan) -> Iterator[dict[str, object]]:
+    """Yield rows that compare each topic's lifecycle epoch file with the manifest."""
     definitions = plan.manifest.by_name
     for topic in plan.topics.topics.values():
         path = layout.topic_file(topic.name, layout.LIFECYCLE_EPOCH)
@@ -84,6 +88,8 @@ def _comparison_columns(stored: int | None, actual: int | None) -> Row:
 def load_aggregates(writer: Writer, evidence: Evidence, plan: Plan) -> None:
     """Write the aggregates of event-sourcing topics, their gaps, and their snapshots."""
     indexes = [item.aggregates for item in plan.partitions.values() if item.live]
+    # The startup check stops at damage. ``find_gaps`` reads past it, so where it has a result for a
+    # partition, its highest ``versions`` replace those of the startup check.
     with_gaps = {(item.topic, item.partition): item for item in find_gaps(evidence, plan)}
     writer.insert(
         "aggregates",
@@ -104,6 +110,7 @@ def load_aggregates(writer: Writer, evidence: Evidence, plan: Plan) -> None:
                 "version": row.version,
                 "payload_bytes": row.payload_bytes,
                 "current": row.current,
+                # Later releases keep their snapshots in other files.
                 "file_id": row.later_path
                 or layout.aggregate_path(item.topic, item.partition, FileKind.AGGREGATE_SNAPSHOTS),
                 "position": row.position,

@@ -3,9 +3,13 @@
 :mod:`inspect_db.load.pipeline` calls this module, so that SQL written for schema 2 keeps working.
 Other deprecated tables are views. These two cannot be, because a build may omit the records.
 
-``unreachable_runs`` has the ranges of records that follow damage in a segment. ``producer_runs``
-summarises the sequence numbers of each producer and epoch. ``outdated`` has, for each producer, the
-epoch from which an update must replace its rows.
+``unreachable_runs`` has the ranges of valid records that follow damage in a segment, where no
+broker reads them. ``producer_runs`` has one row for each partition, producer and epoch, with the
+first and last sequence number and the counts of gaps and duplicates.
+
+``producer_runs`` grows with every transaction, so an update of a database keeps most of its rows.
+If a log has new records of producer ``p`` with the epochs 41 and 42, only the rows of ``p`` from
+epoch 41 onwards are *outdated*. They are deleted and computed again.
 """
 
 from __future__ import annotations
@@ -28,7 +32,11 @@ _FROM_PARTITION: Final = "from producer_runs where topic = ? and partition = ?"
 def load_runs(
     writer: Writer, plan: Plan, segments: ScanResults, outdated: OutdatedRows | None
 ) -> None:
-    """Write ``unreachable_runs``, and all rows of ``producer_runs`` or the ``outdated`` ones."""
+    """Write both tables from the startup check (``plan``) and the scans of the ``segments``.
+
+    ``outdated.producers`` has the lowest outdated epoch of each producer, by partition.
+    ``outdated`` is ``None`` to write all rows.
+    """
     writer.insert(
         "unreachable_runs",
         (
@@ -46,10 +54,12 @@ def load_runs(
             [(*_to_sql_key(key), *pair) for pair in lowest_epochs.items()],
         )
     for key, partition in plan.partitions.items():
-        # A change of the manifest can add or remove all rows, although no segment has changed.
+        # Only a ``live`` partition, which a broker opens at startup, has rows. That depends on the
+        # topic manifest, so a partition can lose or gain all rows although no segment has changed.
         if not partition.live:
             connection.execute(f"delete {_FROM_PARTITION}", _to_sql_key(key))
         elif not connection.execute(f"select 1 {_FROM_PARTITION} limit 1", _to_sql_key(key)).get:
+            # The partition has no rows, so write all of them.
             _insert_runs(writer, key, partition, segments, outdated_epochs=None)
         elif key in outdated_by_partition:
             _insert_runs(writer, key, partition, segments, outdated_by_partition[key])
@@ -67,10 +77,12 @@ def _insert_runs(
     segments: ScanResults,
     outdated_epochs: LowestEpochs | None,
 ) -> None:
+    """Insert the outdated rows of a partition, or all rows if ``outdated_epochs`` is ``None``."""
     scans = partition.log.segments
     names, table = count_sequences(
         (runs for scan in scans for runs in segments.producer_runs(scan.segment)), outdated_epochs
     )
+    # ``table`` maps column names to arrays. Its ``producer`` column holds indexes into ``names``.
     if table:
         table["producer"] = to_sql_names(names, table["producer"])
         partition_columns = dict(zip(("topic", "partition"), _to_sql_key(key), strict=True))

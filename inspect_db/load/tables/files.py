@@ -56,6 +56,7 @@ def _file_rows(evidence: LogDirectory, contents: Mapping[str, FileDigests]) -> I
             topic=entry.topic,
             partition=entry.partition,
             base_offset=entry.base,
+            # The segment size in the name of a compaction marker.
             marker_bytes=entry.number,
             size=entry.size,
             modified_at=timestamps.from_unix_ns(entry.mtime_ns),
@@ -79,8 +80,10 @@ def _digest_file(writer: Writer, evidence: LogDirectory, entry: Entry, hashes: b
     blocks = read_blocks(evidence, entry, whole=hashes)
     if blocks is None:
         return FileDigests()
-    # Without digests, a later read would compare the inode, which every unpacked copy changes.
-    # The journal has payloads, so it must be as readable in a copy as the logs are.
+    # Before a query reads from a file, it checks that the file is unchanged: by these block
+    # digests, or else by the inode. Files unpacked from an archive (``is_copy``) get new inodes
+    # each time, so they need digests. The transaction journal always gets them, so that its
+    # payloads can be read from a copy of the directory, like those in the logs.
     if hashes or evidence.location.is_copy or entry.path == JOURNAL:
         writer.insert("_file_blocks", blocks.rows(entry.path))
     return FileDigests(blocks.content if needs_digest else None, blocks.whole)

@@ -289,7 +289,12 @@ def _segment_row(
 def _classify_boundary(
     scan: SegmentScan, previous: SegmentScan | None, previous_unknown: bool, finding: Finding | None
 ) -> str:
-    """The column ``seam``: is there a gap or an overlap after the previous segment?"""
+    """Return the column ``seam``: how a segment's offsets follow those of ``previous``.
+
+    ``previous`` is the last earlier segment with records. It is ``None`` at the start of the log,
+    and after an unreadable or misnamed segment (``previous_unknown``). The startup check reports a
+    faulty boundary as a ``finding``. So any other jump in offsets is due to damage or compaction.
+    """
     if finding is not None:
         return _BOUNDARY_BY_CODE[finding.code]
     if scan.end == "unreadable" and scan.first_offset is None:

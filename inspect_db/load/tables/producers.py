@@ -79,6 +79,7 @@ def _read_checkpoint(evidence: Evidence, partition: Partition) -> ProducerCheckp
     if partition.live:
         return partition.producers.checkpoint
     log = partition.log
+    # The startup check has skipped this checkpoint. ``finish`` on an empty index just reads it.
     return ProducerIndex(log.topic, log.partition).finish(evidence, log, openable=False).checkpoint
 
 
@@ -87,7 +88,9 @@ def _find_gaps(
 ) -> Iterator[Row]:
     """Yield the gaps between the ``ranges`` of sequences that a log has.
 
-    There is also a gap after a producer's last range if the checkpoint has a higher sequence.
+    ``ranges`` maps column names to arrays, and is sorted by producer, epoch and sequence. Its
+    ``producer`` column holds indexes into ``names``. The ranges 1-4 and 8-9 of one producer and
+    epoch give the gap 5-7. If the checkpoint has sequence 12 for that epoch, 10-12 is a gap too.
     """
     producer, epoch, last_sequence = ranges["producer"], ranges["epoch"], ranges["last_sequence"]
 

@@ -1,13 +1,14 @@
 """Write the tables of the transaction journal, for :mod:`inspect_db.load.pipeline`.
 
-A *frame* is one entry of the journal, with the state of one transactional ID. An *initialisation*
-is the frame in which a producer gets a new epoch.
+Each change of a transaction appends a *frame* to the journal, with the new state of its
+transactional ID. A typical transaction begins with an *initialisation*, the frame in which its
+producer gets a new epoch. Further frames *stage* records and offsets, which wait in the journal
+until the commit. A last frame has the outcome.
+
+``journal_frames`` gets a row for every frame, and ``transactions`` the last state of each ID.
 
 Frames that follow a damaged part of the journal (``salvage``) are also used, although no broker
 reads them.
-
-*Staged* records and offsets are those that a transaction holds in the journal until it commits. The
-columns that end in ``_written`` keep the original text of a time that is out of range.
 
 Source: docs/spec/journal.md, section 1.
 """
@@ -104,6 +105,8 @@ def _load_history(
             for frame in transaction.frames_after_initialisation:
                 roles[frame.position] = role
             if end := transaction.end:
+                # If the ending frame is not one of the transaction's own, it is the next
+                # initialisation, which ended this transaction by starting a new epoch.
                 is_initialisation = end.position > transaction.frames[-1].position
                 roles[end.position] = _FrameRole(is_initialisation, transaction.outcome, topics)
     staged.finish()
@@ -142,7 +145,7 @@ def _last_states(
 
 
 def _read_state(evidence: Evidence, frame: JournalFrame) -> Transaction | None:
-    """The transaction in a frame that the replay did not read."""
+    """Decode a frame that follows damage. The startup check has kept no state from it."""
     try:
         payload = _read_payload(evidence, frame)
         # Profile "B" accepts every payload version, also those of later releases.

@@ -4,8 +4,11 @@ This module deletes nothing. The plan lists the files that belong to the old sto
 files, and has the commands that save the data, empty the directory and restore the data. It marks
 the directory as safe to empty only if all checks pass.
 
-The salvage saves the readable records, and takes lost ones from backups. ``Ownership`` says which
-entries of the directory belong to the broker.
+:func:`plan` first runs the broker's startup check on ``evidence``, a read-only view of the
+directory, which gives the ``startup_plan``. If somebody has renamed files, it repeats the check as
+if they had their old names (``reverted_plan``). From that result, a ``DirectorySalvage`` works out
+which records, topics and groups can be saved, also from backups. The topics and groups to create
+again are the *expectations*, which the operator reviews as ``expected.json``.
 
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """
@@ -78,9 +81,9 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     #: The approximate date of an older release that wrote the directory, and what it did not store.
     older_release: str | None = None
     never_stored: tuple[str, ...] = ()
-    #: For scripts: only the steps that change something, followed by ``owner_step``.
+    #: For scripts: only the steps that change something. The last is ``owner_step``, if any.
     route: tuple[Step, ...] = ()
-    #: The step that restores the consumer offsets.
+    #: The step that restores the consumer offsets. The owner of the consumers must agree to it.
     owner_step: Step | None = None
     #: For each group whose offsets cannot be restored, the reason.
     without_positions: dict[str, str] = {}
@@ -108,6 +111,8 @@ def plan(
     backup to ``backup_dir``, by default the working directory. ``fill_from`` are the backups from
     which the salvage takes lost records. Raises :class:`Failure` if the directory or a backup
     cannot be examined.
+
+    A directory that a later release wrote is unsafe to empty without ``delete_later_release``.
     """
     if not log_dir:
         raise Failure("the path of the directory is empty; is a variable not set?")

@@ -161,9 +161,12 @@ def replace_command(
 class RestorableOffsets:
     """How many records the groups need not reprocess if their offsets are restored.
 
-    Some groups get their exact last offsets. Others get older ones, which ``fallback`` describes.
-    Each count is a sum of offsets in the new directory, where each offset is one record; old
-    offsets would also count markers and deleted records.
+    Without offsets, groups start at 0. So restoring the offsets 30 and 12 *spares* 42 records. The
+    sums use the offsets of the new directory, because the old ones also count transaction markers
+    and deleted records.
+
+    Some groups get their exact last offsets. If those are lost, a group gets the older offsets in
+    ``fallback``, from a backup or from its last readable commit.
     """
 
     spared_by_exact: int = 0
@@ -174,7 +177,7 @@ class RestorableOffsets:
 
     @property
     def file_name(self) -> str:
-        """The name of the file that has all these offsets."""
+        """The file to restore from: that of the exact offsets, the older ones, or both."""
         if not (self.spared_by_fallback and self.fallback):
             return positions.FILE_NAME
         return (

@@ -2,9 +2,14 @@
 
 ``verdict``, ``salvage`` and ``bootstrap-plan`` read such a view; nothing on disk is changed.
 
-A name is only a hint. A log is recognised by the topic, partition and offset in its first record,
-and then the startup check reads all of it under its old name. Nothing replaces a file with content,
-and a segment that retention has removed never comes back.
+For example, somebody has compressed a segment to ``….log.gz``, so a broker misses its offsets.
+:func:`with_renames_reverted` then takes three steps:
+
+1. Find candidates. A name is only a hint, so a log's old name is derived from the topic,
+   partition and offset in its first record.
+2. Drop candidates that compete for one name, or would replace a file with content. A segment
+   that retention has removed never comes back.
+3. Repeat the startup check with the old names. If it contradicts any of them, revert nothing.
 
 ``Evidence`` gives read access to a log directory. A ``Plan`` is the result of its startup check,
 and faults are the findings of that check that show a problem.
@@ -180,10 +185,13 @@ def _contradicts_name(fault: Finding, original: str, reverted_plan: Plan) -> boo
     is_at_or_below = f"{fault.path}/".startswith(f"{original}/")
     if not is_at_or_below:
         return False
+    # This code means that a record names another topic or partition than its path does. Without a
+    # manifest, the records are the only proof of the name, so all of them must agree.
     if fault.code == "record_identity_mismatch" and not reverted_plan.manifest.by_name:
         return True
     if original in {layout.MANIFEST, layout.JOURNAL} and fault.effect == "refuses":
         return True
+    # A wrong name shows in the very first record. A later mismatch is only damage.
     is_mismatch = fault.code in {"record_identity_mismatch", "segment_first_offset_mismatch"}
     is_at_first_record = not fault.position
     return is_mismatch and is_at_first_record
@@ -207,7 +215,8 @@ def _find_candidates(evidence: Evidence, plan: Plan, faults: Sequence[Finding]) 
     faulty_names = _find_faulty_names(faults, plan)
     topics_without_first_segment = _find_topics_with(codes_with(Trait.HEAD_MISSING), faults, plan)
     misnamed = {item.path for item in faults if item.code == "segment_first_offset_mismatch"}
-    # A compacted segment begins late. That is only wrong if the segments after it are gone.
+    # Compaction can remove the first records of a segment. So if a compacted segment begins after
+    # the offset in its name, that is no sign of a rename.
     markers = (item.path for item in evidence.entries if item.kind is FileKind.COMPACTION_MARKER)
     misnamed -= set(map(layout.log_of_marker, markers))
     yield from _find_renamed_topics(evidence, plan, faults)
@@ -258,6 +267,7 @@ def _find_renamed_log(
     name_match = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
     located_record = first_record(evidence, entry.path)
     if located_record is None:
+        # Without a record, trust the name only if other files prove that the log was empty.
         if name_match:
             original = f"{topic}/{name_match[0]}"
             if _is_empty_log(evidence, entry.path, original):
@@ -307,7 +317,11 @@ def _is_segment_needed(
     base: int,
     topics_without_first_segment: Collection[str],
 ) -> bool:
-    """Does the log need this segment? One before its start can be a spare copy that has expired."""
+    """Does the log need the segment with this ``base`` offset?
+
+    A file from before the log's start may be a spare copy of an expired segment. It is needed only
+    if the startup check has reported that the start of the log is missing.
+    """
     files = [item for item in evidence.children(topic) if item.partition == partition]
     if any(item.kind is FileKind.DELETED_LOG and item.base == base for item in files):
         return False

@@ -100,9 +100,10 @@ def announce_shortage(host_offers: Sequence[Offer]) -> Iterator[str]:
 def explain_denial(
     plan: Plan, assessment: Assessment, host_offers: Sequence[Offer]
 ) -> Assessment | None:
-    """Return a new assessment if the broker's account cannot read its files, or else ``None``.
+    """Return a diagnosis of wrong permissions if the broker's account cannot read its files.
 
-    Everything else that was concluded is then wrong, because it takes these files for missing.
+    The caller uses it instead of ``assessment``, whose causes and recovery steps are wrong because
+    they take the unreadable files for missing. ``None`` means that ``assessment`` stands.
     """
     repair = next(
         (offer for offer in host_offers if offer.kind == "permissions" and offer.command), None
@@ -151,8 +152,9 @@ def _offer_unfinished_replace(
 
     A broker may have used the directory since, so only a person knows if it is still wanted.
     """
-    # ``cursus replace`` keeps a guard directory while it works. The record in it has the arguments,
-    # and the segment in it stops brokers from starting while files are being moved.
+    # While it works, ``cursus replace`` keeps a guard directory with a record of its arguments.
+    # While it moves files, it adds a segment there that stops brokers from starting. So a record
+    # without that segment means that no file is half moved.
     path, segment = (
         layout.topic_file(layout.GUARD, name)
         for name in (layout.GUARD_RECORD, layout.GUARD_SEGMENT)
@@ -171,6 +173,7 @@ def _offer_unfinished_replace(
 
 
 def _find_shortage(disk: os.statvfs_result, space: DiskSpace, reserve: int) -> _Shortage | None:
+    """Return what the disk lacks. A broker refuses writes below ``reserve`` free bytes."""
     if not space.has_space_for(_LEAST_BYTES):
         return _Shortage(_FULL, f"it has {format_quantity(space.free, 'byte')} free")
     if disk.f_files and disk.f_favail < _LEAST_FILES:  # some file systems count no files
@@ -262,8 +265,8 @@ def _offer_permissions(
     text = (
         f"The account {account.name} cannot write {first}{more}, so a broker would fail under it."
     )
-    # An unreadable file or directory hides what else is wrong.
-    # A recursive command is never offered for a ``explain_protected_path``, such as ``/``.
+    # Name a few files one by one. Use a recursive command for many files, or if an unreadable one
+    # may hide further problems, but never on a protected directory such as ``/``.
     if len(denied) <= _MAX_LISTED_FILES and unreadable.keys().isdisjoint(denied):
         option = ""
         targets = " ".join(quote(paths[name]) for name in denied)

@@ -1,11 +1,16 @@
 """Advise replacing the directory with a backup that has all of its records, and more.
 
-For an empty directory, which has nothing to lose, ``assess`` makes this the recovery steps.
-Otherwise ``offers`` makes it an optional step, because only the operator knows which of the two
-directories is the right one.
+For example, an operator has restored Monday's backup, and passes Tuesday's to ``inspect-db
+verdict``. What only that backup has are its ``leftovers``. If :func:`can_replace` accepts the
+backup, the advice takes one of two forms:
 
-An ``Offer`` is an optional step, and a ``Leftover`` something that only a backup has. ``plan`` is
-the result of the startup check. A ``Comparison`` relates one backup to the directory.
+* :func:`assess_empty_directory` makes installing it the main recovery procedure, because an empty
+  directory has nothing to lose.
+* :func:`offer_replacement` makes it an optional step (``Offer``) for any other directory, because
+  only the operator knows which of the two is right.
+
+The directory and each backup have an ``evidence``, which reads their files, and a ``plan``, the
+result of the broker's startup check on them.
 """
 
 from __future__ import annotations
@@ -38,7 +43,11 @@ RERUN_FOR_COMMAND: Final = "Then run `inspect-db verdict` again to get the comma
 
 
 def can_replace(comparison: Comparison, context: CommandContext) -> bool:
-    """Would ``cursus replace`` accept the backup, and would a broker still serve every record?"""
+    """Would ``cursus replace`` accept the backup, and would a broker still serve every record?
+
+    The backup must be a whole, healthy log directory. It must not be an earlier state of this
+    directory, because then its additional data was deleted on purpose.
+    """
     backup = comparison.backup
     source, plan = backup.source, backup.plan
     if (
@@ -48,12 +57,14 @@ def can_replace(comparison: Comparison, context: CommandContext) -> bool:
         or comparison.is_earlier_state
     ):
         return False
-    # The path of a backup in a nested archive leads through a file.
+    # One command cannot unpack an archive inside an archive. In that case, the backup's path in the
+    # outer archive differs from the path to which it was extracted.
     unpackable = source.location.path.endswith(_get_path_in_archive(backup))
     faulty = (
         select_faults(plan.findings) or find_backup_change(plan.findings) or is_incremental(plan)
     )
-    # A broker finishes an interrupted truncation, which deletes the records that the backup shows.
+    # A partition is ``live`` if a broker opens it. The records of any other would not be served:
+    # for example, a broker deletes them when it finishes an interrupted truncation.
     serves_all_logs = all(
         item.live or not item.log.record_count for item in plan.partitions.values()
     )
@@ -194,8 +205,9 @@ def _describe_risk(plan: Plan, comparison: Comparison, context: CommandContext) 
     """Say why a broker on the backup may serve fewer records, deleted records, or more clients."""
     backup = comparison.backup
     own_topics, backup_topics = plan.manifest.by_name, backup.plan.manifest.by_name
-    # A ``newer`` topic has a higher lifecycle epoch in the backup. Each truncation raises that
-    # epoch.
+    # Each truncation raises a topic's lifecycle epoch, and a ``newer`` topic has a higher one in
+    # the backup. But recreating a topic resets its epoch, so the backup may still be the older
+    # side, unless it is ahead in the log of another topic.
     newer = [
         topic
         for topic in own_topics

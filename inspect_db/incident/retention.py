@@ -39,6 +39,7 @@ def warn_of_overdue_segments(
 ) -> Iterator[Offer]:
     """Yield a warning for each topic whose active segment is long overdue for rolling.
 
+    Retention spares the active segment. Once a broker rolls it, its old records can expire at once.
     ``settings`` are from the broker's configuration file.
     """
     if plan.after is None:

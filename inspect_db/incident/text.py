@@ -59,7 +59,8 @@ NO_IMPACT: Final = "No lost or redelivered records detected."
 _DAMAGE_WITHOUT_IMPACT: Final = (
     "Either the missing data is not an application record, or the recovery steps restore it."
 )
-#: The other file can also belong to an earlier log, so the records may never have existed.
+#: For records that only a file other than the log implies, such as an index. That file may belong
+#: to an earlier log, so the records may never have existed in this one.
 _PER_OTHER_FILES: Final = "missing according to other files"
 _NAME_WIDTH: Final = 60
 
@@ -93,7 +94,11 @@ def is_redundant(item: Impact, rows: Sequence[Impact]) -> bool:
 
 
 def format_totals(rows: Sequence[Impact]) -> str:
-    """Return a sentence that sums the figures of all partitions, or ``""`` if there are none."""
+    """Return a sentence that sums the figures of all partitions, or ``""`` if there are none.
+
+    For example, exactly 10 and at most 5 ``destroyed`` records, and at most 3 ``possibly_missing``
+    ones, give "In total: 10 to 15 records known to be lost; at most 3 records may also be lost."
+    """
     parts: list[str] = []
     is_destroyed_unknown = False
     for measure, words in _TOTALS.items():
@@ -103,6 +108,8 @@ def format_totals(rows: Sequence[Impact]) -> str:
         bounded = all(item.precision in {"exact", "at_most"} for item in figures)
         high = sum(item.records or 0 for item in figures)
         low = sum(item.records or 0 for item in figures if item.precision in {"exact", "at_least"})
+        # Choose words that claim no more than the bounds do: "known to be lost" needs a minimum
+        # above 0, and a possible loss states its minimum only if it has no maximum.
         if measure == "destroyed" and not low:
             words = "lost"
             is_destroyed_unknown = not bounded
@@ -137,6 +144,7 @@ def _format_record_range(low: int, high: int, *, bounded: bool) -> str:
 def is_harmless(assessment: Assessment) -> bool:
     """Is there an incident whose impact was computed, and found to be empty?"""
     kinds = {item.kind for item in assessment.incidents}
+    # For these kinds of incident, an empty impact does not show that nothing was lost.
     uncounted = {"unknown", "other_release", "unfinished_replace", "permissions"}
     return bool(kinds) and not assessment.impact and not kinds & uncounted
 

@@ -1,7 +1,12 @@
 """Compute the full verdict of ``inspect-db verdict``, and format it as JSON or as text.
 
-The full verdict is the result of the startup check with its assessment: the incidents, the impact
-and the recovery steps (``way_out``). ``offers`` are optional steps.
+:func:`check_and_assess` collects these parts in a ``Judgement``:
+
+1. The startup check (``plan``) says whether a broker would start, and lists problems as findings.
+2. The assessment says what happened (incidents), which records are affected (impact), and what
+   to do (the recovery steps, ``way_out``).
+3. The scrub compares each record with the user's backups, if there are any.
+4. The offers are optional steps and warnings, for example about a full disk.
 
 The JSON format is stable::
 
@@ -25,10 +30,8 @@ The JSON format is stable::
 
 ``findings`` at the top level lists the findings of all steps, then the findings without a step.
 
-``plan`` is the result of the startup check, and a ``Judgement`` holds the full verdict. A ``copy``
-is a backup, and the ``Scrub`` is the record-by-record comparison with the backups. In a recovery
-step, ``owner`` marks the one that restores the consumer offsets, and ``without`` says what happens
-if it is skipped.
+``copy`` is the path of a backup. In ``way_out``, ``owner`` marks the step that restores the
+consumer offsets, and ``without`` says what happens if it is skipped.
 """
 
 from __future__ import annotations
@@ -70,7 +73,8 @@ EXIT_CODES: Final[Mapping[str, int]] = {
     "refuses": 5,
     "undetermined": 6,
 }
-#: The advice of a finding is also shown elsewhere, so it sends its reader to this command.
+#: Matches advice that tells the reader to run ``inspect-db verdict``. In the output of that very
+#: command, it is rewritten to point to the steps above.
 _REFERRAL: Final = re.compile(
     r"([Ff]ollow the) (?:way out|recovery steps) that `inspect-db verdict` prints[^.]*"
 )
@@ -122,6 +126,7 @@ def check_and_assess(
         # Files that were unpacked from an archive say nothing about the broker's machine.
         if not evidence.location.is_copy:
             host_offers = list(host_checks.check_host(evidence, plan, settings or {}, config_file))
+            # If wrong permissions hid files, the conclusions above are void.
             if denial := host_checks.explain_denial(plan, result, host_offers):
                 result = denial
                 offers = ()
@@ -164,6 +169,7 @@ def _assess_safely(
             or conflicts.find_conflict_copies(evidence)
         ):
             return Assessment(), (), False, Scrub()
+        # Imported late, because a healthy directory does not need these modules.
         from inspect_db.incident.assess import assess
         from inspect_db.incident.way_out import CommandContext
 
@@ -333,6 +339,8 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
         if judgement.built_at is not None and judgement.verdict != "starts_clean":
             yield from ("", text.NOT_STORED)
         return
+    # The offers go to three sections: fixes to the machine (unless a recovery step has the same
+    # command), warnings about retention, and the remaining optional steps.
     step_commands = {step.command for step in result.way_out if step.command}
     host_fixes = [
         item

@@ -185,7 +185,10 @@ def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> Ste
 
 
 def build_snapshot_repair_step(context: CommandContext, item: Finding) -> Step:
-    """Return the step that removes zeros from a snapshot file. A broker never does."""
+    """Return the step that truncates trailing zeros in a file of event-sourcing snapshots.
+
+    A broker never repairs this itself.
+    """
     if not item.detail["only_zeros_follow"]:
         return build_manual_fix_step(item)  # a person must decide about the later snapshots
     return Step(
@@ -298,7 +301,8 @@ def _plan_archiving(
     )
     copy_option = "" if output_folder.can_rename(context.log_dir, folder) else " --copy"
     output, target = find_unused_paths(real_log_dir, folder, (f"{topic[:100]}-saved", "orphans"))
-    # Outside a terminal, its JSON has a problem for each record. Errors go to stderr.
+    # Discard stdout, where the command's JSON can list a problem for each record. Errors still
+    # appear, on stderr.
     move_command = (
         f"cursus-storage orphan archive --log-dir {quote(context.log_dir)} "
         f"--archive-dir {quote(target)} --topic={quote(topic)}{copy_option} >/dev/null"
@@ -358,7 +362,11 @@ def build_offset_reset_step(
 
 
 def add_start_steps(initial_steps: Iterable[Step]) -> list[Step]:
-    """Add the steps that start the broker and the applications, if earlier steps stop them."""
+    """Add the steps that start the broker and the applications, if earlier steps stop them.
+
+    The broker starts before the offsets are restored, and the applications after that. Nothing is
+    started if the steps ask for another verdict first.
+    """
     steps = list(initial_steps)
     if RERUN_VERDICT in steps:
         return steps
@@ -443,7 +451,9 @@ def build_start_empty_steps(context: CommandContext, size: int) -> Iterator[Step
 def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Iterator[Step]:
     """Yield the steps that finish an interrupted ``cursus replace``, and those that follow it.
 
-    ``guard`` is the finding about the in-progress marker that the command has left.
+    That command moves the old files to ``archive``, and installs those of ``source``. It keeps its
+    arguments in an in-progress marker, which the finding ``guard`` reports. If the marker cannot be
+    read, the steps can only ask the operator to repeat the command.
     """
     command = guard.detail.get("command")
     source = guard.detail.get("source")
@@ -458,6 +468,8 @@ def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Itera
     )
     finish = Step("Finish the replacement.", record.format_command(context.log_dir, context.config))
     paths = cutover.RecoveryPaths(str(source))
+    # A report beside ``source`` shows that ``inspect-db recover`` built it. The steps then keep the
+    # numbers of that report, and include restoring the consumer offsets.
     if source is None or _probe_file(paths.report) == "absent":
         yield from (STOP, finish, START, START_APPLICATIONS)
     else:
@@ -470,7 +482,12 @@ def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Itera
 
 
 def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) -> Iterator[Step]:
-    """Yield a step for each file of consumer offsets that a finished recovery has written."""
+    """Yield a step for each file of consumer offsets that a finished recovery has written.
+
+    A recovery writes the exact offsets to ``paths.positions``. For groups whose last commits are
+    lost, it writes older offsets to files with a date in their names. If there is a file that
+    combines both kinds, only that one is needed.
+    """
     dated_files = []
     short_topics: Sequence[str] = ()
     warning = ""

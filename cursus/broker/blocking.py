@@ -7,10 +7,19 @@ maintenance operations. Threads and forked processes can share the engine, becau
 lock (``cursus.storage.blocking_lock``). Programs with an event loop use
 :class:`cursus.broker.runtime.Runtime`.
 
-``@writing`` and ``@read_only`` run a method under that lock, and ``inner`` is always the wrapped
-asyncio object. After a fork, the other process can write, and this one then *reopens* the
-directory. An *aggregate* is the series of versioned events with one key, and its *snapshot* is its
-saved state at one version.
+Each ``Blocking`` class wraps an asyncio object, its ``inner``. The decorators ``@writing`` and
+``@read_only`` run a method under the lock::
+
+    with BlockingRuntime.start("logs") as runtime:
+        runtime.storage.create_topic("orders", {"partitions": 1})
+        offsets = runtime.storage.publish("orders", 0, [Record(payload=b"hello")])
+
+If a forked process writes to the directory, the state in this process becomes outdated. The lock
+notices that, and *reopens* the storage: it reads the directory again, and the wrappers that callers
+hold switch to the new ``inner`` objects.
+
+In an event-sourcing topic, an *aggregate* is the series of versioned events with one key, and a
+*snapshot* is its saved state at one version.
 """
 
 from __future__ import annotations
@@ -157,7 +166,7 @@ class BlockingRuntime:
 
     @property
     def plan(self) -> Plan:
-        """The startup plan, which contains the result of the check."""
+        """What the check at startup has found in the directory, and which repairs it has chosen."""
         return self._runtime.plan
 
     @property
@@ -192,13 +201,18 @@ class BlockingRuntime:
                 self._loop.close()
 
     def _abandon_without_writing(self) -> None:
+        """Close without flushing, because the files now belong to a forked process."""
         self.storage = None
         self._runtime._abandon_without_writing()
         self._loop.discard_work()
         self._loop.close()
 
     def _reopen(self) -> None:
-        """Replace the state that another process has outdated."""
+        """Read the directory again after a forked process has written. The lock calls this.
+
+        Records from ``enqueue`` that were not on disk yet are dropped. This raises an error about
+        them, unless this process has never written, and so has only inherited them.
+        """
         self._loop.require_runnable()
         assert self.storage is not None
         old = self.storage.inner
@@ -328,7 +342,11 @@ class BlockingStorage:
     def _withdraw_snapshots(
         self, aggregates: PartitionAggregates, records: Sequence[Record]
     ) -> None:
-        """Invalidate snapshots whose events were lost, before new events reach their versions."""
+        """Invalidate snapshots whose events were lost, before new events reach their versions.
+
+        For example, a snapshot has version 5, but the log has lost everything after version 3.
+        After two new events, that snapshot would look valid, although it describes other events.
+        """
         if aggregates.has_stale_snapshots:
             batch = EventBatch(records)
             if any(aggregates.has_stale_snapshot(key) for key, _, _ in batch.events):

@@ -6,8 +6,10 @@ must not be used until the step ends. Other requests are refused if their topic 
 Each request checks the mark and adds its records without an ``await``, so no step can run in
 between.
 
-The item in capitals is the decision. Before the decision, the operation can be refused. After the
-decision, the operation must be completed::
+Topics are *declared* in one file, the manifest. Groups are records in the internal topic,
+``__consumer_offsets``: a registration creates a group, and a tombstone deletes it. Below, the write
+in capitals is the point of no return. Before it, the operation can be refused. After it, the
+operation must be completed::
 
     create, grow   empty logs -> MANIFEST -> usable
     delete         MANIFEST -> waiting writes completed, logs closed -> directory removed
@@ -16,13 +18,12 @@ decision, the operation must be completed::
     register       REGISTRATION -> usable -> more partitions of the internal topic if necessary
     delete group   TOMBSTONE
 
-Before deleting or truncating a topic, a step checks for unfinished transactions, waits until the
-journal is written, and checks again. This is necessary because after a crash, the journal can
-contain any state from the last durable state to the latest state.
+The *intent* is a file that lets a startup continue an interrupted truncation. The last action
+renames it to a *marker* file, which shows that the truncation is complete.
 
-The *manifest* is the file that *declares* all topics. The *intent* is a file that announces a
-truncation, and is renamed to the lifecycle *marker* at its end. A *tombstone* is the record that
-deletes a group in the internal topic, ``__consumer_offsets``.
+A topic or group must not disappear while an unfinished transaction refers to it. A step checks this
+twice, and waits for the transaction journal to be on disk in between. Otherwise, a crash could
+bring back an older state of the journal in which a transaction is still unfinished.
 
 Source: docs/spec/manifest.md, section 5; docs/spec/consumer-metadata.md, sections 7.1, 7.2 and 7.5.
 """
@@ -225,6 +226,7 @@ class Lifecycle:
         async with self._exclusive_use(name) as groups:
             may_remove_directory = True
             if not partly_deleted:
+                # The result is False if the new manifest could not be synced.
                 may_remove_directory = await self._run_file_job(
                     partial(self.manifest.undeclare, name)
                 )
@@ -239,6 +241,7 @@ class Lifecycle:
                 directory_removed = await self._run_file_job(
                     partial(self.manifest.remove_leftover, name)
                 )
+            # Until the manifest is durable, a crash could bring back the topic, so its groups stay.
             if self.manifest.durability_warning is None:
                 await self._remove_references(name, groups)
         return directory_removed and not self.is_partly_deleted(name)
@@ -304,6 +307,7 @@ class Lifecycle:
             self.refuse_if_referenced(name)
             yield groups
         finally:
+            # Remove only our own marks. Those of a failed truncation have another error, and stay.
             self._topics.unmark(name, refusal)
             for group in groups:
                 self._groups.unmark(group, refusal)

@@ -18,8 +18,9 @@ If an action fails, for example because the disk is full, the runtime closes eve
 diagnostics mode, and reports an error code that identifies the cause. The next startup checks the
 directory again.
 
-A *finding* is a problem that the check has found. The *verdict* says whether a broker can start.
-``machine`` supplies the file system, the locks and the clocks, so that tests can simulate them.
+The check reports each problem as a *finding*, and sums them up in a *verdict*, which says whether a
+broker can start. :func:`judge` runs the first two steps above. Its argument ``machine`` supplies
+the file system, the locks and the clocks, so that tests can simulate them.
 
 Source: docs/spec/runbook.md; docs/spec/broker.md, sections 2.1 to 2.4; docs/spec/README.md,
 decisions 12, 22, 32 and 33.
@@ -250,6 +251,7 @@ class Runtime:
         return runtime
 
     async def _open(self, storage: Storage, loop: asyncio.AbstractEventLoop, upkeep: bool) -> None:
+        """Repair and open the storage. A failure is stored in :attr:`diagnostics`."""
         try:
             await storage.open(self.plan)
         except (StoreError, FormatError, OSError) as error:
@@ -264,7 +266,8 @@ class Runtime:
     def _reduce_plan(self) -> None:
         """Free the parts of :attr:`plan` that grow with the data, after the storage has opened.
 
-        The verdict, the findings, the topics and the status of the groups remain.
+        The server calls this, because the storage now has its own copy of that state. The verdict,
+        the findings, the topics and the status of the groups remain.
         """
         plan = self.plan
         groups = replace(
@@ -327,6 +330,7 @@ class Runtime:
                 threads.close()
 
     def _take_threads(self) -> ThreadExecutor | None:
+        """Hand over the thread pool for closing, or return ``None`` if this process has none."""
         threads, self._threads = self._threads, None
         return threads if self._owner_pid == os.getpid() else None  # a fork copies no threads
 
@@ -344,8 +348,8 @@ class Runtime:
     async def _reopen(self, executor: Executor) -> Storage:
         """Check and open the directory again, after a forked process has written to it.
 
-        The old storage must already be closed without writing. Raises ``StoreError`` if the
-        directory does not start.
+        ``BlockingRuntime`` calls this after it has closed the old storage without writing. Raises
+        ``StoreError`` if the check or the repairs fail.
         """
         assert self.storage is not None
         old = self.storage

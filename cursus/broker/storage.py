@@ -3,17 +3,13 @@
 ``Runtime`` creates the :class:`Storage` after the startup check, and the server calls its methods.
 Work on files runs as *jobs* in an executor, which the constructor receives as ``door``.
 
-:meth:`Storage.open` makes the file changes that the startup plan lists, in the order of the
-recovery steps (``cursus.broker.startup_repairs``). The stores then start with the state from the
-plan. The files of a partition are opened on first use.
+The startup check only reads. Its result is a *plan*, which lists the repairs that the directory
+needs (``plan.openings``) and the state after them (``plan.after``). :meth:`Storage.open` makes the
+repairs, and builds the topics, groups and transactions from that state. The files of a partition
+are opened on first use.
 
 A request is checked and its records are added without an ``await``, so no locks are needed. A call
 from another event loop or process is refused (``cursus.storage.disk.loop_affinity``).
-
-A *cut* is the state of all files at one instant, for a backup. A ``Key`` is (topic, partition). A
-topic is *marked* while it is being deleted or truncated, and a partition is *dirty* while its
-checkpoints are outdated. ``plan.openings`` are the file changes of startup, and ``plan.after`` is
-the state after them.
 
 Source: docs/spec/broker.md, section 2; docs/spec/journal.md, sections 2.2 and 4;
 docs/spec/manifest.md, section 5.
@@ -113,18 +109,23 @@ class Storage:
         self.settings = settings
         self.machine = machine
         self._loop = loop
+        #: Wraps the file system and the executor, to tell backups of changes; see :meth:`cut`.
         self._cuts = Cuts(machine.files, door)
-        # A script runs its jobs on its own thread, and no backup can request a cut from it.
+        # A script runs its jobs inline, on its own thread, and serves no backup requests. Other
+        # executors have threads, which a fork does not copy, so they are bound to this process.
         self._executor = (
             door if door is inline_executor else ProcessBoundExecutor(self._cuts.submit)
         )
+        #: Serialises the threads that call while no event loop runs. The loop of the blocking API
+        #: (``CallersLoop``) already has such a lock.
         self._engine_lock = (
             loop.engine_lock if isinstance(loop, CallersLoop) else EngineLock(inheritable=False)
         )
         self._repairer = StartupRepairer(machine.files, log_dir)
         self._journal: Journal | None = None
         self._topics: Topics | None = None
-        #: The active segments at startup, until the maintenance takes them.
+        #: The size and age of each active segment at startup. The maintenance uses them once, to
+        #: roll the segments that are too old.
         self.active_logs: dict[Key, ActiveLog] = {}
         self.open_logs = OpenLogs(loop, settings.open_logs)
         self.space = FreeSpaceGuard(
@@ -136,7 +137,7 @@ class Storage:
         )
 
     async def beside(self, job: Job) -> Any:
-        """Run a file job that belongs to no log."""
+        """Run a job in the executor directly, without waiting in the write queue of any log."""
         return await run_job(self._executor, self._loop, job)
 
     def _require_owner(self) -> None:
@@ -244,7 +245,7 @@ class Storage:
     # -- records and offsets ---------------------------------------------------------------
 
     def _partition(self, topic: str, partition: int) -> Partition:
-        """Return a partition by the name that a program has given; see ``Topics.partition``."""
+        """Return a partition. ``topic`` may be an enum member instead of a plain string."""
         topics = self.topics
         return topics.partition(
             topic if type(topic) is str else topics.resolve_name(topic), partition
@@ -311,6 +312,7 @@ class Storage:
     def commit_offsets(self, group: str, topic: str, offsets: Mapping[int, int]) -> Accepted:
         """Commit the next offsets to read. Readers see the new offsets when they are durable."""
         group, topic = self.groups.resolve_name(group), self.topics.resolve_name(topic)
+        # A topic is marked while it is being deleted or truncated.
         self.topics.refuse_if_marked(topic)
         return self._call_exclusively(self.groups.commit, group, topic, offsets.items())
 
@@ -329,9 +331,12 @@ class Storage:
     # -- backups ---------------------------------------------------------------------------
 
     async def cut(self, cut: Cut) -> None:
-        """Begin a consistent cut of all files for a backup, and return when it can be listed.
+        """Begin a *cut*: a copy-on-write view of all files at one instant, for a backup.
 
-        No request waits for the cut. The caller closes it. Raises ``storage_closed``.
+        The cut begins while no topic or group is half changed. Jobs that start later first save
+        what they would destroy, so no request has to wait. This returns when the jobs that were
+        already running have ended. The caller can then list the cut, and must close it. Raises
+        ``storage_closed``.
         """
 
         def begin() -> list[asyncio.Future[None] | None]:
@@ -392,6 +397,7 @@ class Storage:
         ``at_once`` partitions are written at the same time. If a write fails, the old file remains,
         and the next call tries again.
         """
+        # This raises ``storage_closed`` after the storage has closed.
         self.topics.refuse_if_marked(layout.INTERNAL_TOPIC)
         self._require_owner()
         dirty, self.topics.dirty_partitions = self.topics.dirty_partitions, {}
@@ -416,7 +422,7 @@ class Storage:
     # -- closing ---------------------------------------------------------------------------
 
     async def close(self) -> None:
-        """Wait for running steps and commits, write the checkpoints, then close all files.
+        """Finish running topic, group and transaction changes, write the checkpoints, and close.
 
         Later operations are refused with ``storage_closed``. After an error, this still closes
         everything, and then raises the first error. You can call this twice.

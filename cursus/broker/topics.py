@@ -51,8 +51,7 @@ class Topics:
     ) -> None:
         #: Partitions whose checkpoints must be written. A timer writes these checkpoints.
         self.dirty_partitions: dict[Partition, None] = {}
-        #: Called when a partition is added to ``dirty_partitions`` while ``dirty_partitions`` is
-        #: empty.
+        #: Starts that timer. It is called when the first partition is added.
         self.on_first_dirty: Callable[[], None] = lambda: None
         self._context = context
         self._settings = settings
@@ -245,9 +244,9 @@ def lifecycle_in_progress_error(topic: str) -> StoreError:
 def partition_of(topics: Topics, topic: str, key: bytes) -> Partition:
     """Return the partition of an aggregate (the events with one key), until the next ``await``.
 
-    If ``events.is_ready`` of the result is False, the search is not complete. Wait for
-    ``events.ready()``, and call this function again. Raises the errors of :meth:`Topics.partition`,
-    and ``stream_index_gap``.
+    The search stops at a partition whose table of keys is not loaded yet. So if ``events.is_ready``
+    of the result is False, await ``events.try_to_load()``, and call this function again. Raises the
+    errors of :meth:`Topics.partition`, and ``stream_index_gap`` if a log skips an event's version.
 
     A new aggregate goes to the partition that the hash of its key selects, whatever the partitioner
     of the topic is. The hash selects another partition after the topic has grown. So an aggregate

@@ -199,6 +199,7 @@ class Upkeep:
             await self._run_and_record(_ALL_TRANSACTIONS, self._monitor)
 
     async def _monitor(self, _key: Key) -> str:
+        """Do the work of :meth:`monitor_transactions`. It covers all partitions at once."""
         transactions = self._storage.transactions
         count = await self._storage.coordinator.abort_overdue(self._settings.transaction_timeout_ms)
         await transactions.journal.expire()
@@ -212,7 +213,11 @@ class Upkeep:
         await self._for_each_partition("roll", lambda _, active_bytes: active_bytes > 0, self._roll)
 
     def _check_ages_at_start(self, logs: Mapping[Key, ActiveLog]) -> None:
-        """Warn of long overdue segments, and close the old ones, in case the broker stops soon.
+        """Roll the active segments that are too old, now, in case the broker stops again soon.
+
+        Retention and compaction only touch closed segments. If a segment is *overdue*, which means
+        far past its roll time, closing it can remove many old records at once. So this first warns
+        the operator.
 
         Only the creation time of a file counts here. So a broker that runs briefly on a restored
         backup leaves its segments as they are.

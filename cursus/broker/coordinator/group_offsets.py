@@ -1,9 +1,17 @@
 """Register and delete consumer groups and commit their offsets, in ``__consumer_offsets``.
 
-Each accepted operation writes one record to the partition of its key: a registration, a complete
-snapshot of the offsets of a group for one topic, or a tombstone. The broker checks these rules at
-startup: the epoch of a group increases with each registration and tombstone, the revision increases
-with each snapshot, and offsets never decrease.
+Each operation appends one record. A commit appends a *snapshot* of all offsets that the group has
+for the topic::
+
+    register "billing"       registration   epoch 1
+    commit {0: 10}           snapshot       epoch 1, revision 1, {0: 10}
+    commit {1: 7}            snapshot       epoch 1, revision 2, {0: 10, 1: 7}
+    delete "billing"         tombstone      epoch 2
+    register "billing"       registration   epoch 3
+
+The hash of a record's key selects its partition, and the internal topic grows with the number of
+groups. So the records of a group are spread over several logs, and the next startup orders them by
+*epoch* and *revision*. It also checks that offsets never decrease.
 
 An operation is *accepted* when its record was added to the log, even if it is not on disk yet. A
 commit is checked against all accepted commits. Readers see a commit when it is on disk.
@@ -17,10 +25,6 @@ this time, no partitions are added to the internal topic. New partitions could m
 different partition while it is unknown whether the last record of the key is on disk.
 
 The coordinator checks members, generations and ownership before it calls this module.
-
-The *epoch* of a group distinguishes it from earlier groups with its name, and the *revision*
-numbers its snapshots for one topic. The topic of a group can be a pattern that matches several
-topics.
 
 Source: docs/spec/consumer-metadata.md, sections 1, 2.5, 7 and 11; docs/spec/README.md, decisions 6
 and 7.
@@ -178,7 +182,10 @@ class Groups:
         return sorted(names, key=layout.name_sort_key)
 
     def find_groups_matching(self, topic: str) -> set[str]:
-        """Return the groups that may have offsets for ``topic`` when the topic is deleted."""
+        """Like :meth:`find_groups_using`, plus the groups whose topic pattern matches ``topic``.
+
+        Such a group may have no offsets for the topic yet, but can commit some at any time.
+        """
         matching = {
             name for name, group in self._groups.items() if topic_matches(group.state.topic, topic)
         }
@@ -312,7 +319,9 @@ class Groups:
     def commit(self, group: str, topic: str, offsets: Iterable[tuple[int, int]]) -> Accepted:
         """Commit (partition, offset) pairs of one topic, all or none.
 
-        Returns empty offsets if nothing changes. After a :class:`StoreError`, nothing has changed.
+        The caller waits on the result until the snapshot is durable. If the commit changes nothing,
+        no record is written, and the result's range of log offsets is empty. After a
+        :class:`StoreError`, nothing has changed.
 
         Source: docs/spec/consumer-metadata.md, sections 7.3 and 7.4.
         """
@@ -380,6 +389,7 @@ class Groups:
             (partition, max(offset, current.get(partition, 0)))
             for partition, offset in sorted(offsets.items())
         ]
+        # The commit is already decided, so it may use the disk space that is normally kept free.
         with self.offsets_log(group, topic).using_reserve():
             return self.commit(group, topic, new_offsets)
 
@@ -433,7 +443,8 @@ class Groups:
 class _PublishOffsets(msgspec.Struct, frozen=True):
     """Makes a commit visible to readers when it is durable.
 
-    After a key has moved, a snapshot can become durable before the previous one.
+    After the internal topic has grown, two snapshots can be in different logs, and the newer one
+    can become durable first. Comparing revisions keeps the older one from overwriting it.
     """
 
     state: GroupState

@@ -16,9 +16,12 @@ it responds. This includes refusals, because the state that they report may not 
 
 The caller checks permissions and the membership in groups.
 
-A *state* is a ``Transaction``; its field ``state`` is the name in the table above, ``messages`` has
-the staged records, and ``ready`` says that the epoch has not begun its transaction yet. Each state
-has the next *revision*, and is stored as one *frame* of the journal: a JSON object with its length.
+A producer must initialise its ID before each transaction. There is no state named "idle", so an
+initialised ID is stored as ``aborted`` with the flag ``ready``, which ``begin`` clears.
+
+Each change creates a new ``Transaction`` object with the next revision number and all staged
+records (``messages``). The journal stores it whole, as one JSON *frame*. So the maximum size of a
+frame limits the size of a transaction.
 
 Source: docs/spec/journal.md, sections 2.4 and 3.1; docs/spec/consumer-metadata.md, section 7.7;
 docs/spec/README.md, decisions 35, 41, 50, 54, 59 and 72.
@@ -98,7 +101,8 @@ class _StagedIndex:
 
     def __init__(self, messages: Sequence[StagedRecord]) -> None:
         self.messages = messages
-        #: Has this process checked every record? Another broker may have staged earlier ones.
+        #: True if this process has checked every record, so that the commit can skip most checks.
+        #: Records from before a restart may come from another broker.
         self.records_validated = not messages
         self.size = journal_format.staged_size(messages)
         self.by_request: dict[StageRequest, StagedRecord] = {}
@@ -241,8 +245,8 @@ class Coordinator:
     def stage_record(self, owner: Owner, request: StageRequest, partition: int) -> int:
         """Add a record for ``partition`` to an open transaction, and return its partition.
 
-        A repeated request keeps the partition and the sequence number of the first one, so the
-        commit appends the record once.
+        A retry is staged as a second copy with the partition and sequence number of the first. The
+        commit drops that copy as a duplicate, so the log gets the record once.
         """
         state = self._require_open(owner)
         if (topic := self._topics.resolve_name(request.topic)) is not request.topic:
@@ -266,7 +270,11 @@ class Coordinator:
         return item.partition
 
     def _reserve_bytes(self, state: Transaction, size: int) -> None:
-        """Reserve ``size`` bytes of the limit that all unfinished transactions share."""
+        """Reserve ``size`` bytes of the limit that all unfinished transactions share.
+
+        Finished transactions do not give their bytes back. Instead, the real usage is measured
+        again whenever the allowance seems to be used up.
+        """
         if size > self._available_bytes:
             used_bytes = sum(map(self._staged_bytes, self._journal.unfinished()))
             self._available_bytes = self._max_open_bytes - used_bytes

@@ -1,18 +1,30 @@
 """Track the aggregates of an event-sourcing partition: versions, event offsets and snapshots.
 
 An *aggregate* is the series of events with one key, numbered by version from 1. A *snapshot* is its
-state at one version, saved by a client. ``Partition`` calls this module for each write, and the
-server calls it to read event streams.
+state at one version, saved by a client. A table in memory locates the events of each key::
 
-A table in memory contains the versions and offsets. It is built on first use, from the events that
-the startup check has found and the rest of the log, and then updated with every new event. A new
-event is checked against all events in the log, even those that are not on disk yet. Readers get
-only the events below the high watermark, because these events are on disk. The index file is
-derived from the log. It is written with the checkpoints and when the partition closes.
+    log      offset 0: cart v1    offset 1: user v1    offset 2: cart v2
+    table    cart: version 2, offsets [0, 2]           user: version 1, offsets [1]
 
-``Storage.publish()`` returns offsets at once to a program that embeds the engine, so it cannot wait
-for this table. Until the table exists, it checks versions against a provisional table, which is
-built on the event loop and writes no file.
+For each write, ``Partition`` calls ``check_batch``, appends the records, and calls ``track_batch``.
+Here, the check would accept cart v3 and refuse cart v4. For a batch with cart v2 and v3, it
+compares the digest (a hash of the content) of v2 with that of the stored event, to tell a retry
+from a conflict. The check counts events that are not on disk yet, but readers get only those below
+the high watermark.
+
+The table is built on first use, from the events that the broker found at startup and the rest of
+the log. An index file gets the same data whenever the partition writes its checkpoints.
+
+Building the table and getting a digest both read files. But ``check_batch`` cannot ``await``, or
+another write could come between the check and the append. Its two callers solve this differently.
+
+The server must not block its event loop. It passes a ``prefetched`` argument, which is empty at
+first. If something is missing, the check raises :class:`NotReadyError`. The server awaits the
+error's ``prepare()``, and retries with the result.
+
+A program that uses the storage as a library expects its offsets at once, and passes ``None``. The
+check then blocks while it reads. If the table is not loaded, the check builds a *provisional*
+table, which has the same events, but comes without the snapshots and the index file.
 
 If an event skips a version of its key, the log has a gap. The table is then dropped, and commands
 on these aggregates fail with an error that names the gap.
@@ -23,9 +35,8 @@ withdrawn before the next event of its key: an empty snapshot of version 0 super
 
 Snapshots that arrive while others are being written share the next write and its fsync.
 
-An ``Event`` is the tuple (key, version, log offset); in ``EventBatch.events``, the third item is
-the index in the batch. The digest of an event's content shows whether a repeated version is a
-duplicate.
+An ``Event`` is the tuple (key, version, log offset). A batch has no offsets yet, so
+``EventBatch.events`` has the index in the batch instead.
 
 Source: docs/spec/journal.md, section 7; docs/spec/README.md, decisions 36 and 62.
 """
@@ -80,7 +91,8 @@ class NotReadyError(Exception):
 class PrefetchedDigests(NamedTuple):
     """The digests of the stored events that the check of a batch needs, by offset.
 
-    ``source`` is the object that has read them. Any other object ignores them.
+    ``source`` has read them, and is the only object that may use them. If the topic is recreated
+    before the retry, the same offsets belong to other events.
     """
 
     source: PartitionAggregates | None = None
@@ -122,7 +134,8 @@ class PartitionAggregates:
         self._snapshots: dict[bytes, SavedSnapshot] = {}
         #: The last write of a snapshot of each key, while it runs.
         self._snapshot_writes: dict[bytes, asyncio.Task[None]] = {}
-        #: The last write of snapshots, and its snapshots until it begins.
+        #: The task of the newest write. Snapshots can join it in ``_queued_snapshots`` until it
+        #: begins.
         self._last_snapshot_write: asyncio.Task[None] | None = None
         self._queued_snapshots: list[Snapshot] = []
         #: Keys whose last snapshot is stale.
@@ -196,7 +209,11 @@ class PartitionAggregates:
     def _create_table(
         self, startup_events: ScannedEvents | None
     ) -> tuple[EventTable, IndexColumns | None, int]:
-        """Return a table with the events of startup, their columns, and the next offset to read."""
+        """Create a table, and fill it with the events found at startup if they are still usable.
+
+        Returns the table, those events in the form for the index file (or ``None``), and the offset
+        from which the caller must read the rest of the log.
+        """
         start = self._log.log_start
         table = EventTable(self._files.display_path, start)
         if startup_events is not None and startup_events.start == start:
@@ -237,6 +254,7 @@ class PartitionAggregates:
         self._startup_events = None
 
     def _require_table(self) -> EventTable:
+        """Return the table that the caller has loaded with :meth:`ensure_loaded`."""
         if self._table is None:  # the table was dropped after the caller had waited for it
             text = "the index of the aggregates is being rebuilt; send the request again"
             raise StoreError("aggregate_write_failed", text, path=self._files.display_path)
@@ -274,7 +292,11 @@ class PartitionAggregates:
             self._table = self._provisional_table = None
 
     def _drop_tables_if_bypassed(self, end: int) -> None:
-        """Drop the tables if records below ``end`` were added to the log directly."""
+        """Drop both tables if the log has records that :meth:`track_batch` has not seen.
+
+        A program can append to the log directly. The real log ``end`` then differs from the tracked
+        one, and the next use must rebuild the table.
+        """
         if end != self._log_end:
             self._table = None
             self._provisional_table = None
@@ -349,6 +371,7 @@ class PartitionAggregates:
         return [digests[offset] for offset in offsets]
 
     async def _fetch_digests(self, offsets: list[int]) -> PrefetchedDigests:
+        """Read digests outside the event loop, for the retry after a :class:`NotReadyError`."""
         await self._log.until_durable(offsets[-1] + 1)
         digests = await self._log.run_read(partial(_read_digests, offsets), offsets[0])
         return PrefetchedDigests(source=self, by_offset=digests)
@@ -505,7 +528,11 @@ class PartitionAggregates:
 def _read_digests(
     offsets: list[int], fs: FileSystem, paths: PartitionPaths, extent: Extent, _first: int, end: int
 ) -> dict[int, bytes]:
-    """Return :func:`content_digest` for the durable records at these ascending offsets."""
+    """Return :func:`content_digest` for the durable records at these ascending offsets.
+
+    The arguments after ``offsets`` are those that ``PartitionLog.run_read`` passes to its job.
+    ``extent`` lists the segments of the log.
+    """
     digests: dict[int, bytes] = {}
     while len(digests) < len(offsets):
         for frames in read_at(

@@ -3,8 +3,8 @@
 An *event* is a record with a key and a version. The events of a key are numbered without gaps, so
 the table needs only the last version and the list of offsets for each key.
 
-An ``Event`` is the tuple (key, version, log offset). An *aggregate* is the series of events with
-one key.
+For example, last version 7 and offsets [40, 52, 90] mean that the log has the versions 5, 6 and 7
+of the key. An ``Event`` is the tuple (key, version, log offset).
 
 Source: docs/spec/journal.md, section 7.
 """
@@ -42,7 +42,12 @@ class EventTable:
     def load_startup_events(self, startup_events: ScannedEvents) -> IndexColumns | None:
         """Fill an empty table with the events of the startup check, and return them for the index.
 
-        If two keys have the same hash, this adds nothing and returns ``None``.
+        The scan of the log at startup has collected one row (key hash, version, offset) for each
+        event, and a separate list of the distinct keys. This method groups the rows by key. The
+        caller writes the result to the index file.
+
+        If two keys have the same hash, their rows cannot be told apart. This then adds nothing and
+        returns ``None``, and the caller reads the log instead.
         """
         keys = startup_events.keys  # in the order of their first events
         rows = np.frombuffer(startup_events.entries, np.uint64).reshape(-1, 3)
@@ -67,7 +72,11 @@ class EventTable:
         return IndexColumns(keys, hashes[last_row_of_key], rows)
 
     def add_new(self, events: Iterable[Event], last_versions: Mapping[bytes, int]) -> None:
-        """Add events that all have the next version. ``last_versions`` has each key's last one."""
+        """Add events that the caller has already checked. This is faster than :meth:`add_all`.
+
+        Each event must have the next version of its key. ``last_versions`` has the resulting
+        version of each key.
+        """
         offsets = self._offsets
         for key, _, offset in events:
             offsets[key].append(offset)

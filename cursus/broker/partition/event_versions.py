@@ -10,11 +10,17 @@ it. A record with a taken version is stored, but does not join its aggregate. A 
 * if a key has a taken version with other content, and then a new version. The writer has lost a
   race, and only the rest of its events would join the aggregate.
 
-A restore is exempt from the second rule, because older logs can have such records.
+For example, if the log has the versions 1 and 2 of a key::
 
-In an ``Event`` of a batch, the third item is the index in the batch, not a log offset. A
-``PublishedBatch`` has the records of a request in encoded form. A *restore* sends salvaged records
-to a broker, and is recognised by its producer ID.
+    batch                         result
+    3, 4                          accepted
+    4                             refused, because it skips 3
+    2 with the same content, 3    accepted: 2 is a retry, and 3 joins the aggregate
+    2 with other content, 3       refused, because 3 builds on an event that readers never get
+    2 with other content          accepted, but readers still get the first version 2
+
+``cursus restore`` copies saved records to a new broker. Its producer ID is exempt from the second
+rule, because older logs can have such records.
 
 Source: docs/spec/journal.md, section 7.4.
 """
@@ -37,14 +43,19 @@ _RESTORE_PRODUCER_ID: Final = RESTORE_PRODUCER.encode()
 
 
 class EventBatch:
-    """The records of one request."""
+    """The records of one request, either as objects or still encoded (``PublishedBatch``).
+
+    :meth:`check` leaves two results that let the caller add the events to its ``EventTable``
+    without checking them again.
+    """
 
     def __init__(self, batch: Sequence[Record] | PublishedBatch) -> None:
         # A caller may use its list again while these records wait for the disk.
         self._batch = batch if isinstance(batch, PublishedBatch) else tuple(batch)
         #: The last version of each key, if :meth:`check` has found only new versions.
         self.last_versions: dict[bytes, int] | None = None
-        #: Has :meth:`check` found a new version in every one of the :attr:`records`?
+        #: True if, in addition, every record is known to be an event. The caller can then add the
+        #: :attr:`records` directly, without building the list of :attr:`events`.
         self.is_all_new = False
         self._records: Sequence[Record] | None = None
 
@@ -79,12 +90,15 @@ class EventBatch:
 
     def check(self, table: EventTable, read_digests: ReadDigests) -> None:
         """Raise ``version_conflict`` if the batch breaks one of the rules of this module."""
+        # Fast path for records that are already objects.
         if not isinstance(self._batch, PublishedBatch):
             self.last_versions = _last_versions_if_all_new(self._batch, table)
             self.is_all_new = self.last_versions is not None
             if self.is_all_new:
                 return
         last_versions: dict[bytes, int] = {}
+        # An event with a taken version waits here. If a new version of its key follows, the event
+        # moves to ``taken_before_new``, whose content must be compared (the second rule).
         taken_events: dict[bytes, list[Event]] = {}
         taken_before_new: list[Event] = []
         versions = table.versions

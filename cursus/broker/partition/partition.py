@@ -11,7 +11,11 @@ the accepted log, and their checkpoints reflect the durable log. Callbacks keep 
 object instead of looking up the topic by name. By the time a write completes, the name may belong
 to a new topic.
 
-The checkpoints are two files with the high watermark (``hwm``) and the producers.
+The *checkpoints* are two small files beside the log. One has the high watermark (``hwm``), and the
+other has the last sequence number of each producer. The partition is *dirty* while they are
+outdated, and a timer then calls :meth:`Partition.checkpoint`. The producer checkpoint is also
+written before records are removed, since the log can no longer supply their sequence numbers after
+a restart. To keep that file small, the broker *forgets* producers that have long been inactive.
 
 Source: docs/spec/journal.md, sections 6 and 7; docs/spec/broker.md, sections 8.2 and 8.3.
 """
@@ -115,8 +119,8 @@ class Partition:
         self.producers = Producers(
             definition.name, monotonic_clock, log_state.producers, log_state.forgotten_producers
         )
-        # The checkpoint omits these producers, so it must get them before their records are
-        # removed.
+        # Startup has found producers in the log that were probably forgotten earlier. They stay out
+        # of the checkpoint (*unlisted*) until their records are about to be removed.
         if log_state.forgotten_producers:
             self.log.before_removal = self._save_unlisted_producers
         self.visibility = visibility
@@ -170,6 +174,7 @@ class Partition:
                 records, topic_idempotent=self.idempotent, request_idempotent=idempotent
             )
         has_duplicates = len(new_records) != len(records)
+        # The versions must also be valid without the duplicates, which will not be appended.
         if has_duplicates:
             events = self._check_event_versions(new_records, prefetched_digests)
         has_only_duplicates = has_duplicates and not new_records
@@ -191,7 +196,10 @@ class Partition:
         idempotent: bool = False,
         prefetched_digests: PrefetchedDigests | None = None,
     ) -> Accepted:
-        """Add a batch whose frames are already encoded; see :meth:`accept`."""
+        """Like :meth:`accept`, for a batch that is already encoded in the format of the log.
+
+        The batch is decoded only if its records must be checked one by one, as for a retry.
+        """
         producer_info = batch.producer_info
         can_append_whole = producer_info.has_one_producer and self.producers.can_append_batch(
             producer_info, topic_idempotent=self.idempotent, request_idempotent=idempotent
@@ -224,6 +232,7 @@ class Partition:
     def add_transactional(self, records: Sequence[Record]) -> Accepted:
         """Add the records of a committing transaction. The caller has removed duplicates."""
         first_offset = self.log.next
+        # The commit is already decided, so it may use the disk space that is normally kept free.
         with self.log.using_reserve():
             end = self.log.add(records)
         self.producers.track_records(records, first_offset, idempotent=True)
@@ -257,7 +266,11 @@ class Partition:
         return self.aggregates
 
     async def append_event(self, record: Record) -> Accepted:
-        """Add an event whose ``aggregate_version`` is the next version of its key."""
+        """Add an event whose ``aggregate_version`` is the next version of its key.
+
+        This prepares for :meth:`accept_event`. It loads the versions, and invalidates a snapshot of
+        the key whose events were lost, so that the new event cannot make it look valid again.
+        """
         await self.events.ensure_loaded()
         if record.aggregate_version == self.events.next_version(record.key):
             await self.events.withdraw_snapshots([record.key])
@@ -265,7 +278,7 @@ class Partition:
         return self.accept_event(record)
 
     def accept_event(self, record: Record) -> Accepted:
-        """Add an event to a partition whose aggregates are ready for its key."""
+        """Like :meth:`append_event`, for a caller that has already made those preparations."""
         self.events.require_next_version(record.key, record.aggregate_version)
         accepted = self.accept([record])
         if not accepted.offsets:
@@ -349,8 +362,9 @@ class Partition:
     async def compact(self) -> CompactionResult:
         """Run one compaction pass, which may remove the last records of forgotten producers.
 
-        The producer checkpoint is written first. If it lacks a producer of a compacted segment, the
-        next startup concludes that the producer was forgotten (docs/spec/README.md, decision 93).
+        The producer checkpoint is brought up to date first. If a producer has records in a
+        compacted segment but is not in the checkpoint, the next startup treats it as forgotten. So
+        the checkpoint must not miss an active one (docs/spec/README.md, decision 93).
         """
         *closed_bases, active_base = self.log.extent.bases
         if not (closed_bases and self.log.is_compacted):

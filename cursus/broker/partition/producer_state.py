@@ -1,17 +1,20 @@
 """Track the epoch and sequence of a partition's producers, so that ``Partition`` detects retries.
 
-The next request is checked against the *accepted* state (``state``), which includes records that
-are not on disk yet. The checkpoint contains the durable state. If the checkpoint were ahead of the
-log, a retry could be dropped as a duplicate of a lost record. A retry of a record that is not on
-disk yet waits for the original write.
+The last sequence number of each producer is kept twice. ``state`` includes records that are not on
+disk yet, and the next request is checked against it. ``durable`` follows after the fsync, and is
+saved in a checkpoint file. If the checkpoint were ahead of the log, a retry could be dropped as a
+duplicate of a lost record. A write makes these calls::
 
-The broker *forgets* a producer that has been inactive for a long time. Startup cannot tell a
-forgotten producer from one that began just before a crash, because the checkpoint lacks both. So it
-restores both from the log. Those that were probably forgotten stay *unlisted*: the checkpoint omits
-them while the log still has their last record.
+                         records as objects    an encoded batch of one producer
+    before the append    filter_duplicates     can_append_batch
+    after the append     track_records         track_batch
+    after the fsync      on_durable            on_durable
 
-The cost of a batch does not depend on the number of producers, because a batch is checked with a
-small table of changes on top of the complete table.
+The broker *forgets* a producer that has been inactive for a long time, by removing it from memory
+and from the checkpoint. The next startup still finds its records in the log. It must restore the
+producer, because one that began just before a crash is missing from the checkpoint too. A restored
+producer that was probably forgotten is *unlisted*: its retries are detected, but it stays out of
+the checkpoint until it writes again, or until its last record is about to be removed.
 
 The base class ``Idempotence`` has ``state`` and the rules for sequence numbers. The sequence number
 0 means that a record has none.
@@ -97,7 +100,7 @@ class Producers(Idempotence):
     def filter_duplicates(
         self, records: Sequence[Record], *, topic_idempotent: bool, request_idempotent: bool = False
     ) -> list[Record]:
-        """Return the ``records`` that are not duplicates. This changes no state.
+        """Return the ``records`` that are not duplicates. This advances no sequence number.
 
         If a record breaks a rule, this raises :class:`WriteRefusedError` with the code
         of the rule. The caller must then not add any of the records.
@@ -250,7 +253,8 @@ class Producers(Idempotence):
     def end_of(self, records: Iterable[Record]) -> int:
         """Return the offset after the last record of the producers that sent ``records``.
 
-        When the log is on disk up to this offset, all records of these producers are durable.
+        The response to a retry waits until the log is on disk up to this offset, because the
+        original records may still be waiting for their fsync.
         """
         end = 0
         for record in records:
@@ -293,7 +297,8 @@ class Producers(Idempotence):
     def include_unlisted_below(self, end: int) -> bool:
         """Add the unlisted producers whose last record is below ``end`` to the checkpoint.
 
-        Return True if there are any.
+        Call this before retention or compaction removes those records, because a startup could then
+        no longer restore the producers. Returns True if the checkpoint must be written again.
         """
         names = [name for name, offset in self._unlisted.items() if offset < end]
         for name in names:

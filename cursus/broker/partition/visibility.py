@@ -1,15 +1,22 @@
 """Decide which records of a partition a read-committed consumer gets, for ``fetch``.
 
-The records of a transaction are added to a log only after its commit is decided. Read-committed
-consumers get these records when the journal contains the state ``committed`` and a marker follows
-the records in the partition. A partition without transactions needs no extra work.
+A transaction is identified by its ``TransactionKey``: (transactional ID, epoch). While it is open,
+its records wait in the broker's transaction journal. A commit then takes three steps::
 
-This broker never writes a record that it aborts later. So it forgets a transaction as soon as the
-commit is complete, and keeps only the offset of its marker, in 8 bytes. Only the records that were
-in the log at startup are looked up, because another broker may have written them.
+    1  the journal stores the state ``committing``
+    2  the log gets the records and a commit marker    track_records
+    3  the journal stores the state ``committed``      mark_committed
 
-A ``TransactionKey`` is (transactional ID, epoch). A ``TransactionIndex`` has two tables by that
-key: ``data_records`` locates the data records, and ``markers`` has the last commit or abort marker.
+Between steps 2 and 3, the transaction is *unfinished*, and the last stable offset stops consumers
+before its first record. The argument ``journal_state_of`` looks up a key in the journal.
+
+So this broker never appends a record that it aborts later. Of the records that it has added since
+startup, only the markers must be hidden. But another implementation may have written the older part
+of the log, and left aborted or undecided records there. Those transactions are *maybe hidden*: a
+fetch must check their records one by one against the index that was built at startup.
+
+That ``TransactionIndex`` has two tables by key: ``data_records`` locates the records of each
+transaction, and ``markers`` has its last commit or abort marker.
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -51,6 +58,7 @@ class Visibility:
         }
         #: The offset of the first record that a commit has added since startup.
         self._first_added_offset: int | None = None
+        #: The offsets of all markers, so that consumer lag and record counts can exclude them.
         self._marker_offsets = array("Q", index.marker_offsets().tobytes())
         ranges = list(_find_maybe_hidden_ranges(index))
         #: The transactions from before startup whose records may have to be hidden.
@@ -84,7 +92,7 @@ class Visibility:
                 self._unfinished.data_records[key] = DataRecords(offset)
 
     def mark_committed(self, transactional_id: bytes, epoch: int) -> None:
-        """Forget a transaction whose records, marker and state ``committed`` are on disk."""
+        """Stop holding back the last stable offset for a transaction that has finished."""
         self._unfinished.data_records.pop((transactional_id, epoch), None)
         self._unfinished.markers.pop((transactional_id, epoch), None)
 
@@ -117,8 +125,9 @@ class Visibility:
     def find_maybe_hidden_keys(self, first: int, end: int) -> Collection[TransactionKey]:
         """Return the transactions whose records in a range of offsets may have to be hidden.
 
-        The result can include others. The range excludes ``end``, which must not be above the last
-        stable offset.
+        This lets a fetch skip :meth:`is_record_visible` for most records. If the range overlaps any
+        maybe hidden transaction, the result has all of them; otherwise it is empty. The range
+        excludes ``end``, which must not be above the last stable offset.
         """
         if self._first_added_offset is not None:
             end = min(end, self._first_added_offset)
@@ -148,7 +157,8 @@ class Visibility:
 def _find_maybe_hidden_ranges(index: TransactionIndex) -> Iterator[tuple[int, int, TransactionKey]]:
     """Yield the first offset, the end and the key of each transaction that may be hidden.
 
-    If a commit marker contradicts the journal, the last stable offset is before its records.
+    A transaction with a commit marker needs no range, even if the journal contradicts the marker.
+    In that case, the last stable offset already stops consumers before its records.
     """
     # ``unindexed`` has the transactional records that are neither markers nor ``open`` with
     # an ID. Only other brokers write them.
@@ -164,7 +174,7 @@ def _find_maybe_hidden_ranges(index: TransactionIndex) -> Iterator[tuple[int, in
 def visibility_after_startup(plan: Plan) -> dict[Key, Visibility]:
     """Return the transactions that each partition will have when startup is complete.
 
-    ``plan`` describes this startup.
+    ``plan`` has what the broker found in each log at startup, and the repairs that it will make.
     """
     by_partition = {
         key: Visibility(partition.transactions)

@@ -1,11 +1,15 @@
 """Lock that gives one thread of one process exclusive use of a blocking engine.
 
-``BlockingRuntime`` and ``BlockingLog`` run every call under this lock, usually with the decorators
-:func:`writing` and :func:`read_only`.
+The *engine* is the storage of one log directory. Its blocking API runs every call under this lock,
+usually with the decorators :func:`writing` and :func:`read_only`.
 
-Threads wait for each other. A fork is harder, because both processes then have a copy of the
-engine's state and of its locks, and nobody can know yet which of them will go on. So they share a
-:class:`~cursus.storage.disk.locks.LastWriterRecord`, which counts the calls that may have written::
+Threads simply wait for each other. A fork is harder, because each process then has a *copy* of the
+engine's state in memory. Suppose that a log ends at offset 10, and the child appends a record. The
+parent's copy is now *outdated*: its next append would use offset 10 again.
+
+To notice this, the processes share a small file, the ``LastWriterRecord`` (``record`` below). It
+names the last writer, and counts the calls that may have written. Before a process writes, it locks
+the file, and compares that count with the number of calls that it has seen::
 
     the process that wants to write                   what happens
     has seen every counted call                       it writes, and the other copies are outdated
@@ -16,11 +20,14 @@ engine's state and of its locks, and nobody can know yet which of them will go o
 So the child of a daemon can continue, a parent is never refused because of its children, and of
 several workers only one writes. Reading and closing never take write access from another process.
 
-The record exists from the start, because a fork from C runs none of Python's fork handlers. Until
-a fork is known, the first process counts its calls without the record's file lock (*solo* mode).
+Most programs never fork, so the original process begins in *solo* mode. It skips the file lock, and
+only increments a counter in shared memory (``count_solo``). It cannot skip that too, because a fork
+from C code does not notify Python. Before a child first writes, it calls ``end_solo``, which tells
+it whether the parent has written since the fork. From then on, ``count_solo`` returns False, and
+the parent locks the file too.
 
-The *engine* is the storage of one log directory, and a *copy* is its state in the memory of one
-process.
+After a fork from C, Python's fork handlers have not run. So each call tests ``SAME_PROCESS``, a
+cheap flag that turns false in a child, and ``detect_fork`` then runs our handlers.
 """
 
 from __future__ import annotations
@@ -104,7 +111,11 @@ class EngineLock:
             lock.release()
 
     def read(self, work: Callable[..., T], /, *arguments: Any) -> T:
-        """Call ``work``, which writes nothing, between the calls of other threads."""
+        """Call ``work``, which writes nothing, between the calls of other threads.
+
+        If another process has written and has since ended, the call is handled as a write, which
+        reopens the engine. So a parent sees the records of a child that has finished.
+        """
         if not SAME_PROCESS:
             detect_fork()
         lock = self._lock
@@ -129,7 +140,8 @@ class EngineLock:
     ) -> None:
         """Call ``close`` if this copy is current and no other writer is alive, or else ``abandon``.
 
-        ``abandon`` must close the files without writing.
+        ``abandon`` must close the files without writing. ``close`` counts as a write, unless the
+        caller has nothing to flush and passes ``outdates_other_copies=False``.
         """
 
         def close_or_abandon(record: LastWriterRecord) -> None:
@@ -208,6 +220,8 @@ class EngineLock:
         reopen = None
         if last_writer.calls != self._seen_calls:
             reopen = self.reopen
+            # A process can take over from a later generation, but not from a living parent or
+            # sibling.
             writer_has_priority = last_writer.fork_depth <= self._fork_depth
             if reopen is None or (writer_has_priority and record.is_other_alive(last_writer)):
                 raise _outdated_error(last_writer)
@@ -226,10 +240,12 @@ class EngineLock:
         return last_writer.calls + 1
 
     def _before_fork(self) -> None:
+        """Leave solo mode, in which even a read can count as a write and outdate the child."""
         if self.inheritable and self._record is not None:
             self.forked = True  # so that the reads of this process outdate no copy
 
     def _after_fork_in_child(self) -> None:
+        """Give the child new thread locks, because the threads that held the old ones are gone."""
         if self.is_held_by_caller() or not self._lock.acquire(blocking=False):
             self._seen_calls = _UNUSABLE_COPY  # this copy was made in the middle of a call
         if not self.inheritable:

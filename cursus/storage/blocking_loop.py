@@ -94,8 +94,11 @@ class CallersLoop(asyncio.BaseEventLoop):
     def read(self, begin: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run the coroutine from ``begin``, which only reads.
 
-        Running the loop counts as a write, and after a fork it can have queued writes of another
-        process. So it then runs only for this process's own work, or if the read has to wait.
+        Running the loop also runs any queued writes, so it needs write access. After a fork, only
+        one process can have that access, and a mere read should not take it away from another. So
+        this first tries to finish the coroutine without the loop. If the coroutine has to wait,
+        ``begin`` creates a second one, which runs on the loop. The current writer skips the attempt
+        if it has queued work of its own.
         """
         engine_lock = self.engine_lock
         if engine_lock.forked and not (engine_lock.is_last_writer and self._has_work()):
@@ -121,7 +124,7 @@ class CallersLoop(asyncio.BaseEventLoop):
             )
 
     def discard_work(self) -> None:
-        """Forget all callbacks and timers, because they belong to another process."""
+        """Drop all callbacks and timers, after a forked process has taken over the writing."""
         for task in asyncio.all_tasks(self):
             work = task.get_coro()
             if inspect.iscoroutine(work) and inspect.getcoroutinestate(work) == "CORO_CREATED":
@@ -136,7 +139,7 @@ class CallersLoop(asyncio.BaseEventLoop):
             asyncio.tasks._leave_task(self, running)
 
     def close(self) -> None:
-        """Close the loop, and leave the engine to the other processes that have a copy."""
+        """Close the loop, and tell any forked processes that this one will not write again."""
         super().close()
         self.engine_lock.end()
 

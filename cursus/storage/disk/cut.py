@@ -4,9 +4,9 @@
 engine runs its file jobs (functions that work on files, in a thread) through :class:`Cuts`, which
 tells the cut about each change in advance, as in a copy-on-write snapshot.
 
-The moment lies between two file jobs of every log. Jobs that began earlier belong to the cut, and
-all later jobs do not. A job depends only on jobs that have ended, so the files of a cut agree, and
-they contain everything that was acknowledged.
+Jobs that began before that moment belong to the cut, and all later jobs do not. The broker starts a
+job only after the jobs that it depends on have ended. So the files of a cut are consistent with
+each other, and contain everything that was acknowledged.
 
 No job waits for a cut. Instead, a later job first saves what it is about to change::
 
@@ -15,8 +15,12 @@ No job waits for a cut. Instead, a later job first saves what it is about to cha
     rename, unlink             the content of a small file, or else an open descriptor
     truncate below the size    the content
 
-An offset index is the only file that is overwritten. Its later entries point beyond the size of the
-log in the cut, so the reader can remove them.
+For example, a segment has 100 bytes when the cut begins. An append first records the size 100.
+Retention then deletes the file, but first opens it for the cut. The backup later gets that
+descriptor from :meth:`Cut.take`, and copies 100 bytes.
+
+An offset index is the only file that is overwritten, and its content need not be saved. Its later
+entries point beyond the recorded size of the segment, so the backup can remove them.
 
 Nothing is written to the log directory. If a cut would need more descriptors or memory than it may
 have, it is *lost*: it releases everything, the job continues, and the backup needs a new cut.
@@ -172,6 +176,7 @@ class Cut:
         ``in_place`` means that the file itself will be truncated, so a descriptor would not help.
         """
         prefers_memory = in_place or size <= _SMALL_FILE_BYTES
+        # A file that was already taken is being read directly, so a copy would come too late.
         if prefers_memory and size <= self._free_memory and path not in self._taken:
             with self._open_file(self._root + path) as file:
                 self._preserved[path] = content = file.pread(size, 0)
@@ -215,7 +220,8 @@ class Cut:
     def _walk(self, directory: str) -> list[str]:
         """Record the entries of a directory, and return those that are directories.
 
-        If the walk misses an entry, a job has recorded it and then removed it.
+        A file that was removed since the cut began is not found here, but the job that removed it
+        has already recorded it.
         """
         try:
             names = self._files.list_directory(self._root + directory)
@@ -261,7 +267,10 @@ class Cut:
             return CutFile(path, status, content)
 
     def confirm_copied(self, paths: Collection[str]) -> None:
-        """Confirm that these files were intact until now. Raises :class:`CutLostError`."""
+        """Stop protecting files that the backup has finished reading.
+
+        Raises :class:`CutLostError` if the cut has ended, because the copies may then be wrong.
+        """
         with self._lock:
             self._require_not_lost()
             self._safe.update(self._taken.intersection(paths))

@@ -6,6 +6,9 @@ that works on files, and that an executor runs outside the event loop.
 :meth:`LogQueue.add` collects data without a system call. A write job writes everything that was
 collected before it starts, so that all waiting requests share one write and one fsync.
 
+``add`` returns the new *end* of the log, which is an offset for a partition, and a count of items
+for the journal. The caller passes it to :meth:`LogQueue.when_durable` to wait for the fsync.
+
 Other jobs (roll, truncate, replace a compacted segment, apply retention, write a checkpoint, close)
 are entries of the same queue. Each runs after everything that was added before it, and no other job
 uses the files at the same time.
@@ -14,16 +17,15 @@ If a write fails, every waiting request gets the error. The waiting jobs do not 
 may depend on the lost data. The log then accepts no more work until it is closed and opened again.
 The journal is different: it continues after a failure.
 
-If a write cannot open its files, nothing is lost, but later requests were checked against its data.
-The write therefore remains in the queue and is tried again after a pause. Until it succeeds, the
-log is *stalled*: the requests of this write wait, and all other work is refused.
+A write that cannot open its files, for example for lack of descriptors, has damaged nothing. It
+cannot be dropped either, because later requests were validated on the assumption that its records
+exist. So it remains in the queue and is tried again after a pause. Until it succeeds, the log is
+*stalled*: the requests of this write wait, and all other work is refused.
 
-On a slow disk, clients would split into two groups, and each fsync would serve only one of the
-groups. To prevent this, a write waits briefly for new requests from the clients that have just got
-their responses. It waits for at most half the duration of the last write.
-
-An *end* is a position in the log: an offset for a partition, and a count of items for the journal.
-To *linger* is to delay a write for more items, as with Kafka's ``linger.ms``.
+Suppose that clients A and B each wait for a response before they send again. B's request arrives
+during A's fsync, and A's next request during B's, so they would never share one. After a slow
+write, the next write therefore *lingers*: it waits until the clients of the last write have sent
+again, but for at most half the duration of that write.
 
 Source: docs/spec/segments.md, sections 6 and 8.
 """
@@ -58,7 +60,10 @@ _RETRY_SECONDS: Final = 0.25
 
 
 class MakeError(Protocol):
-    """Returns the error for the callers of a log that has failed with ``cause``, or is closed."""
+    """Returns the error for the callers of a log that has failed with ``cause``, or is closed.
+
+    ``nothing_written`` is True if the request was refused, and False if its data may be on disk.
+    """
 
     def __call__(self, cause: BaseException | None, nothing_written: bool) -> Exception: ...
 
@@ -198,7 +203,8 @@ class LogQueue(Generic[Item]):
     def replace(self, end: int, item: Item) -> bool:
         """Replace the item for which :meth:`add` returned ``end``. Every item must have count 1.
 
-        Returns False if it is too late, because the write or a later job has been queued.
+        The journal uses this to write only the newest state of a transaction. Returns False if the
+        write has started, or if another job is queued behind it. The caller then adds the item.
         """
         require_owner(self._loop, self._executor)
         write = self._open_write
@@ -353,7 +359,11 @@ class LogQueue(Generic[Item]):
             self._loop.call_soon(self._start_next_job)
 
     def _stall(self, write: _Write[Item], error: OpenFailedError) -> None:
-        """Keep the data for another attempt. Refuse the callers that have added none."""
+        """Schedule a retry of a write that could not open its files.
+
+        The callers whose data is queued keep waiting. Other jobs, and callers that only wait for a
+        sync of existing data, get the error.
+        """
         jobs = [entry for entry in self._entries if isinstance(entry, _Entry) and not entry.closes]
         for job in jobs:
             self._entries.remove(job)
@@ -403,7 +413,8 @@ class LogQueue(Generic[Item]):
         """
         if isinstance(error, OpenFailedError):
             error = error.__cause__ or error
-        # The lost items keep their positions, so that the log can continue after them.
+        # The journal skips the lost items, so ``durable`` passes them although they are not on
+        # disk. Their callers get the error below.
         if self._continues_after_failure:
             self.durable = self.next
         else:

@@ -8,14 +8,20 @@ its length, and a segment is identified by its *base* offset.
     replace   rename the marker, then the log, then the index to their final names
     clean up  remove the segments that have become empty, and outdated markers
 
-The remaining records keep their offsets, so a rewritten log has gaps. A marker with the exact size
-of the log permits these gaps. It is durable before the new log replaces the old one. An empty
-payload is an ordinary value here, not a tombstone. The latest record of each producer also remains,
-because it contains the producer's last sequence, until the broker has forgotten the producer.
+The remaining records keep their offsets, so a rewritten log has gaps. Readers would take a gap for
+damage, so a compacted log has a *marker*: a small file beside it, with the exact size of the log in
+its name. The marker is durable before the new log replaces the old one.
 
-An ``Extent`` lists the segments: ``bases`` has their base offsets, of which the last is active. The
-*marker* is a small file beside a compacted log, with the size of this log in its name. The *dirty
-ratio* is the superseded share of the bytes.
+The latest record of each producer is *held*: it stays even if it is superseded, because it has the
+sequence number by which the broker detects retries. That ends when the broker forgets an inactive
+producer, and omits it from ``known_producers``. For example::
+
+    offset 0   key a, producer P   removed
+    offset 1   key a, producer P   held while P is known
+    offset 2   key a, producer Q   kept as the latest value
+
+An empty payload is an ordinary value here, not a tombstone. As in Kafka, a pass is skipped if the
+removable share of the bytes (the dirty ratio) is too low.
 
 Source: docs/spec/segments.md, section 13; docs/spec/README.md, decisions 93 and 97.
 """
@@ -80,9 +86,10 @@ class CompactionResult:
 def result_if_still_skipped(
     last_result: CompactionResult, settings: LogSettings, known_producers: KnownProducers
 ) -> CompactionResult | None:
-    """Return the result of another pass over the segments that ``last_result`` has skipped.
+    """Predict, without a scan, whether a pass over unchanged segments would be skipped again.
 
-    The result is ``None`` if so many producers were forgotten since that there may be work.
+    Only the held records of producers that were forgotten since ``last_result`` can have become
+    removable. Returns ``None`` if they make a real pass worthwhile.
     """
     released_bytes = 0
     if known_producers is not None:
@@ -322,6 +329,7 @@ def compact_copies(
     ``ReadError`` if a closed segment is damaged, ``OSError`` if a file cannot be read or written,
     and :class:`CompactionStoppedError`. After an error, no copy remains.
     """
+    # ``extent.bases`` lists all segments, and the last one is active.
     missing = {base for base in extent.bases[:-1] if fs.status(paths.log(base)) is None}
     closed_bases = [base for base in extent.bases[:-1] if base not in missing]
 

@@ -6,17 +6,15 @@
     run_exclusive   roll, truncate, apply retention, replace a compacted segment, close
 
 All work on files runs as *jobs* outside the event loop. Jobs that write go through the log's queue,
-one at a time. ``extent`` lists the segments as they were after the last of these jobs.
+one at a time. After each of them, the event loop takes an immutable list of the segments, the
+``extent``, which reads can use without a lock. ``extent.bases`` has their base offsets, and the
+last segment is active. In a segment, each record is stored with its length, as a *frame*.
 
 A log has three offsets, in this order: ``log_start <= hwm <= next``. All records below ``hwm`` are
 on disk, so a consumer never gets a record that a crash could remove. ``next`` is the offset that
 the next added record will get.
 
 After a failed write or fsync, the log accepts no writes until it is opened again.
-
-In an ``Extent``, ``bases`` has the base offsets of the segments, of which the last is active. A
-*frame* is a stored record with its length. A write is *stalled* while it cannot open its files and
-is being retried. The *reserve* is the disk space that ordinary writes must leave free.
 
 Source: docs/spec/segments.md, sections 6 to 9, 11 to 13, 15 and 16.
 """
@@ -139,19 +137,22 @@ class PartitionLog:
         #: While a compaction copies segments, a future that is done when it has finished.
         self._compaction_done: asyncio.Future[None] | None = None
         self._closing = False
-        #: The input and the result of the last compaction pass that had nothing to do.
+        #: The input and the result of the last compaction pass that had too little to do. They save
+        #: the next pass from scanning the same segments again.
         self._last_skipped_compaction: tuple[Extent, LogSettings, CompactionResult] | None = None
         #: The value of ``compacted`` when emptied segments were last removed.
         self._compacted_at_cleanup: int | None = None
-        #: Called before retention or compaction removes records, which are all below the offset
-        #: that it gets. If it returns False, they stay.
+        #: Lets the owner save its producer checkpoint before retention or compaction removes
+        #: records below the given offset. If it returns False, the save has failed, and the records
+        #: stay.
         self.before_removal: Callable[[int], Awaitable[bool]] | None = None
         #: Number of segments that compaction has replaced.
         self.compacted = 0
         self._logged_stall, self._logged_failure = LoggedFailure(), LoggedFailure()
         #: The paths of the deleted logs that were reported.
         self._reported_missing: set[str] = set()
-        #: The end and the size of each permitted write that is not on disk yet.
+        #: The end offset and the size of each write that is not on disk yet. The free space guard
+        #: subtracts these bytes from its readings until ``_after_job`` reports them as written.
         self._space_grants: deque[tuple[int, int]] = deque()
         self._space = context.space or FreeSpaceGuard(
             context.fs,
@@ -206,7 +207,7 @@ class PartitionLog:
 
     @property
     def stalled(self) -> str | None:
-        """The reason why a write is waiting for its files, or ``None``."""
+        """Why a write cannot open its files and is being retried, or ``None``."""
         error = self._queue.stalled
         return error.message if error is not None else None
 
@@ -265,7 +266,11 @@ class PartitionLog:
 
     @contextmanager
     def using_reserve(self) -> Iterator[None]:
-        """Let :meth:`add` use the reserved disk space. The block must not contain ``await``."""
+        """Let :meth:`add` use the disk space that ordinary writes must leave free.
+
+        This is for transactions whose commit is already decided. The block must not contain
+        ``await``, because the exemption applies to all logs that share the guard.
+        """
         self._space.may_use_reserve = True
         try:
             yield
@@ -416,6 +421,7 @@ class PartitionLog:
                 self._reads_done = None
 
     def _has_same_closed_segments(self, extent: Extent) -> bool:
+        """Is ``extent`` still valid? If so, no removal or compaction explains a failed read."""
         current = self.extent
         return (
             current.bases[: len(extent.bases)] == extent.bases
@@ -517,6 +523,7 @@ class PartitionLog:
         # ``active_readers`` is the general reason for "busy, try again later".
         if self._compaction_done is not None or self._closing:
             return CompactionResult(skipped_reason="active_readers")
+        # The segment ``below`` is included as the last one, which compaction treats as active.
         bases = tuple(base for base in self.extent.bases if below is None or base <= below)
         if len(bases) < 2:
             return CompactionResult(skipped_reason="no_closed_segments")

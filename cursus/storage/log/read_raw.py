@@ -47,7 +47,8 @@ _PAGE_BYTES: Final = 1 << 20
 class _NeedsSlowPath(Exception):
     """The fast path has met a large record, a gap or damage, so the slow path must take over.
 
-    ``size`` is the size of the frame that did not fit, or 0.
+    If a frame was too large for the buffer or the byte limit, ``size`` is its size. Otherwise it is
+    0.
     """
 
     def __init__(self, size: int = 0) -> None:
@@ -143,15 +144,18 @@ def read_at(
         cluster_end = cluster_ends[bisect_right(cluster_ends, index)]
         first = offsets[index]
         stop = offsets[cluster_end - 1] + 1
+        # Read twice the estimated size. If that is too little, the next iteration continues.
         size = min((stop - first) * record_bytes * 2, _PAGE_BYTES)
         runs = read_raw(
             fs, paths, extent, first, min(stop, end), max_records=stop - first, max_bytes=size
         )
+        # Rows are computed from offsets below, so the run must begin at ``first`` and have no gap.
         if not runs or runs[0].last_offset != first + len(runs[0]) - 1:
             text = f"the log has no record at offset {first}"
             raise ReadError("record_offset_not_contiguous", text)
         run = runs[0]
         record_bytes = len(run.data) // len(run)
+        # Pick the wanted rows of this run, as many as fit into the remaining bytes.
         next_index = bisect_left(offsets, first + len(run), index)
         rows = (wanted[index:next_index] - np.uint64(first)).astype(np.int64)
         cumulative_bytes = np.cumsum(run.start[rows + 1] - run.start[rows])
@@ -184,7 +188,12 @@ def _read_run(
     max_records: int,
     max_bytes: int,
 ) -> tuple[RecordFrames, bool]:
-    """Return the requested frames of one segment, and whether they include its last frame."""
+    """Return the requested frames of one segment, and whether they include its last frame.
+
+    This reads one buffer from the index entry before ``offset``, splits it into frames, and trims
+    it at both ends. For example, with an index entry at offset 100, ``offset=103`` and
+    ``max_records=2`` select the rows 3 and 4. Raises ``_NeedsSlowPath``.
+    """
     is_active = base == extent.bases[-1]
     allows_gaps = not is_active and base in extent.compacted_bases
     with open_for_reading(fs, paths, base) as segment:
@@ -205,6 +214,7 @@ def _read_run(
     if position == 0 and not allows_gaps and int(offsets[0]) != base:
         raise _NeedsSlowPath
 
+    # Select the rows from ``offset`` up to the tightest of the three limits.
     first_row = int(np.searchsorted(offsets, np.uint64(offset)))
     first_byte = int(frames.start[first_row])
     stop_by_offset = max(int(np.searchsorted(offsets, np.uint64(end))), first_row)

@@ -7,17 +7,18 @@ time share one write and one fsync. If a write fails, every waiting request gets
 latest states are reset to the durable states. The next write first removes what the failed write
 left in the file.
 
-Each frame is a complete state, so a frame for each record of a transaction would write the first
-record again and again. A state from :meth:`Journal.add_prechecked` therefore replaces an open state
-of its ID that still waits for its write, and is encoded only when the write begins.
+Each frame repeats all records of its transaction. Three quick publishes would write the frames [a],
+[a, b] and [a, b, c], of which only the last matters. So :meth:`Journal.add_prechecked` replaces a
+state of the same open transaction that is still queued, and the frame is encoded only when the
+write begins.
 
 After a crash, the journal can contain any state from the durable state to the latest state. Before
 a caller deletes a topic or group, it therefore waits for :meth:`Journal.make_durable`. The caller
 then checks again that no unfinished transaction refers to this topic or group.
 
-An *end* is the number of states added since startup, so it names a position in the queue. A
-*tombstone* is the state that remains of an expired ID. An unfinished transaction is open or
-committing.
+Queued states are numbered from 1. Adding a state returns its number, the new *end* of the journal,
+which the caller passes to :meth:`Journal.until_durable`. A transaction is *unfinished* while it is
+open or committing. Long after it has finished, its ID expires, and only a *tombstone* remains.
 
 Source: docs/spec/journal.md, sections 1.7, 1.8 and 2.5.
 """
@@ -52,10 +53,10 @@ _NOTHING_UNWRITTEN = (None, 0)
 
 
 class PendingState:
-    """The result of the write of one state.
+    """Remembers whether the write of one state has succeeded, for a caller that asks later.
 
-    The journal continues after a failed write, and its durable end then passes the lost state. A
-    caller that compared the two ends later would wrongly conclude that the state is on disk.
+    Waiting for the state's end would be wrong by then. The queue skips the states of a failed
+    write, and afterwards reports their ends as durable.
     """
 
     __slots__ = ("_callback", "_error", "_loop", "_written")
@@ -172,7 +173,11 @@ class Journal:
         return state if state is not None else self._states.get(transactional_id)
 
     def _unfinished_states(self) -> Iterator[Transaction]:
-        """Transactions that are unfinished in their durable or latest state."""
+        """Yield every unfinished state that a crash could leave, whether durable or queued.
+
+        Unlike :meth:`unfinished`, this includes a transaction whose final state is not on disk yet,
+        so it decides what is safe to delete. An ID can appear twice.
+        """
         yield from self._unfinished.values()
         yield from (state for state, _ in self._unwritten.values() if _is_unfinished(state))
 

@@ -15,9 +15,10 @@ two of them loses no data. After "crash:", each line shows what the next startup
 Each "manifest" step renames a complete new file over the old one. The definition changes at the
 moment of this rename.
 
-The intent of a truncation is the file ``.cursus_lifecycle_epoch.tmp`` with the next lifecycle epoch
-of the topic. If the manifest has the same epoch at startup, the broker continues the truncation. At
-the end, it renames the file to the lifecycle marker.
+A truncation removes all records of a topic, and increments its *lifecycle epoch*, which starts at
+1. The *intent* is the file ``.cursus_lifecycle_epoch.tmp`` with the next epoch. If the manifest has
+the same epoch at startup, the broker continues the truncation. At the end, the file loses its
+suffix ``.tmp``, which shows that the logs belong to the new epoch.
 
 If the rename of the manifest succeeds and the sync of ``log_dir`` fails, the request succeeds with
 a durability warning. The next complete save clears the warning. Nothing is deleted until the
@@ -25,10 +26,6 @@ manifest is durable.
 
 The store is not thread-safe, so the broker calls one method at a time. Properties can be read at
 any time.
-
-The *revision* of a topic counts the changes of its definition. Its *lifecycle epoch* starts at 1
-and grows with each truncation; the *lifecycle marker* is the file with the epoch of the logs in its
-directory. The *internal topic* is ``__consumer_offsets``.
 
 Source: docs/spec/manifest.md, sections 2.3, 4.3, 5 and 6; docs/spec/README.md, decisions 33 and 34.
 """
@@ -243,10 +240,10 @@ class ManifestStore:
     def undeclare(self, name: str) -> bool:
         """Remove a topic from the manifest.
 
-        The topic counts as deleted as soon as the manifest no longer lists it. Returns False if the
-        directory of the manifest could not be synced. :attr:`leftover_directories` then contains
-        the topic. The caller closes the files of the topic and calls :meth:`remove_leftover`. After
-        a :class:`StoreError`, nothing has changed.
+        The topic then counts as deleted, and is in :attr:`leftover_directories` until the caller
+        has closed its files and called :meth:`remove_leftover`. Returns False if the new manifest
+        may not be durable, so that the files must stay for now. After a :class:`StoreError`,
+        nothing has changed.
         """
         if name == layout.INTERNAL_TOPIC:
             raise StoreError(
@@ -285,8 +282,10 @@ class ManifestStore:
     def decide_truncation(self, name: str, expected_revision: int) -> None:
         """Commit to a truncation: write the intent, then save the manifest.
 
-        :attr:`pending` then contains the topic. If it already contained the topic, nothing is
-        written. After a :class:`StoreError`, nothing has changed.
+        ``expected_revision`` guards against concurrent changes, since each change of a definition
+        increments its revision. The caller continues with :meth:`empty_truncating_topic` and
+        :meth:`finish_truncation`. Until then, the topic is in :attr:`truncating_topics`, and a
+        repeated call writes nothing. After a :class:`StoreError`, nothing has changed.
         """
         if name == layout.INTERNAL_TOPIC:
             raise StoreError(

@@ -8,8 +8,15 @@ either of the original or of a copy that has been synced and compared. The origi
 after that. Until the archive is complete, it contains a guard: an in-progress marker that stops a
 broker from starting on it (see ``guard``).
 
-A ``Listing`` maps the relative paths of files and directories to their ``lstat`` results.
-``attributes`` sets the mode, time and owner of the copies.
+After a crash, the user runs the command again, and the archive can be in one of these states::
+
+    missing or empty             everything is archived now
+    guarded, with ``resumed``    it may have the only copy of some files, so the rest is added
+    guarded, with only copies    a broker may have changed the originals, so all are copied again
+    filled, without a guard      it is complete, and must match the originals that still exist
+
+To tell these apart, the guard stores the directory that is being archived, and a *role*: ``"copy"``
+if all originals stay in place until the archive is complete, and otherwise ``"archive"``.
 """
 
 from __future__ import annotations
@@ -44,9 +51,12 @@ class Archive:
     """Moves ``entries`` from the directory ``origin`` to the archive directory ``path``.
 
     Call :meth:`examine`, :meth:`begin`, :meth:`fill` and :meth:`remove_originals`, in this order.
-    ``belongs_in_archive`` says whether a relative path is to be archived, even if it has already
-    left ``origin``. ``resumed`` means that an interrupted run may have moved some entries. The lock
-    file is copied, and stays in ``origin``.
+    Their argument ``attributes`` sets the mode, time and owner of the copies.
+
+    ``entries`` maps the relative paths that are still in ``origin`` to their ``lstat`` results.
+    ``resumed`` means that an interrupted run may have moved others already, and
+    ``belongs_in_archive`` recognises the paths of both kinds. The lock file is copied, and stays in
+    ``origin``.
     """
 
     def __init__(
@@ -93,6 +103,7 @@ class Archive:
                 raise ArchiveTakenError(f"{self.path} is the unfinished archive of another run")
             self.outdated = archived
             return
+        # An empty directory counts as a finished archive only if ``fill`` has made it read-only.
         is_read_only = stat.S_IMODE(os.lstat(self.path).st_mode) == _READ_ONLY_FOLDER
         self.is_complete = not unfinished and bool(archived or is_read_only)
         self.missing = (
@@ -174,7 +185,7 @@ class Archive:
             if not (rename and self._try_rename(name)):
                 self._copy(name, attributes, report_bytes)
         archived = trees.list_tree(self.path, self._belongs_in_archive)
-        # An earlier run, or whoever made the archive, may have synced nothing.
+        # Set the modes of all entries and sync them, because an earlier run may not have done so.
         for name, status in reversed(archived.items()):
             path = os.path.join(self.path, name)
             if trees.is_folder(status) or stat.S_ISREG(status.st_mode):

@@ -21,9 +21,10 @@ before the next begins::
 After an interruption, a rerun continues at 5 if it finds ``copying``, and at 7 if it finds ``new``.
 Outside the guard, only step 4 deletes anything.
 
-A ``Plan`` is the result of the broker's startup check, and its *verdict* says whether a broker
-would start. ``ownership`` sorts the paths of a directory into ``ours`` (the broker's), ``ignored``
-(such as ``lost+found``) and ``foreign`` (all others, each with a reason).
+Before step 1, the command runs the broker's startup check on both directories, without changing
+them. The result is a ``Plan``, whose ``verdict`` says whether a broker would start. Only the
+broker's own files are moved, so ``ownership`` sorts all paths into ``ours`` (the broker's),
+``ignored`` (such as ``lost+found``) and ``foreign`` (all others, each with a reason).
 """
 
 from __future__ import annotations
@@ -79,6 +80,10 @@ def replacement(
     disk: Durable | None = None,
 ) -> Iterator[Replacement]:
     """Lock and check the directories, and yield a replacement that is ready to execute.
+
+    Without a ``source``, the log directory is left empty. ``archive_only`` copies the old files and
+    stops after step 2. ``delete_later_release`` permits replacing files that a newer release of
+    Cursus has written.
 
     The checks change nothing. No broker can start until the block ends.
 
@@ -191,6 +196,7 @@ class Replacement:
             stage = "placing"
         elif os.path.lexists(self._guard.copying_path):
             stage = "copying"
+        # An unfinished archive has a guard too, but with another role.
         if stored is not None and stored.role != "log_dir":
             raise ReplaceError(f"{paths.log_dir} is an unfinished archive of {stored.log_dir}")
         if self.archive_only or (stored is not None and not _can_resume(stored, paths, stage)):
@@ -270,6 +276,7 @@ class Replacement:
             dangers = [*ownership.list_reasons_not_to_empty(directory, owners)]
             source = self.paths.source
             has_data = not self.old.holds_nothing
+            # Was the source recovered from this log directory, which has changed since then?
             outdated = (
                 source is not None and has_data and recovery_report.is_outdated(source, directory)
             )
@@ -283,6 +290,8 @@ class Replacement:
         try:
             self._examine_archive(owners.ours)
         except ArchiveTakenError as error:
+            # After a finished run, the archive differs from the log directory, which has the new
+            # files. Repeating that command is not an error.
             if self.archive_only or not self._equals_source(owners.ours):
                 raise ReplaceError(
                     f"{error}. If an earlier run has finished, nothing is left to do. "
@@ -378,7 +387,12 @@ class Replacement:
         return access.find_log_owner(self.paths.log_dir, statuses)
 
     def _check_free_space(self, archive_parent: str) -> None:
-        """Refuse unless the archive and the new files fit, counting the space that is freed."""
+        """Refuse unless the archive and the new files fit, counting the space that is freed.
+
+        The archive needs space only for the files that are copied into it. Their originals are
+        deleted before the new files arrive, which frees space unless they have other hard links. An
+        unfinished copy from an earlier run is deleted too.
+        """
         log_dir = self.paths.log_dir
         archive = self.archive
         freed_bytes = 0
@@ -471,7 +485,11 @@ class Replacement:
         self.stage = "done"
 
     def _take_lock(self) -> None:
-        """Create the lock file if there was none. The checks must not leave one."""
+        """Create and lock the lock file if it was missing, and give it to the broker's account.
+
+        An existing file is already locked. A missing one is created only now, because the checks
+        must not change the directory.
+        """
         log_dir = self.paths.log_dir
         path = os.path.join(log_dir, layout.LOG_DIR_LOCK)
         if not self._had_lock:
@@ -486,6 +504,7 @@ class Replacement:
             self._disk.sync_file(path)
 
     def _arm_guard(self, archive: Archive) -> None:
+        """Stop brokers from starting on the log directory, unless the guard is already armed."""
         if self.stage == "beginning":
             self._guard.arm(self.paths, self.new_attributes, archive.entries)
             self.stage = "archiving"

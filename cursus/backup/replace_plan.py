@@ -1,12 +1,16 @@
 """Format the lines that ``cursus replace`` prints: its plan beforehand, and its result.
 
-The plan warns about wider access to topics, lists the remaining steps, and compares the records,
-groups and policies of the log directory with those of the source (a backup or a recovered
-directory). In this module, ``old`` and ``new`` are the results of the broker's startup check for
-these two.
+The command archives the files of a log directory, and installs those of a *source*. The source is a
+backup, or a directory that ``inspect-db recover`` has rebuilt from damaged storage, with a report
+beside it. The user first sees what would be lost or exposed, for example::
 
-An *open* topic is one that anyone can read and write without a login. A partition's key is (topic,
-number), and ``manifest.by_name`` has the definitions of the declared topics.
+    Readable records: 1,200 now, 900 afterwards.
+      orders: 1,000 now, 700 afterwards
+    Groups that will no longer exist: billing.
+
+The type ``Plan`` is unrelated to the printed plan. It has what the broker's startup check finds in
+a directory: topic definitions (``manifest.by_name``), partitions by (topic, number), and consumer
+groups. ``old`` describes the log directory, and ``new`` the source.
 """
 
 from __future__ import annotations
@@ -97,6 +101,7 @@ def describe_access_risks(replacement: Replacement) -> Iterator[str]:
     They include those from the report of ``inspect-db recover``, which has read more backups.
     """
     source = replacement.paths.source
+    # The report has the risks, and warnings about settings that the recovery took from a backup.
     report = recovery_report.read_access_risks(source) if source else None
     reported_risks, settings_from_backup_warnings = report or ((), ())
     if source and not recovery_report.lists_all_access_risks(source):
@@ -114,9 +119,11 @@ def describe_access_risks(replacement: Replacement) -> Iterator[str]:
 
 
 def _find_unverified_open_topics(old: Plan | None, new: Plan | None) -> list[str]:
-    """Return the open topics whose settings a recovery may have guessed.
+    """Return the topics that anyone can read and write, but that may have been protected before.
 
-    This is a fallback for a source without a report that lists them.
+    If the definition of a topic was lost, a recovery has to guess its settings. Its report normally
+    lists these topics. Without such a list, suspect each topic that the old manifest lacks, if it
+    has logs in the old directory, or if a recovery has written the whole source.
     """
     if old is None or new is None:
         return []
@@ -132,6 +139,7 @@ def _find_unverified_open_topics(old: Plan | None, new: Plan | None) -> list[str
 
 
 def _find_access_risks(old: Plan | None, new: Plan | None) -> tuple[Risk, ...]:
+    """Compare the access policies of the source with those of the current log directory."""
     before = policies_by_topic(old.manifest.by_name.values()) if old else {}
     after = policies_by_topic(new.manifest.by_name.values()) if new else {}
     return find_risks(after, {"the current directory": before})
@@ -269,7 +277,9 @@ def _count_records(plan: Plan | None) -> Counter[str]:
 def _count_by_contents(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[str, int]]:
     """Count the records of each topic, and those of each stray copy of a topic directory.
 
-    A renamed directory counts for the topic that its records name.
+    Each record names its topic. Suppose that the directory ``orders.bak`` has records of
+    ``orders``. If ``orders`` has logs too, ``orders.bak`` is a stray copy, and goes into the second
+    result. Otherwise, the directory was renamed, and its records count for ``orders``.
     """
     counts = _count_records(old)
     copies = {}

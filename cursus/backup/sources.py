@@ -5,8 +5,11 @@ open files through ``channel``. Otherwise, the files are read directly under the
 
 Both classes implement ``copy_files.Source``: ``take`` returns the next open file, ``confirm``
 checks that the cut is still valid, and ``copied`` lists the files that the caller has finished.
-An *unused backup* is one on which no broker has run, so its checksum list must still match.
-``CutLostError`` means that the backup needs a new cut.
+After a ``CutLostError``, the backup must start again with a new cut.
+
+The directory can itself be a backup, with a list of checksums. If no broker has run on it, it is
+*unused*, and any difference from that list is damage. The new backup then gets the old list instead
+of a new one, so that the damage remains detectable.
 """
 
 from __future__ import annotations
@@ -152,7 +155,11 @@ def _find_mismatch(log_dir: str) -> Finding | None:
 
 
 class _StoppedBrokerSource:
-    """The files of a directory on which no broker runs."""
+    """The files of a directory on which no broker runs.
+
+    ``locked`` is False if there is no lock file to hold. A broker creates that file when it starts,
+    so :meth:`confirm` then checks that it is still absent.
+    """
 
     broker_is_running = False
     min_free_bytes: int | None = None
@@ -261,6 +268,7 @@ class _RunningBrokerSource:
             raise self._failure
 
     def _explain_disconnect(self) -> str:
+        """Tell a stopped broker from a running one, by testing whether its lock is free."""
         try:
             fcntl.flock(self._lock.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError:

@@ -2,8 +2,13 @@
 
 Each step is idempotent, so running the restore again continues an interrupted one.
 
-A restore sends a *salvage* (records saved from damaged storage) to a new broker. In the plan of a
-partition, ``log`` is the saved data, and ``on_broker`` says how much of it the broker has.
+A restore sends a *salvage* (records saved from damaged storage) to a new broker. The plan lists its
+topics and groups, and collects notes for the operator. For each partition, ``log`` is the saved
+data, and ``on_broker`` says how much of it the broker already has. An event-sourcing partition also
+has *snapshots*, the saved states of its keys, which are sent after the events.
+
+The access policy of a topic may exclude this client. ``temporary_access`` creates or alters the
+topic so that it admits the client, and sets the intended policy at the end of its block.
 """
 
 from __future__ import annotations
@@ -98,6 +103,8 @@ async def _restore_topic(
             if await records.matches_digests(client, connection, log, sent_digests, progress):
                 on_broker.verified_count = on_broker.end
             else:
+                # The hashes also differ if retention or compaction has removed records. Comparing
+                # record by record tolerates that, and raises an error for a real difference.
                 on_broker = partition.on_broker = await records.compare(
                     client, log, topic.planned, no_progress
                 )

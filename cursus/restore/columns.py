@@ -1,9 +1,12 @@
 """Convert saved and fetched records to one array for each field, and hash those arrays.
 
-``records`` uses this to send and verify a partition without creating an object for each record.
+A restore hashes the records that it sends, reads them back from the broker, and compares the
+hashes. With arrays, it needs no object for each fetched record.
 
-A ``Block`` has consecutive records from the saved JSON lines, and a *page* has those of one fetch
-response. A ``TextColumn`` is a byte buffer with the start and length of each record's value.
+Both sides are converted to the same form: a ``Block`` of saved JSON lines, and a *page* of records
+from one fetch response. A number field becomes an array, and a text field a ``TextColumn``::
+
+    b"ab", b"", b"c"   ->   data b"abc", starts [0, 2, 2], lengths [2, 0, 1]
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ from cursus.formats.segment.text_column import TextColumn
 from cursus.restore.source import NUMBER_FIELDS, TEXT_FIELDS, Block
 from cursus.wire.columnar.writer import join_rows
 
-#: Some fields of ``RecordColumns``. The others are zero or empty, and the texts have no gaps.
+#: Columns by field name. A field can be omitted if it is zero or empty in all records, except for
+#: ``payload``, which gives the number of records.
 Fields = Mapping[str, Any]
 #: The names of ``TEXT_FIELDS`` in ``RecordColumns``, where ``value`` is called ``payload``.
 _TEXT_COLUMNS: Final = ("payload", *TEXT_FIELDS[1:])
@@ -45,13 +49,18 @@ def fields_from_page(page: RecordColumns) -> Fields:
         column = page.text(name)
         if name == "payload" or not column.all_empty:
             sizes = column.length
+            # The values are scattered over the response. Join them, so that they hash in one piece.
             data = column.data if column.all_empty else join_rows([column], len(page))
             fields[name] = TextColumn(data, sizes.cumsum() - sizes, sizes)
     return fields
 
 
 class Digests:
-    """SHA-256 digests of each field of a sequence of records, independent of the batch sizes."""
+    """SHA-256 digests of each field of a sequence of records, independent of the batch sizes.
+
+    A text field has two digests: one of its joined bytes, and one of its lengths. Without the
+    lengths, the values "ab", "c" would equal "a", "bc".
+    """
 
     def __init__(self) -> None:
         self._texts = {name: hashlib.sha256() for name in _TEXT_COLUMNS}

@@ -1,16 +1,22 @@
 """Compare a salvage with a broker, and decide what ``cursus restore`` will send.
 
-Planning changes nothing. It also translates the committed offsets of the groups, because restored
-records get new offsets. A translated offset is a :class:`Position`.
+A *salvage* is the directory of records that ``inspect-db salvage`` has saved from damaged storage.
+Its *report*, ``salvage.json``, lists the topics, groups and losses. The operator can supply missing
+settings in a file of *expectations* (``--expect``). Planning reads all of these, and changes
+nothing. For each partition (``SavedLog``), it finds out how much an earlier run has already sent.
 
-A *salvage* is the directory that ``inspect-db salvage`` saved from damaged storage, and its
-*report* is ``salvage.json``. A ``SavedLog`` is one partition of it. *Expectations* are the topics
-and groups in the operator's ``--expect`` file. An *aggregate* is the sequence of events with one
-key.
+Restored records are renumbered from 0, so committed offsets must be translated. If the records 5, 6
+and 9 were saved, they become 0, 1 and 2, and a group that had committed 7 continues at 2. Such a
+translated offset is a :class:`Position`.
 
-The report has three kinds of committed offsets. *Exact* ones are provably the last commits. For
-other groups, *dated* ones are earlier offsets, usually from a backup, which repeat records but skip
-none. *Unproven* ones are the last readable commits, which may predate a truncation.
+The damage may also have destroyed commits, so the plan has three lists of positions::
+
+    positions             exact: provably the last commits of their groups
+    dated_positions       from an earlier date, usually a backup; they repeat records but skip none
+    unproven_positions    the last readable commits; they may predate a truncation and skip records
+
+In an event-sourcing topic, the events with one key form an *aggregate*, and have consecutive
+versions. The events after a lost version are *held back*, which means that they are not sent.
 """
 
 from __future__ import annotations
@@ -209,7 +215,8 @@ class _Planner:
         self._logs: dict[str, list[SavedLog]] = defaultdict(list)
         for log in salvage.logs:
             self._logs[log.topic].append(log)
-        # Releases before the report could write the topic of a group in place of its pattern.
+        # The report wins over the expectations. Older releases could write a single topic there for
+        # a group that reads a pattern.
         self._groups = {
             **{
                 group.group: SavedGroup(
@@ -228,9 +235,11 @@ class _Planner:
         self.topic_names = sorted(names, key=lambda name: (name != first_topic, name))
 
     def _load_committed_offsets(self, report: Report | None) -> None:
+        """Take the three kinds of old offsets from the report, and index them by partition."""
         # The offsets of all groups, or at least of some, are exact. ``doubt`` says why those of a
         # group are not.
         if report and (report.offsets_replayed or report.exact_groups):
+            # ``add_groups`` fills this list. It stays ``None`` if no offsets are exact.
             self.result.positions = []
             self.result.unreliable_groups = {
                 item.group: item.doubt for item in report.groups if item.doubt
@@ -320,6 +329,7 @@ class _Planner:
         return with_access_for(topic, self._client.address.principal) == topic
 
     def _note_missing(self, text: str) -> None:
+        """Add a note for the operator, and flag it as one about missing data."""
         self.result.notes.append(text)
         self.result.missing_data_notes.add(text)
 
@@ -327,7 +337,8 @@ class _Planner:
         """Return settings for a topic that neither the salvage nor ``--expect`` defines."""
         note_prefix = f"{name}: the salvage lacks its settings"
         if existing is not None:
-            # After an interruption, nothing would say which policy the topic must get back.
+            # The restore would have to relax the topic's policy for a while. If it were interrupted
+            # then, no file would have the original policy for the next run to put back.
             if not self._has_access(existing):
                 raise RestoreError(
                     f"{note_prefix}, and this client may not both read and write the topic; "
@@ -412,7 +423,10 @@ class _Planner:
         return PartitionPlan(log, snapshots, end, on_broker)
 
     def find_risks(self) -> tuple[access_risks.Risk, ...]:
-        """Find the planned topics that would allow more access than a known source does."""
+        """Find the topics that more clients could access after the restore than before.
+
+        The earlier policies come from the report, the expectations and the broker.
+        """
         topics, report = self.result.topics, self.result.salvage.report
 
         def was_protected_by_hand(item: TopicPlan) -> bool:

@@ -1,15 +1,17 @@
 """Send the records of a partition, and compare the broker's log with the salvage.
 
-A batch of a killed restore can reach the broker after the next restore has read the end of the log.
-So all restores use one producer ID, and each continues the numbering of the last record in the log.
-Both then give a record the same sequence number, and the broker stores it once.
+The *salvage* is the directory of records that were saved from damaged storage, and ``log`` is one
+of its partitions. :func:`compare` finds out, record by record, how much of it the broker already
+has. :func:`send` publishes the rest, and hashes the saved records on the way.
+:func:`matches_digests` then reads the partition back and compares only the hashes, so the files
+need no further pass.
 
-What a restore has just sent is read back and compared by its digests, so the lines are not read
-again. In all other cases, and to locate a difference, the log is compared record by record.
+Suppose that a restore is killed while the records 100 to 199 are in flight. The next run sees the
+log end 100, and sends them again, so both batches can arrive. All runs therefore use one producer
+ID, and derive sequence numbers from offsets. The broker then drops the second batch as a duplicate.
 
-The *salvage* is the directory of saved records, and ``log`` is one of its partitions. A ``Row`` is
-a tuple of the restored fields of one record, and ``Fields`` has the same data for a batch, as one
-array for each field.
+A ``Row`` is a tuple of the restored fields of one record, and ``Fields`` has the same data for a
+batch, as one array for each field.
 
 Source: docs/spec/wire-v2.md, section 8.2.
 """
@@ -100,6 +102,8 @@ async def compare(
             progress("comparing", len(page))
     if last is None or next_offset < end:
         raise _other_records_error(log, f"the record at offset {end - 1} cannot be compared")
+    # Continue the epoch of an earlier restore if it wrote the last record. Otherwise, begin a new
+    # epoch at the log end.
     written_by_restore = (
         last.producer_id == RESTORE_PRODUCER.encode() and last.epoch + last.sequence == next_offset
     )
@@ -270,5 +274,6 @@ async def _publish(
             pause = client.backoff.next_delay_after(error)
             is_transient = is_unknown or error.passing
             if not is_transient or loop.time() + pause >= deadline:
+                # If any attempt may have been stored, report that instead of a later refusal.
                 raise (unknown_outcome or error) from None
         await asyncio.sleep(pause)

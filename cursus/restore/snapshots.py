@@ -1,11 +1,13 @@
 """Send the aggregate snapshots of a partition, and compare the current ones with the salvage.
 
-Unlike a batch of records, the request for a snapshot carries only text, and the broker chooses the
-partition. So some snapshots cannot be sent. Their aggregates are read from the events.
+In event sourcing, an *aggregate* is the sequence of events with one key, and a *snapshot* is its
+state at one version. The *salvage*, the directory that is being restored, has a file of snapshots
+for each partition. A key can occur there several times, and the broker serves the last one that it
+has received. So if a key has snapshots at the indexes 0, 4 and 9 of the file, and an interrupted
+run has left the broker with number 4, only number 9 is sent.
 
-An *aggregate* is the sequence of events with one key, and a *snapshot* is its state at one version.
-The *salvage* is the directory of saved data that is being restored. A snapshot is identified by
-its index in the saved file of its partition.
+Some snapshots cannot be sent, because the request carries only text, and the broker chooses the
+partition. Clients rebuild those aggregates from their events.
 
 Source: docs/spec/wire-v2.md, sections 4.2 and 8.7.
 """

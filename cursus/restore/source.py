@@ -1,16 +1,22 @@
 """Read and check the files of a salvage, for ``cursus restore``.
 
-A salvage has a report (:mod:`cursus.formats.recovery.salvage_report`) and a file of JSON lines for
-each partition. Files are read in blocks, so memory grows only with the number of aggregates in a
-topic.
+A *salvage* is the directory that ``inspect-db salvage`` saves from damaged storage. It has a file
+of JSON lines for each partition, and a report with the line count and checksum of each file. A
+restore reads each file once to check it (:meth:`SavedLog.scan`), and again to send it. Restored
+records are renumbered from 0, so each has an *old* and a *new* offset.
 
-Reading line by line defines the result. As a fast path, a block that is exactly as ``inspect-db
-salvage`` wrote it is decoded at once. The line-by-line reader takes over at the first block that
-somebody has edited. If a file matches the checksum in the report, the test for edits is skipped.
+An operator may have edited the files. So there are three decoders, which give the same records::
 
-A *salvage* is the directory that ``inspect-db salvage`` saves from damaged storage. An *aggregate*
-is the sequence of events with one key, which have consecutive versions. Restored records are
-renumbered from 0, so each has an *old* and a *new* offset.
+    make_text_only_decoder    fastest: a whole block without Base64, in a file trusted as unedited
+    _decode_unedited          a whole block, if it is formatted exactly as a salvage writes it
+    LinesFile.__iter__        any valid lines, one by one; its errors name the line
+
+Each takes over when the one above gives up. The checksum is known only at the end of a file, so the
+first pass trusts the file. If the checksum then differs, the pass is repeated without that trust.
+
+In an event-sourcing topic, the events with one key form an *aggregate*, and must have consecutive
+versions. If version 3 is lost, the versions from 4 on are *held back* and not sent. Files are read
+in blocks, so memory grows only with the number of aggregates.
 """
 
 from __future__ import annotations
@@ -374,7 +380,9 @@ class SavedLog:
         self.held_back = order.held_back
         self.new_offsets.update(dict.fromkeys(untranslated, count))
         if self.report_entry is not None and not self.report_entry.complete:
-            # If the log has lost its end, records from the journal reuse offsets that were read.
+            # The last records may come from the transaction journal instead of the log. If the log
+            # has lost its end, a committed offset can seem to be past them, although the group has
+            # read other records at those offsets. So no group may start after the first of them.
             readable_end = max(count - self.report_entry.from_journal, 0)
             self.new_offsets = {
                 old: min(new, readable_end) for old, new in self.new_offsets.items()
@@ -386,12 +394,13 @@ class SavedLog:
     ) -> None:
         """Map each committed offset that a block reaches to the first record at or after it.
 
-        Removes these offsets from ``untranslated``, which has the lowest one last.
+        For example, if the first block has the old offsets 5, 6 and 9, the committed offset 7
+        becomes 2. ``untranslated`` is in descending order, and each translated offset is popped.
         """
         if None not in old_offsets and max(filter(None, old_offsets), default=0) < untranslated[-1]:
             return
         for new, old in enumerate(old_offsets, first_new_offset):
-            # Nobody knows whether a group has read a record without an offset.
+            # A record without an old offset may be unread, so all remaining groups resume at it.
             while untranslated and (old is None or old >= untranslated[-1]):
                 self.new_offsets[untranslated.pop()] = new
 

@@ -54,6 +54,7 @@ class _EngineThread:
         return future.result()
 
     def _serve(self) -> None:
+        """Alternate between background work and one waiting call, until the loop is closed."""
         while True:
             if not self.loop.is_closed():
                 self._run_until_called()
@@ -69,6 +70,7 @@ class _EngineThread:
                 future.set_exception(error)
 
     def _run_until_called(self) -> None:
+        """Run background work on the loop until a call arrives or the time slice ends."""
         timer = self.loop.call_later(_TIME_SLICE_SECONDS, self.loop.stop)
         self._between_calls = True
         self.loop.run_forever()
@@ -76,6 +78,7 @@ class _EngineThread:
         timer.cancel()
 
     def _pause(self, seconds: float) -> None:
+        """Sleep for the idle event loop. Between calls, stop the loop as soon as a call arrives."""
         if not self._between_calls:
             time.sleep(seconds)
             return
@@ -95,6 +98,11 @@ class _ThreadProxy:
         return self._call(getattr, self._inner, name)
 
     def _call(self, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        """Call ``function`` on the engine's thread.
+
+        If the result is a method, a generator or a part of the engine, using it would touch the
+        engine again. So it is wrapped to run on that thread too.
+        """
         value = self._thread.call(partial(function, *arguments, **options))
         if isinstance(value, MethodType):
             return partial(self._call, value)

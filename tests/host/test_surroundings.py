@@ -78,12 +78,12 @@ def test_only_an_overlay_at_the_root_is_the_layer_of_a_container():
     ]
     program = f"""
 import os, subprocess
-from cursus.host.mounts import is_mount_point, volatile
+from cursus.host.mounts import is_mount_point, find_volatile_storage
 subprocess.run({[*mount, "the root"]}, check=True)
 subprocess.run("cd the*; mkdir proc; mount --rbind /proc proc", shell=True, check=True)
-print(is_mount_point("the root"), volatile("the root"))
+print(is_mount_point("the root"), find_volatile_storage("the root"))
 os.chroot("the root")
-print(volatile("/srv/archive"))
+print(find_volatile_storage("/srv/archive"))
 """
     if not shutil.which("unshare") or subprocess.call(["unshare", "-rm", *mount, "the root"]):
         pytest.skip("this account may not mount an overlay")

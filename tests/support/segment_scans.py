@@ -94,7 +94,7 @@ def plain(value: Any) -> Any:
     if isinstance(value, Snapshots):  # where a run ends depends on the batches
         return plain(sorted(value.rows(), key=lambda row: (row.path, row.position)))
     if isinstance(value, Marker | DataRecords):  # each scan numbers its batches in its own way
-        value = replace(value, batch=0)
+        value = replace(value, batch_number=0)
     if is_dataclass(value) and not isinstance(value, type):
         return {item.name: plain(getattr(value, item.name)) for item in fields(value)}
     if isinstance(value, dict):

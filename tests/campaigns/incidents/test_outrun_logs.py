@@ -99,7 +99,8 @@ def test_an_owner_who_heeds_the_warning_skips_no_record(outrun, parts, late, unr
 @pytest.mark.full_size
 def test_recover_and_restore_have_the_warning_too(outrun):
     operator = operator_of(outrun("rides", late=LATE))
-    assert WARNING in operator.run("inspect-db recover logs -o new --allow-missing")
+    printed = operator.run("inspect-db recover logs -o new --allow-missing")
+    assert WARNING in " ".join(printed.split())  # each sentence has its own line
     try:
         operator.run("mv logs old && systemctl start cursus")
         assert WARNING in operator.run("cursus restore new-salvage --execute 2>&1", (0, 3))

@@ -172,12 +172,12 @@ from cursus.console import progress_line as line
 from cursus.console import progress
 from inspect_db.cli.program import main
 
-def count(size, count=progress.count):
+def count(size, count=progress.count_bytes):
     count(size)
     assert len(os.listdir("/proc/self/task")) == 1  # a thread would forbid the fork of a scan
     assert signal.getitimer(signal.ITIMER_REAL) == (0, 0)  # a signal would interrupt file calls
 
-progress.count, progress.INTERVAL = count, 0
+progress.count_bytes, progress.INTERVAL = count, 0
 line.show_on_terminal(delay=0)
 main()
 """
@@ -220,7 +220,7 @@ from cursus.console import progress
 from cursus.evidence.fs import files
 stages = []
 progress.watch(stages.append)
-progress.count(1000)
+progress.count_bytes(1000)
 with progress.stage("checking"), files.open_file(os.__file__) as file:
     child = os.fork()
     file.pread(7 if child else 30, 0)

@@ -156,7 +156,7 @@ def test_a_search_for_a_key_says_how_far_it_came(large, monkeypatch):
     monkeypatch.setattr("inspect_db.sql.payload_scan._CHUNK_BYTES", 1 << 20)
     asked = (None, catalogue.get("records_of_key"), {"key": "only-a-key"})
     with open_for_queries(str(large[0]), None) as rows:
-        for limits, count in [({"most": 600}, 600), ({"seconds": 0}, 502), ({}, 1202)]:
+        for limits, count in [({"max_rows": 600}, 600), ({"seconds": 0}, 502), ({}, 1202)]:
             found = search.run_search(rows, *asked, **limits)
             assert [row[2] for row in found.rows] == list(range(count))
             assert (f"after {count} of 1,202 records" in " ".join(found.notes)) == bool(limits)

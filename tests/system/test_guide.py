@@ -98,7 +98,7 @@ def test_the_exactly_once_loop_survives_a_long_outage(tmp_path, monkeypatch, lin
     (example,) = (text for text, _ in EXAMPLE.findall(PAGE.read_text()) if "notify-1" in text)
     example = re.sub(f"^( +){line}", r"\1interrupt()\n\g<0>", example, flags=re.MULTILINE)
     example = example[: example.index("    print(")]
-    defaults = sync.core.Client.__init__.__kwdefaults__
+    defaults = sync.async_client.Client.__init__.__kwdefaults__
     values, batches = [b"%d" % n for n in range(250)], []
 
     def restart():

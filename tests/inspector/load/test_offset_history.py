@@ -138,7 +138,7 @@ def test_an_update_decodes_only_the_new_snapshots(
     monkeypatch.setattr(
         snapshot_runs,
         "compress_batch",
-        lambda *columns: decoded.extend(columns[0]) or reduce(*columns),
+        lambda **columns: decoded.extend(columns["positions"]) or reduce(**columns),
     )
     assert not build_database(log_dir, update=True)[1].full
     assert len(decoded) == len(records) - 150

@@ -130,7 +130,7 @@ def test_on_every_vector(vector: dict[str, Any]) -> None:
     snapshots = SnapshotLoader(connection)
     for history in result.snapshots.histories.values():
         for held in history:
-            segment = result.snapshots.segments[held.segment]
+            segment = result.snapshots.segments[held.segment_index]
             snapshots.insert(writer.ids[segment.path], segment, [held.run], 1 << 60)
     load.load_consumers(writer, result, LogOffsets(readable_prefixes=whole))
     assert_checks_match_findings(connection, result.findings, declared=False)

@@ -260,11 +260,11 @@ def _omit_if_dense(partitions: list[int]) -> list[int] | None:
 def compress_columns(columns: RecordColumns) -> ConsumerBatch:
     """Reduce a batch of columns."""
     return compress_batch(
-        columns.position.tolist(),
-        columns.length.tolist(),
-        columns.offset.tolist(),
-        columns.key.values(),
-        columns.payload.values(),
+        positions=columns.position.tolist(),
+        lengths=columns.length.tolist(),
+        log_offsets=columns.offset.tolist(),
+        keys=columns.key.values(),
+        payloads=columns.payload.values(),
     )
 
 

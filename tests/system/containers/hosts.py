@@ -163,7 +163,9 @@ class Shell:
         output, deadline = b"", time.monotonic() + _SECONDS
         while not (end := _END.search(output)):
             seconds = max(deadline - time.monotonic(), 0)
-            assert select.select([self._process.stdout], [], [], seconds)[0], (line, output)
+            poller = select.poll()  # select() rejects descriptors from 1,024 on
+            poller.register(self._process.stdout, select.POLLIN)
+            assert poller.poll(seconds * 1000), (line, output)
             output += (more := self._process.stdout.read(1 << 16))
             assert more, (line, output)
         text = output[: end.start()].decode().replace("\r\n", "\n")

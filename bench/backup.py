@@ -94,7 +94,7 @@ def _beside_a_cut(log_dir: Path, publish: Callable[[], float]) -> tuple[float, f
 
     def cut() -> None:
         with open_source(str(log_dir)) as source:
-            assert source.running
+            assert source.broker_is_running
 
     def longest(work: Callable[[], None]) -> float:
         with ThreadPoolExecutor(1) as pool:

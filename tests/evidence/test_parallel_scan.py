@@ -43,7 +43,8 @@ def result(plan, log_dir):
     here.clear()
     with LogDirectory.at(log_dir) as evidence:
         found = plan(evidence)
-    parts = [(at.log, at.producers, at.transactions.data_records) for at in found.partitions.values()]
+    partitions = found.partitions.values()
+    parts = [(at.log, at.producers, at.transactions.data_records) for at in partitions]
     return (found.verdict, found.findings, found.actions, parts), len(here)
 
 LogDirectory.scan = counted

@@ -7,27 +7,28 @@ Threads simply wait for each other. A fork is harder, because each process then 
 engine's state in memory. Suppose that a log ends at offset 10, and the child appends a record. The
 parent's copy is now *outdated*: its next append would use offset 10 again.
 
-To notice this, the processes share a small file, the ``LastWriterRecord`` (``record`` below). It
-names the last writer, and counts the calls that may have written. Before a process writes, it locks
-the file, and compares that count with the number of calls that it has seen::
+To notice this, the processes share a small file, the ``LastWriterFile``. It names the last writer,
+and counts the calls that may have written. In the example, the child raises the count from 5 to 6,
+while the parent has seen only 5. Before a process writes, it locks the file and compares the two::
 
     the process that wants to write                   what happens
     has seen every counted call                       it writes, and the other copies are outdated
     is outdated, and the last writer has ended,       it reads the directory again, and writes
-        has closed, or was forked later than itself
+        has closed, or is of a later generation
     is outdated otherwise                             it is refused
 
-So the child of a daemon can continue, a parent is never refused because of its children, and of
-several workers only one writes. Reading and closing never take write access from another process.
+So a daemon can continue after its parent has exited, a parent is never refused because of its
+children, and only one of several sibling workers can write. Reading and closing never take write
+access from another process.
 
-Most programs never fork, so the original process begins in *solo* mode. It skips the file lock, and
-only increments a counter in shared memory (``count_solo``). It cannot skip that too, because a fork
-from C code does not notify Python. Before a child first writes, it calls ``end_solo``, which tells
-it whether the parent has written since the fork. From then on, ``count_solo`` returns False, and
-the parent locks the file too.
+Most programs never fork, and should not pay for a file lock on each write. So the original process
+begins in *solo mode*, without that lock, and leaves this mode when ``os.fork`` is called. But a
+fork from C code does not notify Python, so both sides need another way to notice it:
 
-After a fork from C, Python's fork handlers have not run. So each call tests ``SAME_PROCESS``, a
-cheap flag that turns false in a child, and ``detect_fork`` then runs our handlers.
+* The child finds that ``SAME_PROCESS``, a cheap flag that each call tests, has turned false.
+  ``detect_fork`` then runs the fork handlers that were missed.
+* The parent counts its solo writes in shared memory. Before its first write, the child checks there
+  whether the parent has written since the fork, and sets a flag that ends the parent's solo mode.
 """
 
 from __future__ import annotations
@@ -40,15 +41,15 @@ from threading import Lock, RLock
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakValueDictionary
 
-from cursus.storage.disk.locks import LastWriter, LastWriterRecord
+from cursus.storage.disk.locks import LastWriter, LastWriterFile
 from cursus.storage.disk.loop_affinity import forked_error
 from cursus.storage.errors import StoreError
 from cursus.system import SAME_PROCESS, call_after_fork, detect_fork
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
-#: A count of calls that never matches the record, so that the copy is always outdated.
-_UNUSABLE_COPY: Final = -1
+#: A write count that never matches the one in the file.
+_ALWAYS_OUTDATED: Final = -1
 _OPEN_LOCKS: Final[WeakValueDictionary[int, EngineLock]] = WeakValueDictionary()
 
 
@@ -67,12 +68,12 @@ class EngineLock:
         self.forked = False
         #: Has this process, and not only its parent, used the engine to write?
         self.has_written = True
-        self._record: LastWriterRecord | None = None
+        self._writer_file: LastWriterFile | None = None
         if inheritable:
-            with suppress(OSError):  # without a record, a child is refused
-                self._record = LastWriterRecord()
+            with suppress(OSError):  # without this file, a child is refused
+                self._writer_file = LastWriterFile()
         #: The number of writing calls whose results this copy includes.
-        self._seen_calls = 0
+        self._seen_writes = 0
         #: The number of forks between the process that started the engine and this one.
         self._fork_depth = 0
         #: True from the moment the old state is dropped until the new one is complete.
@@ -82,9 +83,10 @@ class EngineLock:
 
     def _create_thread_locks(self) -> None:
         self._lock = RLock()
-        #: The next thread waits in here, so that a busy thread cannot overtake it for ever.
+        #: A thread holds this while it waits for ``_lock``, and later threads queue behind it.
+        #: Otherwise, a busy thread could release and retake ``_lock`` for ever.
         self._turnstile = Lock()
-        #: True while this process holds the lock of the shared record.
+        #: True while this process holds the lock of the shared file.
         self._holds_file_lock = False
         #: Does the calling thread hold the lock?
         self.is_held_by_caller: Callable[[], bool] = self._lock._is_owned  # type: ignore[attr-defined]
@@ -97,10 +99,12 @@ class EngineLock:
         if self._turnstile.locked() or not lock.acquire(False):
             self._acquire_fairly()
         try:
-            record = self._record
+            writer_file = self._writer_file
             if self._holds_file_lock:  # a nested call
                 return work(*arguments)
-            is_only_process = not self.forked and (record is None or record.count_solo())
+            is_only_process = not self.forked and (
+                writer_file is None or writer_file.try_count_solo_write()
+            )
             if is_only_process:
                 return work(*arguments)
             self.forked = True
@@ -122,7 +126,7 @@ class EngineLock:
         if self._turnstile.locked() or not lock.acquire(False):
             self._acquire_fairly()
         try:
-            if self._record is not None and self._record.is_shared:
+            if self._writer_file is not None and self._writer_file.has_solo_mode_ended:
                 self.forked = True
             may_be_outdated = self.forked and not self._holds_file_lock
             if may_be_outdated and (self._reopening or self._needs_reopening()):
@@ -144,22 +148,23 @@ class EngineLock:
         caller has nothing to flush and passes ``outdates_other_copies=False``.
         """
 
-        def close_or_abandon(record: LastWriterRecord) -> None:
-            last_writer = record.read()
-            if last_writer.calls != self._seen_calls or record.is_other_alive(last_writer):
+        def close_or_abandon(writer_file: LastWriterFile) -> None:
+            last_writer = writer_file.read()
+            is_outdated = last_writer.write_count != self._seen_writes
+            if is_outdated or writer_file.is_other_alive(last_writer):
                 abandon()
                 return
             if outdates_other_copies:
-                self._seen_calls = self._count_call(record, last_writer)
+                self._seen_writes = self._count_write(writer_file, last_writer)
             close()
 
         detect_fork()
         lock = self._lock
         self._acquire_fairly()
         try:
-            if self._holds_file_lock or (self._record is None and not self.forked):
+            if self._holds_file_lock or (self._writer_file is None and not self.forked):
                 close()
-            elif self._record is None:
+            elif self._writer_file is None:
                 abandon()
             else:
                 self._call_with_file_lock(close_or_abandon)
@@ -170,15 +175,19 @@ class EngineLock:
         """Tell the other processes that this one has closed the engine."""
         _OPEN_LOCKS.pop(id(self), None)
         self.reopen = None
-        record, self._record, self.forked = self._record, None, False
-        if record is not None:
-            record.close()
+        writer_file, self._writer_file, self.forked = self._writer_file, None, False
+        if writer_file is not None:
+            writer_file.close()
 
     @property
     def is_last_writer(self) -> bool:
         """Has no other process written since this one did?"""
-        record = self._record
-        return self.has_written and record is not None and record.read().calls == self._seen_calls
+        writer_file = self._writer_file
+        return (
+            self.has_written
+            and writer_file is not None
+            and writer_file.read().write_count == self._seen_writes
+        )
 
     def _acquire_fairly(self) -> None:
         """Take the thread lock, and let no later thread overtake this one."""
@@ -192,64 +201,68 @@ class EngineLock:
 
     def _needs_reopening(self) -> bool:
         """Has another process written and then finished, so that a read must reopen the engine?"""
-        if self._record is None or not (self.has_written and self.reopen):
+        if self._writer_file is None or not (self.has_written and self.reopen):
             return False
-        last_writer = self._record.read()
-        return last_writer.calls != self._seen_calls and not self._record.is_other_alive(
-            last_writer
-        )
+        last_writer = self._writer_file.read()
+        is_outdated = last_writer.write_count != self._seen_writes
+        return is_outdated and not self._writer_file.is_other_alive(last_writer)
 
-    def _call_with_file_lock(self, step: Callable[[LastWriterRecord], T]) -> T:
-        """Call ``step`` while this process holds the lock of the shared record."""
-        record = self._record
-        if record is None:
+    def _call_with_file_lock(self, step: Callable[[LastWriterFile], T]) -> T:
+        """Call ``step`` while this process holds the lock of the shared file."""
+        writer_file = self._writer_file
+        if writer_file is None:
             raise forked_error()
-        with record:
-            # If the first process has written in solo mode since the fork, this copy is outdated.
-            if self._fork_depth and not record.end_solo():
-                self._seen_calls = _UNUSABLE_COPY
+        with writer_file:
+            is_child = self._fork_depth > 0
+            # The result is False if the original process has written in solo mode since the fork.
+            if is_child and not writer_file.end_solo_mode():
+                self._seen_writes = _ALWAYS_OUTDATED
             self._holds_file_lock = True
             try:
-                return step(record)
+                return step(writer_file)
             finally:
                 self._holds_file_lock = False
 
-    def _take_over_and_call(self, work: Callable[[], T], record: LastWriterRecord) -> T:
+    def _take_over_and_call(self, work: Callable[[], T], writer_file: LastWriterFile) -> T:
         """Become the last writer, reopen the engine if this copy is outdated, and call ``work``."""
-        last_writer = record.read()
+        last_writer = writer_file.read()
         reopen = None
-        if last_writer.calls != self._seen_calls:
+        if last_writer.write_count != self._seen_writes:
             reopen = self.reopen
             # A process can take over from a later generation, but not from a living parent or
             # sibling.
             writer_has_priority = last_writer.fork_depth <= self._fork_depth
-            if reopen is None or (writer_has_priority and record.is_other_alive(last_writer)):
+            if reopen is None or (writer_has_priority and writer_file.is_other_alive(last_writer)):
                 raise _outdated_error(last_writer)
-        calls = self._count_call(record, last_writer)
+        write_count = self._count_write(writer_file, last_writer)
         if reopen is not None:
             self._reopening = True
             reopen()
             self._reopening = False
-        self._seen_calls = calls
+        self._seen_writes = write_count
         self.has_written = True
         return work()
 
-    def _count_call(self, record: LastWriterRecord, last_writer: LastWriter) -> int:
+    def _count_write(self, writer_file: LastWriterFile, last_writer: LastWriter) -> int:
         """Count a call before it writes, because its process can be killed at any time."""
-        record.write(last_writer.calls + 1, self._fork_depth)
-        return last_writer.calls + 1
+        writer_file.write(last_writer.write_count + 1, self._fork_depth)
+        return last_writer.write_count + 1
 
     def _before_fork(self) -> None:
-        """Leave solo mode, in which even a read can count as a write and outdate the child."""
-        if self.inheritable and self._record is not None:
-            self.forked = True  # so that the reads of this process outdate no copy
+        """Leave solo mode.
+
+        In that mode, a read that runs the event loop counts as a write. It would make the child's
+        copy outdated for no reason.
+        """
+        if self.inheritable and self._writer_file is not None:
+            self.forked = True
 
     def _after_fork_in_child(self) -> None:
         """Give the child new thread locks, because the threads that held the old ones are gone."""
         if self.is_held_by_caller() or not self._lock.acquire(blocking=False):
-            self._seen_calls = _UNUSABLE_COPY  # this copy was made in the middle of a call
+            self._seen_writes = _ALWAYS_OUTDATED  # this copy was made in the middle of a call
         if not self.inheritable:
-            self._record = None
+            self._writer_file = None
         self._create_thread_locks()
         self._fork_depth += 1
         self.forked, self.has_written = True, False

@@ -94,11 +94,13 @@ class CallersLoop(asyncio.BaseEventLoop):
     def read(self, begin: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run the coroutine from ``begin``, which only reads.
 
-        Running the loop also runs any queued writes, so it needs write access. After a fork, only
-        one process can have that access, and a mere read should not take it away from another. So
-        this first tries to finish the coroutine without the loop. If the coroutine has to wait,
-        ``begin`` creates a second one, which runs on the loop. The current writer skips the attempt
-        if it has queued work of its own.
+        Running the loop also runs any queued writes, so it counts as writing. After a fork, only
+        one process may write, and a mere read should not take that right from another process.
+
+        Most reads never have to wait, because file jobs run inline. So after a fork, this first
+        tries to finish the coroutine without the loop. If the coroutine does wait, it is dropped,
+        and ``begin`` creates a second one for the loop. A process that is the writer anyway, and
+        has queued work, runs the loop at once.
         """
         engine_lock = self.engine_lock
         if engine_lock.forked and not (engine_lock.is_last_writer and self._has_work()):

@@ -102,9 +102,11 @@ class Cut:
         self._preserved: dict[str, ReadableFile | bytes] = {}
         #: The files that :meth:`take` has not returned yet, as an ordered set.
         self._remaining: dict[str, None] = {}
-        #: The files that :meth:`take` has returned, and those of them that no change can harm now.
+        #: The files that :meth:`take` has returned. The backup may still be reading them, so a
+        #: truncation would damage its copy.
         self._taken: set[str] = set()
-        self._safe: set[str] = set()
+        #: The taken files that no job can damage now, because they are copied, saved or unlinked.
+        self._out_of_danger: set[str] = set()
         #: Directories of deleted topics that could not be removed.
         self.excluded_directories: Collection[str] = ()
         #: Why the cut has ended, or ``None``.
@@ -118,9 +120,9 @@ class Cut:
     def close(self) -> None:
         """Release everything. You can call this twice."""
         with self._lock:
-            self._end("the cut is closed")
+            self._end_cut("the cut is closed")
 
-    def _end(self, why: str) -> None:
+    def _end_cut(self, why: str) -> None:
         self.end_reason = self.end_reason or why
         while self._preserved:
             _, content = self._preserved.popitem()
@@ -133,20 +135,22 @@ class Cut:
         """Save what a change would destroy. This never raises."""
         path = full_path.removeprefix(self._root)
         with self._lock:
-            if self.end_reason is not None or path in self._safe:
+            if self.end_reason is not None or path in self._out_of_danger:
                 return
             try:
                 status = self._record_status(path)
                 if status is None or status.type != "file" or path in self._preserved:
                     return
                 if change == "rename_or_remove" and path in self._taken:
-                    self._safe.add(path)  # the reader has it open, and no job can reach it now
+                    self._out_of_danger.add(
+                        path
+                    )  # the reader has it open, and no job can reach it now
                 elif change == "rename_or_remove":
                     self._preserve(path, status.size, in_place=False)
                 elif isinstance(change, Truncation) and change.new_size < status.size:
                     self._preserve(path, status.size, in_place=True)
             except OSError as error:
-                self._end(f"the broker could not keep {path}: {reason(error)}")
+                self._end_cut(f"the broker could not keep {path}: {reason(error)}")
 
     def _record_status(self, path: str) -> FileStatus | None:
         """Return the status of a path in the cut. The first call records it."""
@@ -182,12 +186,12 @@ class Cut:
                 self._preserved[path] = content = file.pread(size, 0)
             self._free_memory -= len(content)
         elif in_place:
-            self._end(f"the broker shortened {path}")
+            self._end_cut(f"the broker shortened {path}")
         elif self._free_descriptors:
             self._preserved[path] = self._open_file(self._root + path)
             self._free_descriptors -= 1
         else:
-            self._end(
+            self._end_cut(
                 f"the broker removed more than the {self._max_descriptors} files that it can keep "
                 "open; raise its limit of open files"
             )
@@ -252,7 +256,7 @@ class Cut:
             content: ReadableFile | bytes
             if self._preserved:
                 path, content = self._preserved.popitem()
-                self._safe.add(path)  # memory and removed files cannot change
+                self._out_of_danger.add(path)  # memory and removed files cannot change
                 del self._remaining[path]
                 if isinstance(content, bytes):
                     self._free_memory += len(content)
@@ -273,7 +277,7 @@ class Cut:
         """
         with self._lock:
             self._require_not_lost()
-            self._safe.update(self._taken.intersection(paths))
+            self._out_of_danger.update(self._taken.intersection(paths))
 
     def _require_not_lost(self) -> None:
         if self.end_reason is not None:

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from threading import Lock, Thread, current_thread
 from typing import Any, Final, Protocol, TypeVar
 
-from cursus.storage.disk.loop_affinity import require_owner
+from cursus.storage.disk.loop_affinity import require_engine_loop
 
 T = TypeVar("T")
 #: Number of threads that wait for disks. Each file has at most one fsync in progress.
@@ -138,7 +138,7 @@ class ThreadExecutor:
 
 async def run_job(executor: Executor, loop: asyncio.AbstractEventLoop, job: Job) -> Any:
     """Run a job in an executor, and return its result."""
-    require_owner(loop, executor)
+    require_engine_loop(loop, executor)
     future: asyncio.Future[Any] = loop.create_future()
     executor(job, lambda result, error: resolve_future(future, result, error))
     return await future

@@ -121,7 +121,7 @@ class FreeSpaceGuard:
         return f"insufficient filesystem headroom: free={free} required={required}"
 
     def _log_shortage(self) -> None:
-        self._failure.begin(
+        self._failure.log_once(
             f"writes are refused, because the disk of {self._log_dir} has "
             f"{self._available_bytes + self._reserve_bytes:,} free bytes and "
             f"{self._reserve_bytes:,} must stay free; "
@@ -132,7 +132,7 @@ class FreeSpaceGuard:
         """Log that the free space cannot be read, and return the reason."""
         self._last_read_ns = None
         text = f"the free space cannot be read: {reason(error)}"
-        self._failure.begin(f"writes to {self._log_dir} are refused, because {text}")
+        self._failure.log_once(f"writes to {self._log_dir} are refused, because {text}")
         return text
 
     def _read_free_space(self, now: int) -> None:
@@ -143,4 +143,4 @@ class FreeSpaceGuard:
         self._available_bytes = free - self._reserve_bytes - self._unwritten_bytes
         if self._available_bytes >= self._largest_refused:
             self._largest_refused = 0
-            self._failure.end(f"the disk of {self._log_dir} has enough free space again")
+            self._failure.log_recovery(f"the disk of {self._log_dir} has enough free space again")

@@ -1,7 +1,7 @@
 """File locks that keep two processes from writing to the same log directory or partition.
 
 The engine takes them with ``flock``, on files that are never written and never removed. Forked
-processes share such a lock, so they use a :class:`LastWriterRecord` to agree which of them writes.
+processes share such a lock, so they use a :class:`LastWriterFile` to agree which of them writes.
 
 The existence of a lock file does not mean that it is locked. The kernel holds the lock, and
 releases it when the process ends. These files do not use ``lockf``, because a process
@@ -27,8 +27,8 @@ from typing import Final, NamedTuple, Protocol, Self
 
 from cursus import layout
 
-#: The indexes of the two integers that :class:`LastWriterRecord` keeps in shared memory.
-_SOLO_CALLS: Final = 0
+#: The indexes of the two integers that :class:`LastWriterFile` keeps in shared memory.
+_SOLO_WRITES: Final = 0
 _SOLO_ENDED: Final = 1
 
 
@@ -119,17 +119,17 @@ def lock_partition(log_dir: str, topic: str, partition: int) -> FileLock:
 class LastWriter(NamedTuple):
     """The process that wrote last.
 
-    ``calls`` counts the writing calls of all processes so far. ``fork_depth`` is 0 for the process
-    that opened the storage, 1 for its children, and so on. A process may take over from a living
-    writer only if its own depth is lower.
+    ``write_count`` counts the writing calls of all processes so far. ``fork_depth`` is 0 for the
+    process that opened the storage, 1 for its children, and so on. A process may take over from a
+    living writer only if its own depth is lower.
     """
 
-    calls: int
+    write_count: int
     pid: int
     fork_depth: int
 
 
-class LastWriterRecord:
+class LastWriterFile:
     """An anonymous file that tells forked processes which of them wrote to the storage last.
 
     After a fork, both processes have the state of the logs in memory. Once one of them writes, the
@@ -159,25 +159,25 @@ class LastWriterRecord:
         self.close = weakref.finalize(self, os.close, self._descriptor)
         self.close.atexit = False  # a program can close its engine in an exit handler
         self._locked_pid = 0
-        #: The number of solo calls, and whether a child has ended them.
+        #: The number of writes in solo mode, and whether a child has ended that mode.
         self._shared_memory = memoryview(mmap.mmap(-1, 16)).cast("q")
         #: A private copy of that number. In a child, it keeps its value from the time of the fork.
-        self._solo_calls = 0
-        self._has_compared_solo_calls = False
-        self.write(calls=0, fork_depth=0)
+        self._solo_writes = 0
+        self._has_compared_solo_writes = False
+        self.write(write_count=0, fork_depth=0)
 
     @property
-    def is_shared(self) -> bool:
-        """Has a child called :meth:`end_solo`?"""
+    def has_solo_mode_ended(self) -> bool:
+        """Has a child called :meth:`end_solo_mode`?"""
         return self._shared_memory[_SOLO_ENDED] != 0
 
-    def count_solo(self) -> bool:
+    def try_count_solo_write(self) -> bool:
         """Count a call before it writes. Return False if the call needs the lock after all."""
         shared = self._shared_memory
-        shared[_SOLO_CALLS] = self._solo_calls = self._solo_calls + 1
+        shared[_SOLO_WRITES] = self._solo_writes = self._solo_writes + 1
         return not shared[_SOLO_ENDED]
 
-    def end_solo(self) -> bool:
+    def end_solo_mode(self) -> bool:
         """Make the parent take the lock from now on. A child calls this while it holds the lock.
 
         Returns False if the parent has written since the fork, so that the child's state is
@@ -187,22 +187,22 @@ class LastWriterRecord:
         if not shared[_SOLO_ENDED]:
             shared[_SOLO_ENDED] = 1
             time.sleep(0.001)  # Python has no memory barrier, and a CPU can delay a store
-        if self._has_compared_solo_calls:
+        if self._has_compared_solo_writes:
             return True
-        self._has_compared_solo_calls = True
-        return self._solo_calls == shared[_SOLO_CALLS]
+        self._has_compared_solo_writes = True
+        return self._solo_writes == shared[_SOLO_WRITES]
 
     def read(self) -> LastWriter:
         """Return the last writer."""
         return LastWriter(*self._FORMAT.unpack(os.pread(self._descriptor, self._FORMAT.size, 0)))
 
-    def write(self, calls: int, fork_depth: int) -> None:
+    def write(self, write_count: int, fork_depth: int) -> None:
         """Make this process the last writer."""
         pid = os.getpid()
         if self._locked_pid != pid:
             fcntl.lockf(self._descriptor, fcntl.LOCK_EX, 1, pid)
             self._locked_pid = pid
-        os.pwrite(self._descriptor, self._FORMAT.pack(calls, pid, fork_depth), 0)
+        os.pwrite(self._descriptor, self._FORMAT.pack(write_count, pid, fork_depth), 0)
 
     def is_other_alive(self, writer: LastWriter) -> bool:
         """Is ``writer`` another process that has neither closed the file nor ended?"""

@@ -19,13 +19,13 @@ class LoggedFailure:
     def __init__(self) -> None:
         self.problem: str | None = None
 
-    def begin(self, problem: str) -> None:
+    def log_once(self, problem: str) -> None:
         """Log an error, unless this failure is already logged."""
         if self.problem is None:
             self.problem = problem
             log.error("%s", problem)
 
-    def end(self, text: str) -> None:
+    def log_recovery(self, text: str) -> None:
         """End the failure, and log ``text``. Do nothing if there is no failure."""
         if self.problem is not None:
             self.problem = None

@@ -2,8 +2,8 @@
 
 The engine has no locks, so a second thread would give two records one offset. Everything that
 writes goes through the queue of a log, a lifecycle step (a change of a topic or group) or the
-executor of file jobs, and these call :func:`require_owner`. In the blocking engine, the thread that
-holds the engine lock counts as the loop's thread (``blocking_lock``).
+executor of file jobs, and these call :func:`require_engine_loop`. In the blocking engine, the
+thread that holds the engine lock counts as the loop's thread (``blocking_lock``).
 
 Source: docs/design.md, principle 12.
 """
@@ -39,13 +39,13 @@ class ProcessBoundExecutor:
         self.fork_count = _fork_count
 
     def __call__(self, job: Callable[[], Any], done: Callable[[Any, Exception], None]) -> None:
-        if is_inherited(self):
+        if is_from_parent_process(self):
             done(None, forked_error())
         else:
             self._executor(job, done)
 
 
-def is_inherited(executor: object) -> bool:
+def is_from_parent_process(executor: object) -> bool:
     """Does this executor belong to the process from which this one was forked?"""
     detect_fork()
     return type(executor) is ProcessBoundExecutor and executor.fork_count != _fork_count
@@ -67,14 +67,14 @@ def is_on_loop(loop: Any, executor: object) -> bool:
     return _get_running_loop() is loop
 
 
-def require_owner(loop: asyncio.AbstractEventLoop, executor: object) -> None:
+def require_engine_loop(loop: asyncio.AbstractEventLoop, executor: object) -> None:
     """Raise ``storage_not_owned`` unless the caller may use the engine on ``loop`` now.
 
     While no loop runs, a call can prepare work that ``loop`` does when it runs again.
     """
     if is_on_loop(loop, executor):
         return
-    if is_inherited(executor):
+    if is_from_parent_process(executor):
         raise forked_error()
     if _get_running_loop() is not None or loop.is_running():
         raise StoreError(

@@ -7,7 +7,12 @@ that works on files, and that an executor runs outside the event loop.
 collected before it starts, so that all waiting requests share one write and one fsync.
 
 ``add`` returns the new *end* of the log, which is an offset for a partition, and a count of items
-for the journal. The caller passes it to :meth:`LogQueue.when_durable` to wait for the fsync.
+for the journal. The caller passes it to :meth:`LogQueue.when_durable` to wait for the fsync::
+
+    add(a) -> 1                the write of [a] starts
+    add(b) -> 2, add(c) -> 3   both join the next write, because a job is running
+    [a] is on disk             durable = 1; the write of [b, c] starts
+    [b, c] is on disk          durable = 3
 
 Other jobs (roll, truncate, replace a compacted segment, apply retention, write a checkpoint, close)
 are entries of the same queue. Each runs after everything that was added before it, and no other job
@@ -41,7 +46,7 @@ from operator import itemgetter
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from cursus.storage.disk.executor import DoneCallback, Executor, Job, resolve_future
-from cursus.storage.disk.loop_affinity import is_on_loop, require_owner
+from cursus.storage.disk.loop_affinity import is_on_loop, require_engine_loop
 from cursus.storage.errors import OpenFailedError, WriteRefusedError
 
 Item = TypeVar("Item")
@@ -114,8 +119,8 @@ class LogQueue(Generic[Item]):
     between two jobs, before callers are notified, so that the event loop can read the state of the
     files.
 
-    ``confirmed`` is False if a killed process may have left the end of the log unsynced. The first
-    write then makes it durable, even if the write is empty.
+    ``synced_since_startup`` is False if a killed process may have left the end of the log unsynced.
+    The first write then makes it durable, even if the write is empty.
     """
 
     def __init__(
@@ -128,7 +133,7 @@ class LogQueue(Generic[Item]):
         make_error: MakeError,
         after_job: Callable[[], None],
         continues_after_failure: bool = False,
-        confirmed: bool = True,
+        synced_since_startup: bool = True,
         stalls_on_open_failure: bool = False,
     ) -> None:
         self.next = self.durable = end
@@ -143,7 +148,7 @@ class LogQueue(Generic[Item]):
         self._make_error = make_error
         self._after_job = after_job
         self._continues_after_failure = continues_after_failure
-        self.synced_since_startup = confirmed
+        self.synced_since_startup = synced_since_startup
         self._entries: deque[_Entry | _Write[Item]] = deque()
         #: The queued write that still accepts items.
         self._open_write: _Write[Item] | None = None
@@ -168,7 +173,7 @@ class LogQueue(Generic[Item]):
         """Return a future that is done when the running job ends, or ``None`` if no job runs."""
         if not self._busy:
             return None
-        require_owner(self._loop, self._executor)
+        require_engine_loop(self._loop, self._executor)
         future: asyncio.Future[None] = self._loop.create_future()
         self._job_waiters.append(future)
         return future
@@ -178,7 +183,7 @@ class LogQueue(Generic[Item]):
     def refuse_if_unavailable(self) -> None:
         """Raise an error if the log accepts no writes now, or if the caller is on another loop."""
         if not is_on_loop(self._loop, self._executor):
-            require_owner(self._loop, self._executor)
+            require_engine_loop(self._loop, self._executor)
         if self.failure is not None or self.closed or self._truncating:
             raise self._make_error(self.failure, nothing_written=True)
         if self.stalled is not None:
@@ -206,7 +211,7 @@ class LogQueue(Generic[Item]):
         The journal uses this to write only the newest state of a transaction. Returns False if the
         write has started, or if another job is queued behind it. The caller then adds the item.
         """
-        require_owner(self._loop, self._executor)
+        require_engine_loop(self._loop, self._executor)
         write = self._open_write
         if write is None:
             return False
@@ -227,7 +232,7 @@ class LogQueue(Generic[Item]):
         Callbacks run in ascending order of ``end``, and never before this method returns.
         """
         if not is_on_loop(self._loop, self._executor):
-            require_owner(self._loop, self._executor)
+            require_engine_loop(self._loop, self._executor)
         if end <= self.durable and self.synced_since_startup:
             self._loop.call_soon(callback, None)
             return
@@ -276,7 +281,7 @@ class LogQueue(Generic[Item]):
         ``job`` also runs after a failure. You can call this twice.
         """
         if not self.closed:
-            require_owner(self._loop, self._executor)
+            require_engine_loop(self._loop, self._executor)
             self.closed = True
             await self._submit(_Entry(job, self._loop.create_future(), closes=True))
 

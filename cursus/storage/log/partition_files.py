@@ -9,9 +9,12 @@ The first job that needs the files opens them, and :meth:`PartitionFiles.release
 again, because a broker can have more partitions than file descriptors. If a file cannot be opened
 or created, no data is in doubt. The job then raises :class:`OpenFailedError` and can be run again.
 
+Such a job can be half done. Suppose that it writes batch A, and then cannot create the new segment
+that batch B needs. The second attempt first completes that roll, then skips A, and writes B.
+
 A segment is identified by its *base* offset, and the last segment is *active*. A *frame* is a
-stored record with its length. ``open_logs.with_open_files`` is the broker's set of partitions with
-open files.
+stored record with its length. ``open_logs`` tracks the partitions with open files, and limits their
+number.
 
 Source: docs/spec/segments.md, sections 6 to 9, 12, 13, 15 and 17.
 """
@@ -139,7 +142,9 @@ class PartitionFiles:
     def began_ns(self) -> int:
         """Return the time from which the age of the active segment is measured.
 
-        This method does not open any files, and can run while a job runs.
+        If the file system has no creation times, the file's time moves with each write. So the
+        earlier of that time and the remembered one counts. This method does not open any files, and
+        can run while a job runs.
         """
         remembered_ns = self._began_ns
         if remembered_ns is not None and self._active is not None:
@@ -169,7 +174,7 @@ class PartitionFiles:
 
     def _open(self) -> None:
         try:
-            with self._retryable(_RETRYABLE_ERRORS):
+            with self._as_open_failure(_RETRYABLE_ERRORS):
                 if self._is_new and self.fs.status(self.paths.directory) is None:
                     self.fs.make_directory(self.paths.directory)
                 if self._take_lock is not None:
@@ -179,7 +184,7 @@ class PartitionFiles:
                     )
                 self._active = self._open_or_create_active()
             if not self._synced_since_startup:
-                with self._retryable(_DESCRIPTOR_ERRORS):
+                with self._as_open_failure(_DESCRIPTOR_ERRORS):
                     self._sync_after_startup(self._active)
         except BaseException:
             active, self._active = self._active, None
@@ -190,7 +195,7 @@ class PartitionFiles:
         self._open_logs.with_open_files.add(self)
 
     @contextmanager
-    def _retryable(self, error_numbers: Collection[int]) -> Iterator[None]:
+    def _as_open_failure(self, error_numbers: Collection[int]) -> Iterator[None]:
         """Turn an ``OSError`` with one of these numbers into :class:`OpenFailedError`."""
         try:
             yield
@@ -309,10 +314,10 @@ class PartitionFiles:
         if self._roll_unfinished:
             discard(self.fs, self.paths.log(base))
         self._roll_unfinished = True
-        with self._retryable(_RETRYABLE_ERRORS):
+        with self._as_open_failure(_RETRYABLE_ERRORS):
             new = create_segment(self.fs, self.paths, base, self.sizes)
         try:
-            with self._retryable(_DESCRIPTOR_ERRORS):
+            with self._as_open_failure(_DESCRIPTOR_ERRORS):
                 self.fs.sync_directory(self.paths.directory)
         except BaseException:
             new.close()

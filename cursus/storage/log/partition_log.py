@@ -14,7 +14,8 @@ A log has three offsets, in this order: ``log_start <= hwm <= next``. All record
 on disk, so a consumer never gets a record that a crash could remove. ``next`` is the offset that
 the next added record will get.
 
-After a failed write or fsync, the log accepts no writes until it is opened again.
+After a failed write or fsync, the log accepts no writes until it is opened again. If a write merely
+cannot open its files, the log is *stalled*, and the queue keeps retrying that write.
 
 Source: docs/spec/segments.md, sections 6 to 9, 11 to 13, 15 and 16.
 """
@@ -91,7 +92,11 @@ class Compactor(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LogContext:
-    """Objects that all logs of a broker share. Without ``space``, each log has its own guard."""
+    """Objects that all logs of a broker share.
+
+    ``open_logs`` closes the files of idle logs to save descriptors. ``space`` refuses writes before
+    the disk is full; if it is ``None``, each log creates such a guard for itself.
+    """
 
     loop: asyncio.AbstractEventLoop
     executor: Executor
@@ -102,6 +107,25 @@ class LogContext:
     compact: Compactor
     open_logs: OpenLogs
     space: FreeSpaceGuard | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _SkippedCompaction:
+    """A pass that found too little to remove. It saves scanning the same segments again."""
+
+    extent: Extent
+    settings: LogSettings
+    result: CompactionResult
+
+    def predict(
+        self, extent: Extent, settings: LogSettings, known_producers: KnownProducers
+    ) -> CompactionResult | None:
+        """Return the result of a new pass if it would be skipped too, or ``None`` to run it."""
+        # Compaction ignores the active segment, so its growth does not matter.
+        has_same_segments = replace(self.extent, active_bytes=extent.active_bytes) == extent
+        if not has_same_segments or settings != self.settings:
+            return None
+        return result_if_still_skipped(self.result, settings, known_producers)
 
 
 class PartitionLog:
@@ -137,14 +161,12 @@ class PartitionLog:
         #: While a compaction copies segments, a future that is done when it has finished.
         self._compaction_done: asyncio.Future[None] | None = None
         self._closing = False
-        #: The input and the result of the last compaction pass that had too little to do. They save
-        #: the next pass from scanning the same segments again.
-        self._last_skipped_compaction: tuple[Extent, LogSettings, CompactionResult] | None = None
+        self._last_skipped_compaction: _SkippedCompaction | None = None
         #: The value of ``compacted`` when emptied segments were last removed.
         self._compacted_at_cleanup: int | None = None
-        #: Lets the owner save its producer checkpoint before retention or compaction removes
-        #: records below the given offset. If it returns False, the save has failed, and the records
-        #: stay.
+        #: Awaited before retention or compaction removes records below the given offset. The
+        #: partition uses it to save the producers' sequence numbers from these records in a
+        #: checkpoint file. If it returns False, that has failed, and the records stay.
         self.before_removal: Callable[[int], Awaitable[bool]] | None = None
         #: Number of segments that compaction has replaced.
         self.compacted = 0
@@ -153,7 +175,7 @@ class PartitionLog:
         self._reported_missing: set[str] = set()
         #: The end offset and the size of each write that is not on disk yet. The free space guard
         #: subtracts these bytes from its readings until ``_after_job`` reports them as written.
-        self._space_grants: deque[tuple[int, int]] = deque()
+        self._space_reservations: deque[tuple[int, int]] = deque()
         self._space = context.space or FreeSpaceGuard(
             context.fs,
             context.log_dir,
@@ -168,8 +190,8 @@ class PartitionLog:
             state.next_offset if state is not None else 0,
             make_error=self._make_unavailable_error,
             after_job=self._after_job,
-            confirmed=state is None or not state.size,
-            # A script would wait for ever, because nothing else runs that could free a descriptor.
+            synced_since_startup=state is None or not state.size,
+            # The blocking API runs jobs inline, so nothing could free a descriptor during a stall.
             stalls_on_open_failure=context.executor is not inline_executor,
         )
 
@@ -283,7 +305,7 @@ class PartitionLog:
         entries = frames.size // self._files.sizes.step + 1 if frames.batch else 1
         size = frames.size + ENTRY_BYTES * entries
         self._space.grant(size)
-        self._space_grants.append((frames.first + frames.count, size))
+        self._space_reservations.append((frames.first + frames.count, size))
         return self._queue.add(frames, frames.count)
 
     def _offsets_exhausted_error(self, count: int) -> WriteRefusedError:
@@ -300,18 +322,21 @@ class PartitionLog:
         await self._queue.until_durable(end)
 
     def _after_job(self) -> None:
-        """Take over the results of a job. The queue calls this method between two jobs."""
+        """Refresh the list of segments, and release the disk space reserved for finished writes.
+
+        The queue calls this method between two jobs.
+        """
         self.extent = self._files.extent()
         if self._files.is_open:
             self._context.open_logs.mark_used(self)
         else:
             self._context.open_logs.mark_closed(self)
-        queue, grants = self._queue, self._space_grants
-        while grants:
-            end, size = grants[0]
+        queue, reservations = self._queue, self._space_reservations
+        while reservations:
+            end, size = reservations[0]
             if end > queue.durable and queue.failure is None:
                 break
-            grants.popleft()
+            reservations.popleft()
             self._space.finish_write(size)
         if queue.failure or queue.stalled or self._logged_stall.problem:
             self._log_write_state()
@@ -323,11 +348,11 @@ class PartitionLog:
         queue = self._queue
         name = f"topic {self.topic}, partition {self.partition}"
         if queue.stalled is not None:
-            self._logged_stall.begin(f"{queue.stalled.message}; the broker keeps trying")
+            self._logged_stall.log_once(f"{queue.stalled.message}; the broker keeps trying")
         elif queue.failure is None:
-            self._logged_stall.end(f"{name}, accepts writes again")
+            self._logged_stall.log_recovery(f"{name}, accepts writes again")
         else:
-            self._logged_failure.begin(
+            self._logged_failure.log_once(
                 f"{name}, accepts no writes until a restart: {queue.failure}"
             )
 
@@ -528,14 +553,11 @@ class PartitionLog:
         if len(bases) < 2:
             return CompactionResult(skipped_reason="no_closed_segments")
         extent = replace(self.extent, bases=bases)
-        # What the result depends on. The size of the active segment does not matter.
-        inputs = (replace(extent, active_bytes=0), self._settings)
+        settings = self._settings
         if self._last_skipped_compaction is not None:
-            last_extent, last_settings, last_result = self._last_skipped_compaction
-            if (last_extent, last_settings) == inputs:
-                skipped = result_if_still_skipped(last_result, last_settings, known_producers)
-                if skipped is not None:
-                    return skipped
+            skipped = self._last_skipped_compaction.predict(extent, settings, known_producers)
+            if skipped is not None:
+                return skipped
         self._compaction_done = self._context.loop.create_future()
         try:
             result, copies = await self._write_compacted_copies(extent, known_producers)
@@ -544,7 +566,9 @@ class PartitionLog:
         finally:
             compaction_done, self._compaction_done = self._compaction_done, None
             compaction_done.set_result(None)
-        self._last_skipped_compaction = (*inputs, result) if result.skipped_reason else None
+        self._last_skipped_compaction = (
+            _SkippedCompaction(extent, settings, result) if result.skipped_reason else None
+        )
         for copy in copies:
             warning = await self._queue.run_exclusive(partial(self._files.replace, copy))
             self.compacted += 1

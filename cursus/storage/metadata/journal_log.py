@@ -37,7 +37,7 @@ from cursus.formats.segment import control_record
 from cursus.replay.checks.transactions import UNFINISHED_STATES, refers_to
 from cursus.storage.disk.executor import Executor
 from cursus.storage.disk.log_once import LoggedFailure
-from cursus.storage.disk.loop_affinity import require_owner
+from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.disk.write_queue import DurableCallback, LogQueue
 from cursus.storage.errors import StoreError
 from cursus.storage.metadata.journal_store import (
@@ -55,8 +55,8 @@ _NOTHING_UNWRITTEN = (None, 0)
 class PendingState:
     """Remembers whether the write of one state has succeeded, for a caller that asks later.
 
-    Waiting for the state's end would be wrong by then. The queue skips the states of a failed
-    write, and afterwards reports their ends as durable.
+    The queue does not remember that. If the write of state 7 fails, the queue tells those who are
+    waiting, and moves on. A caller that only then asked for state 7 would hear that it is durable.
     """
 
     __slots__ = ("_callback", "_error", "_loop", "_written")
@@ -92,14 +92,14 @@ class Journal:
     ) -> None:
         self._loop = loop
         #: Raises ``storage_not_owned`` for a caller on another event loop.
-        self.require_owner = partial(require_owner, loop, executor)
+        self.require_engine_loop = partial(require_engine_loop, loop, executor)
         self._store = store
         self._logged_failure = LoggedFailure()
         #: The number of writes in a row that have failed, and its value at the last :meth:`retry`.
         self._failures = self._failures_at_last_retry = 0
         self._states = dict(store.transactions)
         #: The durable states that are open or committing. Most IDs are finished.
-        self._unfinished = {
+        self._durable_unfinished = {
             name: state for name, state in self._states.items() if _is_unfinished(state)
         }
         #: States that are not on disk yet. Each is durable when the queue has written up to its
@@ -123,10 +123,10 @@ class Journal:
             )
         except StoreError as error:
             self._failures += 1
-            self._logged_failure.begin(f"requests of transactions fail: {error.message}")
+            self._logged_failure.log_once(f"requests of transactions fail: {error.message}")
             raise
         self._failures = self._failures_at_last_retry = 0
-        self._logged_failure.end("the transaction journal accepts writes again")
+        self._logged_failure.log_recovery("the transaction journal accepts writes again")
 
     def _after_job(self) -> None:
         """Update the durable states. The queue calls this method between two jobs."""
@@ -136,9 +136,9 @@ class Journal:
             else:
                 self._states[name] = state
             if state is not None and _is_unfinished(state):
-                self._unfinished[name] = state
+                self._durable_unfinished[name] = state
             else:
-                self._unfinished.pop(name, None)
+                self._durable_unfinished.pop(name, None)
         for name, (_, end) in list(self._unwritten.items()):
             if end <= self._queue.durable:
                 del self._unwritten[name]
@@ -172,42 +172,47 @@ class Journal:
         state, _ = self._unwritten.get(transactional_id, _NOTHING_UNWRITTEN)
         return state if state is not None else self._states.get(transactional_id)
 
-    def _unfinished_states(self) -> Iterator[Transaction]:
+    def _unfinished_after_crash(self) -> Iterator[Transaction]:
         """Yield every unfinished state that a crash could leave, whether durable or queued.
 
-        Unlike :meth:`unfinished`, this includes a transaction whose final state is not on disk yet,
-        so it decides what is safe to delete. An ID can appear twice.
+        Suppose that ``open`` is on disk and ``aborted`` is queued. :meth:`unfinished` omits this
+        transaction. But a crash would make it open again, so its topics must not be deleted yet.
+        An ID can appear twice.
         """
-        yield from self._unfinished.values()
+        yield from self._durable_unfinished.values()
         yield from (state for state, _ in self._unwritten.values() if _is_unfinished(state))
 
     def unfinished(self) -> list[Transaction]:
         """Return the latest states that are open or committing."""
-        latest = self._unfinished | {name: state for name, (state, _) in self._unwritten.items()}
+        latest = self._durable_unfinished | {
+            name: state for name, (state, _) in self._unwritten.items()
+        }
         return [state for state in latest.values() if _is_unfinished(state)]
 
     def has_unfinished_transaction(self, producer: str) -> bool:
         """Does an unfinished transaction have this producer ID?"""
-        return any(state.producer == producer for state in self._unfinished_states())
+        return any(state.producer == producer for state in self._unfinished_after_crash())
 
     def committing(self) -> list[Transaction]:
         """Return the transactions whose commit is durable but not finished.
 
         They are sorted by the bytes of their IDs.
         """
-        states = [state for state in self._unfinished.values() if state.state == "committing"]
+        states = [
+            state for state in self._durable_unfinished.values() if state.state == "committing"
+        ]
         return sorted(states, key=lambda state: layout.name_sort_key(state.id))
 
     def find_unfinished_ids(self, topic: str) -> list[str]:
         """IDs of unfinished transactions that refer to ``topic`` and prevent its deletion."""
-        ids = {state.id for state in self._unfinished_states() if refers_to(state, topic)}
+        ids = {state.id for state in self._unfinished_after_crash() if refers_to(state, topic)}
         return sorted(ids, key=layout.name_sort_key)
 
     def find_committing_ids(self, groups: Collection[str]) -> list[str]:
         """IDs of committing transactions that contain an offset for one of ``groups``."""
         ids = {
             state.id
-            for state in self._unfinished_states()
+            for state in self._unfinished_after_crash()
             if state.state == "committing" and any(item.group in groups for item in state.offsets)
         }
         return sorted(ids, key=layout.name_sort_key)
@@ -215,7 +220,7 @@ class Journal:
     def unfinished_producers(self) -> set[str]:
         """The producer IDs in the records and markers of unfinished transactions."""
         producers: set[str] = set()
-        for state in self._unfinished_states():
+        for state in self._unfinished_after_crash():
             producers |= {state.producer, control_record.marker_producer_id(state.id)}
             producers |= {item.message.producer_id for item in state.messages}
         return producers

@@ -309,12 +309,12 @@ class JournalStore:
             self.expire()
         except StoreError as error:
             self.expiry_warning = str(error)
-            self._expiry_failure.begin(
+            self._expiry_failure.log_once(
                 f"old transactional IDs cannot be expired, and the broker will try again: {error}"
             )
         else:
             self.expiry_warning = None
-            self._expiry_failure.end("old transactional IDs can be expired again")
+            self._expiry_failure.log_recovery("old transactional IDs can be expired again")
 
     # -- the file ----------------------------------------------------------------------
 

@@ -365,7 +365,7 @@ class ManifestStore:
         except OSError as error:
             discard(self._files, temporary)
             text = f"the manifest could not be saved: {reason(error)}"
-            self._failure.begin(text)
+            self._failure.log_once(text)
             raise StoreError("manifest_write_failed", text, path=layout.MANIFEST) from error
         self._definitions = dict(definitions)
         try:
@@ -375,9 +375,9 @@ class ManifestStore:
             self.durability_warning = (
                 f"the manifest was renamed, but its directory was not synced: {reason(error)}"
             )
-            self._failure.begin(self.durability_warning)
+            self._failure.log_once(self.durability_warning)
             return False
-        self._failure.end("the manifest is on disk again")
+        self._failure.log_recovery("the manifest is on disk again")
         self.durability_warning = None
         return True
 

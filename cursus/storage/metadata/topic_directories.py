@@ -40,14 +40,14 @@ class TopicDirectories:
         self._files = files
         self._log_dir = log_dir
 
-    def sync(self, name: str) -> None:
+    def sync(self, topic: str) -> None:
         """Make the names in the directory of a topic durable."""
-        self._files.sync_directory(self._path(name))
+        self._files.sync_directory(self._path(topic))
 
     # -- creating ----------------------------------------------------------------------
 
     @contextmanager
-    def creating_logs(self, name: str, partitions: range, *, new: bool) -> Iterator[None]:
+    def creating_logs(self, topic: str, partitions: range, *, new: bool) -> Iterator[None]:
         """Create empty logs for new partitions. They are durable inside the ``with`` block.
 
         ``new`` means that the topic is not declared yet. If the block raises an exception, the new
@@ -57,7 +57,7 @@ class TopicDirectories:
         """
         created: list[str] = []
         try:
-            self._create_logs(name, partitions, created, new=new)
+            self._create_logs(topic, partitions, created, new=new)
             yield
         except (OSError, StoreError, FormatError) as error:
             self._remove_created(created)
@@ -66,14 +66,14 @@ class TopicDirectories:
             raise StoreError(
                 "topic_storage_write_failed",
                 f"the storage of the topic could not be made: {reason(error)}",
-                path=name,
+                path=topic,
             ) from error
 
-    def _create_logs(self, name: str, partitions: range, created: list[str], *, new: bool) -> None:
+    def _create_logs(self, topic: str, partitions: range, created: list[str], *, new: bool) -> None:
         """Create the directory and the empty logs, and add each new path to ``created``."""
         if not partitions:
             return
-        directory = self._path(name)
+        directory = self._path(topic)
         status = self._files.status(directory)
         if status is None:
             self._files.make_directory(directory)
@@ -81,11 +81,11 @@ class TopicDirectories:
         elif status.type != "directory":
             raise StoreError(
                 "topic_storage_without_definition",
-                f'the entry for topic "{name}" is a {status.type}, not a directory',
-                path=name,
+                f'the entry for topic "{topic}" is a {status.type}, not a directory',
+                path=topic,
             )
         else:
-            self._clear_leftovers(name, None if new else partitions)
+            self._clear_leftovers(topic, None if new else partitions)
         # Sync even if the directory exists, because the process that created the directory may have
         # been killed before it synced the directory.
         self._files.sync_directory(self._log_dir)
@@ -104,45 +104,45 @@ class TopicDirectories:
             with suppress(OSError):
                 self._files.sync_directory(directory)
 
-    def _clear_leftovers(self, name: str, partitions: range | None) -> None:
+    def _clear_leftovers(self, topic: str, partitions: range | None) -> None:
         """Remove the files that remain after an unfinished deletion.
 
         ``partitions`` limits this to the given partitions. Only derived files, temporary files,
         locks, and the marker of an undeclared topic are removed. If there is any other file, this
         raises :class:`StoreError` and removes nothing.
         """
-        directory = self._path(name)
+        directory = self._path(topic)
         removable = []
         for entry in self._files.list_directory(directory):
             path = os.path.join(directory, entry)
             status = self._files.status(path)
-            kind = status.type if status is not None else "other"
-            classified = layout.classify((name, entry), directory=kind == "directory")
+            file_type = status.type if status is not None else "other"
+            classified = layout.classify((topic, entry), directory=file_type == "directory")
             if partitions is not None and classified.partition not in partitions:
                 continue
-            if not self._is_leftover(name, entry, classified.kind, kind):
+            if not self._is_leftover(topic, entry, classified.kind, file_type):
                 raise StoreError(
                     "topic_storage_without_definition",
-                    f'"{name}/{entry}" already exists, and no topic declares it',
-                    path=layout.topic_file(name, entry),
+                    f'"{topic}/{entry}" already exists, and no topic declares it',
+                    path=layout.topic_file(topic, entry),
                 )
             removable.append(path)
         for path in removable:
             self._remove(path)
 
-    def _is_leftover(self, name: str, entry: str, kind: FileKind, file_type: FileType) -> bool:
-        """Is this entry of the topic ``name`` safe to remove, because it holds no data?"""
+    def _is_leftover(self, topic: str, entry: str, kind: FileKind, file_type: FileType) -> bool:
+        """Is this entry of the topic safe to remove, because it holds no data?"""
         if kind is not FileKind.AGGREGATE_DIRECTORY:
             return is_leftover(kind, file_type)
-        children = self._files.list_directory(os.path.join(self._path(name), entry))
-        kinds = (layout.classify((name, entry, file), directory=False).kind for file in children)
+        children = self._files.list_directory(os.path.join(self._path(topic), entry))
+        kinds = (layout.classify((topic, entry, file), directory=False).kind for file in children)
         return is_leftover(kind, file_type, kinds)
 
     # -- removing ----------------------------------------------------------------------
 
-    def remove(self, name: str) -> bool:
+    def remove(self, topic: str) -> bool:
         """Remove the directory of a topic durably. Return False if the path is not a directory."""
-        directory = self._path(name)
+        directory = self._path(topic)
         status = self._files.status(directory)
         if status is None:
             return True
@@ -158,15 +158,15 @@ class TopicDirectories:
 
         After the first sync, a crash no longer leaves undeclared logs.
         """
-        entries = [name for name in self._files.list_directory(directory) if name != keep]
-        logs = [name for name in entries if layout.is_log_name(name)]
-        for name in logs:
-            self._remove(os.path.join(directory, name))
+        entries = [entry for entry in self._files.list_directory(directory) if entry != keep]
+        logs = [entry for entry in entries if layout.is_log_name(entry)]
+        for entry in logs:
+            self._remove(os.path.join(directory, entry))
         if logs:
             self._files.sync_directory(directory)
-        for name in entries:
-            if not layout.is_log_name(name):
-                self._remove(os.path.join(directory, name))
+        for entry in entries:
+            if not layout.is_log_name(entry):
+                self._remove(os.path.join(directory, entry))
         if len(entries) > len(logs):
             self._files.sync_directory(directory)
 
@@ -182,39 +182,39 @@ class TopicDirectories:
                 self._files.unlink(last)
                 pending.pop()
             elif children := self._files.list_directory(last):
-                pending.extend(os.path.join(last, name) for name in children)
+                pending.extend(os.path.join(last, entry) for entry in children)
             else:
                 self._files.remove_directory(last)
                 pending.pop()
 
     # -- truncation --------------------------------------------------------------------
 
-    def write_intent(self, name: str, epoch: int) -> None:
+    def write_intent(self, topic: str, epoch: int) -> None:
         """Write the intent of a truncation durably.
 
         ``epoch`` is the next lifecycle epoch of the topic.
         """
-        directory = self._path(name)
+        directory = self._path(topic)
         if self._files.status(directory) is None:
             self._files.make_directory(directory)
             self._files.sync_directory(self._log_dir)
-        write_new(self._files, self._intent_path(name), checkpoints.encode_lifecycle_epoch(epoch))
+        write_new(self._files, self._intent_path(topic), checkpoints.encode_lifecycle_epoch(epoch))
         self._files.sync_directory(directory)
 
-    def forget_intent(self, name: str) -> None:
+    def forget_intent(self, topic: str) -> None:
         """Remove the intent file of a truncation that was not recorded in the manifest."""
-        discard(self._files, self._intent_path(name))
+        discard(self._files, self._intent_path(topic))
 
-    def reset_logs(self, name: str, epoch: int, partitions: int) -> None:
+    def reset_logs(self, topic: str, epoch: int, partitions: int) -> None:
         """Delete all files of a topic that is being truncated, and create new empty logs.
 
         The intent file remains until :meth:`finish_truncation`, so that the next startup can
         continue the truncation.
         """
-        if not self._has_intent(name, epoch):
+        if not self._has_intent(topic, epoch):
             # An earlier attempt failed after it renamed the intent file. Write the intent again.
-            self.write_intent(name, epoch)
-        directory = self._path(name)
+            self.write_intent(topic, epoch)
+        directory = self._path(topic)
         self._empty(directory, keep=layout.LIFECYCLE_EPOCH_TEMP)
         # The removal of the old logs is durable before new logs with the same names are created.
         for partition in range(partitions):
@@ -222,22 +222,22 @@ class TopicDirectories:
             self._files.create(path).close()
         self._files.sync_directory(directory)
 
-    def finish_truncation(self, name: str) -> None:
+    def finish_truncation(self, topic: str) -> None:
         """Complete the truncation: rename the intent to the lifecycle marker."""
-        marker = os.path.join(self._path(name), layout.LIFECYCLE_EPOCH)
-        self._files.rename(self._intent_path(name), marker)
-        self._files.sync_directory(self._path(name))
+        marker = os.path.join(self._path(topic), layout.LIFECYCLE_EPOCH)
+        self._files.rename(self._intent_path(topic), marker)
+        self._files.sync_directory(self._path(topic))
 
-    def _has_intent(self, name: str, epoch: int) -> bool:
-        path = self._intent_path(name)
+    def _has_intent(self, topic: str, epoch: int) -> bool:
+        path = self._intent_path(topic)
         if self._files.status(path) is None:
             return False
         wanted = checkpoints.encode_lifecycle_epoch(epoch)
         with self._files.open_read(path) as file:
             return file.pread(len(wanted) + 1, 0) == wanted
 
-    def _intent_path(self, name: str) -> str:
-        return os.path.join(self._path(name), layout.LIFECYCLE_EPOCH_TEMP)
+    def _intent_path(self, topic: str) -> str:
+        return os.path.join(self._path(topic), layout.LIFECYCLE_EPOCH_TEMP)
 
-    def _path(self, name: str) -> str:
-        return os.path.join(self._log_dir, name)
+    def _path(self, topic: str) -> str:
+        return os.path.join(self._log_dir, topic)

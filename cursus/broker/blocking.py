@@ -358,12 +358,12 @@ class BlockingStorage:
         aggregates = BlockingAggregates(self._loop, self._partition(topic, partition).events)
         original_storage = self.inner
 
-        def follow_reopen(original: PartitionAggregates) -> PartitionAggregates:
+        def get_current(original: PartitionAggregates) -> PartitionAggregates:
             if self.inner is original_storage:
                 return original
             return self._partition(topic, partition).events
 
-        aggregates._resolve = follow_reopen
+        aggregates._get_current = get_current
         aggregates._ensure_loaded()
         return aggregates
 
@@ -488,17 +488,17 @@ class BlockingAggregates:
         self._engine_lock = loop.engine_lock
         self._inner = inner
         #: Returns the aggregates of the same partition if the storage was opened again.
-        self._resolve: Callable[[PartitionAggregates], PartitionAggregates] = lambda current: (
+        self._get_current: Callable[[PartitionAggregates], PartitionAggregates] = lambda current: (
             current
         )
 
     def _ensure_loaded(self) -> PartitionAggregates:
         """Return the current aggregates, after building their table if necessary."""
-        if not self._resolve(self._inner).is_ready:
+        if not self._get_current(self._inner).is_ready:
             self._engine_lock.write(
-                lambda: self._loop.run(self._resolve(self._inner).ensure_loaded())
+                lambda: self._loop.run(self._get_current(self._inner).ensure_loaded())
             )
-        return self._resolve(self._inner)
+        return self._get_current(self._inner)
 
     @read_only
     def version(self, key: bytes) -> int:

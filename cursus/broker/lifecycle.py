@@ -45,7 +45,7 @@ from cursus.findings import FormatError
 from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.manifest import POLICY, TopicDefinition
 from cursus.storage.disk.executor import Executor, await_shielded, run_job
-from cursus.storage.disk.loop_affinity import require_owner
+from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.errors import StoreError, reason
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.manifest_store import ManifestStore, TopicChange, unfinished_truncation
@@ -73,7 +73,7 @@ class StepQueue:
         """
         if self._closed:
             raise StoreError("storage_closed")
-        require_owner(self._loop, self._executor)
+        require_engine_loop(self._loop, self._executor)
         task = self._loop.create_task(self._run_after(self._last_task, work))
         self._last_task = task
         return await await_shielded(task)
@@ -91,7 +91,7 @@ class StepQueue:
 
     async def end(self) -> None:
         """Accept no more steps, and wait until the accepted steps are complete."""
-        require_owner(self._loop, self._executor)
+        require_engine_loop(self._loop, self._executor)
         self._closed = True
         while self._last_task is not None and not self._last_task.done():
             await asyncio.wait([self._last_task])

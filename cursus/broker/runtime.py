@@ -313,7 +313,7 @@ class Runtime:
                 "writes; start, use and close it within one asyncio.run()",
             )
         if self.storage is not None:
-            self.storage._require_owner()
+            self.storage._require_engine_loop()
         storage, self.storage = self.storage, None
         upkeep, self.upkeep = self.upkeep, None
         lock, self._lock = self._lock, None

@@ -9,7 +9,8 @@ repairs, and builds the topics, groups and transactions from that state. The fil
 are opened on first use.
 
 A request is checked and its records are added without an ``await``, so no locks are needed. A call
-from another event loop or process is refused (``cursus.storage.disk.loop_affinity``).
+from another event loop is refused. A forked child has only a copy of the engine's state, so its
+calls are refused too, and closing the storage there writes nothing.
 
 Source: docs/spec/broker.md, section 2; docs/spec/journal.md, sections 2.2 and 4;
 docs/spec/manifest.md, section 5.
@@ -48,9 +49,9 @@ from cursus.storage.disk.executor import WORKERS, Executor, Job, inline_executor
 from cursus.storage.disk.free_space import FreeSpaceGuard
 from cursus.storage.disk.loop_affinity import (
     ProcessBoundExecutor,
-    is_inherited,
+    is_from_parent_process,
     is_on_loop,
-    require_owner,
+    require_engine_loop,
 )
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.errors import StoreError, WriteRefusedError
@@ -87,6 +88,10 @@ T = TypeVar("T")
 class Storage:
     """The topics, groups and transactions of a log directory, and the operations on them.
 
+    ``lifecycle`` creates and deletes topics and groups. ``coordinator`` handles the requests of
+    transactional producers, and ``transactions`` completes their commits. ``machine`` supplies the
+    file system, the locks and the clocks (``moment`` for timestamps, ``ticks_ns`` for intervals).
+
     A refused operation raises ``StoreError`` or ``FormatError``. It changes nothing, unless the
     description of the error code states otherwise.
     """
@@ -109,7 +114,8 @@ class Storage:
         self.settings = settings
         self.machine = machine
         self._loop = loop
-        #: Wraps the file system and the executor, to tell backups of changes; see :meth:`cut`.
+        #: Wraps the file system and the executor, so that a running backup can save the old content
+        #: of a file before a job changes it; see :meth:`cut`.
         self._cuts = Cuts(machine.files, door)
         # A script runs its jobs inline, on its own thread, and serves no backup requests. Other
         # executors have threads, which a fork does not copy, so they are bound to this process.
@@ -123,7 +129,8 @@ class Storage:
         )
         self._repairer = StartupRepairer(machine.files, log_dir)
         self._journal: Journal | None = None
-        self._topics: Topics | None = None
+        #: The same as ``topics``, but ``None`` before :meth:`open` and once closing has begun.
+        self._topics_to_close: Topics | None = None
         #: The size and age of each active segment at startup. The maintenance uses them once, to
         #: roll the segments that are too old.
         self.active_logs: dict[Key, ActiveLog] = {}
@@ -140,15 +147,15 @@ class Storage:
         """Run a job in the executor directly, without waiting in the write queue of any log."""
         return await run_job(self._executor, self._loop, job)
 
-    def _require_owner(self) -> None:
+    def _require_engine_loop(self) -> None:
         """Raise ``storage_not_owned`` for a caller on another event loop or in a forked process."""
-        require_owner(self._loop, self._executor)
+        require_engine_loop(self._loop, self._executor)
 
     def _call_exclusively(self, work: Callable[..., T], /, *arguments: Any) -> T:
         """Call ``work`` on the event loop, or for one thread at a time while no loop runs."""
         if is_on_loop(self._loop, self._executor):
             return work(*arguments)
-        self._require_owner()
+        self._require_engine_loop()
         return self._engine_lock.write(work, *arguments)
 
     # -- opening ---------------------------------------------------------------------------
@@ -166,7 +173,7 @@ class Storage:
         """
         state, machine = plan.after, self.machine
         assert state is not None
-        manifest, store = await self.beside(partial(self._repair_and_open, plan, state))
+        manifest, journal_store = await self.beside(partial(self._repair_and_open, plan, state))
         context = LogContext(
             loop=self._loop,
             executor=self._executor,
@@ -178,7 +185,7 @@ class Storage:
             open_logs=self.open_logs,
             space=self.space,
         )
-        topics = self.topics = self._topics = Topics(
+        topics = self.topics = self._topics_to_close = Topics(
             context,
             self.settings.log,
             manifest.definitions,
@@ -192,7 +199,7 @@ class Storage:
         groups = self.groups = Groups(
             state.groups, state.epochs, internal_partition, count, machine.moment
         )
-        journal = self._journal = Journal(self._loop, self._executor, store)
+        journal = self._journal = Journal(self._loop, self._executor, journal_store)
         self.lifecycle = Lifecycle(self._loop, self._executor, manifest, topics, groups, journal)
         self.transactions = Transactions(
             journal, topics, groups, machine.moment, plan.transaction_epochs
@@ -357,9 +364,9 @@ class Storage:
         The producer checkpoint is written before records are removed. Otherwise, after a crash, a
         retried record could be appended twice.
         """
-        self._require_owner()
+        self._require_engine_loop()
         target = self._partition(topic, partition)
-        # A backup keeps removed files open, and is running out of descriptors.
+        # A running backup must keep each removed file open, so wait if it is short of descriptors.
         if self._cuts.is_low_on_descriptors:
             return RetentionResult(skipped_reason="active_readers")
         *closed_bases, active_base = target.log.extent.bases
@@ -369,7 +376,7 @@ class Storage:
 
     async def compact(self, topic: str, partition: int) -> CompactionResult:
         """Run one compaction pass over a partition."""
-        self._require_owner()
+        self._require_engine_loop()
         target = self._partition(topic, partition)
         if self._cuts.is_low_on_descriptors:
             return CompactionResult(skipped_reason="active_readers")
@@ -384,7 +391,7 @@ class Storage:
         own records. If the checkpoint cannot be written, this returns ``None`` and does not forget
         any producers.
         """
-        self._require_owner()
+        self._require_engine_loop()
         target = self._partition(topic, partition)
         since = self.machine.ticks_ns() - ttl_ns
         return await target.forget_producers(
@@ -394,12 +401,13 @@ class Storage:
     async def checkpoint(self, at_once: int = 1) -> dict[Key, str | None]:
         """Write the changed checkpoints. Return a warning or ``None`` for each partition.
 
+        A partition's checkpoint files store its high watermark and its producers' sequence numbers.
         ``at_once`` partitions are written at the same time. If a write fails, the old file remains,
         and the next call tries again.
         """
         # This raises ``storage_closed`` after the storage has closed.
         self.topics.refuse_if_marked(layout.INTERNAL_TOPIC)
-        self._require_owner()
+        self._require_engine_loop()
         dirty, self.topics.dirty_partitions = self.topics.dirty_partitions, {}
         warnings: dict[Key, str | None] = {}
         remaining = iter(sorted(dirty, key=_key))
@@ -431,19 +439,19 @@ class Storage:
 
     async def abandon(self) -> None:
         """Close everything after a failed startup, without writing any file."""
-        if self._topics is not None and not is_inherited(self._executor):
-            self._require_owner()
+        if self._topics_to_close is not None and not is_from_parent_process(self._executor):
+            self._require_engine_loop()
         with suppress(StoreError, OSError):
             await self._close(checkpoints=False)
 
     @property
     def _is_forked_or_loop_closed(self) -> bool:
         """Can the storage never work again, because of a fork or the end of its event loop?"""
-        return is_inherited(self._executor) or self._loop.is_closed()
+        return is_from_parent_process(self._executor) or self._loop.is_closed()
 
     def _abandon_without_writing(self) -> None:
         """Close all files without a write, because another process owns them."""
-        topics, self._topics = self._topics, None
+        topics, self._topics_to_close = self._topics_to_close, None
         if topics is None:
             return
         topics.closed = True
@@ -454,12 +462,12 @@ class Storage:
             self._journal.abandon_without_writing()
 
     async def _close(self, *, checkpoints: bool) -> None:
-        if is_inherited(self._executor):
+        if is_from_parent_process(self._executor):
             self._abandon_without_writing()
-        if self._topics is None:
+        if self._topics_to_close is None:
             return
-        self._require_owner()
-        topics, self._topics = self._topics, None
+        self._require_engine_loop()
+        topics, self._topics_to_close = self._topics_to_close, None
         if checkpoints:
             await self.lifecycle.end()
             await self.transactions.end()

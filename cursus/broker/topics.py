@@ -26,7 +26,7 @@ from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.aggregates import ScannedEvents
 from cursus.replay.checks.transaction_records import TransactionIndex
-from cursus.storage.disk.loop_affinity import require_owner
+from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import LogContext, PartitionLog
 from cursus.storage.log_settings import LogSettings, topic_settings
@@ -103,7 +103,7 @@ class Topics:
         return existing or self._create_partition(definition, partition)
 
     def _create_partition(self, definition: TopicDefinition, partition: int) -> Partition:
-        require_owner(self._context.loop, self._context.executor)
+        require_engine_loop(self._context.loop, self._context.executor)
         key = (definition.name, partition)
         state = self._log_states.pop(key, None) or LogState(*key)
         settings = self.settings_of(definition)

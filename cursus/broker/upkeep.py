@@ -55,9 +55,9 @@ CHECKPOINT_SECONDS: Final = 0.25
 #: The interval between two searches for inactive producers.
 SWEEP_SECONDS: Final = 300.0
 #: A log that is unused for this long closes its files.
-REST_SECONDS: Final = 60.0
+_IDLE_LOG_SECONDS: Final = 60.0
 #: Transactions are checked four times in their time-out, but within these limits in seconds.
-MONITOR_SECONDS: Final = (1.0, 30.0)
+_TRANSACTION_CHECK_SECONDS: Final = (1.0, 30.0)
 _NS_PER_MS: Final = 1_000_000
 #: The number of topics with an overdue segment that get a warning of their own.
 _MAX_TOPIC_WARNINGS: Final = 100
@@ -118,8 +118,8 @@ class Upkeep:
         """Current failures, without those of deleted partitions."""
         definitions = self._storage.topics.definitions
         return {
-            name: failure
-            for name, failure in self._failures.items()
+            work_key: failure
+            for work_key, failure in self._failures.items()
             if not failure.topic or failure.topic in definitions
         }
 
@@ -137,8 +137,8 @@ class Upkeep:
         self._run_every(SWEEP_SECONDS, self.forget_producers)
         self._run_every(settings.log_retention_check_interval_ms / 1000, self.retain)
         self._run_every(settings.log_compaction_check_interval_ms / 1000, self.compact)
-        self._run_every(REST_SECONDS, self.close_idle_logs)
-        shortest, longest = MONITOR_SECONDS
+        self._run_every(_IDLE_LOG_SECONDS, self.close_idle_logs)
+        shortest, longest = _TRANSACTION_CHECK_SECONDS
         quarter_timeout_seconds = settings.transaction_timeout_ms / 1000 / 4
         self._run_every(
             min(max(quarter_timeout_seconds, shortest), longest), self.monitor_transactions
@@ -285,7 +285,7 @@ class Upkeep:
 
     async def close_idle_logs(self) -> None:
         """Close the files of logs that have been unused for a while."""
-        self._storage.open_logs.evict_unused_since(self._loop.time() - REST_SECONDS)
+        self._storage.open_logs.evict_unused_since(self._loop.time() - _IDLE_LOG_SECONDS)
 
     async def _for_each_partition(
         self,
@@ -306,31 +306,31 @@ class Upkeep:
                     await self._run_and_record((work, *key), do_work)
 
     async def _run_and_record(
-        self, name: WorkKey, do_work: Callable[[Key], Awaitable[str | None]]
+        self, work_key: WorkKey, do_work: Callable[[Key], Awaitable[str | None]]
     ) -> None:
         """Run one piece of work, and record its outcome. Ignore topics that are being deleted."""
-        _, topic, partition = name
+        _, topic, partition = work_key
         try:
             outcome = await do_work((topic, partition))
         except StoreError as error:
             if error.code not in {"topic_not_found", "topic_lifecycle_in_progress"}:
-                self._record_outcome(name, "failed", error)
+                self._record_outcome(work_key, "failed", error)
         except Exception as error:
-            self._record_outcome(name, "failed", error)
+            self._record_outcome(work_key, "failed", error)
         else:
             if outcome is not None:
-                self._record_outcome(name, outcome, error=None)
+                self._record_outcome(work_key, outcome, error=None)
 
-    def _record_outcome(self, name: WorkKey, outcome: str, error: Exception | None) -> None:
+    def _record_outcome(self, work_key: WorkKey, outcome: str, error: Exception | None) -> None:
         """Count an outcome, and remember or clear the failure. Log only the first failure."""
-        work, _, _ = name
+        work, _, _ = work_key
         self.counts[work, outcome if error is None else "failed"] += 1
         if error is None:
-            self._failures.pop(name, None)
+            self._failures.pop(work_key, None)
             return
-        previous = self._failures.get(name)
-        failure = Failure.of(name, error, previous.count + 1 if previous else 1)
-        self._failures[name] = failure
+        previous = self._failures.get(work_key)
+        failure = Failure.of(work_key, error, previous.count + 1 if previous else 1)
+        self._failures[work_key] = failure
         if previous is None:
             _logger.warning("%s; the broker will try again", failure)
 

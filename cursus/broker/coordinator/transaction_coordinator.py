@@ -87,13 +87,13 @@ class StageRequest(NamedTuple):
     payload: str
 
     @classmethod
-    def of(cls, item: StagedRecord) -> StageRequest:
+    def of(cls, record: StagedRecord) -> StageRequest:
         """Return the request that staged a record."""
-        message = item.message
-        partition = -1 if item.any_partition else item.partition
+        message = record.message
+        partition = -1 if record.any_partition else record.partition
         # ``client_sequence`` is 0 if the client's number equals the one that the broker assigned.
-        sequence = item.client_sequence or message.sequence
-        return cls(sequence, item.topic, partition, message.key, message.payload)
+        sequence = record.client_sequence or message.sequence
+        return cls(sequence, record.topic, partition, message.key, message.payload)
 
 
 class _StagedIndex:
@@ -108,14 +108,14 @@ class _StagedIndex:
         self.by_request: dict[StageRequest, StagedRecord] = {}
         #: The last sequence number in each partition.
         self.sequences: Counter[tuple[str, int]] = Counter()
-        for item in messages:
-            self.add_record(item)
+        for record in messages:
+            self.add_record(record)
 
-    def add_record(self, item: StagedRecord) -> None:
+    def add_record(self, record: StagedRecord) -> None:
         """Add a record to the index."""
-        self.by_request[StageRequest.of(item)] = item
-        key = (item.topic, item.partition)
-        self.sequences[key] = max(self.sequences[key], item.message.sequence)
+        self.by_request[StageRequest.of(record)] = record
+        key = (record.topic, record.partition)
+        self.sequences[key] = max(self.sequences[key], record.message.sequence)
 
 
 class Coordinator:
@@ -155,51 +155,57 @@ class Coordinator:
 
     def state(self, transactional_id: str) -> Transaction:
         """Return the latest state of an ID. Raises ``transaction_not_found``."""
-        state = self._journal.latest(self._transactions.resolve_name(transactional_id))
-        if state is None or state.expired:
+        transaction = self._journal.latest(self._transactions.resolve_name(transactional_id))
+        if transaction is None or transaction.expired:
             raise StoreError("transaction_not_found", f"transaction {transactional_id} not found")
-        return state
+        return transaction
 
     def require_owned_state(self, owner: Owner) -> Transaction:
         """Return the latest state of an ID. Raises ``producer_fenced`` if it has another owner."""
-        state = self.state(owner.id)
-        if state.producer != owner.producer:
+        transaction = self.state(owner.id)
+        if transaction.producer != owner.producer:
             text = f"transaction {owner.id} belongs to another producer than {owner.producer}"
             raise StoreError("producer_fenced", text)
-        if state.epoch != owner.epoch:
+        if transaction.epoch != owner.epoch:
             raise StoreError(
                 "producer_fenced",
                 f"{reasons.PRODUCER_FENCED} transactional_id={owner.id} "
-                f"current_epoch={state.epoch} requested_epoch={owner.epoch}",
+                f"current_epoch={transaction.epoch} requested_epoch={owner.epoch}",
             )
-        return state
+        return transaction
 
     def exceeded_timeout_ms(self, transactional_id: str) -> int | None:
         """Return the time-out if the latest state of an ID is an abort because of it.
 
         The result is ``None`` for any other state, and for aborts before the broker started.
         """
-        state = self._journal.latest(transactional_id)
-        if state is None or transactional_id not in self._timeouts:
+        transaction = self._journal.latest(transactional_id)
+        if transaction is None or transactional_id not in self._timeouts:
             return None
         epoch, timeout_ms = self._timeouts[transactional_id]
-        is_that_abort = state.state == "aborted" and state.epoch == epoch and not state.expired
+        is_that_abort = (
+            transaction.state == "aborted"
+            and transaction.epoch == epoch
+            and not transaction.expired
+        )
         return timeout_ms if is_that_abort else None
 
     def _require_open(self, owner: Owner) -> Transaction:
         """Return the latest state of an ID. Raises an error unless it is open for this owner."""
-        self._journal.require_owner()
-        state = self.require_owned_state(owner)
-        if state.state != "open":
-            raise StoreError("transaction_not_open", reasons.not_open_reason(owner.id, state.state))
-        return state
+        self._journal.require_engine_loop()
+        transaction = self.require_owned_state(owner)
+        if transaction.state != "open":
+            raise StoreError(
+                "transaction_not_open", reasons.not_open_reason(owner.id, transaction.state)
+            )
+        return transaction
 
-    def _next_revision(self, state: Transaction, /, **values: Any) -> Transaction:
-        """Return the next revision of ``state``, with ``values`` changed."""
+    def _next_revision(self, transaction: Transaction, /, **values: Any) -> Transaction:
+        """Return the next revision of ``transaction``, with ``values`` changed."""
         # The clock may have gone backwards, and `updated_at` must not be before `created_at`.
-        values.setdefault("updated_at", max(self._clock(), state.updated_at))
-        revision = increment_counter(state.revision, "the revision of the transaction")
-        return structs.replace(state, revision=revision, **values)
+        values.setdefault("updated_at", max(self._clock(), transaction.updated_at))
+        revision = increment_counter(transaction.revision, "the revision of the transaction")
+        return structs.replace(transaction, revision=revision, **values)
 
     # -- beginning -------------------------------------------------------------------------
 
@@ -217,7 +223,7 @@ class Coordinator:
         now = self._clock()
         # This raises an error if the epoch does not fit into a commit marker.
         control_record.encode_control_fields("commit", epoch)
-        state = Transaction(
+        transaction = Transaction(
             id=transactional_id,
             producer=previous.producer,
             epoch=epoch,
@@ -227,18 +233,20 @@ class Coordinator:
             created_at=now,
             updated_at=now,
         )
-        self._journal.add(state)
+        self._journal.add(transaction)
         self._staged_by_id.pop(transactional_id, None)
-        return state
+        return transaction
 
     def begin(self, owner: Owner) -> None:
         """Open a transaction. Each epoch has only one."""
-        state = self.require_owned_state(owner)
+        transaction = self.require_owned_state(owner)
         now = self._clock()
-        if not state.ready:
+        if not transaction.ready:
             raise StoreError("producer_reinitialization_required")
         reset_fields = {"messages": [], "offsets": [], "created_at": now, "updated_at": now}
-        self._journal.add(self._next_revision(state, state="open", ready=False, **reset_fields))
+        self._journal.add(
+            self._next_revision(transaction, state="open", ready=False, **reset_fields)
+        )
 
     # -- staging ---------------------------------------------------------------------------
 
@@ -248,28 +256,28 @@ class Coordinator:
         A retry is staged as a second copy with the partition and sequence number of the first. The
         commit drops that copy as a duplicate, so the log gets the record once.
         """
-        state = self._require_open(owner)
+        transaction = self._require_open(owner)
         if (topic := self._topics.resolve_name(request.topic)) is not request.topic:
             request = request._replace(topic=topic)
-        staged = self._staged_index(state)
-        original = staged.by_request.get(request)
-        item = original or self._new_record(state, request, partition, staged)
-        size = journal_format.staged_size([item])
+        index = self._staged_index(transaction)
+        original = index.by_request.get(request)
+        record = original or self._new_record(transaction, request, partition, index)
+        size = journal_format.staged_size([record])
         try:
-            _check_limits(len(state.messages) + 1, staged.size + size, state.offsets)
-            self._reserve_bytes(state, size)
+            _check_limits(len(transaction.messages) + 1, index.size + size, transaction.offsets)
+            self._reserve_bytes(transaction, size)
         except StoreError:
             if original is None:
                 raise
             return original.partition  # the record is staged; only its retry is not counted
-        self._topics.partition(item.topic, item.partition).log.require_free_space(size)
-        messages = [*state.messages, item]
-        self._journal.add_prechecked(self._next_revision(state, messages=messages))
-        staged.messages, staged.size = messages, staged.size + size
-        staged.add_record(item)
-        return item.partition
+        self._topics.partition(record.topic, record.partition).log.require_free_space(size)
+        messages = [*transaction.messages, record]
+        self._journal.add_prechecked(self._next_revision(transaction, messages=messages))
+        index.messages, index.size = messages, index.size + size
+        index.add_record(record)
+        return record.partition
 
-    def _reserve_bytes(self, state: Transaction, size: int) -> None:
+    def _reserve_bytes(self, transaction: Transaction, size: int) -> None:
         """Reserve ``size`` bytes of the limit that all unfinished transactions share.
 
         Finished transactions do not give their bytes back. Instead, the real usage is measured
@@ -282,30 +290,34 @@ class Coordinator:
             limit = self._max_open_bytes
             setting = "(transaction_max_open_bytes)"
             text = f"{reasons.TRANSACTION_LIMIT} {limit} bytes {setting}"
-            would_fit_alone = self._staged_bytes(state) + size <= limit
+            would_fit_alone = self._staged_bytes(transaction) + size <= limit
             if would_fit_alone:  # clients retry a transaction that fails with this text
                 text = f"{reasons.OPEN_LIMIT} {limit} bytes together {setting}; try again later"
             raise StoreError("transaction_limit_exceeded", text)
         self._available_bytes -= size
 
-    def _staged_bytes(self, state: Transaction) -> int:
+    def _staged_bytes(self, transaction: Transaction) -> int:
         """Return the size of the staged records and offsets of a transaction in bytes."""
-        staged = self._staged_by_id.get(state.id)
-        if staged is not None and staged.messages is state.messages:
-            return staged.size + journal_format.staged_size(state.offsets)
+        index = self._staged_by_id.get(transaction.id)
+        if index is not None and index.messages is transaction.messages:
+            return index.size + journal_format.staged_size(transaction.offsets)
         # It is committing, or it was staged before a restart.
-        return self._journal.frame_bytes(state.id) if state.messages or state.offsets else 0
+        return (
+            self._journal.frame_bytes(transaction.id)
+            if transaction.messages or transaction.offsets
+            else 0
+        )
 
-    def _staged_index(self, state: Transaction) -> _StagedIndex:
+    def _staged_index(self, transaction: Transaction) -> _StagedIndex:
         """Return the index of the staged records, and rebuild it if it is outdated."""
-        staged = self._staged_by_id.get(state.id)
+        index = self._staged_by_id.get(transaction.id)
         # The state is an older one after a restart, and after a failed write of the journal.
-        if staged is None or staged.messages is not state.messages:
-            staged = self._staged_by_id[state.id] = _StagedIndex(state.messages)
-        return staged
+        if index is None or index.messages is not transaction.messages:
+            index = self._staged_by_id[transaction.id] = _StagedIndex(transaction.messages)
+        return index
 
     def _new_record(
-        self, state: Transaction, request: StageRequest, partition: int, staged: _StagedIndex
+        self, transaction: Transaction, request: StageRequest, partition: int, index: _StagedIndex
     ) -> StagedRecord:
         """Check a request, and build its record with the next sequence number of its partition."""
         if request.topic == layout.INTERNAL_TOPIC:
@@ -313,14 +325,14 @@ class Coordinator:
         _encode_utf8(request.key, "key", MAX_TEXT)
         _check_limits(records=1, record_bytes=len(request.payload), offsets=())
         _encode_utf8(request.payload, "message", max_bytes=None)
-        sequence = staged.sequences[request.topic, partition] + 1
+        sequence = index.sequences[request.topic, partition] + 1
         message = Message(
-            producer_id=state.producer,
+            producer_id=transaction.producer,
             sequence=sequence,
             payload=request.payload,
             key=request.key,
-            epoch=state.epoch,
-            transactional_id=state.id,
+            epoch=transaction.epoch,
+            transactional_id=transaction.id,
             transaction_state="open",
         )
         client_sequence = request.sequence if request.sequence != sequence else 0
@@ -339,7 +351,7 @@ class Coordinator:
         group_name, member_id, generation = member
         topic, group_name = self._topics.resolve_name(topic), self._groups.resolve_name(group_name)
         member = (group_name, member_id, generation)
-        state = self._require_open(owner)
+        transaction = self._require_open(owner)
         group = self._groups.get(group_name)
         # A group on a topic pattern can have more partitions than this topic.
         if max(offsets) >= self._topics.definition(topic).partitions:
@@ -352,8 +364,8 @@ class Coordinator:
             raise StoreError("group_not_found", f"group '{group_name}' not found")
         _encode_utf8(member_id, "member", max_bytes=None)
         # All offsets of a transaction have the same scope, so the first stands for the others.
-        if state.offsets:
-            item = state.offsets[0]
+        if transaction.offsets:
+            item = transaction.offsets[0]
             scope = (item.topic, item.group, item.member, item.generation, item.registration_epoch)
             if scope != (topic, *member, group.epoch):
                 raise StoreError(
@@ -361,7 +373,7 @@ class Coordinator:
                     f"transaction {owner.id} already has offsets for topic={item.topic} "
                     f"group={item.group} member={item.member} generation={item.generation}",
                 )
-        by_partition = {item.partition: item for item in state.offsets}
+        by_partition = {item.partition: item for item in transaction.offsets}
         for partition, offset in sorted(offsets.items()):
             if partition in by_partition and offset < by_partition[partition].offset:
                 raise StoreError(
@@ -371,40 +383,41 @@ class Coordinator:
                 )
             by_partition[partition] = StagedOffset(topic, *member, partition, offset, group.epoch)
         staged = list(by_partition.values())
-        _check_limits(records=0, record_bytes=self._staged_index(state).size, offsets=staged)
+        _check_limits(records=0, record_bytes=self._staged_index(transaction).size, offsets=staged)
         self._reserve_bytes(
-            state, journal_format.staged_size(staged) - journal_format.staged_size(state.offsets)
+            transaction,
+            journal_format.staged_size(staged) - journal_format.staged_size(transaction.offsets),
         )
-        self._journal.add_prechecked(self._next_revision(state, offsets=staged))
+        self._journal.add_prechecked(self._next_revision(transaction, offsets=staged))
 
     # -- ending ----------------------------------------------------------------------------
 
     def abort(self, owner: Owner) -> None:
         """Abort an open transaction. The logs have none of its records, so they need no marker."""
-        state = self._require_open(owner)
-        self._journal.add(self._next_revision(state, state="aborted"))
-        self._staged_by_id.pop(state.id, None)
-        self._timeouts.pop(state.id, None)  # the write of an earlier abort has failed
+        transaction = self._require_open(owner)
+        self._journal.add(self._next_revision(transaction, state="aborted"))
+        self._staged_by_id.pop(transaction.id, None)
+        self._timeouts.pop(transaction.id, None)  # the write of an earlier abort has failed
 
     def decide(self, owner: Owner) -> None:
         """Decide to commit an open transaction. After a refusal, the transaction is still open.
 
         Call ``Transactions.finish`` before the next ``await``.
         """
-        state = self._next_revision(self._require_open(owner), state="committing")
+        transaction = self._next_revision(self._require_open(owner), state="committing")
         self._transactions.require_committable(
-            state, records_validated=self._staged_index(state).records_validated
+            transaction, records_validated=self._staged_index(transaction).records_validated
         )
-        self._journal.add_prechecked(state)
-        self._staged_by_id.pop(state.id, None)
+        self._journal.add_prechecked(transaction)
+        self._staged_by_id.pop(transaction.id, None)
 
     async def abort_overdue(self, timeout_ms: int) -> int:
         """Abort the transactions that have been open for too long. Return how many there were."""
         begun_before = self._clock() - timeout_ms * 1_000_000
         overdue = [
-            state
-            for state in self._journal.unfinished()
-            if state.state == "open" and state.created_at < begun_before
+            transaction
+            for transaction in self._journal.unfinished()
+            if transaction.state == "open" and transaction.created_at < begun_before
         ]
         # Drop the entries of IDs that have moved on to another state.
         self._timeouts = {
@@ -412,18 +425,18 @@ class Coordinator:
             for name, timeout in self._timeouts.items()
             if self.exceeded_timeout_ms(name)
         }
-        for state in overdue:
-            self.abort(Owner(state.id, state.producer, state.epoch))
-            self._timeouts[state.id] = (state.epoch, timeout_ms)
+        for transaction in overdue:
+            self.abort(Owner(transaction.id, transaction.producer, transaction.epoch))
+            self._timeouts[transaction.id] = (transaction.epoch, timeout_ms)
         if overdue:
             # Wait until the last abort is on disk, and with it the earlier ones.
             await self._journal.wait_for_latest_state(overdue[-1].id)
-        for state in overdue:
+        for transaction in overdue:
             _logger.warning(
                 'aborted transaction "%s" (epoch %d, %s), because %s',
-                safe_text(state.id),
-                state.epoch,
-                format_quantity(len(state.messages), "record"),
+                safe_text(transaction.id),
+                transaction.epoch,
+                format_quantity(len(transaction.messages), "record"),
                 reasons.timeout_reason(timeout_ms),
             )
         self.timed_out += len(overdue)

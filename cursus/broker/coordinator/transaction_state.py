@@ -7,8 +7,12 @@ durable, the broker adds the state ``committed`` to the journal. If the broker c
 the next startup repeats the work. It recognises existing records by producer, epoch and sequence,
 and offsets never decrease.
 
-A *state* is a ``Transaction``, whose ``messages`` are its staged records. A partition's *key* is
-(topic, number). A topic or group is *marked* while it cannot be used, as during its deletion.
+A decided commit cannot be undone, and a broker that cannot complete it refuses to start. So the
+``require_`` methods rehearse the commit before the decision, while it can still be refused.
+
+A ``Transaction`` is one state of an ID in the journal, and its ``messages`` are the staged records.
+A partition's *key* is (topic, number). ``refuse_if_marked`` raises an error for a topic or group
+that cannot be used now, as during its deletion.
 
 Source: docs/spec/journal.md, sections 3.1 and 4; docs/spec/consumer-metadata.md, section 7.7;
 docs/spec/README.md, decisions 7 and 32.
@@ -108,14 +112,14 @@ class Transactions:
         with the code of the problem. If the commit were decided, this problem would prevent the
         next startup.
         """
-        self._require_recoverable(self._build_state(values))
+        self._require_recoverable(self._build_transaction(values))
 
-    def _build_state(self, values: Mapping[str, Any]) -> Transaction:
+    def _build_transaction(self, values: Mapping[str, Any]) -> Transaction:
         """Build a state from the values of its fields, with the stored form of its ID."""
-        state = Transaction(**values)
-        return structs.replace(state, id=self.resolve_name(state.id))
+        transaction = Transaction(**values)
+        return structs.replace(transaction, id=self.resolve_name(transaction.id))
 
-    def _require_recoverable(self, state: Transaction) -> None:
+    def _require_recoverable(self, transaction: Transaction) -> None:
         """Raise an error if a startup after a crash could not complete this commit.
 
         For example, a topic may be missing, or a sequence number may be wrong. To apply the same
@@ -123,15 +127,15 @@ class Transactions:
         topics, logs and groups that the transaction touches.
         """
         definitions = self._topics.definitions
-        topic_names = {layout.INTERNAL_TOPIC, *state.topics()}
+        topic_names = {layout.INTERNAL_TOPIC, *transaction.topics()}
         topics = {name: definitions[name] for name in topic_names if name in definitions}
-        group_topics = {(item.group, item.topic) for item in state.offsets}
+        group_topics = {(item.group, item.topic) for item in transaction.offsets}
         groups = {name: group for name, _ in group_topics if (group := self._groups.get(name))}
         partition_counts = {name: item.partitions for name, item in topics.items()}
-        missing = describe_missing_reference(state, partition_counts, groups)
+        missing = describe_missing_reference(transaction, partition_counts, groups)
         if missing:
             raise StoreError("txn_reference_missing", f"it refers to {missing}")
-        records = staged_records(state)
+        records = staged_records(transaction)
         offsets_partitions = (
             self._groups.offsets_log(*group_topic).partition for group_topic in group_topics
         )
@@ -139,15 +143,15 @@ class Transactions:
         partitions = {key: self._topics.partition(*key) for key in keys}
         logs = {key: LogState(*key, next_offset=item.log.next) for key, item in partitions.items()}
         # What each log already contains, as far as the planner needs it: the producers' sequences.
-        written = {
+        log_contents = {
             key: LogContents(TransactionIndex(*key), _producer_entries(partitions[key], staged))
             for key, staged in records.items()
         }
         storage_state = StorageState(topics, logs, groups, epochs={}, journal=JournalState())
         # Planning raises an error if the commit is impossible. The planned writes are not needed.
-        CommitPlanner(storage_state, written, self._clock()).plan_commit(state)
+        CommitPlanner(storage_state, log_contents, self._clock()).plan_commit(transaction)
 
-    def require_committable(self, state: Transaction, *, records_validated: bool) -> None:
+    def require_committable(self, transaction: Transaction, *, records_validated: bool) -> None:
         """Raise an error unless a startup and this process can both complete a commit.
 
         This also refuses offsets below the committed ones, and logs that cannot be written now.
@@ -156,32 +160,35 @@ class Transactions:
         """
         if self._closed:
             raise StoreError("storage_closed")
-        size = sum(len(item.message.payload) for item in state.messages)
-        for key in state.partitions():
+        size = sum(len(item.message.payload) for item in transaction.messages)
+        for key in transaction.partitions():
             partition = self._topics.partition(*key)
             partition.log.require_free_space(size)
-            self._require_unused_epoch(state, partition)
-            if partition.log.next + len(state.messages) >= layout.MAX_OFFSET:
+            self._require_unused_epoch(transaction, partition)
+            if partition.log.next + len(transaction.messages) >= layout.MAX_OFFSET:
                 records_validated = False  # a later record may not get an offset
         to_check = [
-            item for item in state.messages if not records_validated or item.message.sequence == 1
+            item
+            for item in transaction.messages
+            if not records_validated or item.message.sequence == 1
         ]
-        self._require_recoverable(structs.replace(state, messages=to_check))
-        for (group, topic, _), offsets in staged_offsets(state).items():
+        self._require_recoverable(structs.replace(transaction, messages=to_check))
+        for (group, topic, _), offsets in staged_offsets(transaction).items():
             self._topics.refuse_if_marked(topic)
             self._groups.check_commit(group, topic, offsets.items())
             self._groups.offsets_log(group, topic).require_free_space(0)
 
-    def _require_unused_epoch(self, state: Transaction, partition: Partition) -> None:
+    def _require_unused_epoch(self, transaction: Transaction, partition: Partition) -> None:
         """Refuse a commit whose records or marker the partition would take for duplicates.
 
-        An ordinary publish can have used the producer ID, for example when a topic was copied.
+        An ordinary publish can have used the producer ID, for example when a topic was copied. Its
+        epoch is remembered, so that the producer gets a higher one when it initialises again.
         """
-        for name in (state.producer, control_record.marker_producer_id(state.id)):
+        for name in (transaction.producer, control_record.marker_producer_id(transaction.id)):
             entry = partition.producers.state.get(name)
-            if entry is not None and entry.epoch >= state.epoch:
+            if entry is not None and entry.epoch >= transaction.epoch:
                 if entry.epoch < _MAX_EPOCH:
-                    self._note_epoch(state.id, entry.epoch)
+                    self._note_epoch(transaction.id, entry.epoch)
                 raise StoreError(
                     "stale_producer_epoch",
                     f'partition {partition.log.partition} of topic "{partition.log.topic}" '
@@ -200,12 +207,12 @@ class Transactions:
         this end. Raises an error if the state refers to a topic or group that is being deleted or
         truncated.
         """
-        state = self._build_state(values)
-        for topic in state.topics():
+        transaction = self._build_transaction(values)
+        for topic in transaction.topics():
             self._topics.refuse_if_marked(topic)
-        for group in {item.group for item in state.offsets}:
+        for group in {item.group for item in transaction.offsets}:
             self._groups.refuse_if_marked(group)
-        return self.journal.add(state)
+        return self.journal.add(transaction)
 
     async def finish(self, transactional_id: str) -> Transaction:
         """Complete the commit of a ``committing`` transaction, and return its last state.
@@ -215,17 +222,17 @@ class Transactions:
         """
         if self._closed:
             raise StoreError("storage_closed")
-        self.journal.require_owner()
+        self.journal.require_engine_loop()
         transactional_id = self.resolve_name(transactional_id)
-        state = self.journal.latest(transactional_id)
-        if state is None or state.expired or state.state != "committing":
-            actual = state.state if state is not None else "not known"
+        transaction = self.journal.latest(transactional_id)
+        if transaction is None or transaction.expired or transaction.state != "committing":
+            actual = transaction.state if transaction is not None else "not known"
             raise StoreError(
                 "txn_state_invalid",
                 f'transaction "{transactional_id}" is {actual}, not committing',
                 transactional_id=transactional_id,
             )
-        key = (transactional_id, state.epoch)
+        key = (transactional_id, transaction.epoch)
         task = self._commit_tasks.get(key)
         if task is None:
             task = asyncio.get_running_loop().create_task(self._finish(transactional_id))
@@ -235,45 +242,50 @@ class Transactions:
 
     async def _finish(self, transactional_id: str) -> Transaction:
         # Wait until the decision is on disk before adding any records to the logs.
-        state = await self.journal.wait_for_latest_state(transactional_id)
-        if state.state != "committing":  # the write failed before this task began
+        transaction = await self.journal.wait_for_latest_state(transactional_id)
+        if transaction.state != "committing":  # the write failed before this task began
             text = "the decision could not be written"
             raise StoreError("journal_write_unavailable", text, path=layout.JOURNAL)
-        self._note_epoch(state.id, state.epoch)
-        partitions = [self._topics.partition(*key) for key in state.partitions()]
-        for accepted in self._append_commit(state):
+        self._note_epoch(transaction.id, transaction.epoch)
+        partitions = [self._topics.partition(*key) for key in transaction.partitions()]
+        for accepted in self._append_commit(transaction):
             await accepted.durable()
         # The clock may have gone backwards. A broker refuses to start if `updated_at` is before
         # `created_at`.
-        updated_at = max(self._clock(), state.updated_at)
+        updated_at = max(self._clock(), transaction.updated_at)
         committed = structs.replace(
-            state, state="committed", revision=state.revision + 1, updated_at=updated_at
+            transaction, state="committed", revision=transaction.revision + 1, updated_at=updated_at
         )
         await self.journal.until_durable(self.journal.add(committed))
         for partition in partitions:
             partition.make_transaction_visible(
-                state.id.encode("utf-8", "surrogateescape"), state.epoch
+                transaction.id.encode("utf-8", "surrogateescape"), transaction.epoch
             )
         return committed
 
-    def _append_commit(self, state: Transaction) -> list[Accepted]:
-        """Check all records and offsets of a commit, and then add them, without an ``await``."""
-        records = staged_records(state)
-        partitions = {key: self._topics.partition(*key) for key in state.partitions()}
+    def _append_commit(self, transaction: Transaction) -> list[Accepted]:
+        """Append whatever the logs still lack of a commit, and return the writes to wait for.
+
+        An earlier attempt may have written a part. If the staged records have the sequences 1 to 3,
+        and the partition has seen 2 from this producer, this appends record 3 and the marker. All
+        partitions are checked before the first append, and there is no ``await`` in between.
+        """
+        records = staged_records(transaction)
+        partitions = {key: self._topics.partition(*key) for key in transaction.partitions()}
         data_writes: list[_PartitionWrite] = []
         marker_writes: list[_PartitionWrite] = []
         for key, partition in partitions.items():
-            # The check changes only the empty overlay, and not the real state of the producers.
+            # Check the sequence numbers on an overlay, so that the producers' state is unchanged.
             idempotence = Idempotence(ChainMap({}, partition.producers.state))
             staged = records.get(key, [])
-            marker = control_record.commit_marker(state.id, state.epoch, *key)
+            marker = control_record.commit_marker(transaction.id, transaction.epoch, *key)
             missing = _missing_records(staged, idempotence)
             # A marker commits only the records before it, so new records need a new marker.
             has_marker = _has_marker(partition, marker) and not missing
             missing_markers = [] if has_marker else [marker]
             data_writes.append(_PartitionWrite(partition, staged, missing))
             marker_writes.append(_PartitionWrite(partition, [marker], missing_markers))
-        offsets = staged_offsets(state).items()
+        offsets = staged_offsets(transaction).items()
         accepted = [_add_missing(*write) for write in (*data_writes, *marker_writes)]
         for (group, topic, epoch), group_offsets in offsets:
             accepted.append(self._groups.commit_prepared(group, topic, group_offsets, epoch))
@@ -282,12 +294,12 @@ class Transactions:
     def find_ids_committing_offset(self, group: str, topic: str, partition: int) -> list[str]:
         """Return the IDs whose commit is decided and may not have stored this offset yet."""
         return [
-            state.id
-            for state in self.journal.unfinished()
-            if state.state == "committing"
+            transaction.id
+            for transaction in self.journal.unfinished()
+            if transaction.state == "committing"
             and any(
                 (offset.group, offset.topic, offset.partition) == (group, topic, partition)
-                for offset in state.offsets
+                for offset in transaction.offsets
             )
         ]
 
@@ -295,8 +307,12 @@ class Transactions:
         """Complete those of these transactions that are committing. Raises the first error."""
         errors: list[StoreError | FormatError] = []
         for name in transactional_ids:
-            state = self.journal.latest(name)
-            if state is not None and state.state == "committing" and not state.expired:
+            transaction = self.journal.latest(name)
+            if (
+                transaction is not None
+                and transaction.state == "committing"
+                and not transaction.expired
+            ):
                 try:
                     await self.finish(name)
                 except (StoreError, FormatError) as error:

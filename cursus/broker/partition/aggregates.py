@@ -13,27 +13,13 @@ from a conflict. The check counts events that are not on disk yet, but readers g
 the high watermark.
 
 The table is built on first use, from the events that the broker found at startup and the rest of
-the log. An index file gets the same data whenever the partition writes its checkpoints.
+the log. If the log skips a version of a key, there is no table, and commands on the aggregates fail
+with an error that names the gap. The table is also copied to an index file at intervals.
 
-Building the table and getting a digest both read files. But ``check_batch`` cannot ``await``, or
-another write could come between the check and the append. Its two callers solve this differently.
-
-The server must not block its event loop. It passes a ``prefetched`` argument, which is empty at
-first. If something is missing, the check raises :class:`NotReadyError`. The server awaits the
-error's ``prepare()``, and retries with the result.
-
-A program that uses the storage as a library expects its offsets at once, and passes ``None``. The
-check then blocks while it reads. If the table is not loaded, the check builds a *provisional*
-table, which has the same events, but comes without the snapshots and the index file.
-
-If an event skips a version of its key, the log has a gap. The table is then dropped, and commands
-on these aggregates fail with an error that names the gap.
-
-A snapshot is stale if the log does not have its version, for example because the end of the log was
-lost. Readers do not get it. It would look valid again when new events reach its version, so it is
-withdrawn before the next event of its key: an empty snapshot of version 0 supersedes it.
-
-Snapshots that arrive while others are being written share the next write and its fsync.
+A snapshot is *stale* if the log lacks its version. Suppose that cart has a snapshot at v3, and the
+end of the log with that event was lost. A new cart v3 would make the snapshot look valid, although
+it describes another event. So readers do not get a stale snapshot, and it is *withdrawn* before the
+next event of its key: an empty snapshot of version 0 supersedes it.
 
 An ``Event`` is the tuple (key, version, log offset). A batch has no offsets yet, so
 ``EventBatch.events`` has the index in the batch instead.
@@ -59,7 +45,7 @@ from cursus.formats.segment.frames import RecordFrames
 from cursus.replay.checks.aggregates import ScannedEvents
 from cursus.storage.disk.durable import FileSystem
 from cursus.storage.disk.executor import await_shielded
-from cursus.storage.disk.loop_affinity import require_owner
+from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.errors import ReadError, StoreError
 from cursus.storage.log.partition_log import LogContext, PartitionLog
 from cursus.storage.log.read import Extent, read
@@ -119,11 +105,13 @@ class PartitionAggregates:
         min_superseded = min(MIN_SUPERSEDED_BYTES, log.settings.log_segment_bytes)
         self._files = AggregateFiles(fs, log_dir, log.topic, log.partition, min_superseded)
         self._table: EventTable | None = None
+        #: Stands in for ``_table`` when a write cannot wait for :meth:`ensure_loaded`. It has the
+        #: same events, but is built with blocking reads, and serves only to check versions.
         self._provisional_table: EventTable | None = None
         #: True if the provisional table cannot be built, because the log is damaged.
-        self._unreadable = False
+        self._log_is_damaged = False
         #: The log end and the high watermark at the last update of this object.
-        self._log_end, self._hwm = log.next, log.hwm
+        self._tracked_log_end, self._hwm = log.next, log.hwm
         #: The batches with events that are not on disk yet, with their offsets.
         self._unsynced_batches: deque[tuple[range, EventBatch]] = deque()
         self._load_task: asyncio.Task[None] | None = None
@@ -164,12 +152,16 @@ class PartitionAggregates:
             if self.gap_error is not None:
                 raise self.gap_error.with_traceback(None)
             if self._load_task is None:
-                require_owner(self._context.loop, self._context.executor)
+                require_engine_loop(self._context.loop, self._context.executor)
                 self._load_task = asyncio.get_running_loop().create_task(self._load())
             await await_shielded(self._load_task)
 
     async def _load(self) -> None:
-        """Build the table and the index file from the log, and find the stale snapshots."""
+        """Build the table and the index file from the log, and find the stale snapshots.
+
+        Writes continue meanwhile, so the events come from three sources, in this order: the scan at
+        startup, the log from there up to its present end, and ``_added_during_load``.
+        """
         log = self._log
         self._added_during_load = []
         try:
@@ -186,6 +178,7 @@ class PartitionAggregates:
                     break
                 later_events += table.add_all(_extract_events(page))
                 next_offset = page[-1].offset + 1
+            # ``load`` rewrites the index file with these events, and reads the snapshot file.
             self._snapshots = await log.run_exclusive(
                 partial(self._files.load, later_events, index_columns)
             )
@@ -222,9 +215,9 @@ class PartitionAggregates:
                 return table, index_columns, startup_events.end
         return table, None, start
 
-    def _build_provisional_table(self) -> EventTable | None:
-        """Return the provisional table, or ``None`` if the log has a gap or is damaged."""
-        if self._provisional_table is not None or self._unreadable:
+    def _get_provisional_table(self) -> EventTable | None:
+        """Build the provisional table once. Return ``None`` if the log has a gap or is damaged."""
+        if self._provisional_table is not None or self._log_is_damaged:
             return self._provisional_table
         log = self._log
         table, _, next_offset = self._create_table(self._startup_events)
@@ -240,7 +233,7 @@ class PartitionAggregates:
                     (key, version, offsets[index]) for key, version, index in batch.events
                 )
         except ReadError:
-            self._unreadable = True
+            self._log_is_damaged = True
         except StoreError as error:
             self._note_gap(error)
         else:
@@ -263,13 +256,18 @@ class PartitionAggregates:
     # -- events ----------------------------------------------------------------------------
 
     def track_batch(self, batch: EventBatch, offsets: range) -> None:
-        """Update the table with a batch that was added to the log."""
+        """Add the events of an appended batch to whichever table exists or is being built.
+
+        If ``check_batch`` has found only new versions, it has left the last version of each key in
+        ``batch.last_versions``. The events are then added unchecked. Otherwise, ``add_all`` checks
+        each one: it skips a repeated version, and raises an error at a gap.
+        """
         self._drop_tables_if_bypassed(offsets.start)
-        self._log_end, first_offset = offsets.stop, offsets.start
+        self._tracked_log_end, first_offset = offsets.stop, offsets.start
         if not batch.has_events:
             return
         self._unsynced_batches.append((offsets, batch))
-        # Fast path: every record is the next event of its key, so no check is needed.
+        # Fast path: every record is a new event, and nothing else needs the list of events.
         if self._provisional_table is not None and self._load_task is None and batch.is_all_new:
             self._provisional_table.add_records(
                 batch.records, first_offset, batch.last_versions or {}
@@ -279,7 +277,6 @@ class PartitionAggregates:
         if self._load_task is not None:
             self._added_during_load += events
         try:
-            # ``last_versions`` is set only if the check of the batch has found no repeated version.
             if self._table is not None and batch.last_versions is not None:
                 self._table.add_new(events, batch.last_versions)
                 self._unindexed_events += events
@@ -297,17 +294,17 @@ class PartitionAggregates:
         A program can append to the log directly. The real log ``end`` then differs from the tracked
         one, and the next use must rebuild the table.
         """
-        if end != self._log_end:
+        if end != self._tracked_log_end:
             self._table = None
             self._provisional_table = None
-            self._log_end = end
+            self._tracked_log_end = end
 
     def on_durable(self, hwm: int) -> None:
         """Note the high watermark. If it has gone back, the log was truncated."""
         if hwm < self._hwm:
             self._table = self._provisional_table = self._startup_events = self.gap_error = None
             self._unindexed_events = []
-            self._log_end = hwm
+            self._tracked_log_end = hwm
         self._hwm = hwm
         while self._unsynced_batches:
             offsets, _ = self._unsynced_batches[0]
@@ -326,8 +323,16 @@ class PartitionAggregates:
     def check_batch(self, batch: EventBatch, prefetched: PrefetchedDigests | None) -> None:
         """Raise ``version_conflict`` if a batch skips a version or conflicts with stored events.
 
-        A log with a gap accepts any batch. Without ``prefetched``, this reads what it needs at
-        once. Otherwise it makes no system call, and raises :class:`NotReadyError` instead.
+        The check may need to read files, to build the table or to get a digest. But it cannot
+        ``await``, or another write could come between the check and the append. There are two ways:
+
+        * A program that embeds the storage passes ``prefetched=None``, and the check blocks while
+          it reads. If the table is not loaded, it builds the provisional table.
+        * The server must not block. It passes an empty ``prefetched``, and gets
+          :class:`NotReadyError` if a read is needed. It awaits the error's ``prepare()``, and calls
+          again with the result as ``prefetched``.
+
+        A log with a gap accepts any batch.
         """
         if not batch.has_events or self.gap_error is not None:
             return
@@ -338,7 +343,7 @@ class PartitionAggregates:
         may_block = prefetched is None
         if not may_block and (self._table is None or has_stale_snapshot):
             raise NotReadyError(partial(self.prepare, batch))
-        table = self._table or self._build_provisional_table()
+        table = self._table or self._get_provisional_table()
         if table is not None:
             batch.check(table, partial(self._get_digests, prefetched))
 
@@ -355,18 +360,22 @@ class PartitionAggregates:
         With ``prefetched``, this reads no file, and raises :class:`NotReadyError` if a digest is
         missing.
         """
+        if prefetched is None:
+            return self._read_digests_blocking(offsets)
+        digests = prefetched.by_offset if prefetched.source is self else {}
+        if any(offset not in digests for offset in offsets):
+            raise NotReadyError(partial(self._fetch_digests, offsets))
+        return [digests[offset] for offset in offsets]
+
+    def _read_digests_blocking(self, offsets: list[int]) -> list[bytes]:
+        """Compute digests from the batches that wait for the disk, and the others from the log."""
         log = self._log
         digests: dict[int, bytes] = {}
-        if prefetched is not None and prefetched.source is self:
-            digests.update(prefetched.by_offset)
-        missing = [offset for offset in offsets if offset not in digests]
-        if prefetched is not None and missing:
-            raise NotReadyError(partial(self._fetch_digests, offsets))
-        missing_set = set(missing)
+        wanted = set(offsets)
         for batch_offsets, batch in self._unsynced_batches:
-            for offset in missing_set.intersection(batch_offsets):
+            for offset in wanted.intersection(batch_offsets):
                 digests[offset] = content_digest(batch.records[offset - batch_offsets.start])
-        durable = [offset for offset in missing if offset not in digests]
+        durable = [offset for offset in offsets if offset not in digests]
         digests |= _read_digests(durable, self._fs, self._paths, log.extent, 0, log.hwm)
         return [digests[offset] for offset in offsets]
 
@@ -432,7 +441,7 @@ class PartitionAggregates:
 
     def _queue_snapshot(self, key: bytes, version: int, payload: bytes) -> asyncio.Task[None]:
         """Add a snapshot to the next write, and return the task of this write."""
-        require_owner(self._context.loop, self._context.executor)
+        require_engine_loop(self._context.loop, self._context.executor)
         if self._last_snapshot_write is None or not self._queued_snapshots:
             # The table must match the file even if the client disconnects.
             write = self._write_queued_snapshots(self._last_snapshot_write)

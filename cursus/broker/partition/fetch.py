@@ -2,7 +2,13 @@
 
 The broker copies the frames of the log (a length, then a record) without decoding them. For a
 read-committed consumer, it decodes only the records with transaction fields, because some of them
-must be hidden.
+must be hidden::
+
+    in the log      0 ordinary, 1 committed, 2 commit marker, 3 aborted, 4 abort marker
+    decoded         1, 2, 3, 4
+    result          the frames 0 and 1, and ``next`` = 5
+
+A few records are decoded as objects. Many are decoded as *columns*, with one array for each field.
 
 A ``RecordFrames`` is a buffer ``data`` of adjacent frames. Its array ``start`` has the byte
 position of each frame, and then the end of the last one. A row is the index of a frame in the
@@ -177,8 +183,8 @@ def _find_hidden_in_columns(
     data_rows = rows[non_markers]
     first_offset, last_offset = int(columns.offset[0]), int(columns.offset[-1])
     maybe_hidden_keys = visibility.find_maybe_hidden_keys(first_offset, last_offset + 1)
-    # This broker writes the records of a commit with the state ``open``. Such a record is visible,
-    # unless its transaction is one of these.
+    # Records keep the state ``open`` after their commit. Below the last stable offset, such a
+    # record is visible unless its transaction may have been aborted (``maybe_hidden_keys``).
     needs_check = ~columns.transaction_state.rows(data_rows).equals(b"open")
     needs_check |= columns.has_transaction_key(data_rows, maybe_hidden_keys)
     records = columns.rows(data_rows[needs_check]).records()

@@ -5,17 +5,23 @@ of producers, the visibility of transactions, and the versions of event-sourcing
 events with one key). ``Storage`` and the coordinators call it. A record is *accepted* once it is
 added to the log, and *durable* once it is on disk.
 
-A request is checked against the accepted state and added to the log without an ``await`` in
-between. The sender gets its response when the records are on disk. Producers and aggregates reflect
-the accepted log, and their checkpoints reflect the durable log. Callbacks keep a reference to this
-object instead of looking up the topic by name. By the time a write completes, the name may belong
-to a new topic.
+A request is checked and added to the log without an ``await`` in between, so the next request is
+checked against it at once. Its sender gets the response only after the fsync. Suppose that a
+producer sends the sequences 1 and 2, and then retries with 2 and 3. The partition drops the second
+2 and appends 3, even if the first request is not on disk yet.
 
-The *checkpoints* are two small files beside the log. One has the high watermark (``hwm``), and the
-other has the last sequence number of each producer. The partition is *dirty* while they are
-outdated, and a timer then calls :meth:`Partition.checkpoint`. The producer checkpoint is also
-written before records are removed, since the log can no longer supply their sequence numbers after
-a restart. To keep that file small, the broker *forgets* producers that have long been inactive.
+Callbacks keep a reference to this object instead of looking up the topic by name. By the time a
+write completes, the name may belong to a new topic.
+
+The *checkpoints* are two small files that describe the durable log. One has the high watermark
+(``hwm``), and the other has the last sequence number of each producer. The partition is *dirty*
+while they are outdated, and a timer then calls :meth:`Partition.checkpoint`.
+
+At startup, the broker restores the producers from both the checkpoint and the log. So it must write
+the checkpoint before retention or compaction removes records. To keep that file small, the broker
+*forgets* producers that have long been inactive. After a restart, it finds them in the log again.
+They are then *unlisted*: known in memory, but left out of the checkpoint until they write again, or
+until their records are about to be removed.
 
 Source: docs/spec/journal.md, sections 6 and 7; docs/spec/broker.md, sections 8.2 and 8.3.
 """
@@ -119,8 +125,6 @@ class Partition:
         self.producers = Producers(
             definition.name, monotonic_clock, log_state.producers, log_state.forgotten_producers
         )
-        # Startup has found producers in the log that were probably forgotten earlier. They stay out
-        # of the checkpoint (*unlisted*) until their records are about to be removed.
         if log_state.forgotten_producers:
             self.log.before_removal = self._save_unlisted_producers
         self.visibility = visibility
@@ -159,10 +163,11 @@ class Partition:
         Checking event versions can need hashes of stored events. With ``prefetched_digests``, the
         check reads no file on the event loop, but raises ``NotReadyError`` if it lacks a hash.
         """
-        events = None
+        event_batch = None
         if self.aggregates is not None:
-            events = self._check_event_versions(records, prefetched_digests)
+            event_batch = self._check_event_versions(records, prefetched_digests)
         producer_ids = {record.producer_id for record in records if record.producer_id}
+        # The broker writes transaction markers under IDs with this prefix.
         for producer_id in producer_ids:
             if producer_id.startswith(control_record.PRODUCER_PREFIX):
                 raise WriteRefusedError("invalid_producer_id", path=self.log.topic)
@@ -176,17 +181,18 @@ class Partition:
         has_duplicates = len(new_records) != len(records)
         # The versions must also be valid without the duplicates, which will not be appended.
         if has_duplicates:
-            events = self._check_event_versions(new_records, prefetched_digests)
+            event_batch = self._check_event_versions(new_records, prefetched_digests)
         has_only_duplicates = has_duplicates and not new_records
+        # ``end`` is the offset up to which the log must be durable before the response.
         # Adding no records returns the log end, so an empty request waits for the earlier records.
         end = 0 if has_only_duplicates else self.log.add(new_records)
         if producer_ids:
             self.producers.track_records(new_records, first_offset, idempotent=is_idempotent)
         if not has_duplicates:
-            return self._finish_append(new_records, events, first_offset, end)
+            return self._finish_append(new_records, event_batch, first_offset, end)
         # The original records of the duplicates may not be on disk yet.
         end = max(end, self.producers.end_of(records))
-        accepted = self._finish_append(new_records, events, first_offset, end)
+        accepted = self._finish_append(new_records, event_batch, first_offset, end)
         return msgspec.structs.replace(accepted, last=self.producers.offset_of(records[-1]))
 
     def accept_frames(
@@ -208,14 +214,14 @@ class Partition:
             return self.accept(
                 batch.records(), idempotent=idempotent, prefetched_digests=prefetched_digests
             )
-        events = self._check_event_versions(batch, prefetched_digests)
+        event_batch = self._check_event_versions(batch, prefetched_digests)
         first_offset = self.log.next
         batch.frames.assign_offsets(first_offset)
         end = self.log.add_frames(batch.frames)
         self.producers.track_batch(
             producer_info, first_offset, len(batch.frames), idempotent=self.idempotent or idempotent
         )
-        return self._finish_append(batch, events, first_offset, end)
+        return self._finish_append(batch, event_batch, first_offset, end)
 
     def _check_event_versions(
         self,
@@ -225,9 +231,9 @@ class Partition:
         """Check the event versions of a batch. Return ``None`` if the topic has no aggregates."""
         if self.aggregates is None:
             return None
-        events = EventBatch(records)
-        self.aggregates.check_batch(events, prefetched_digests)
-        return events
+        event_batch = EventBatch(records)
+        self.aggregates.check_batch(event_batch, prefetched_digests)
+        return event_batch
 
     def add_transactional(self, records: Sequence[Record]) -> Accepted:
         """Add the records of a committing transaction. The caller has removed duplicates."""
@@ -236,9 +242,9 @@ class Partition:
         with self.log.using_reserve():
             end = self.log.add(records)
         self.producers.track_records(records, first_offset, idempotent=True)
-        self.visibility.forget_markers(self.log.log_start)
+        self.visibility.forget_markers(self.log.log_start)  # those that retention has removed
         self.visibility.track_records(records, first_offset)
-        return self._finish_append(records, events=None, first_offset=first_offset, end=end)
+        return self._finish_append(records, event_batch=None, first_offset=first_offset, end=end)
 
     def make_transaction_visible(self, transactional_id: bytes, epoch: int) -> None:
         """Release the records of a transaction whose state ``committed`` is on disk."""
@@ -248,14 +254,14 @@ class Partition:
     def _finish_append(
         self,
         records: Sequence[Record] | PublishedBatch,
-        events: EventBatch | None,
+        event_batch: EventBatch | None,
         first_offset: int,
         end: int,
     ) -> Accepted:
         """Update the aggregates with the added records, and return the result."""
         offsets = range(first_offset, first_offset + len(records))
         if self.aggregates is not None:
-            self.aggregates.track_batch(events or EventBatch(records), offsets)
+            self.aggregates.track_batch(event_batch or EventBatch(records), offsets)
         return Accepted(self.log, offsets, end, last=offsets.stop - 1)
 
     @property
@@ -342,7 +348,7 @@ class Partition:
                 events = aggregates.take_unindexed_events()
                 await self.log.run_exclusive(partial(aggregates.write_index, events))
             except StoreError as error:
-                aggregates.drop_table()
+                aggregates.drop_table()  # the next use rebuilds the index from the log
                 self.warning = error.message
                 return False
         return True

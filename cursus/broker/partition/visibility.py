@@ -15,8 +15,13 @@ startup, only the markers must be hidden. But another implementation may have wr
 of the log, and left aborted or undecided records there. Those transactions are *maybe hidden*: a
 fetch must check their records one by one against the index that was built at startup.
 
-That ``TransactionIndex`` has two tables by key: ``data_records`` locates the records of each
-transaction, and ``markers`` has its last commit or abort marker.
+For example, a log has these records at startup::
+
+    offset 0, 1   transaction A, and its commit marker    0 is visible
+    offset 2, 3   transaction B, and its abort marker     2 is maybe hidden, and the check hides it
+
+A ``TransactionIndex`` has two tables by key: ``data_records`` locates the records of each
+transaction (A at 0, B at 2), and ``markers`` has its last marker (A at 1, B at 3).
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -85,7 +90,8 @@ class Visibility:
                 marker = Marker(kind, offset, record.control_coordinator_epoch)
                 self._unfinished.markers[key] = marker
                 self._marker_offsets.append(offset)
-                # The previous process may have written some of the records.
+                # If a crash interrupted this commit, some of its records are from before startup.
+                # They are checked against the startup index, so that index needs the marker too.
                 if key in self._startup_index.data_records:
                     self._startup_index.markers[key] = marker
             elif key not in self._unfinished.data_records:
@@ -160,8 +166,8 @@ def _find_maybe_hidden_ranges(index: TransactionIndex) -> Iterator[tuple[int, in
     A transaction with a commit marker needs no range, even if the journal contradicts the marker.
     In that case, the last stable offset already stops consumers before its records.
     """
-    # ``unindexed`` has the transactional records that are neither markers nor ``open`` with
-    # an ID. Only other brokers write them.
+    # A data record of a transaction normally has a transactional ID and the state ``open``. Other
+    # brokers can write other forms. ``unindexed`` has their offsets, and they always need a check.
     for key, unindexed in index.unindexed.items():
         yield unindexed.first_offset, unindexed.last_offset + 1, key
     for key, records in index.data_records.items():

@@ -222,7 +222,9 @@ async def consume(call: Call) -> Payload:
     partitions = find_partitions(services, session, arguments)
     uses_cursors = not call.get("generation")
     cursor_keys = [
-        CursorKey(arguments.group, arguments.member, ref(partition)) for partition in partitions
+        # With a weak reference, a cursor does not keep the partition of a deleted topic alive.
+        CursorKey(arguments.group, arguments.member, ref(partition))
+        for partition in partitions
     ]
     offsets = []
     for partition, key in zip(partitions, cursor_keys, strict=True):
@@ -230,6 +232,23 @@ async def consume(call: Call) -> Payload:
         offsets.append(choose_start_offset(services, arguments, partition, cursor))
     max_wait_ms = _WAITING_SHARE * services.config.client_request_timeout_ms
     deadline = services.loop.time() + min(wait_ms or 0, max_wait_ms) / 1000
+    pages, response = await _read_or_wait(call, arguments, partitions, offsets, deadline)
+    if uses_cursors:
+        for key, page in zip(cursor_keys, pages, strict=True):
+            if page.next:
+                _store_bounded(session.cursors, key, page.next)
+    return response
+
+
+async def _read_or_wait(
+    call: Call,
+    arguments: FetchArguments,
+    partitions: Sequence[Partition],
+    offsets: Sequence[int],
+    deadline: float,
+) -> tuple[list[Fetched], Payload]:
+    """Read until there is a record or ``deadline`` passes. Return the pages and their response."""
+    services, session = call.services, call.session
     min_bytes = 0
     with RecordWaiter(services.loop, session, partitions) as waiter:
         while True:
@@ -241,8 +260,7 @@ async def consume(call: Call) -> Payload:
                 if records or services.loop.time() >= deadline or session.input_closed:
                     for partition in partitions:
                         require_readable(services, session, partition)
-                    response = await _encode_pages(services, arguments, pages)
-                    break
+                    return pages, await _encode_pages(services, arguments, pages)
             except LargeRecordError as error:
                 # The first record does not fit into the reservation. Reserve its size and retry.
                 min_bytes = error.take_size()
@@ -251,11 +269,6 @@ async def consume(call: Call) -> Payload:
                 services.responses.release(reserved)
             offsets = [page.next for page in pages]
             await waiter.wait(deadline)
-    if uses_cursors:
-        for key, page in zip(cursor_keys, pages, strict=True):
-            if page.next:
-                _store_bounded(session.cursors, key, page.next)
-    return response
 
 
 def _store_bounded(values: dict[_Key, int], key: _Key, value: int) -> None:

@@ -108,6 +108,7 @@ def _handle_command(services: Services, session: Session, request: Request) -> O
     if entry.permissions:
         services.security.authorize(session, command, fields, required_permissions(entry, fields))
     topic = fields.get("topic")
+    # A failed truncation leaves its topic unavailable, and repeating TRUNCATE finishes it.
     if topic and command != Command.TRUNCATE:
         services.refuse_if_unavailable(topic)
     if not has_arguments and entry.arguments == "needed":

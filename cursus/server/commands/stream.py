@@ -4,6 +4,12 @@ A stream sends a batch, waits until the client has received it, and sends the ne
 are no records, it sends keep-alives. There is at most one stream for each combination of topic,
 partition and group, so a new stream ends the old one.
 
+Each batch is read as for CONSUME: reserve memory in the budget ``services.responses``, fetch a
+*page* that fits into it, and encode the page's blocks of records (``runs``). The last frame tells
+the client why the stream has ended, and where to continue::
+
+    STREAM_CONTROL type=CLOSE reason=replaced offset=42
+
 Source: docs/spec/wire-v2.md, section 9; docs/spec/broker.md, section 8.4; docs/spec/README.md,
 decisions 47 and 74.
 """

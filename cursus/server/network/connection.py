@@ -1,22 +1,29 @@
 """One client connection. It turns bytes into requests and sends the responses in the same order.
 
-::
+A request normally takes this path:
 
-    receive -> header -> payload -> admission -> request -> outcome -> answer
+1. The transport writes its bytes into ``_input_buffer``.
+2. ``_wire``, the protocol's state machine, decodes them into a ``Request`` event. Other events are
+   ``Negotiated`` (the end of the handshake) and ``Violation`` (a protocol error).
+3. ``handle`` runs the command, and returns an *outcome*: a response, a coroutine that produces one,
+   ``AfterDisk`` (a response to send after an fsync), or ``Streaming`` (from now on, the connection
+   only pushes records to the client).
+4. The response is sent when all earlier ones have been sent.
 
-*Admission* limits the memory of large requests across all connections (see ``context.admission``).
-The *outcome* is what a handler returns: a response, or a way to get one (``context.responses``).
+Requests run one at a time, except that a write can begin while earlier writes wait for their fsync.
 
-The connection handles one request at a time. Commands that add records or snapshots are the
-exception: while one is waiting for the disk, the connection can handle the next one. A client can
-therefore send many of them without waiting. If the client does not read its responses, the
-connection stops reading requests. :meth:`Connection.check_timeouts` runs at intervals and closes
-connections that exceed a time limit.
+All connections share two memory limits, one for requests and one for responses.
 
-``_wire`` is the protocol's state machine, without I/O. It turns received frames into *events*: a
-``Request``, ``Announced`` (the header of a large request, before its payload), ``Negotiated`` (the
-end of the handshake) or ``Violation`` (a protocol error). After a STREAM command, the connection
-only sends records and handles no more requests.
+A request is *large* if its payload exceeds the input buffer of ``SMALL_BUFFER_BYTES``, before or
+after decompression. ``_wire`` then reports its header first, as ``Announced``. Suppose that 10 MiB
+are announced, and only 4 MiB of the limit are free. The connection stops reading from the socket
+until 10 MiB are free. It then allocates a buffer, and counts the bytes as they arrive. The complete
+request waits until there is memory to decode it too. It is then *admitted*, and goes on at step 2.
+Its memory is released when its response is sent.
+
+A response counts against the other limit, ``services.responses``, until the transport has sent it.
+While a client does not read its responses, the connection handles no new requests. A slow client is
+disconnected if others are waiting for the memory that it occupies.
 
 Source: docs/spec/wire-v2.md, sections 1 and 2.2; docs/spec/README.md, decisions 69, 76, 87.
 """
@@ -117,11 +124,12 @@ class Connection(asyncio.BufferedProtocol):
         self._clients = clients
         self._loop = clients.loop
         self._wire = ServerConnection()
-        self._receiver = self._wire.receiver
+        self._input_buffer = self._wire.receiver
         self.session = Session("")
         self._transport: asyncio.Transport | None = None
         self._pending_requests: deque[_PendingRequest] = deque()
-        #: A large request that has not reached its handler.
+        #: The large request that is arriving or waiting for admission. It schedules
+        #: :meth:`_process_input` when the memory for which it waits is free.
         self._large_request: LargeRequest | None = None
         #: A small request that has to wait for earlier requests.
         self._deferred_request: Request | None = None
@@ -135,12 +143,13 @@ class Connection(asyncio.BufferedProtocol):
         self._last_active = self._loop.time()
         #: When :meth:`check_timeouts` last found no partly received frame.
         self._last_between_frames = self._last_active
+        #: False while reading from the socket is paused.
         self._reading = True
         self._eof_received = False
         #: True if no more requests will be handled.
         self._closing = False
         #: Prevents :meth:`_process_input` from being re-entered.
-        self._advancing = False
+        self._processing_input = False
         self._decompressing = False
         #: ``None`` while the transport has no unsent data.
         self._write_paused_since: float | None = None
@@ -163,22 +172,23 @@ class Connection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer for the next bytes."""
-        buffer = self._receiver.get_buffer()
+        buffer = self._input_buffer.get_buffer()
         large_request = self._large_request
         if large_request is not None and not large_request.remainder_fits:
-            return buffer[:1]  # a transport needs a buffer; the connection then pauses
+            # No memory is free, but asyncio forbids an empty buffer. Take one byte, then pause.
+            return buffer[:1]
         return buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """Called when the transport has received bytes."""
-        self._receiver.buffer_updated(nbytes)
+        self._input_buffer.buffer_updated(nbytes)
         self._bytes_in += nbytes
         self._process_input()
 
     def eof_received(self) -> bool:
         """Called when the client has closed its side.
 
-        The client may still be waiting for responses.
+        Returning True keeps our side open, for the responses that the client still expects.
         """
         self._eof_received = True
         if self._stream_task is not None:
@@ -197,14 +207,14 @@ class Connection(asyncio.BufferedProtocol):
         self.session.mark_input_closed()
         if exc is not None and self._unsent_bytes:
             self._clients.counters.write_failures["error"] += 1
-        self._release_unsent()
+        self._release_response_memory()
         if self._large_request is not None and not self._decompressing:
             self._large_request.abandon()
             self._large_request = None
         for pending in self._pending_requests:
             if pending.task is None or pending.awaits_disk:
                 continue
-            if not has_acks_0(pending.request):  # with acks 0, the sender need not stay
+            if not has_acks_0(pending.request):  # a fire-and-forget write must still happen
                 pending.task.cancel()
         if self._stream_task is not None:
             self._stream_task.cancel()
@@ -219,14 +229,13 @@ class Connection(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         """Called when the transport has sent everything."""
         self._write_paused_since = None
-        self._release_unsent()
+        self._release_response_memory()
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
-        self._loop.call_soon(
-            self._process_input
-        )  # a transport must not be closed inside this callback
+        # Not at once, because a transport must not be closed inside this callback.
+        self._schedule_process_input()
 
-    def _release_unsent(self) -> None:
+    def _release_response_memory(self) -> None:
         """Give the bytes of unsent responses back to the broker's memory budget for responses."""
         unsent, self._unsent_bytes = self._unsent_bytes, 0
         if unsent:
@@ -236,9 +245,9 @@ class Connection(asyncio.BufferedProtocol):
 
     def _process_input(self) -> None:
         """Handle as many of the received requests as possible."""
-        if self._advancing or self._decompressing or self._stream_task is not None:
+        if self._processing_input or self._decompressing or self._stream_task is not None:
             return
-        self._advancing = True
+        self._processing_input = True
         try:
             while (
                 not self._closing and self._write_paused_since is None and self._handle_next_event()
@@ -251,10 +260,11 @@ class Connection(asyncio.BufferedProtocol):
             ):
                 self._update_admission_while_paused(self._large_request)
         finally:
-            self._advancing = False
+            self._processing_input = False
         if self._closing or self._eof_received:
             self._close_if_done()
-        if self._reading != self._receiver.has_free_space or self._large_request is not None:
+        must_pause_or_resume = self._reading != self._input_buffer.has_free_space
+        if must_pause_or_resume or self._large_request is not None:
             self._update_reading()
 
     def _handle_next_event(self) -> bool:
@@ -262,8 +272,8 @@ class Connection(asyncio.BufferedProtocol):
         if self._deferred_request is not None:
             request, self._deferred_request = self._deferred_request, None
             return self._handle_event(request)
-        if not self._receiver.in_frame and not self._eof_received:
-            return False
+        if not self._input_buffer.in_frame and not self._eof_received:
+            return False  # no byte of the next frame has arrived
         if self._large_request is not None and not self._receive_large_request(self._large_request):
             return False
         if self._wire.takes_long:  # a large compressed request
@@ -293,7 +303,7 @@ class Connection(asyncio.BufferedProtocol):
             self._begin_request(event)
         elif isinstance(event, Announced):
             self._begin_large_request(
-                LargeRequest(self._clients.admission, event.header, self._schedule_advance)
+                LargeRequest(self._clients.admission, event.header, self._schedule_process_input)
             )
         elif isinstance(event, Negotiated):
             self._write((event.reply, b""))
@@ -329,15 +339,15 @@ class Connection(asyncio.BufferedProtocol):
             self._payload_allocated = large_request.try_count_received(0)
             if not self._payload_allocated:
                 return False
-            self._receiver.read_payload()  # allocates the buffer; unfilled pages use no memory
-        received = self._count_received_payload(length)
+            self._input_buffer.read_payload()  # allocates the buffer; unfilled pages use no memory
+        received = self._received_payload_bytes(length)
         if not large_request.try_count_received(received) or received != length:
             return False
         return large_request.request_admission()
 
-    def _count_received_payload(self, length: int) -> int:
+    def _received_payload_bytes(self, length: int) -> int:
         """Return how many bytes have arrived of a payload with this length."""
-        free_bytes = len(self._receiver.get_buffer())
+        free_bytes = len(self._input_buffer.get_buffer())
         if length > SMALL_BUFFER_BYTES:  # the payload has a buffer of exactly its length
             return length - free_bytes
         return min(SMALL_BUFFER_BYTES - free_bytes, length)
@@ -349,19 +359,20 @@ class Connection(asyncio.BufferedProtocol):
         admitted at a time, so an admitted one is handled anyway, or it would block other clients.
         """
         if large_request.admitted:
-            self._handle_next_event()  # it must not go on counting among the admitted requests
+            self._handle_next_event()
         elif self._payload_allocated:
             large_request.try_count_received(
-                self._count_received_payload(large_request.header.encoded_length)
+                self._received_payload_bytes(large_request.header.encoded_length)
             )
 
-    def _schedule_advance(self) -> None:
+    def _schedule_process_input(self) -> None:
         self._loop.call_soon(self._process_input)
 
     def _can_pipeline(self, command: Command) -> bool:
         """Can a command be handled while earlier requests wait for the disk?"""
         last = self._pending_requests[-1]
-        # A snapshot is checked against durable events, so it follows only other snapshots.
+        # SAVE_SNAPSHOT refers to an event that must be on disk already. So it cannot overlap with
+        # earlier appends, but only with other snapshots.
         pipelined = (
             {Command.SAVE_SNAPSHOT} if last.request.command == Command.SAVE_SNAPSHOT else _PIPELINED
         )
@@ -403,16 +414,16 @@ class Connection(asyncio.BufferedProtocol):
         """Wait for the response of a handler. A thread compresses large responses."""
         response = await outcome
         if isinstance(response, bytes | np.ndarray):
-            self._count_until_sent(len(response))
+            self._reserve_response_memory(len(response))
             return await self._encode_frame(request, response)
-        if isinstance(response, TwoFrames):
-            self._count_until_sent(len(response.head) + len(response.batch))
+        if isinstance(response, TwoFrames):  # a JSON description, then a batch of records
+            self._reserve_response_memory(len(response.head) + len(response.batch))
             head = await self._encode_frame(request, response.head)
             header, batch = (await self._encode_frame(request, response.batch)).pieces
             return EncodedResponse((b"".join((*head.pieces, header)), batch))
         return response
 
-    def _count_until_sent(self, size: int) -> None:
+    def _reserve_response_memory(self, size: int) -> None:
         """Count a response against the memory limit, in place of its handler's reservation.
 
         A handler reserves memory before it reads records, and releases it when it returns. The
@@ -470,7 +481,7 @@ class Connection(asyncio.BufferedProtocol):
         while queue and queue[0].response is not None:
             self._finish(queue.popleft())
         has_pending_input = (
-            self._receiver.in_frame or self._deferred_request is not None or not self._reading
+            self._input_buffer.in_frame or self._deferred_request is not None or not self._reading
         )
         if has_pending_input or self._closing or self._eof_received:
             self._process_input()
@@ -491,7 +502,7 @@ class Connection(asyncio.BufferedProtocol):
             self._write(response.pieces)
         elif response is not NO_RESPONSE and self._transport is not None:
             self._write(self._wire.reply(request, response))
-        if request.command in DISCOVERY_COMMANDS:
+        if request.command in DISCOVERY_COMMANDS:  # the peer expects a cluster, which this is not
             self._closing = True
 
     def _write(self, pieces: tuple[bytes, bytes | memoryview]) -> None:
@@ -534,7 +545,7 @@ class Connection(asyncio.BufferedProtocol):
 
     async def send(self, payload: Payload, timeout: float) -> None:
         """Send a frame of the stream and wait until the client has received it."""
-        self._count_until_sent(len(payload))
+        self._reserve_response_memory(len(payload))
         self._write((await self._encode_frame(self._stream_request, payload)).pieces)
         del payload  # the transport has its own copy of the unsent part
         await self._drain(timeout)
@@ -593,7 +604,7 @@ class Connection(asyncio.BufferedProtocol):
         paused = self._decompressing or (
             self._large_request is not None and self._large_request.is_paused
         )
-        may_read = not paused and self._receiver.has_free_space
+        may_read = not paused and self._input_buffer.has_free_space
         if may_read and not self._reading and not self._closing:
             self._reading = True
             self._transport.resume_reading()
@@ -614,7 +625,7 @@ class Connection(asyncio.BufferedProtocol):
         return bool(self._pending_requests)
 
     def check_timeouts(self, now: float) -> None:
-        """Close the connection if it exceeds a time limit."""
+        """Close the connection if it exceeds a time limit. A timer calls this at intervals."""
         if self._is_too_slow(now):
             self.abort()
             return
@@ -631,7 +642,7 @@ class Connection(asyncio.BufferedProtocol):
             return
         if self._wire.state is State.NEGOTIATING:
             deadline = self._last_active + min(limits.idle, limits.request)
-        elif self._receiver.in_frame:
+        elif self._input_buffer.in_frame:
             deadline = max(self._last_active, self._last_between_frames) + FRAME_TIMEOUT_SECONDS
         else:
             self._last_between_frames = now
@@ -642,6 +653,7 @@ class Connection(asyncio.BufferedProtocol):
     def _is_too_slow(self, now: float) -> bool:
         """Does the client delay others, because it occupies memory that they are waiting for?"""
         clients, large_request, transport = self._clients, self._large_request, self._transport
+        # Each detector compares the memory that the client occupies with its rate of transfer.
         arriving = unsent = 0
         # Memory counts only while others wait for it, and while the delay is this client's fault.
         if (

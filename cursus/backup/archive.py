@@ -10,13 +10,14 @@ broker from starting on it (see ``guard``).
 
 After a crash, the user runs the command again, and the archive can be in one of these states::
 
-    missing or empty             everything is archived now
-    guarded, with ``resumed``    it may have the only copy of some files, so the rest is added
-    guarded, with only copies    a broker may have changed the originals, so all are copied again
-    filled, without a guard      it is complete, and must match the originals that still exist
+    missing or empty               everything is archived now
+    guarded, originals all there   a broker may have changed them since, so all are copied again
+    guarded, run is ``resumed``    originals may have been moved in, so only the rest is added
+    filled, without a guard        it is complete, and must match the originals that still exist
 
-To tell these apart, the guard stores the directory that is being archived, and a *role*: ``"copy"``
-if all originals stay in place until the archive is complete, and otherwise ``"archive"``.
+Discarding an unfinished archive is safe only if it holds nothing but copies. So its guard stores
+the directory that is being archived, and a *role*: ``"copy"`` if all originals stay in place until
+the archive is complete, and otherwise ``"archive"``.
 """
 
 from __future__ import annotations
@@ -98,8 +99,11 @@ class Archive:
         archived = trees.list_tree(self.path, self._belongs_in_archive)
         unfinished = self._guard.is_armed
         if unfinished and archived and not self._resumed:
-            record = self._guard.read_record()
-            if record is None or (record.role, record.log_dir) != ("copy", self._origin):
+            earlier_run = self._guard.read_record()
+            if earlier_run is None or (earlier_run.role, earlier_run.log_dir) != (
+                "copy",
+                self._origin,
+            ):
                 raise ArchiveTakenError(f"{self.path} is the unfinished archive of another run")
             self.outdated = archived
             return
@@ -111,6 +115,10 @@ class Archive:
             if self.is_complete
             else {name: status for name, status in self.entries.items() if name not in archived}
         )
+        self._require_matching_content(archived, exact=exact)
+
+    def _require_matching_content(self, archived: Listing, *, exact: bool) -> None:
+        """Raise :class:`ArchiveTakenError` if the archive was made from other files than ours."""
         for name in archived.keys() - {layout.LOG_DIR_LOCK}:
             is_expected = name in self.entries if exact else self._belongs_in_archive(name)
             if not is_expected:

@@ -1,8 +1,10 @@
 """Implement ``cursus replace``: archive a log directory, and install the files of another one.
 
-The *source* of the new files is a backup or a recovered directory. The *guard* is an in-progress
-marker in a directory; while it is *armed*, no broker starts there (see ``guard``). To *seal* the
-archive is to make it read-only.
+The *source* of the new files is a backup or a recovered directory. No broker may start on a half
+replaced directory, so the command creates a *guard* in it: the subdirectory
+``__replace_in_progress``. While the guard is *armed* (contains a certain file), brokers refuse to
+start. It also stores the command's paths for a rerun, and holds the new files until all are copied.
+To *seal* the archive is to remove its own guard and make it read-only.
 
 The log directory and its lock file stay in place, and the lock is held throughout. The old files
 are renamed into the archive if it is on the same mount, and copied otherwise. Each step is durable
@@ -143,10 +145,12 @@ class Replacement:
         self.left_out: list[str] = []
         #: The entries of the source that are copied.
         self.source_entries: Listing = {}
+        #: Moves the old files (its ``entries``). It is ``None`` if a rerun starts after step 4.
         self.archive: Archive | None = None
-        self._had_lock = os.path.lexists(os.path.join(paths.log_dir, layout.LOG_DIR_LOCK))
+        self._had_lock_file = os.path.lexists(os.path.join(paths.log_dir, layout.LOG_DIR_LOCK))
         self._lock_directory(paths.log_dir)
         self.stage = self._detect_stage()
+        # A rerun reads only what its remaining steps need.
         if not archive_only:
             self._check_access()
         if paths.source is not None and self.stage != "placing":
@@ -158,10 +162,8 @@ class Replacement:
         #: The account that owns the broker's files, unless it is root.
         self.owner = self._find_owner()
         #: These set owner, mode and time of the new and the old files, and collect warnings.
-        self.new_attributes, self.archive_attributes = (
-            Attributes(disk, self.owner),
-            Attributes(disk, self.owner),
-        )
+        self.new_attributes = Attributes(disk, self.owner)
+        self.archive_attributes = Attributes(disk, self.owner)
         archive_parent = (
             paths.archive if os.path.isdir(paths.archive) else os.path.dirname(paths.archive)
         )
@@ -224,17 +226,7 @@ class Replacement:
             raise ReplaceError(not_a_log_dir)
         self._lock_directory(source, shared=True)
         with LogDirectory.at(source, holds_lock=True) as directory:
-            if unfinished := guard.find_interrupted_replace(directory):
-                raise ReplaceError(f"{source}: {guard.format_refusal(unfinished)}")
-            if mismatch := find_first_mismatch(directory):
-                advice = f"If a broker has run on it, delete {layout.CHECKSUM_LIST} there"
-                if find_backup_change([mismatch]):
-                    advice = "No broker has run on it, so its data may be wrong. Use another backup"
-                raise ReplaceError(
-                    f"{source} differs from its checksum list: "
-                    f"{mismatch.path}: {mismatch.message}. "
-                    f"{advice}"
-                )
+            _require_intact_source(source, directory)
             startup_config = StartupConfig.from_config(self.config) if self.config else None
             self.new = plan = parallel_scan.plan(directory, startup_config)
             if plan.verdict in {"refuses", "undetermined"} and (cause := plan.first_cause):
@@ -250,17 +242,17 @@ class Replacement:
     def _list_source(self, directory: LogDirectory, plan: Plan) -> None:
         """List the files to copy and to leave out. Refuse a source that cannot be copied."""
         source = directory.log_dir
-        owners = ownership.classify_ownership(directory, plan)
-        for path, problem in ownership.find_unreadable(directory, owners):
+        classified = ownership.classify_ownership(directory, plan)
+        for path, problem in ownership.find_unreadable(directory, classified):
             raise ReplaceError(f"{source}/{path} {problem}")
         for entry in directory.entries:
             path = entry.path
-            if path in owners.foreign:
+            if path in classified.foreign:
                 # A broker might follow a link, so the copy would be incomplete.
                 if entry.type == "symlink" or path in plan.manifest.by_name:
-                    raise ReplaceError(f"{source}/{path} {owners.foreign[path]}")
+                    raise ReplaceError(f"{source}/{path} {classified.foreign[path]}")
                 self.left_out.append(path)
-            elif path in owners.ours and _should_install(path):
+            elif path in classified.ours and _should_install(path):
                 self.source_entries[path] = status = os.lstat(os.path.join(source, path))
                 if entry.type == "file" and status.st_mtime_ns != entry.mtime_ns:
                     raise ReplaceError(f"{source}/{path} has changed meanwhile")
@@ -272,33 +264,32 @@ class Replacement:
         log_dir = self.paths.log_dir
         with LogDirectory.at(log_dir, holds_lock=True) as directory:
             self.old = parallel_scan.plan(directory)
-            owners = ownership.classify_ownership(directory, self.old)
-            dangers = [*ownership.list_reasons_not_to_empty(directory, owners)]
+            classified = ownership.classify_ownership(directory, self.old)
+            dangers = [*ownership.list_reasons_not_to_empty(directory, classified)]
             source = self.paths.source
             has_data = not self.old.holds_nothing
             # Was the source recovered from this log directory, which has changed since then?
-            outdated = (
+            is_outdated_recovery = (
                 source is not None and has_data and recovery_report.is_outdated(source, directory)
             )
-        if (
-            later_release_signs := ownership.later_formats(self.old, owners)
-        ) and not delete_later_release:
+        later_release_signs = ownership.later_formats(self.old, classified)
+        if later_release_signs and not delete_later_release:
             dangers.append(ownership.explain_later_release(later_release_signs))
         if dangers:
             raise ReplaceError(f"{log_dir} cannot be replaced safely: {'; '.join(dangers)}")
-        self.ignored_files = owners.ignored
+        self.ignored_files = classified.ignored
         try:
-            self._examine_archive(owners.ours)
+            self._examine_archive(classified.ours)
         except ArchiveTakenError as error:
             # After a finished run, the archive differs from the log directory, which has the new
             # files. Repeating that command is not an error.
-            if self.archive_only or not self._equals_source(owners.ours):
+            if self.archive_only or not self._equals_source(classified.ours):
                 raise ReplaceError(
                     f"{error}. If an earlier run has finished, nothing is left to do. "
                     "Otherwise, choose a new name for the archive"
                 ) from None
             self.stage = "done"
-        if source and outdated and self.stage != "done":
+        if source and is_outdated_recovery and self.stage != "done":
             raise ReplaceError(
                 f"{log_dir} has changed since {source} was recovered from it, so newer records and "
                 "commits would be lost. Recover again. To go back to this recovery on purpose, "
@@ -308,8 +299,8 @@ class Replacement:
     def _read_remaining_files(self) -> None:
         """List the old files that an interrupted run has not archived yet.
 
-        Only a complete directory shows which files belong to the broker, so the guard stores their
-        paths.
+        A half emptied directory no longer shows which files belong to the broker, so the first run
+        has stored their paths in the guard. After step 4, this only checks that no file is left.
         """
         if self.stage == "archiving":
             self._examine_archive(self._guard.read_old_files())
@@ -387,42 +378,42 @@ class Replacement:
         return access.find_log_owner(self.paths.log_dir, statuses)
 
     def _check_free_space(self, archive_parent: str) -> None:
-        """Refuse unless the archive and the new files fit, counting the space that is freed.
+        """Refuse unless the archive and the new files fit, counting the space that is freed."""
+        log_dir = self.paths.log_dir
+        freed_bytes = 0
+        if self.archive is not None:
+            freed_bytes = self._check_archive_space(self.archive, archive_parent)
+        elif self.stage == "copying":  # step 5 deletes the unfinished copy of the source
+            freed_bytes = trees.disk_usage(trees.list_tree(self._guard.copying_path).values())
+        if self.paths.source is not None:
+            needed = trees.space_for_copies(self.paths.source, self.source_entries)
+            trees.require_space(log_dir, needed, "the new directory", freed_bytes)
+
+    def _check_archive_space(self, archive: Archive, archive_parent: str) -> int:
+        """Refuse unless the archive fits. Return the bytes that the log directory's disk gains.
 
         The archive needs space only for the files that are copied into it. Their originals are
         deleted before the new files arrive, which frees space unless they have other hard links. An
         unfinished copy from an earlier run is deleted too.
         """
         log_dir = self.paths.log_dir
-        archive = self.archive
-        freed_bytes = 0
-        if archive is not None:
-            if not archive.is_complete and not access.can_write_in(archive_parent):
-                raise ReplaceError(
-                    f"{archive_parent} is not writable. Choose another path for the archive"
-                )
-            needed = trees.space_for_copies(
-                log_dir, archive.entries_to_copy(rename=self._archives_by_rename)
+        if not archive.is_complete and not access.can_write_in(archive_parent):
+            raise ReplaceError(
+                f"{archive_parent} is not writable. Choose another path for the archive"
             )
-            outdated = trees.disk_usage(archive.outdated.values())
-            trees.require_space(archive_parent, needed, "the archive", outdated)
-            renamed = (
-                archive.missing.keys()
-                - archive.entries_to_copy(rename=self._archives_by_rename).keys()
-            )
-            freed = (
-                status
-                for name, status in archive.entries.items()
-                if name not in renamed and status.st_nlink == 1
-            )
-            freed_bytes = trees.disk_usage(freed)
-            if room.shares_free_space(archive_parent, log_dir):
-                freed_bytes += outdated - needed
-        elif self.stage == "copying":
-            freed_bytes = trees.disk_usage(trees.list_tree(self._guard.copying_path).values())
-        if self.paths.source is not None:
-            needed = trees.space_for_copies(self.paths.source, self.source_entries)
-            trees.require_space(log_dir, needed, "the new directory", freed_bytes)
+        to_copy = archive.entries_to_copy(rename=self._archives_by_rename)
+        needed_bytes = trees.space_for_copies(log_dir, to_copy)
+        earlier_copy_bytes = trees.disk_usage(archive.outdated.values())
+        trees.require_space(archive_parent, needed_bytes, "the archive", earlier_copy_bytes)
+        to_rename = archive.missing.keys() - to_copy.keys()
+        freed_bytes = trees.disk_usage(
+            status
+            for name, status in archive.entries.items()
+            if name not in to_rename and status.st_nlink == 1
+        )
+        if room.shares_free_space(archive_parent, log_dir):
+            freed_bytes += earlier_copy_bytes - needed_bytes
+        return freed_bytes
 
     def _check_name_conflicts(self) -> None:
         log_dir = self.paths.log_dir
@@ -459,14 +450,15 @@ class Replacement:
             self._guard.remove()
             return
         if not self.archive_only:
-            self._take_lock()
+            self._ensure_lock_file()
         if self.stage != "beginning":
+            # The interrupted run may not have synced its guard, and may have had other paths.
             self._guard.sync()
             if self._guard.read_record() != self.paths:
                 self._guard.rewrite(self.paths, self.new_attributes)
-        if archive is not None:
+        if archive is not None:  # steps 1 to 4
             archive.begin(self.archive_attributes, rename=self._archives_by_rename)
-            if self._archives_by_rename:
+            if self._archives_by_rename:  # the first rename leaves the log directory incomplete
                 self._arm_guard(archive)
             archive.fill(
                 self.archive_attributes,
@@ -484,7 +476,7 @@ class Replacement:
         self._guard.remove()
         self.stage = "done"
 
-    def _take_lock(self) -> None:
+    def _ensure_lock_file(self) -> None:
         """Create and lock the lock file if it was missing, and give it to the broker's account.
 
         An existing file is already locked. A missing one is created only now, because the checks
@@ -492,7 +484,7 @@ class Replacement:
         """
         log_dir = self.paths.log_dir
         path = os.path.join(log_dir, layout.LOG_DIR_LOCK)
-        if not self._had_lock:
+        if not self._had_lock_file:
             if os.path.lexists(path):
                 raise _in_use_error(log_dir)
             try:
@@ -558,6 +550,21 @@ class Replacement:
                 raise ReplaceError(f"{target} has appeared meanwhile. Move it away")
             self._disk.rename(copy, target)
         trees.sync_folders(self._disk, log_dir, trees.folders_of(new))
+
+
+def _require_intact_source(source: str, directory: LogDirectory) -> None:
+    """Refuse a source that is half replaced itself, or differs from the checksums of its backup."""
+    if unfinished := guard.find_interrupted_replace(directory):
+        raise ReplaceError(f"{source}: {guard.format_refusal(unfinished)}")
+    if mismatch := find_first_mismatch(directory):
+        advice = f"If a broker has run on it, delete {layout.CHECKSUM_LIST} there"
+        if find_backup_change([mismatch]):
+            advice = "No broker has run on it, so its data may be wrong. Use another backup"
+        raise ReplaceError(
+            f"{source} differs from its checksum list: "
+            f"{mismatch.path}: {mismatch.message}. "
+            f"{advice}"
+        )
 
 
 def _can_resume(stored: ReplaceRecord, paths: ReplaceRecord, stage: Stage) -> bool:

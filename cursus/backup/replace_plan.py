@@ -121,9 +121,10 @@ def describe_access_risks(replacement: Replacement) -> Iterator[str]:
 def _find_unverified_open_topics(old: Plan | None, new: Plan | None) -> list[str]:
     """Return the topics that anyone can read and write, but that may have been protected before.
 
-    If the definition of a topic was lost, a recovery has to guess its settings. Its report normally
-    lists these topics. Without such a list, suspect each topic that the old manifest lacks, if it
-    has logs in the old directory, or if a recovery has written the whole source.
+    Suppose that ``orders`` had an ACL, and the manifest was destroyed. The recovery can only guess
+    its settings, and leaves it open. The recovery's report normally lists such topics. Without that
+    list, an open topic is suspect if the old manifest lacks it, and either the old directory has
+    its logs, or a recovery has written the whole source.
     """
     if old is None or new is None:
         return []
@@ -133,7 +134,7 @@ def _find_unverified_open_topics(old: Plan | None, new: Plan | None) -> list[str
     producers = {name for checkpoint in checkpoints if checkpoint for name in checkpoint.producers}
     restored = producers == {RESTORE_PRODUCER}
     unverified = set(after) if restored else {topic for topic, _ in old.partitions}
-    # The old manifest lacks these topics, so nothing shows their earlier settings.
+    # There are no earlier policies to compare with, only topics whose settings are unknown.
     candidates = find_risks(after, {}, unverified.difference(old.manifest.by_name))
     return [item.topic for item in candidates if item.open]
 
@@ -233,7 +234,9 @@ def describe_directory_fix(replacement: Replacement) -> Iterator[str]:
 def _describe_owner_fix(replacement: Replacement) -> Iterator[str]:
     """Yield a ``chown`` command if the broker may be unable to write the new files.
 
-    On a volume that a group shares, the owner of the old files need not be the broker.
+    ``replacement.owner`` is the account that owned the old files. There are two doubtful cases: the
+    new files belong to another account, or a group shares the volume, so that the old owner need
+    not be the broker. The manifest serves as a sample of the new files.
     """
     log_dir = replacement.paths.log_dir
     if (
@@ -274,7 +277,7 @@ def _count_records(plan: Plan | None) -> Counter[str]:
     )
 
 
-def _count_by_contents(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[str, int]]:
+def _count_old_records(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[str, int]]:
     """Count the records of each topic, and those of each stray copy of a topic directory.
 
     Each record names its topic. Suppose that the directory ``orders.bak`` has records of
@@ -282,22 +285,26 @@ def _count_by_contents(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[
     result. Otherwise, the directory was renamed, and its records count for ``orders``.
     """
     counts = _count_records(old)
-    copies = {}
-    known = {layout.INTERNAL_TOPIC, *old.manifest.by_name, *(new.manifest.by_name if new else ())}
-    present = {topic for topic, _ in old.partitions}
+    stray_copies = {}
+    known_topics = {
+        layout.INTERNAL_TOPIC,
+        *old.manifest.by_name,
+        *(new.manifest.by_name if new else ()),
+    }
+    topics_with_logs = {topic for topic, _ in old.partitions}
     # These are the folders whose records name another topic than the folder does.
     for folder, topic in sorted(find_foreign_folders(old).items()):
-        if folder in known or topic not in known:
+        if folder in known_topics or topic not in known_topics:
             continue
         count = counts.pop(folder, 0)
         if topic == layout.INTERNAL_TOPIC:
             continue
-        if topic in present:
-            copies[f"{folder}, a copy of {topic}"] = count
+        if topic in topics_with_logs:
+            stray_copies[f"{folder}, a copy of {topic}"] = count
         else:
             counts[topic] = count
-            present.add(topic)
-    return counts, copies
+            topics_with_logs.add(topic)
+    return counts, stray_copies
 
 
 def _describe_record_counts(
@@ -323,7 +330,7 @@ def _describe_record_counts(
 
 def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> Iterator[str]:
     """Yield the records, topics, policies and groups that differ after the replacement."""
-    before, stray_copies = _count_by_contents(old, new)
+    before, stray_copies = _count_old_records(old, new)
     yield from _describe_record_counts(before, _count_records(new), stray_copies)
     yield from _describe_policy_changes(old, new)
     groups = new.consumers.groups if new else {}

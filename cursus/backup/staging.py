@@ -195,6 +195,7 @@ def _try_backup(log_dir: str, staging_dir: str, target: str, progress: Progress)
     os.mkdir(copy_dir, DIRECTORY_MODE)
     with open_source(log_dir) as source:
         reserve = None
+        # The copy must not fill the broker's disk. A backup that is only copied has no broker.
         if not is_unused_backup(log_dir):
             reserve = Reserve(log_dir, os.path.dirname(target), source.min_free_bytes)
             reserve.require(space_for_copies(log_dir, _list_entries(log_dir)))
@@ -208,7 +209,8 @@ def _try_backup(log_dir: str, staging_dir: str, target: str, progress: Progress)
 
         before_write = reserve.require if reserve else lambda: None
         digests = Copier(source, target_path, attributes, before_write).run(progress)
-    # The source supplies its own list only if it is a backup that differs from that list.
+    # If ``log_dir`` is itself a backup and is damaged, its checksum list was copied with it. Keep
+    # that list, because a new one would make the damaged files look valid.
     if digests.pop(layout.CHECKSUM_LIST, None) is None:
         _write_checksum_list(copy_dir, digests, attributes)
     _finish_directories(log_dir, copy_dir, directories, source, attributes)

@@ -62,7 +62,8 @@ PYTHON = """
     cursus.replay.plan:Plan cursus.replay.startup_config:StartupConfig cursus.wire.batch
     cursus.wire.command cursus.wire.connection cursus.wire.frame:Command cursus.testing
     inspect_db inspect_db.opened inspect_db.failure inspect_db.models inspect_db.values:from_name
-    inspect_db.load:BuildOptions
+    inspect_db.load:BuildOptions cursus.storage.disk.locks:StorageLockedError
+    cursus.broker.coordinator:Owner cursus.broker.coordinator:StageRequest
 """
 _PROTOCOLS = {"__enter__", "__aenter__", "__iter__", "__aiter__", "__len__", "__await__"}
 #: JSON objects whose keys are data, such as the codes of findings.

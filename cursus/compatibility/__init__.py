@@ -43,6 +43,8 @@ MOVED: Final = {
     "cursus.replay.survey": "cursus.replay.survey.survey",
     "cursus.replay.topic_making": "cursus.replay.changes.planner",
     "cursus.broker.background": "cursus.broker.upkeep",
+    "cursus.broker.coordinator": "cursus.broker.coordinator.transaction_coordinator",
+    "cursus.storage.locks": "cursus.storage.disk.locks",
     "cursus.server.config": "cursus.settings.load",
     "cursus.server.settings": "cursus.settings.table",
     "cursus.broker.open_storage": "cursus.compatibility.storage",
@@ -58,6 +60,9 @@ RENAMED: Final = {
     "cursus.server.config:PERMISSIONS": "cursus.settings.values:PERMISSIONS",
     "cursus.broker.background:Background": "cursus.broker.upkeep:Upkeep",
     "cursus.broker.background:BackgroundSettings": "cursus.broker.settings:UpkeepSettings",
+    "cursus.broker.coordinator:Published": (
+        "cursus.broker.coordinator.transaction_coordinator:StageRequest"
+    ),
     "cursus.storage.checkpoint_store:PartitionCheckpoints": (
         "cursus.compatibility.checkpoints:PartitionCheckpoints"
     ),

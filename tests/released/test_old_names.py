@@ -12,6 +12,7 @@ from unittest.mock import MagicMock, create_autospec, patch
 
 import pytest
 
+from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import Runtime
 from cursus.compatibility import MOVED, RENAMED
 from cursus.formats.metadata.checkpoints import ProducerEntry
@@ -153,3 +154,31 @@ def test_partition_checkpoints_wait_for_their_interval_and_report_failures(tmp_p
     assert (kept.flush_if_due(), kept.dirty, kept.warning) == (True, False, None)
     assert int((tmp_path / "t/partition_0.hwm").read_text()) == 5
     assert "till" in (tmp_path / "t/partition_0.producers").read_text()
+
+
+def test_the_error_of_a_second_engine_keeps_its_import_path(tmp_path):
+    from cursus.storage import locks
+
+    with BlockingRuntime.start(str(tmp_path)), pytest.raises(locks.StorageLockedError):
+        BlockingRuntime.start(str(tmp_path))
+
+
+def test_an_embedded_transaction_commits_with_the_names_of_0_7_0(tmp_path):
+    from cursus.broker.coordinator import Owner, Published
+
+    async def commit(storage):
+        coordinator = storage.coordinator
+        state = coordinator.initialise("till")
+        owner = Owner(state.id, state.producer, state.epoch)
+        coordinator.begin(owner)
+        coordinator.stage_record(owner, Published(1, "t", 0, "key", "paid"), 0)
+        coordinator.decide(owner)
+        assert (await storage.transactions.journal.decided("till")).state == "committing"
+        await storage.transactions.finish("till")
+
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        storage = runtime.storage
+        storage.create_topic("t", {"partitions": 1})
+        storage.run(commit(storage.inner))
+        assert storage.transactions["till"].state == "committed"
+        assert storage.partition("t", 0).read(0, max_records=1)[0].payload == b"paid"

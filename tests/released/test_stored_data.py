@@ -22,6 +22,8 @@ from inspect_db import fixtures
 from inspect_db.recovery import result
 
 HERE = Path(__file__).parent
+#: Patch releases that write the same files as their predecessor.
+SAME_FORMATS = {"0.8.1"}
 PARCELS = [
     [(0, b"a", b"one"), (1, b"", b"two"), (2, "é".encode(), b"\x00\xff\n")],
     [(0, b"", b"other")],
@@ -30,7 +32,7 @@ PARCELS = [
 
 def releases_with(name):
     """Only the latest release is not slow. The first releases are named by their commits."""
-    releases = sorted(path.parent.name for path in HERE.glob(f"*/{name}"))
+    releases = sorted({path.parent.name for path in HERE.glob(f"*/{name}")} - SAME_FORMATS)
     latest = max(releases, key=lambda it: [int(n) for n in it.split(".")] if "." in it else [])
     cases = [pytest.param(it, marks=() if it == latest else pytest.mark.slow) for it in releases]
     return pytest.mark.parametrize("release", cases)

@@ -277,6 +277,9 @@ class Journal:
         await self.until_durable(end)
         return state or self._states[transactional_id]
 
+    #: The public name, for programs that embed the engine (docs/embedding.md).
+    decided = wait_for_latest_state
+
     async def make_durable(self) -> None:
         """Make sure that the next startup would find exactly the states in :attr:`states`.
 

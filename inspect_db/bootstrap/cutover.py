@@ -280,8 +280,7 @@ def _describe_origin(offsets: RestorableOffsets) -> str:
         sources.append("the last readable commits")
     return (
         f"{'Some' if offsets.spared_by_exact else 'The'} offsets "
-        f"come from {' and '.join(sources)}, so they "
-        "may not be the latest."
+        f"are based on {' and '.join(sources)}, and may be lower than what was committed."
     )
 
 

@@ -284,7 +284,7 @@ def test_the_offsets_of_a_backup_get_a_step(recover, source, original, out):
     said = recover("--fill-from", original)[1]
     assert said.startswith("RECOVERED, BUT CHECK THE CONSUMER OFFSETS")
     assert 'No lost records detected.\n1 group may reprocess records ("mail")' in said
-    assert "may not be the latest.\n   If you have since deleted a group" in said
+    assert "lower than what was committed.\n   If you have since deleted a group" in said
     assert "are stopped. Continue with step 3.\n3. Install the recovered" in said
     steps = json.loads((out / "new-report.json").read_bytes())["steps"]
     (words,) = (shlex.split(step["command"]) for step in steps if step["owner"])

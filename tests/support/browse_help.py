@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import weakref
 from collections.abc import Iterable, Mapping
 from functools import cache
 from pathlib import Path
@@ -16,6 +17,20 @@ from inspect_db.datasette.databases import PLUGIN
 from support import database_help
 
 
+_unused: list[tuple[Datasette, asyncio.AbstractEventLoop]] = []
+
+
+def _close_unused_sites() -> None:
+    """Release their descriptors, or a worker would pass the 1,024 that select() accepts."""
+    while _unused:
+        datasette, loop = _unused.pop()
+        if datasette.executor is not None:
+            datasette.executor.shutdown()
+        for database in datasette.databases.values():
+            database.close()
+        loop.close()
+
+
 class Site:
     """A Datasette instance with a synchronous wrapper around its test client."""
 
@@ -26,6 +41,7 @@ class Site:
         files: Iterable[Path] = (),
         **options: Any,
     ) -> None:
+        _close_unused_sites()
         self._loop = asyncio.new_event_loop()
         databases = {
             name: {"plugins": {PLUGIN: {"evidence": str(path)}}}
@@ -40,6 +56,8 @@ class Site:
 
         for name, path in paths.items():
             self.datasette.add_database(Database(self.datasette, path=str(path)), name=name)
+        # A finalizer can run in a query's thread, so it leaves the closing to the next site.
+        weakref.finalize(self, _unused.append, (self.datasette, self._loop))
         self.run(self.datasette.invoke_startup())
 
     def run(self, task: Any) -> Any:

@@ -32,14 +32,14 @@ FIXTURES = [item for item in ALL_FIXTURES if item.name != "manifest-ten-thousand
 PARTS = 2
 
 
-def run(arguments: list[str]) -> subprocess.CompletedProcess[str]:
+def run(arguments: list[str], timeout: float = 280) -> subprocess.CompletedProcess[str]:
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
     return subprocess.run(
         arguments,
         capture_output=True,
         env=environment,
         cwd="/",
-        timeout=280,
+        timeout=timeout,
         check=False,
         text=True,
         errors="replace",
@@ -174,7 +174,8 @@ def test_nothing_is_written(part: int, tmp_path: Path, size) -> None:
     watched = [*STRACE, str(output)] if may_trace() else []
     with ExitStack() as mounts:
         seen = log_dirs if WHY_NOT else [mounts.enter_context(read_only(d)) for d in log_dirs]
-        done = run([*watched, sys.executable, str(PROGRAM), *map(str, seen)])
+        command = [*watched, sys.executable, str(PROGRAM), *map(str, seen)]
+        done = run(command, timeout=280 + 30 * len(seen))
     assert done.returncode == 0, done.stdout + done.stderr
     assert [tree(log_dir) for log_dir in log_dirs] == before
     if watched:

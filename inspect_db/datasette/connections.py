@@ -107,14 +107,14 @@ class RequestState:
     table: str = ""
     export: bool = False
     database: str | None = None
-    row: bool = False
+    is_single_row: bool = False
     shape: str | None = None
     reserved_bytes: int = 0
     ended: bool = False
-    remarks: queries.Remarks = field(default_factory=queries.Remarks)
+    response: queries.ResponseNotes = field(default_factory=queries.ResponseNotes)
 
     @property
-    def statement(self) -> bool:
+    def is_unpaginated(self) -> bool:
         """Is the request for SQL or a named query? These have no next page, unlike a table."""
         # In the URL of SQL from a client, the table is empty (Datasette 0.65) or "-" (1.0).
         return self.query and (self.table in {"", "-"} or self.table.startswith(QUERY_PREFIX))
@@ -239,6 +239,91 @@ def _restore_column_names(statement: AdaptedStatement, results: Results, *, keye
     return Results(rows, results.truncated, [(name,) for name in names])
 
 
+@dataclass(frozen=True, slots=True)
+class _FetchOptions:
+    """The limits of one statement, and the form of its rows."""
+
+    request: RequestState | None
+    seconds: float
+    max_rows: int | None
+    #: Does the client get these rows? The other statements of a request count or sample.
+    is_main_query: bool
+    #: Are the rows exported without a next page? Then a note must report omitted rows.
+    is_download: bool
+    fetch_all: bool
+    #: Will each row become a JSON object with the column names as its keys?
+    keyed: bool
+
+
+def _run_statement(
+    connection: sqlite3.Connection, statement: AdaptedStatement, values: Any, options: _FetchOptions
+) -> Results:
+    request = options.request
+    # Close the cursor here. Otherwise, the garbage collector could close it in another thread,
+    # and that thread would have to wait for the next query of this connection.
+    with closing(connection.execute(statement.sql, values)) as cursor:
+        rows, truncated = _fetch(cursor, options.max_rows, request, options.fetch_all)
+        if request is not None and request.csv and not request.query:
+            rows = list(map(_as_text, rows))
+        results = Results(rows, truncated, cursor.description)
+        return _restore_column_names(statement, results, keyed=options.keyed)
+
+
+def _convert_search_result(
+    connection: sqlite3.Connection, result: SearchResult, options: _FetchOptions
+) -> Results:
+    # Datasette expects the rows of sqlite3, which take their names from a cursor.
+    names = ", ".join(f'null as "{column}"' for column in result.columns)
+    with closing(connection.execute(f"select {names}")) as cursor:
+        converted = (sqlite3.Row(cursor, row) for row in result.rows)
+        rows, truncated = _fetch(converted, options.max_rows, options.request, options.fetch_all)
+        return Results(rows, truncated or result.stopped, cursor.description)
+
+
+@dataclass
+class _ClientQuery:
+    """A statement whose SQL or parameters can come from the client."""
+
+    database_path: str
+    sql: str
+    params: Any
+    request: RequestState
+    options: _FetchOptions
+    may_read_files: bool
+    #: Notes can reveal data, so they wait here until the query has passed the permission check.
+    pending: queries.ResponseNotes = field(default_factory=queries.ResponseNotes)
+
+    def run(self, connection: sqlite3.Connection) -> Results:
+        """Run the statement as a named query if it is one, and otherwise as ordinary SQL."""
+        request, options = self.request, self.options
+        if options.is_main_query and isinstance(self.params, dict):
+            named = queries.prepare_named_query(
+                connection,
+                request.table,
+                self.sql,
+                self.params,
+                self.pending,
+                export=request.export,
+                max_rows=None if options.fetch_all else options.max_rows,
+                seconds=options.seconds,
+                may_read_files=self.may_read_files,
+            )
+            if isinstance(named, SearchResult):  # a search has already run
+                return _convert_search_result(connection, named, options)
+            if named is not None:
+                return _run_statement(connection, *named, options)
+        is_client_sql = request.pool == "sql" and request.table in {"", "-"}
+        statement, values = queries.prepare_statement(
+            connection, self.sql, self.params, entered_as_text=is_client_sql
+        )
+        self.pending.notes += statement.notes
+        results = _run_statement(connection, statement, values, options)
+        # Reject SQL that uses a column for which the build had no data.
+        if options.is_main_query and is_client_sql:
+            queries.require_available_columns(connection, self.database_path, self.sql)
+        return results
+
+
 # -- connections ---------------------------------------------------------------------------
 
 
@@ -314,7 +399,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
 
     def __init__(self, datasette: Any, path: str, is_mutable: bool) -> None:
         super().__init__(datasette, path=path, is_mutable=is_mutable)
-        self._of_thread = threading.local()
+        self._thread_local = threading.local()
         self._pools: dict[PoolName, ThreadPoolExecutor] = {}
 
     @property
@@ -352,7 +437,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
     async def primary_keys(self, table: str) -> list[str]:
         """The columns in the URL of a row. The page of a whole view needs none."""
         request = _current.get()
-        if request is not None and request.row and table in _VIEW_KEYS:
+        if request is not None and request.is_single_row and table in _VIEW_KEYS:
             return list(_VIEW_KEYS[table])
         return list(await super().primary_keys(table))
 
@@ -385,50 +470,50 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
 
     def _connection(self) -> Any:
         """The connection of this thread to the current file."""
-        current = getattr(self._of_thread, "connection", None)
+        current = getattr(self._thread_local, "connection", None)
         if current is not None and current.file_signature == signature(self.path):
             return current
         if current is not None:
             current.close()
-        self._of_thread.connection = self.connect()
-        return self._of_thread.connection
+        self._thread_local.connection = self.connect()
+        return self._thread_local.connection
 
     async def execute_fn(
         self,
         fn: Callable[[sqlite3.Connection], Any],
         seconds: float | None = None,
         *,
-        ours: bool = True,
+        check_tables: bool = True,
     ) -> Any:
         """Run ``fn`` on a connection to the current file.
 
         If ``fn`` has read a table that the user may not view, ``Forbidden`` replaces its result or
-        its own error. If the SQL is not ``ours``, Datasette has checked the tables itself, and only
+        its own error. Without ``check_tables``, Datasette has checked the tables itself, and only
         reads of the log directory are checked here.
         """
-        work = _Job(fn, seconds or self.ds.setting("sql_time_limit_ms") / 1000)
+        job = _Job(fn, seconds or self.ds.setting("sql_time_limit_ms") / 1000)
         try:
-            return await self._run(work)
+            return await self._run(job)
         except asyncio.CancelledError:
-            work.reads = set()  # nobody receives the result
+            job.reads = set()  # nobody receives the result
             raise
         finally:
-            reads = work.reads if ours else work.reads & {permissions.EVIDENCE}
+            reads = job.reads if check_tables else job.reads & {permissions.EVIDENCE}
             await permissions.require(self.ds, self.name, reads)
 
-    async def _run(self, work: _Job) -> Any:
+    async def _run(self, job: _Job) -> Any:
         threads = self.ds.setting("num_sql_threads")
         if not threads:
-            return work.run(self._connection())
+            return job.run(self._connection())
         request = _current.get()
         pool = request.pool if request else "page"
         if pool not in self._pools:
             self._pools[pool] = ThreadPoolExecutor(threads, f"cursus-{pool}")
-        future = self._pools[pool].submit(lambda: work.run(self._connection()))
+        future = self._pools[pool].submit(lambda: job.run(self._connection()))
         try:
             return await asyncio.wrap_future(future)
         finally:
-            work.abandoned = True
+            job.abandoned = True
 
     async def execute_isolated_fn(self, fn: Callable[[sqlite3.Connection], Any]) -> Any:
         """Run ``fn`` on a separate connection. ``fn`` can change the limits of that connection."""
@@ -452,111 +537,28 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         log_sql_errors: bool = True,
     ) -> Results:
         """Run one statement as Datasette does, but limit the size of the result."""
-        setting = self.ds.setting
-        milliseconds = min(custom_time_limit or 1 << 31, setting("sql_time_limit_ms"))
-        max_rows = setting("max_returned_rows")
-        if max_rows == (page_size or setting("default_page_size")):
-            max_rows += 1  # Datasette reads one more row to find out whether there is another page
         request = _current.get()
-        download = truncate and request is not None and request.export and request.statement
-        fetch_all = download and request is not None and request.csv and setting("allow_csv_stream")
-        # Datasette 1.0, which has `allowed`, returns objects by default.
-        object_shapes = {"objects", "object", "array", *[""] * hasattr(self.ds, "allowed")}
-        # Will each row become a JSON object with the column names as its keys?
-        keyed = request is not None and request.shape in object_shapes
-
-        def run(
-            connection: sqlite3.Connection, statement: AdaptedStatement, values: Any
-        ) -> Results:
-            # Close the cursor here. Otherwise, the garbage collector could close the cursor in
-            # another thread, and that thread would have to wait for the next query of this
-            # connection.
-            with closing(connection.execute(statement.sql, values)) as cursor:
-                rows, truncated = _fetch(
-                    cursor, max_rows if truncate and max_rows else None, request, fetch_all
-                )
-                if request is not None and request.csv and not request.query:
-                    rows = list(map(_as_text, rows))
-                return _restore_column_names(
-                    statement, Results(rows, truncated, cursor.description), keyed=keyed
-                )
-
-        def wrap_search_result(connection: sqlite3.Connection, result: SearchResult) -> Results:
-            # Datasette expects the rows of sqlite3, which take their names from a cursor.
-            names = ", ".join(f'null as "{column}"' for column in result.columns)
-            with closing(connection.execute(f"select {names}")) as cursor:
-                converted = (sqlite3.Row(cursor, row) for row in result.rows)
-                rows, truncated = _fetch(converted, max_rows or None, request, fetch_all)
-                return Results(rows, truncated or result.stopped, cursor.description)
-
-        # Only the statement whose rows the client gets is truncated. Others count or sample.
-        is_main_query = truncate and request is not None and request.pool != "page"
-        remarks = queries.Remarks()
-        # A user who may not view the evidence still searches the payloads in the database.
-        may_read_files = False
-        if (
-            is_main_query
-            and request is not None
-            and request.table.removeprefix(QUERY_PREFIX) in SEARCHES
-        ):
-            with suppress(Forbidden):
-                await permissions.require(self.ds, self.name, {permissions.EVIDENCE})
-                may_read_files = True
-
-        def run_query(connection: sqlite3.Connection) -> Results:
-            if request is None or request.pool == "page":
-                return run(connection, AdaptedStatement(sql, {}), {} if params is None else params)
-            if is_main_query and isinstance(params, dict):
-                result = queries.prepare_named_query(
-                    connection,
-                    request.table,
-                    sql,
-                    params,
-                    remarks,
-                    export=request.export,
-                    max_rows=None if fetch_all else max_rows or None,
-                    seconds=milliseconds / 1000,
-                    evidence=may_read_files,
-                )
-                if isinstance(result, SearchResult):
-                    return wrap_search_result(connection, result)
-                if result is not None:
-                    return run(connection, *result)
-            from_client = request.pool == "sql" and request.table in {"", "-"}
-            statement, values = queries.prepare_statement(
-                connection, sql, params, typed=from_client
-            )
-            remarks.notes += statement.notes
-            results = run(connection, statement, values)
-            # Reject SQL that uses a column for which a partial database has no data.
-            if is_main_query and from_client:
-                queries.require_available_columns(connection, str(self.path), sql)
-            return results
-
-        visit = permissions.current_visit()
+        options = self._choose_fetch_options(request, truncate, custom_time_limit, page_size)
+        # For the page of a named query, Datasette 1.0 also counts the rows of all tables.
+        is_row_count = (
+            request is not None and request.table.startswith(QUERY_PREFIX) and not truncate
+        )
+        state = permissions.current_state()
+        check_tables = bool(state and state.check_tables) and not is_row_count
         try:
-            # For the page of a query, Datasette 1.0 also counts the rows of all tables.
-            is_row_count = (
-                request is not None and request.table.startswith(QUERY_PREFIX) and not truncate
-            )
-            # ``added`` marks the targets whose tables we must check, because Datasette does not.
-            ours = bool(visit and visit.added) and not is_row_count
-            results = await self.execute_fn(run_query, milliseconds / 1000, ours=ours)
-            if is_main_query and request is not None:
-                # Notes come from tables, so a user gets them only with permission.
-                request.remarks.missing_data, request.remarks.executed = (
-                    remarks.missing_data,
-                    remarks.executed,
+            if request is None or request.pool == "page":
+                # No part of this statement comes from a form, so it runs unchanged.
+                statement, values = AdaptedStatement(sql, {}), {} if params is None else params
+                return await self.execute_fn(
+                    lambda connection: _run_statement(connection, statement, values, options),
+                    options.seconds,
+                    check_tables=check_tables,
                 )
-                request.remarks.truncated_at = (
-                    len(results.rows) if download and results.truncated else None
-                )
-                for find_notes in queries.list_note_finders(
-                    sql, remarks, milliseconds / 1000, may_read_files
-                ):
-                    with suppress(Forbidden):
-                        remarks.notes += await self.execute_fn(find_notes)
-                request.remarks.notes = remarks.notes
+            may_read_files = truncate and await self._may_search_files(request)
+            query = _ClientQuery(str(self.path), sql, params, request, options, may_read_files)
+            results = await self.execute_fn(query.run, options.seconds, check_tables=check_tables)
+            if options.is_main_query:
+                await self._attach_notes(query, results)
             return results
         except (sqlite3.Error, QueryError) as error:
             if error.args == ("interrupted",):
@@ -565,6 +567,60 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             if request is not None and request.csv:
                 raise BadRequest(message) from None  # Datasette would send an empty CSV file
             raise InvalidQuery(message) from None
+
+    def _choose_fetch_options(
+        self,
+        request: RequestState | None,
+        is_main_query: bool,
+        custom_time_limit: int | None,
+        page_size: int | None,
+    ) -> _FetchOptions:
+        setting = self.ds.setting
+        milliseconds = min(custom_time_limit or 1 << 31, setting("sql_time_limit_ms"))
+        max_rows = setting("max_returned_rows")
+        if max_rows == (page_size or setting("default_page_size")):
+            max_rows += 1  # Datasette reads one more row to find out whether there is another page
+        is_download = (
+            is_main_query and request is not None and request.export and request.is_unpaginated
+        )
+        is_csv = request is not None and request.csv
+        object_shapes = {"objects", "object", "array"}
+        if hasattr(self.ds, "allowed"):  # Datasette 1.0, whose default shape has objects too
+            object_shapes.add("")
+        return _FetchOptions(
+            request=request,
+            seconds=milliseconds / 1000,
+            max_rows=max_rows if is_main_query and max_rows else None,
+            is_main_query=is_main_query,
+            is_download=is_download,
+            fetch_all=is_download and is_csv and setting("allow_csv_stream"),
+            keyed=request is not None and request.shape in object_shapes,
+        )
+
+    async def _may_search_files(self, request: RequestState) -> bool:
+        """Is this a search by a user who may read the log directory?
+
+        Other users search only the payloads in the database.
+        """
+        if request.table.removeprefix(QUERY_PREFIX) in SEARCHES:
+            with suppress(Forbidden):
+                await permissions.require(self.ds, self.name, {permissions.EVIDENCE})
+                return True
+        return False
+
+    async def _attach_notes(self, query: _ClientQuery, results: Results) -> None:
+        """Copy the notes of a query to the response, and add those that need other tables."""
+        pending, response = query.pending, query.request.response
+        response.missing_data = pending.missing_data
+        response.executed = pending.executed
+        is_incomplete = query.options.is_download and results.truncated
+        response.truncated_at = len(results.rows) if is_incomplete else None
+        for find_notes in queries.list_note_finders(
+            query.sql, pending, query.options.seconds, query.may_read_files
+        ):
+            with suppress(Forbidden):  # omit the notes from tables that the user may not view
+                pending.notes += await self.execute_fn(find_notes)
+        response.notes = pending.notes
 
     def close(self) -> None:
         """Stop all queries. Each connection is closed when its thread exits."""

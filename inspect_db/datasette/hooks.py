@@ -156,7 +156,7 @@ def extra_template_vars(
     # The variables of the navigation bar: ``at`` creates the URLs of this database's pages, and
     # ``list`` is the URL of the list of databases. ``occasions`` has the heading of each query.
     bar = {"at": urls, "section": section, "list": datasette.urls.path("/-/cursus")}
-    notes = [safe_text(note) for note in request.remarks.notes] if request else []
+    notes = [safe_text(note) for note in request.response.notes] if request else []
     return {
         "cursus": bar | {"notes": notes, "occasions": metadata.query_headings()} | _FOR_TEMPLATES
     }
@@ -203,9 +203,8 @@ def register_routes() -> list[tuple[str, Callable[..., Any]]]:
 @hookimpl
 def actor_from_request(request: Any) -> None:
     """Keep the request, to which Datasette adds the user afterwards."""
-    # The visit is the state of our permission checks for this request.
-    if (visit := permissions.current_visit()) is not None:
-        visit.request = request
+    if (state := permissions.current_state()) is not None:
+        state.request = request
 
 
 @hookimpl

@@ -142,22 +142,24 @@ def build_metadata_file(path: str) -> dict[str, Any]:
     Raises :class:`Failure`.
     """
     name = Path(path).stem
-    with read_connection(path) as rows:
-        (row,) = rows.execute("select records, payload_bytes, schema_version, verdict from build")
+    with read_connection(path) as connection:
+        (row,) = connection.execute(
+            "select records, payload_bytes, schema_version, verdict from build"
+        )
         records, payload_bytes, version, verdict = map(str, row)
-        word, sentence = read_headline(rows, verdict)
+        word, sentence = read_headline(connection, verdict)
         canned = canned_queries(
             records,
             int(payload_bytes),
             _portable_parameter_sql,
             version=int(version),
-            coverage=coverage_of(rows),
+            coverage=coverage_of(connection),
         )
-        # ``rows`` can be a connection to a converted copy. ``stored`` always reads the file itself.
-        with connect_as_stored(rows) as stored:
+        # ``connection`` can read a converted copy. ``stored`` always reads the file itself.
+        with connect_as_stored(connection) as stored:
             for entry in canned.values():
                 entry["description_html"] += f"<p>{_NO_NOTES}</p>"
-                if stored is not rows:
+                if stored is not connection:
                     _fit_to_older_schema(entry, stored)
     css = (resources.files("inspect_db.datasette") / "static" / "tables.css").read_text("utf-8")
     described = {table: dict(entry) for table, entry in describe_tables().items()}
@@ -187,12 +189,13 @@ def _fit_to_older_schema(entry: dict[str, Any], stored: apsw.Connection) -> None
 
     Without the plugin, Datasette reads the file itself, and not the copy in the current schema.
     """
-    sql, empty = adapt_to_stored_schema(stored, entry["sql"])
+    sql, missing_columns = adapt_to_stored_schema(stored, entry["sql"])
     entry["sql"] = sql or message_sql(NEEDS_PACKAGE)
-    if empty:
+    if missing_columns:
         entry["description_html"] += (
-            f"<p><b>An earlier release built this database.</b> It lacks {', '.join(empty)}, so "
-            "these values are empty, and a parameter that needs them misses rows.</p>"
+            f"<p><b>An earlier release built this database.</b> It lacks "
+            f"{', '.join(missing_columns)}, so these values are empty, and a parameter that "
+            "needs them misses rows.</p>"
         )
 
 

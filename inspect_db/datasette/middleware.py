@@ -70,7 +70,13 @@ class Target:
         query = self.has_client_sql or self.table.startswith(QUERY_PREFIX)
         export = self.format in _FORMATS
         request = RequestState(
-            pool, query, self.format == "csv", self.table, export, self.database, self.is_single_row
+            pool,
+            query=query,
+            csv=self.format == "csv",
+            table=self.table,
+            export=export,
+            database=self.database,
+            is_single_row=self.is_single_row,
         )
         request.shape = dict(self.parameters).get("_shape", "") if self.format == "json" else None
         return request
@@ -91,7 +97,7 @@ def create_wrapper(datasette: Any) -> Callable[[App], App]:
             target = _parse_target(datasette, scope)
             # Is the target a query or table for which Datasette's own permission check is too weak?
             needs_extra_check = target is not None and permissions.needs_extra_check(target.table)
-            with permissions.checking_as(permissions.Visit(needs_extra_check)):
+            with permissions.checking_as(permissions.PermissionState(needs_extra_check)):
                 await handle_http(target, scope, receive, send)
 
         async def handle_http(target: Target | None, scope: Any, receive: Any, send: Any) -> None:
@@ -120,7 +126,7 @@ def create_wrapper(datasette: Any) -> Callable[[App], App]:
                 shape = dict(target.parameters).get("_shape", "objects")
                 in_body = target.format == "json" and shape in {"objects", "arrays"}
                 send = queries.add_notes_to_download(
-                    send, request.remarks, in_body=in_body, csv=request.csv
+                    send, request.response, in_body=in_body, csv=request.csv
                 )
             if request.pool == "page":
                 work = app(scope, _receive_empty_body, send)
@@ -141,19 +147,16 @@ def _wrap_for_csv(datasette: Any, app: App, target: Target, request: RequestStat
     """
     parameters = dict(target.parameters)
     # Datasette's own link has ``_size=max``, and none of these other parameters.
-    from_link = parameters.get("_size") == "max" and not parameters.keys() & {
-        "_stream",
-        "_next",
-        "_trace",
-    }
+    is_customised = bool(parameters.keys() & {"_stream", "_next", "_trace"})
+    from_link = parameters.get("_size") == "max" and not is_customised
     can_stream = datasette.setting("allow_csv_stream")
     header_lines = 0 if parameters.get("_header") == "off" else 1
 
     def record_truncation(lines: int) -> None:
-        request.remarks.truncated_at = max(lines - header_lines, 0)
+        request.response.truncated_at = max(lines - header_lines, 0)
 
     async def handle(scope: Any, receive: Any, send: Any) -> None:
-        if not from_link or request.statement or target.is_single_row:
+        if not from_link or request.is_unpaginated or target.is_single_row:
             await app(scope, receive, csv_files.with_escaped_cells(send))
             return
         query_string = scope["query_string"]
@@ -192,18 +195,19 @@ def _parse_target(datasette: Any, scope: Any) -> Target | None:
         return Target(
             is_plugin_page=True, parameters=tuple(parameters), is_search_page=page == "search"
         )
-    last, dot, ending = text.rpartition(".")
+    # Datasette's URLs are /DATABASE/TABLE/ROW_KEY.FORMAT, where only the database is required.
+    without_format, dot, ending = text.rpartition(".")
     if dot and ending in _FORMATS:
-        first, _, rest = last.partition("/")
+        first, _, rest = without_format.partition("/")
     try:
         database = datasette.get_database(route=tilde_decode(first))
     except KeyError:
         return None
     table, _, key = rest.partition("/")
     table = table.partition(".")[0]  # another plugin can add a format
-    if not databases.is_ours(datasette, database.name) or (
-        table == "-" and scope["method"] == "POST"
-    ):
+    if not databases.is_ours(datasette, database.name):
+        return None
+    if table == "-" and scope["method"] == "POST":
         return None  # Datasette 1.0 saves queries here, in its internal database
     return Target(
         is_plugin_page=False,

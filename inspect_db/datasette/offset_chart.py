@@ -43,8 +43,8 @@ class _Axes:
     """The scales of the chart.
 
     ``positions`` has the horizontal position of each point, and ``ticks`` the times below the
-    chart. The horizontal axis is the time from ``begin`` to ``end``, or else it has one ``slot``
-    for each commit. The vertical axis goes up to the offset ``highest``, with a grid line every
+    chart. The horizontal axis is the time from ``begin`` to ``end``, or else each commit takes
+    ``commit_width``. The vertical axis goes up to the offset ``highest``, with a grid line every
     ``step``.
     """
 
@@ -54,7 +54,7 @@ class _Axes:
     end: datetime | None
     step: int
     highest: int
-    slot: float = 0
+    commit_width: float = 0
 
     def x(self, time: datetime) -> float:
         assert self.begin is not None
@@ -148,7 +148,9 @@ def _draw_bands(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
         if not band_positions:
             continue
         start = min(band_positions)
-        end = 100 - MARGIN if epoch["state"] == "current" else max(band_positions) + axes.slot
+        end = (
+            100 - MARGIN if epoch["state"] == "current" else max(band_positions) + axes.commit_width
+        )
         name = f"epoch {epoch['epoch']:,}"
         yield Markup(
             '<rect class="band {}" x="{:.2f}%" width="{:.2f}%" y="0" height="{}">'
@@ -228,10 +230,12 @@ def _draw_lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
             if steps:
                 path = "M{:.2f} {:.1f}".format(*steps[0])
                 path += "".join(f"H{x:.2f}V{y:.1f}" for x, y in steps[1:])
-                path += f"h{axes.slot:.2f}"  # even with length 0, round ends show a single commit
+                # Even with length 0, the round ends of the line make a single commit visible.
+                path += f"h{axes.commit_width:.2f}"
                 # A flat line that is less than one percent wide is drawn as a dot.
                 is_dot = (
-                    len({y for _, y in steps}) == 1 and steps[-1][0] + axes.slot < steps[0][0] + 1
+                    len({y for _, y in steps}) == 1
+                    and steps[-1][0] + axes.commit_width < steps[0][0] + 1
                 )
                 yield Markup('<path class="series s{}{}" d="{}"/>').format(
                     index, " dot" if is_dot else "", path

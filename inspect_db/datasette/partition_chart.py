@@ -69,18 +69,18 @@ class _Span:
     row: int = 0
 
 
-def draw_partition(document: dict[str, Any], outline: dict[str, Any]) -> Markup:
+def draw_partition(document: dict[str, Any], diagram_data: dict[str, Any]) -> Markup:
     """Draw the diagram of a partition. It is empty if there are no segments.
 
     Both arguments come from :mod:`inspect_db.pages.topics`: the document of the partition, and the
     data for its diagram.
     """
-    segments = outline["segments"]
+    segments = diagram_data["segments"]
     spans = list(_list_spans(segments))
     damage = [
-        (item["kind"], item["first_offset"], item["last_offset"]) for item in outline["damage"]
+        (item["kind"], item["first_offset"], item["last_offset"]) for item in diagram_data["damage"]
     ]
-    commits = [item["committed_offset"] for item in outline["committed"]]
+    commits = [item["committed_offset"] for item in diagram_data["committed"]]
     checkpoint = document["hwm_checkpoint"]
     marks = [
         (name, value)
@@ -158,13 +158,17 @@ def _arrange_bars(spans: Iterable[_Span], scale: _Scale) -> tuple[list[_Bar], in
     """Arrange the segments as bars in rows. Return the bars and the number of rows."""
     bars: list[_Bar] = []
     row_ends: list[int] = []
-    first_deleted: int | None = None
+    first_deleted_row: int | None = None
     for span in spans:
-        if span.kind == "deleted" and first_deleted is None:
-            first_deleted = len(row_ends)
+        if span.kind == "deleted" and first_deleted_row is None:
+            first_deleted_row = len(row_ends)
         # Deleted segments get rows below the live ones. Take the first row from ``base`` on in
         # which the span overlaps nothing.
-        base = first_deleted if span.kind == "deleted" and first_deleted is not None else span.row
+        base = (
+            first_deleted_row
+            if span.kind == "deleted" and first_deleted_row is not None
+            else span.row
+        )
         row = next(
             (index for index in range(base, len(row_ends)) if row_ends[index] <= span.start),
             len(row_ends),

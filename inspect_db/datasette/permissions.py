@@ -36,31 +36,32 @@ _TOTALS: Final = {"_group_totals": {"consumer_groups"}, "_topic_totals": {"topic
 
 
 @dataclass
-class Visit:
-    """The permission state of one request. ``added`` is true if the plugin has added its target."""
+class PermissionState:
+    """The permission state of one request."""
 
-    added: bool = False
+    #: Must we check the tables that are read, because Datasette's own check does not cover them?
+    check_tables: bool = False
     request: Any = None
     #: For each database, the tables that the user is known to be allowed to view.
     allowed: dict[str, set[str]] = field(default_factory=dict)
 
 
-_visit: Final[ContextVar[Visit | None]] = ContextVar("cursus_visit", default=None)
+_state: Final[ContextVar[PermissionState | None]] = ContextVar("cursus_visit", default=None)
 
 
-def current_visit() -> Visit | None:
+def current_state() -> PermissionState | None:
     """The request on whose behalf the database is read, if there is one."""
-    return _visit.get()
+    return _state.get()
 
 
 @contextmanager
-def checking_as(visit: Visit | None) -> Iterator[None]:
-    """Check the reads in this block against the user of ``visit``. ``None`` turns the check off."""
-    token = _visit.set(visit)
+def checking_as(state: PermissionState | None) -> Iterator[None]:
+    """Check the reads in this block against the user of ``state``. ``None`` turns the check off."""
+    token = _state.set(state)
     try:
         yield
     finally:
-        _visit.reset(token)
+        _state.reset(token)
 
 
 def note_read(
@@ -120,18 +121,18 @@ def needs_extra_check(table: str) -> bool:
 
 async def require(datasette: Any, database: str, reads: Iterable[str]) -> None:
     """Raise ``Forbidden`` unless the current user may view everything in ``reads``."""
-    visit = _visit.get()
+    state = _state.get()
     tables = {table for name in reads for table in _required_tables()[name]}
-    if visit is None or not tables:
+    if state is None or not tables:
         return
-    actor = visit.request.actor if visit.request is not None else None
+    actor = state.request.actor if state.request is not None else None
     with checking_as(None):  # Datasette reads the database for its decision
-        if database not in visit.allowed:
-            visit.allowed[database] = await _prefetch_allowed(datasette, actor, database)
-        for table in sorted(tables - visit.allowed[database]):
+        if database not in state.allowed:
+            state.allowed[database] = await _prefetch_allowed(datasette, actor, database)
+        for table in sorted(tables - state.allowed[database]):
             if not await may_view(datasette, actor, database, table):
                 raise Forbidden(f"This needs permission to view the table {table}")
-            visit.allowed[database].add(table)
+            state.allowed[database].add(table)
 
 
 async def _prefetch_allowed(datasette: Any, actor: Any, database: str) -> set[str]:
@@ -194,7 +195,7 @@ def with_permission_check(view: Callable[..., Awaitable[Any]]) -> Callable[..., 
         database = next(names, None)
         if not await may_view(datasette, request.actor, database):
             raise Forbidden("view-database" if database else "view-instance")
-        with checking_as(Visit(added=True, request=request)):
+        with checking_as(PermissionState(check_tables=True, request=request)):
             return await view(datasette, request)
 
     return handle

@@ -7,10 +7,11 @@ A *note* warns that a result may be incomplete or misleading. Pages show the not
 JSON has them in the key ``notes`` if it is an object with metadata, and every download has them in
 the header ``Cursus-Note``.
 
-``evidence`` says whether the user may read the files of the log directory. ``typed`` values were
-entered as text by a user, and ``escaped`` text can contain the backslash escapes that our pages
-print. A *partial* database was built from less than a whole log directory; for any other,
-``coverage_of`` returns ``None``.
+A named query takes a detour. We give Datasette the SQL of each one
+(``metadata.form_sql``), under a name that begins with ``QUERY_PREFIX``. When a user submits its
+form, Datasette asks us to run that SQL. :func:`prepare_named_query` recognises the text, and
+substitutes the original query with validated parameters. Names in a form can have the backslash
+escapes that our pages print, so they are passed on with ``escaped=True``.
 """
 
 from __future__ import annotations
@@ -41,17 +42,17 @@ _SEARCHING: Final = 0.7
 
 
 @dataclass
-class Remarks:
+class ResponseNotes:
     """The notes of a response, and the facts from which further notes are derived.
 
-    ``named`` is true for a named query, and ``missing_data`` says why the database cannot run it.
+    ``missing_data`` says why the database cannot run a named query.
     ``truncated_at`` is the number of rows in an incomplete download. ``executed`` is the named
     query that has run, with its parameters as the user entered them. ``values`` has their stored
     forms.
     """
 
     notes: list[str] = field(default_factory=list)
-    named: bool = False
+    is_named_query: bool = False
     missing_data: str | None = None
     truncated_at: int | None = None
     executed: tuple[NamedQuery, dict[str, str]] | None = None
@@ -63,17 +64,17 @@ def prepare_named_query(
     table: str,
     sql: str,
     form: Mapping[str, str],
-    remarks: Remarks,
+    response: ResponseNotes,
     *,
     export: bool,
     max_rows: int | None,
     seconds: float,
-    evidence: bool,
+    may_read_files: bool,
 ) -> tuple[AdaptedStatement, Mapping[str, Any]] | search.SearchResult | None:
     """Return the statement and values for a named query, or ``None`` if ``sql`` is something else.
 
     A search is run at once, and its result is returned instead. It has at most ``max_rows`` rows,
-    takes less than ``seconds``, and reads the log directory only if ``evidence`` is true. Raises
+    takes less than ``seconds``, and reads the log directory with ``may_read_files`` only. Raises
     :class:`QueryError`.
     """
     name = table.removeprefix(QUERY_PREFIX)
@@ -85,33 +86,31 @@ def prepare_named_query(
     ]
     if not table.startswith(QUERY_PREFIX) or not variants:
         return None
-    reader = functions.reader_of(connection) if evidence else None
-    # Datasette was given a placeholder that only selects the message about missing data. If the log
-    # directory can supply that data, run the real query instead.
+    reader = functions.reader_of(connection) if may_read_files else None
+    # If the database lacks data for the query, Datasette was given SQL that only selects a message.
+    # But if only payloads are missing, and the log directory has them, the real query can run.
     problem = checks.why_unanswerable(connection, variants[0])
     if problem and sql == metadata.message_sql(problem):
-        if checks.why_unanswerable(
-            connection, search.drop_payload_need_if_readable(variants[0], reader)
-        ):
-            remarks.named = True
-            remarks.missing_data = problem
+        with_log_dir = search.drop_payload_need_if_readable(variants[0], reader)
+        if checks.why_unanswerable(connection, with_log_dir):
+            response.is_named_query = True
+            response.missing_data = problem
             return AdaptedStatement(sql, {}), {}
         sql = metadata.form_sql(variants[0])
     # The configuration of Datasette can give the same name to another query.
     query = next((variant for variant in variants if sql == metadata.form_sql(variant)), None)
     if query is None:
         return None
-    remarks.named = True
-    parameters = _read_filled_fields(variants, form, remarks)
+    response.is_named_query = True
+    parameters = _read_filled_fields(variants, form, response)
     blank = [
         item.name for item in query.parameters if item.required and item.name not in parameters
     ]
     if blank and not export:  # the user has only opened the form
-        remarks.notes.append(f"enter {' and '.join(blank)} to run the query.")
-        return AdaptedStatement(f"select * from ({query.sql}\n) limit 0", {}), _make_placeholders(
-            query
-        )
-    remarks.executed = query, parameters
+        response.notes.append(f"enter {' and '.join(blank)} to run the query.")
+        without_rows = AdaptedStatement(f"select * from ({query.sql}\n) limit 0", {})
+        return without_rows, _make_placeholders(query)
+    response.executed = query, parameters
     if search.is_search(query, parameters):
         result = search.run_search(
             connection,
@@ -122,46 +121,45 @@ def prepare_named_query(
             seconds=seconds * _SEARCHING,
             escaped=True,
         )
-        remarks.notes += result.notes
+        response.notes += result.notes
         return result
     query, values, check_notes = checks.validate_query(connection, query, parameters, escaped=True)
-    remarks.notes += [*check_notes, *notes.notes_on_query(connection, query, values)]
-    remarks.values = values
+    response.notes += [*check_notes, *notes.notes_on_query(connection, query, values)]
+    response.values = values
     return AdaptedStatement(query.sql, {}), values
 
 
 def list_note_finders(
-    sql: str, remarks: Remarks, seconds: float, evidence: bool
+    sql: str, response: ResponseNotes, seconds: float, may_read_files: bool
 ) -> list[Callable[[SqlConnection], tuple[str, ...]]]:
     """Return the functions that compute notes from other tables than the result has read.
 
     The caller runs each one separately, because the user may lack permission for some of them.
     """
-    if not remarks.named:
+    if not response.is_named_query:
         return [
             partial(_find_sql_notes, note, sql)
             for note in (notes.notes_on_statement, notes.notes_on_committed)
         ]
-    if remarks.executed is None:
+    if response.executed is None:
         return []
-    query, parameters = remarks.executed
-    return [
-        partial(_find_journal_notes, query, parameters, seconds, evidence),
-        *(
-            partial(
-                search.notes_on_logs, note=note, query=query, arguments=parameters, escaped=True
-            )
-            for note in search.LOG_NOTE_CHECKS
-        ),
-        *(partial(_run_limit_check, check, query, remarks) for check in limit_notes.CHECKS),
+    query, parameters = response.executed
+    about_journal = partial(_find_journal_notes, query, parameters, seconds, may_read_files)
+    about_logs = [
+        partial(search.notes_on_logs, note=note, query=query, arguments=parameters, escaped=True)
+        for note in search.LOG_NOTE_CHECKS
     ]
+    about_completeness = [
+        partial(_check_completeness, check, query, response) for check in limit_notes.CHECKS
+    ]
+    return [about_journal, *about_logs, *about_completeness]
 
 
-def _run_limit_check(
-    check: limit_notes.Check, query: NamedQuery, remarks: Remarks, connection: SqlConnection
+def _check_completeness(
+    check: limit_notes.Check, query: NamedQuery, response: ResponseNotes, connection: SqlConnection
 ) -> tuple[str, ...]:
     try:
-        return check(connection, query, remarks.values)
+        return check(connection, query, response.values)
     except sqlite3.OperationalError as error:
         if error.args != ("interrupted",):
             raise
@@ -172,11 +170,11 @@ def _find_journal_notes(
     query: NamedQuery,
     parameters: Mapping[str, str],
     seconds: float,
-    evidence: bool,
+    may_read_files: bool,
     connection: SqlConnection,
 ) -> tuple[str, ...]:
     """Return notes about matching records that are only in the transaction journal."""
-    reader = functions.reader_of(connection) if evidence else None
+    reader = functions.reader_of(connection) if may_read_files else None
     try:
         return search.notes_on_journal(
             connection, reader, query, parameters, seconds=seconds * _SEARCHING, escaped=True
@@ -193,7 +191,7 @@ def _make_placeholders(query: NamedQuery) -> dict[str, int | None]:
 
 
 def _read_filled_fields(
-    variants: list[NamedQuery], form: Mapping[str, str], remarks: Remarks
+    variants: list[NamedQuery], form: Mapping[str, str], response: ResponseNotes
 ) -> dict[str, str]:
     """Return the fields of the form that the user has filled in.
 
@@ -207,31 +205,32 @@ def _read_filled_fields(
         if key in known or get_close_matches(key[:80].lower(), known):
             parameters[key] = text
         else:
-            remarks.notes.append(f"query {variants[0].name} has no parameter {key[:80]!r}")
+            response.notes.append(f"query {variants[0].name} has no parameter {key[:80]!r}")
     return parameters
 
 
 def prepare_statement(
-    connection: SqlConnection, sql: str, values: Any, *, typed: bool
+    connection: SqlConnection, sql: str, values: Any, *, entered_as_text: bool
 ) -> tuple[AdaptedStatement, Any]:
     """Prepare a statement that is not a named query, and convert its values."""
-    if isinstance(values, Mapping) and (values or typed):
+    if isinstance(values, Mapping) and (values or entered_as_text):
         adapted, values = resolve_and_adapt(
-            connection, sql, dict(values.items()), entered_as_text=typed
+            connection, sql, dict(values.items()), entered_as_text=entered_as_text
         )
         unique_notes = dict.fromkeys((*adapted.notes, *notes.notes_on_escapes(sql, values)))
         return replace(adapted, notes=tuple(unique_notes)), values
     return AdaptedStatement(sql, {}), {} if values is None else values
 
 
-def require_available_columns(rows: SqlConnection, path: str, sql: str) -> None:
-    """Raise :class:`QueryError` if a statement uses a column that a partial database lacks.
+def require_available_columns(connection: SqlConnection, path: str, sql: str) -> None:
+    """Raise :class:`QueryError` if a statement uses a column for which the build had no data.
 
     The statement must have passed the authorizer, because it is compiled again without one.
     """
-    if _is_ours(rows) and coverage_of(rows) is not None:
-        with read_connection(path) as connection:
-            if refusal := explain_unavailable_column(connection, sql):
+    # Only a database that was built from a part of a log directory has a coverage.
+    if _is_ours(connection) and coverage_of(connection) is not None:
+        with read_connection(path) as unrestricted:
+            if refusal := explain_unavailable_column(unrestricted, sql):
                 raise QueryError(refusal)
 
 
@@ -249,22 +248,24 @@ def _is_ours(connection: SqlConnection) -> bool:
     return True
 
 
-def add_notes_to_download(send: Send, remarks: Remarks, *, in_body: bool, csv: bool) -> Send:
-    """Wrap the ASGI function ``send``, so that it adds the remarks to a download."""
+def add_notes_to_download(send: Send, response: ResponseNotes, *, in_body: bool, csv: bool) -> Send:
+    """Wrap the ASGI function ``send``, so that it adds the notes to a download."""
 
     async def send_with_notes(message: Any) -> None:
         nonlocal in_body
         if message["type"] == "http.response.start":
             in_body = (
-                in_body and message["status"] == 200 and bool(remarks.notes or remarks.missing_data)
+                in_body
+                and message["status"] == 200
+                and bool(response.notes or response.missing_data)
             )
             headers = [
                 item for item in message["headers"] if not in_body or item[0] != b"content-length"
             ]
-            texts = [safe_text(text, 1000) for text in remarks.notes[:8]]
-            if remarks.truncated_at is not None:
-                texts.append(_TRUNCATED.format(remarks.truncated_at))
-            if csv and (file := _incomplete_file_name(remarks)):
+            texts = [safe_text(text, 1000) for text in response.notes[:8]]
+            if response.truncated_at is not None:
+                texts.append(_TRUNCATED.format(response.truncated_at))
+            if csv and (file := _incomplete_file_name(response)):
                 # People see no headers, and another line would break the programs that read CSV.
                 name = f'attachment; filename="{file}"'.encode()
                 headers = [item for item in headers if item[0].lower() != b"content-disposition"]
@@ -272,22 +273,22 @@ def add_notes_to_download(send: Send, remarks: Remarks, *, in_body: bool, csv: b
             added = [(b"cursus-note", item.encode("ascii", "backslashreplace")) for item in texts]
             message = {**message, "headers": [*headers, *added]}
         elif in_body and not message.get("more_body"):
-            message = {**message, "body": _add_remarks_to_json(message["body"], remarks)}
+            message = {**message, "body": _add_notes_to_json(message["body"], response)}
         await send(message)
 
     return send_with_notes
 
 
-def _incomplete_file_name(remarks: Remarks) -> str | None:
+def _incomplete_file_name(response: ResponseNotes) -> str | None:
     """The name of a CSV file that lacks rows."""
-    if remarks.truncated_at is not None:
-        return f"incomplete-first-{remarks.truncated_at}-rows.csv"
-    if remarks.executed and any(isinstance(note, notes.IncompleteNote) for note in remarks.notes):
-        return f"incomplete-{remarks.executed[0].name}.csv"
+    if response.truncated_at is not None:
+        return f"incomplete-first-{response.truncated_at}-rows.csv"
+    if response.executed and any(isinstance(note, notes.IncompleteNote) for note in response.notes):
+        return f"incomplete-{response.executed[0].name}.csv"
     return None
 
 
-def _add_remarks_to_json(body: bytes, remarks: Remarks) -> bytes:
+def _add_notes_to_json(body: bytes, response: ResponseNotes) -> bytes:
     try:
         document = json.loads(body)
     except ValueError:  # another plugin has rendered the response
@@ -296,8 +297,8 @@ def _add_remarks_to_json(body: bytes, remarks: Remarks) -> bytes:
         return body
     # For compatibility, a message about missing data is also the only row, and the status is 200.
     extra = (
-        {"ok": False, "error": remarks.missing_data}
-        if remarks.missing_data
-        else {"notes": remarks.notes}
+        {"ok": False, "error": response.missing_data}
+        if response.missing_data
+        else {"notes": response.notes}
     )
     return strict_json(document | extra).encode()

@@ -89,7 +89,7 @@ class Page:
     """A request for a page of one database, with a connection to it."""
 
     #: May the user view the tables that this page can do without?
-    shows_optional = False
+    may_view_optional_tables = False
 
     def __init__(
         self,
@@ -104,14 +104,14 @@ class Page:
         self.urls = page_urls(datasette, database)
         self.datasette = datasette
         self.database = database
-        self.rows = connection
+        self.connection = connection
         self.url_vars: dict[str, str] = request.url_vars
         self.request_path = "/-/cursus" + str(request.path).partition("/-/cursus")[2]
         self.json = bool(self.url_vars.get("json"))
 
     def decode_path_name(self, kind: str, part: str) -> Any:
         """Decode a name in the URL to its stored form."""
-        name = decode(self.rows, kind, self.url_vars[part])
+        name = decode(self.connection, kind, self.url_vars[part])
         if name is None:
             raise PageNotFound(f"no {kind} of this name is in the database")
         return name
@@ -151,7 +151,8 @@ class Page:
         return PageNotFound(
             f'the database has no {kind} "{truncate(from_name(unknown_name), 80)}"',
             suggestions=(
-                (name, url_of(name)) for name in find_similar_names(self.rows, kind, unknown_name)
+                (name, url_of(name))
+                for name in find_similar_names(self.connection, kind, unknown_name)
             ),
         )
 
@@ -172,9 +173,9 @@ class Page:
         """
         if document is None:
             raise PageNotFound("nothing in the database has this URL")
-        document |= read_partial_note(self.rows)
+        document |= read_partial_note(self.connection)
         if self.json:
-            add_old_keys(self.rows, template.removesuffix(".html"), document)
+            add_old_keys(self.connection, template.removesuffix(".html"), document)
             return json_response(document, status)
         return html_response(
             self.datasette,
@@ -185,7 +186,7 @@ class Page:
             twin=self._json_url(),
             changed=self.url_with,
             asked=self.query,
-            lacks_manifest=cache(lambda: is_manifest_missing(self.rows)),
+            lacks_manifest=cache(lambda: is_manifest_missing(self.connection)),
             **more,
         )
 
@@ -255,23 +256,23 @@ _BAD_DATA_ERRORS: Final = (
 
 
 def create_handler(
-    view: View, *, evidence: bool = False, optional: Sequence[str] = ()
+    view: View, *, reads_log_dir: bool = False, optional: Sequence[str] = ()
 ) -> Callable[..., Any]:
     """Create the request handler for a view of one database.
 
     The handler finds the database, and calls the view with a connection that has a time limit.
-    With ``evidence``, the view also gets a reader for the log directory. It learns whether it may
-    read the ``optional`` tables, because a user who may not view them still gets the page.
+    With ``reads_log_dir``, the view also gets a reader for the log directory. A user who may not
+    view the ``optional`` tables still gets the page, and the view omits the sections from them.
     """
 
     async def handle(datasette: Any, request: Any) -> Any:
-        urls, shows_optional = None, False
+        urls, may_view_optional_tables = None, False
 
         def run_view(connection: SqlConnection) -> Any:
-            reader = databases.reader_of(datasette, database.name) if evidence else None
+            reader = databases.reader_of(datasette, database.name) if reads_log_dir else None
             with nullcontext() if reader is None else closing(reader):
                 page = Page(datasette, database, request, connection, reader)
-                page.shows_optional = shows_optional
+                page.may_view_optional_tables = may_view_optional_tables
                 return view(page)
 
         try:
@@ -279,12 +280,12 @@ def create_handler(
             # Only an EvidenceDatabase reports which tables a page reads. With any other, as for
             # reading the log directory, the user must be allowed to view every table.
             unchecked = not isinstance(database, EvidenceDatabase)
-            if unchecked or (evidence and databases.evidence_of(datasette, database.name)):
+            if unchecked or (reads_log_dir and databases.evidence_of(datasette, database.name)):
                 await permissions.require(datasette, database.name, [permissions.EVIDENCE])
             if optional:
                 with suppress(Forbidden):
                     await permissions.require(datasette, database.name, optional)
-                    shows_optional = True
+                    may_view_optional_tables = True
             urls = page_urls(datasette, database)
             return await database.execute_fn(run_view)
         except PageNotFound as absent:

@@ -5,10 +5,8 @@ A view reads the parameters of the request (``page``), gets a JSON document from
 to the views. It also lists the *optional* tables of each page: a user who may not view them gets
 the page without those sections.
 
-``page.rows`` is the database connection, and ``page.shows_optional`` is true if the user may view
-the optional tables. A route with ``evidence`` also gets ``page.reader``, which reads payloads from
-the log directory. ``read_if_available`` returns ``None`` if a query reads a table that the database
-lacks. In templates and tables, ``way_out`` means the recovery steps.
+A database that was built from only a part of a log directory lacks some tables.
+``read_if_available`` returns ``None`` if a query reads one of them.
 """
 
 from __future__ import annotations
@@ -84,23 +82,23 @@ async def _list_databases(datasette: Any, request: Any) -> Any:
 
 
 def _show_overview(page: Page) -> Any:
-    document = overview.build_overview(page.rows)
+    document = overview.build_overview(page.connection)
     evidence = databases.evidence_of(page.datasette, page.database.name)
     return page.respond(
         "overview.html",
         document,
         evidence=evidence,
-        log_bytes=overview.log_bytes(page.rows),
-        unreachable=topics.count_unreachable(page.rows),
+        log_bytes=overview.log_bytes(page.connection),
+        unreachable=topics.count_unreachable(page.connection),
     )
 
 
 def _show_verdict(page: Page) -> Any:
-    return json_response(verdict.verdict_json(read_judgement(page.rows)))
+    return json_response(verdict.verdict_json(read_judgement(page.connection)))
 
 
 def _show_queries(page: Page) -> Any:
-    return page.respond("queries.html", {"queries": overview.list_queries(page.rows)})
+    return page.respond("queries.html", {"queries": overview.list_queries(page.connection)})
 
 
 def _show_search(page: Page) -> Any:
@@ -108,13 +106,13 @@ def _show_search(page: Page) -> Any:
     seconds = 0.7 * page.datasette.setting("sql_time_limit_ms") / 1000
     text = page.query.get("q", "")
     document = search.search_records(
-        page.rows, page.reader, text, seconds, lost=page.shows_optional
+        page.connection, page.reader, text, seconds, note_losses=page.may_view_optional_tables
     )
     return page.respond("search.html", document, wanted=unescape_form_name(text), searched=text)
 
 
 def _show_timeline(page: Page) -> Any:
-    if problem := checks.why_unanswerable(page.rows, named_queries()["timeline"]):
+    if problem := checks.why_unanswerable(page.connection, named_queries()["timeline"]):
         raise PageNotFound(problem)
     parameters = {field: page.query[field] for field in events.FIELDS if field in page.query}
     # Programs read every event, and so does a user who filters by one kind.
@@ -124,10 +122,10 @@ def _show_timeline(page: Page) -> Any:
         fold=bool(require_choice("fold", fold, {"on": "on", "off": ""})),
         start=page.query.get("start"),
         skip=min(page.parse_query_number("skip") or 0, SIGNED_MAX // 2),
-        lost=page.shows_optional,
+        lost=page.may_view_optional_tables,
     )
     try:
-        document = events.build_timeline(page.rows, parameters, options)
+        document = events.build_timeline(page.connection, parameters, options)
     except QueryError as error:  # the form stays, so that the user can correct it
         failure = {"ok": False, "error": str(error), "files": options.files}
         return page.respond("timeline.html", failure, status=400)
@@ -137,24 +135,31 @@ def _show_timeline(page: Page) -> Any:
 # -- findings ----------------------------------------------------------------------------------
 
 
+#: ``way_out``, as a table and as a template variable, means the recovery steps.
 _RECOVERY_TABLES: Final = ("build", "incidents", "impact", "way_out")
 
 
 def _recovery_steps_url(page: Page) -> str | None:
     """The URL of the page with the recovery steps, if the database has any."""
-    shown = page.shows_optional and not page.json and overview.has_recovery_steps(page.rows)
+    shown = (
+        page.may_view_optional_tables
+        and not page.json
+        and overview.has_recovery_steps(page.connection)
+    )
     return page.urls.home if shown else None
 
 
 def _show_findings(page: Page) -> Any:
     return page.respond(
-        "findings.html", findings.summarize_findings(page.rows), way_out=_recovery_steps_url(page)
+        "findings.html",
+        findings.summarize_findings(page.connection),
+        way_out=_recovery_steps_url(page),
     )
 
 
 def _show_code(page: Page) -> Any:
     code = page.decode_path_name("code", "code")
-    document = findings.describe_code(page.rows, code, page.list_options)
+    document = findings.describe_code(page.connection, code, page.list_options)
     if document is None:
         raise page.unknown_name_error("code", code, page.urls.code)
     return page.respond("code.html", document, way_out=_recovery_steps_url(page))
@@ -162,7 +167,7 @@ def _show_code(page: Page) -> Any:
 
 def _show_finding(page: Page) -> Any:
     document = findings.describe_finding(
-        page.rows, min(page.parse_path_number("finding"), SIGNED_MAX)
+        page.connection, min(page.parse_path_number("finding"), SIGNED_MAX)
     )
     return page.respond("finding.html", document, way_out=_recovery_steps_url(page))
 
@@ -171,10 +176,10 @@ def _show_finding(page: Page) -> Any:
 
 
 def _show_inventory(page: Page) -> Any:
-    document = inventory.list_inventory(page.rows, page.list_options)
+    document = inventory.list_inventory(page.connection, page.list_options)
     unread_folder_notes = (
-        read_if_available(lambda: notes.notes_on_unread_folders(page.rows))
-        if page.shows_optional
+        read_if_available(lambda: notes.notes_on_unread_folders(page.connection))
+        if page.may_view_optional_tables
         else None
     )
     return page.respond("inventory.html", document | {"notes": list(unread_folder_notes or ())})
@@ -182,20 +187,25 @@ def _show_inventory(page: Page) -> Any:
 
 def _show_directory(page: Page) -> Any:
     topic = page.decode_path_name("topic", "topic")
-    document = inventory.describe_directory(page.rows, topic, page.list_options)
+    document = inventory.describe_directory(page.connection, topic, page.list_options)
     if document is None:
         raise page.unknown_name_error("topic", topic, page.urls.directory)
     return page.respond(
-        "directory.html", document, codes=inventory.findings_by_code(page.rows, topic)
+        "directory.html", document, codes=inventory.findings_by_code(page.connection, topic)
     )
 
 
-def _read_inventory_report(page: Page, *, records: bool = True) -> bytes:
-    """The output of ``manifest inspect``. Without ``records``, it may lack the consumer records."""
-    text, error = page.rows.execute("select inventory, inventory_error from build").fetchone()
+def _read_manifest_report(page: Page, *, records: bool = True) -> bytes:
+    """Return the JSON that the command ``cursus-storage manifest inspect`` would print.
+
+    The stored report can lack the consumer records. With ``records``, they are added to it.
+    """
+    text, error = page.connection.execute("select inventory, inventory_error from build").fetchone()
     try:
         text = (
-            reference_inventory(page.rows, max_bytes=databases.MAX_VALUE_BYTES) if records else text
+            reference_inventory(page.connection, max_bytes=databases.MAX_VALUE_BYTES)
+            if records
+            else text
         )
     except Failure as failure:
         raise PageNotFound(str(failure)) from None
@@ -205,18 +215,18 @@ def _read_inventory_report(page: Page, *, records: bool = True) -> bytes:
     return bytes(text)
 
 
-def _inventory_report(page: Page) -> Any:
-    return json_text_response(_read_inventory_report(page).decode("utf-8"))
+def _show_manifest_report(page: Page) -> Any:
+    return json_text_response(_read_manifest_report(page).decode("utf-8"))
 
 
-def _consumer_report(page: Page) -> Any:
+def _show_consumer_report(page: Page) -> Any:
     return json_text_response(
-        inventory.consumer_report(_read_inventory_report(page)).decode("utf-8")
+        inventory.derive_consumer_report(_read_manifest_report(page)).decode("utf-8")
     )
 
 
-def _orphan_report(page: Page) -> Any:
-    text = inventory.orphan_report(_read_inventory_report(page, records=False))
+def _show_orphan_report(page: Page) -> Any:
+    text = inventory.derive_orphan_report(_read_manifest_report(page, records=False))
     if text is None:
         raise PageNotFound("there is no manifest, so no directory can be called an orphan")
     return json_text_response(text.decode("utf-8"))
@@ -226,21 +236,23 @@ def _orphan_report(page: Page) -> Any:
 
 
 def _show_groups(page: Page) -> Any:
-    document = groups.GROUPS.read(page.rows, page.list_options)
+    document = groups.GROUPS.read(page.connection, page.list_options)
     document |= {
-        "recovered": are_groups_recovered(page.rows),
-        "later_records": groups.count_later_records(page.rows),
+        "recovered": are_groups_recovered(page.connection),
+        "later_records": groups.count_later_records(page.connection),
     }
-    document |= {"historical": groups.list_historical_groups(page.rows)}
+    document |= {"historical": groups.list_historical_groups(page.connection)}
     partitions = (
-        groups.count_partitions(page.rows, document["items"]) if page.shows_optional else {}
+        groups.count_partitions(page.connection, document["items"])
+        if page.may_view_optional_tables
+        else {}
     )
     return page.respond("groups.html", document, partitions=partitions)
 
 
 def _show_group(page: Page) -> Any:
     name = page.decode_path_name("group", "group")
-    document = groups.describe_group(page.rows, name)
+    document = groups.describe_group(page.connection, name)
     if document is None:
         raise page.unknown_name_error("group", name, page.urls.group)
     axis = offset_chart.choose_default_axis(document["timeline"])
@@ -248,16 +260,18 @@ def _show_group(page: Page) -> Any:
         axis = require_choice("axis", page.query["axis"], {"time": "time", "commits": "commits"})
     image = offset_chart.draw_offsets(document["timeline"], page.urls, by_time=axis == "time")
     causes = None
-    if page.shows_optional:
-        document |= missed_records.list_missed_records(page.rows, name)
-        causes = topic_history.find_loss_causes(page.rows, name, document["losses"] or [])
+    if page.may_view_optional_tables:
+        document |= missed_records.list_missed_records(page.connection, name)
+        causes = topic_history.find_loss_causes(page.connection, name, document["losses"] or [])
     return page.respond("group.html", document, image=image, axis=axis, causes=causes)
 
 
 def _show_transactions(page: Page) -> Any:
-    document = transactions.list_transactions(page.rows, page.list_options)
+    document = transactions.list_transactions(page.connection, page.list_options)
     earlier = (
-        transactions.count_earlier_aborts(page.rows) if page.list_options.only == "aborted" else 0
+        transactions.count_earlier_aborts(page.connection)
+        if page.list_options.only == "aborted"
+        else 0
     )
     return page.respond("transactions.html", document, earlier_aborts=earlier)
 
@@ -265,7 +279,11 @@ def _show_transactions(page: Page) -> Any:
 def _show_transaction(page: Page) -> Any:
     name = page.decode_path_name("transaction", "transaction")
     document = transactions.describe_transaction(
-        page.rows, page.reader, name, page.list_options.page, records=page.shows_optional
+        page.connection,
+        page.reader,
+        name,
+        page.list_options.page,
+        records=page.may_view_optional_tables,
     )
     if document is None:
         raise page.unknown_name_error("transaction", name, page.urls.transaction)
@@ -276,30 +294,30 @@ def _show_transaction(page: Page) -> Any:
 
 
 def _show_topics(page: Page) -> Any:
-    document = topics.TOPICS.read(page.rows, page.list_options)
+    document = topics.TOPICS.read(page.connection, page.list_options)
     # Only test whether the table can be read. ``or 1`` keeps an empty table from giving None.
     has_groups = read_if_available(
-        lambda: page.rows.execute("select 1 from consumer_groups").fetchone() or 1
+        lambda: page.connection.execute("select 1 from consumer_groups").fetchone() or 1
     )
     return page.respond(
         "topics.html",
         document | {"groups_known": has_groups is not None},
-        unreachable=topics.count_unreachable(page.rows),
+        unreachable=topics.count_unreachable(page.connection),
     )
 
 
 def _show_topic(page: Page) -> Any:
     name = page.decode_path_name("topic", "topic")
-    document = topics.describe_topic(page.rows, name, page.list_options.page)
+    document = topics.describe_topic(page.connection, name, page.list_options.page)
     if document is None:
         raise page.unknown_name_error("topic", name, page.urls.topic)
-    if page.shows_optional:
-        document |= topic_history.read_history(page.rows, name)
-        document["contents"] = inventory.orphan_contents(page.rows, name)
+    if page.may_view_optional_tables:
+        document |= topic_history.read_history(page.connection, name)
+        document["contents"] = inventory.orphan_contents(page.connection, name)
     return page.respond(
         "topic.html",
         document,
-        unreachable=topics.count_unreachable(page.rows),
+        unreachable=topics.count_unreachable(page.connection),
         older_settings=notes.OLDER_SETTINGS,
     )
 
@@ -314,7 +332,7 @@ def _no_partition_error(page: Page) -> PageNotFound:
     """The error for a partition without files. It suggests the nearest partitions."""
     topic, partition = _parse_topic_partition(page)
     sql = "select topic, partition from partitions where topic = ? order by abs(partition - ?)"
-    near = fetch_all(page.rows, f"{sql} limit 5", (topic, partition))
+    near = fetch_all(page.connection, f"{sql} limit 5", (topic, partition))
     if not near:
         return page.unknown_name_error("topic", topic, page.urls.topic)
     suggestions = (
@@ -328,14 +346,14 @@ def _no_partition_error(page: Page) -> PageNotFound:
 
 def _show_partition(page: Page) -> Any:
     topic_partition = _parse_topic_partition(page)
-    document = topics.describe_partition(page.rows, *topic_partition, page.list_options.page)
+    document = topics.describe_partition(page.connection, *topic_partition, page.list_options.page)
     if document is None:
         raise _no_partition_error(page)
     image = (
         None
         if page.json
         else partition_chart.draw_partition(
-            document, topics.read_diagram_data(page.rows, *topic_partition)
+            document, topics.read_diagram_data(page.connection, *topic_partition)
         )
     )
     return page.respond("partition.html", document, image=image)
@@ -363,19 +381,20 @@ def _show_records(page: Page) -> Any:
         newest=bool(order),
         key=page.parse_query_name("key"),
         transaction=page.parse_query_name("transaction"),
-        lost=page.shows_optional,
+        lost=page.may_view_optional_tables,
     )
     document = record_list.list_records(
-        page.rows, page.reader, *_parse_topic_partition(page), selection
+        page.connection, page.reader, *_parse_topic_partition(page), selection
     )
     if document is None:
         raise _no_partition_error(page)
-    # The key may have been pasted from JSON, CSV or Python.
+    # The key may have been pasted with the quoting of JSON, CSV or Python. So if nothing matches,
+    # try each other way to decode it.
     for key in name_lookup.all_readings(page.query.get("key", "")) if selection.key else ():
         if not document["items"] and key != selection.key:
             other = replace(selection, key=key)
             retried = record_list.list_records(
-                page.rows, page.reader, *_parse_topic_partition(page), other
+                page.connection, page.reader, *_parse_topic_partition(page), other
             )
             document = retried if retried and retried["items"] else document
     return page.respond("records.html", document, form=_payload_format(page))
@@ -383,11 +402,11 @@ def _show_records(page: Page) -> Any:
 
 def _redirect_to_offset(page: Page) -> Any:
     topic_partition, offset = _parse_topic_partition(page), page.parse_path_number("offset")
-    location = record_list.next_record(page.rows, *topic_partition, offset)
+    location = record_list.next_record(page.connection, *topic_partition, offset)
     if location is None:  # the list says why there is no such record
         return Response.redirect(page.urls.records(*topic_partition, offset=offset))
     query_string = (
-        "" if record_list.offset_at(page.rows, location) == offset else f"?offset={offset}"
+        "" if record_list.offset_at(page.connection, location) == offset else f"?offset={offset}"
     )
     return Response.redirect(page.urls.record(*location) + query_string)
 
@@ -396,14 +415,14 @@ def _show_record(page: Page) -> Any:
     try:
         location = page.parse_path_number("file"), page.parse_path_number("position")
         document = records.describe_record(
-            page.rows, page.reader, *location, page.parse_query_number("item") or 0
+            page.connection, page.reader, *location, page.parse_query_number("item") or 0
         )
     except OverflowError:
         document = None
     gap = None
     if document and document["record"] and not page.json:
         gap = record_list.gap_before(
-            page.rows, document["record"], page.parse_query_number("offset")
+            page.connection, document["record"], page.parse_query_number("offset")
         )
     return page.respond("record.html", document, gap=gap)
 
@@ -411,7 +430,7 @@ def _show_record(page: Page) -> Any:
 def _redirect_to_path(page: Page) -> Any:
     """Redirect from the path of a file to its row, or to the record at a position in it."""
     path = page.decode_path_name("path", "path")
-    row = page.rows.execute("select file_id from files where path = ?", (path,)).fetchone()
+    row = page.connection.execute("select file_id from files where path = ?", (path,)).fetchone()
     if row is None:
         raise page.unknown_name_error("path", path, page.urls.place)
     position = page.url_vars.get("position")
@@ -422,7 +441,7 @@ def _redirect_to_path(page: Page) -> Any:
 
 def _show_aggregates(page: Page) -> Any:
     name = page.decode_path_name("topic", "topic")
-    document = aggregates.list_aggregates(page.rows, name, page.list_options)
+    document = aggregates.list_aggregates(page.connection, name, page.list_options)
     if document is None:
         raise page.unknown_name_error("topic", name, page.urls.aggregates)
     return page.respond("aggregates.html", document)
@@ -431,10 +450,12 @@ def _show_aggregates(page: Page) -> Any:
 def _show_aggregate(page: Page) -> Any:
     aggregate_id = (*_parse_topic_partition(page), page.decode_path_name("key", "key"))
     document = aggregates.describe_aggregate(
-        page.rows, page.reader, aggregate_id, _start_location(page)
+        page.connection, page.reader, aggregate_id, _start_location(page)
     )
     if document is None:
-        near = aggregates.find_adjacent_aggregates(page.rows, aggregate_id[0], aggregate_id[2])
+        near = aggregates.find_adjacent_aggregates(
+            page.connection, aggregate_id[0], aggregate_id[2]
+        )
         suggestions = (
             (item["key"], page.urls.aggregate(aggregate_id[0], item["partition"], item["key"]))
             for item in near
@@ -473,9 +494,9 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     (rf"{_BASE}/?$", create_handler(_show_overview)),
     (rf"{_BASE}/verdict\.json$", create_handler(_show_verdict)),
     (rf"{_BASE}/overview(?P<json>\.json)$", create_handler(_show_overview)),
-    (rf"{_BASE}/inventory\.json$", create_handler(_inventory_report)),
-    (rf"{_BASE}/consumer-records\.json$", create_handler(_consumer_report)),
-    (rf"{_BASE}/orphans\.json$", create_handler(_orphan_report)),
+    (rf"{_BASE}/inventory\.json$", create_handler(_show_manifest_report)),
+    (rf"{_BASE}/consumer-records\.json$", create_handler(_show_consumer_report)),
+    (rf"{_BASE}/orphans\.json$", create_handler(_show_orphan_report)),
     (rf"{_BASE}/inventory$", create_handler(_show_inventory, optional=["files"])),
     (
         rf"{_BASE}/inventory/page(?P<json>\.json)$",
@@ -495,20 +516,20 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _make_route(
         r"transaction/(?P<transaction>[^/.]+)",
         _show_transaction,
-        evidence=True,
+        reads_log_dir=True,
         optional=["staged_records"],
     ),
     _make_route("topics", _show_topics),
     _make_route(_TOPIC, _show_topic, optional=(*topic_history.TABLES, "orphan_contents")),
     _make_route(f"{_TOPIC}/aggregates", _show_aggregates),
     _make_route(_PARTITION, _show_partition),
-    _make_route(f"{_PARTITION}/records", _show_records, evidence=True, optional=["damage"]),
-    _make_route(rf"{_PARTITION}/aggregate/(?P<key>[^/.]+)", _show_aggregate, evidence=True),
+    _make_route(f"{_PARTITION}/records", _show_records, reads_log_dir=True, optional=["damage"]),
+    _make_route(rf"{_PARTITION}/aggregate/(?P<key>[^/.]+)", _show_aggregate, reads_log_dir=True),
     (rf"{_BASE}/{_PARTITION}/offset/(?P<offset>[0-9]+)$", create_handler(_redirect_to_offset)),
-    _make_route(r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)", _show_record, evidence=True),
+    _make_route(r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)", _show_record, reads_log_dir=True),
     (rf"{_BASE}/at/(?P<path>[^/.]+)$", create_handler(_redirect_to_path)),
     (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", create_handler(_redirect_to_path)),
-    _make_route("search", _show_search, evidence=True, optional=["damage"]),
+    _make_route("search", _show_search, reads_log_dir=True, optional=["damage"]),
     _make_route("timeline", _show_timeline, optional=["damage"]),
     _make_route("queries", _show_queries),
     (rf"{_BASE}/(?P<rest>.+)$", create_handler(_suggest_section)),

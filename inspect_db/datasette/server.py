@@ -83,9 +83,11 @@ def evidence_option(database: str) -> str | None:
     log_dir = read_source_path(database) if UNIX else None
     if log_dir is None or not (os.path.isdir(log_dir) or sources.find_enclosing_archive(log_dir)):
         return None
-    with read_connection(database) as rows:
+    with read_connection(database) as connection:
         # A database that was built from the JSON output of `cursus-storage` has no files to read.
-        of_reports = rows.execute("select 1 from findings where code = ?", (REPORTS,)).fetchall()
+        of_reports = connection.execute(
+            "select 1 from findings where code = ?", (REPORTS,)
+        ).fetchall()
     return None if of_reports else f"--evidence {quote(log_dir)}"
 
 

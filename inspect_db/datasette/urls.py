@@ -1,4 +1,4 @@
-""" "URLs of our pages, for names that can contain arbitrary bytes.
+r"""URLs of our pages, for names that can contain arbitrary bytes.
 
 A name can have up to 65,535 bytes. In a URL, letters, digits, ``-`` and ``_`` are unchanged, and
 every other byte becomes ``~`` and two hexadecimal digits. If a name is too long for a URL,
@@ -144,9 +144,9 @@ class PageUrls:
 
     def records(self, topic: SqlName, partition: int | str, **parameters: SqlName | int) -> str:
         """The URL of a list of records. Names that are too long for a link are left out."""
-        typed = {key: _parameter_text(value) for key, value in parameters.items()}
+        texts = {key: _parameter_text(value) for key, value in parameters.items()}
         query = urlencode(
-            {key: text for key, text in typed.items() if len(text) <= MAX_PARAMETERS_LENGTH}
+            {key: text for key, text in texts.items() if len(text) <= MAX_PARAMETERS_LENGTH}
         )
         return self.page("topic", encode(topic), partition, "records") + (query and f"?{query}")
 
@@ -217,10 +217,10 @@ class PageUrls:
     def query(self, query: str, **parameters: SqlName | int) -> str | None:
         """The URL of a named query with parameters, or ``None`` if it would be too long."""
         base = str(self._urls.query(self.database, query_name(query)))
-        typed = {key: _parameter_text(value) for key, value in parameters.items()}
-        if sum(len(value) for value in typed.values()) > MAX_PARAMETERS_LENGTH:
+        texts = {key: _parameter_text(value) for key, value in parameters.items()}
+        if sum(len(value) for value in texts.values()) > MAX_PARAMETERS_LENGTH:
             return None
-        return f"{base}?{urlencode(typed)}" if typed else base
+        return f"{base}?{urlencode(texts)}" if texts else base
 
     def csv(self, query: str, **given: SqlName | int | None) -> str | None:
         """The URL of the result of a named query as CSV, or ``None`` if it would be too long."""

@@ -51,13 +51,13 @@ _IN_DIRECTORY: Final = (
 
 #: The inventory lists every record of a copied directory, so it can be too large to read on a page.
 #: ``typeof`` does not read it.
-HAS_INVENTORY: Final = "typeof(inventory) <> 'null' as has_inventory"
+HAS_MANIFEST_REPORT: Final = "typeof(inventory) <> 'null' as has_inventory"
 #: Directories that do not match the manifest. ``t`` is the table ``topics``.
 _STRAY: Final = "t.declared = 0 and t.segments > 0 or t.missing_partitions > 0"
 #: Sorts orphans by how important it is to keep them. A declared topic gets null, and comes first.
 #: ``only_here`` counts the orphan's records that no live log has. ``answer`` says whether the
 #: directory is safe to delete.
-_URGENCY: Final = (
+_KEEP_PRIORITY: Final = (
     "(select case when only_here then 1 when answer in ('keep', 'unknown') then 2 else 3 end "
     "from orphan_contents as o where o.topic = t.topic)"
 )
@@ -87,13 +87,13 @@ def list_inventory(connection: SqlConnection, options: ListOptions) -> JsonObjec
     return {
         **listing,
         **list_strays(connection),
-        **(fetch_one(connection, _REPORTS) or {}),
+        **(fetch_one(connection, _AVAILABLE_REPORTS) or {}),
     }
 
 
 #: Which reports of ``cursus-storage`` the page can offer, and the size of the largest topic.
-_REPORTS: Final = (
-    f"select {HAS_INVENTORY}, inventory_error, "
+_AVAILABLE_REPORTS: Final = (
+    f"select {HAS_MANIFEST_REPORT}, inventory_error, "
     "exists (select 1 from topics where declared) as has_manifest, "
     "(select max(bytes) from _topic_totals) as largest from build"
 )
@@ -146,7 +146,7 @@ def list_strays(connection: SqlConnection, limit: int = LIST_LIMIT) -> JsonObjec
         )
 
     # A partial database can lack ``orphan_contents``. Then sort by size only.
-    topics = read_if_available(lambda: fetch_ordered(_URGENCY)) or fetch_ordered()
+    topics = read_if_available(lambda: fetch_ordered(_KEEP_PRIORITY)) or fetch_ordered()
     for item in topics:
         item["contents"] = orphan_contents(connection, to_sql_name(item["topic"]))
     return {"strays": topics, "strays_total": fetch_int(connection, f"select count(*) {source}")}
@@ -190,10 +190,7 @@ def describe_directory(
     return {
         **summary,
         **_FILES.read(connection, options, (topic, prefix)),
-        # ``coverage`` lists the tables of a partial database, and is None for a whole one. One
-        # without ``damage`` was built from reports, which list no other files of a topic.
-        "only_segments": (coverage := coverage_of(connection)) is not None
-        and "damage" not in coverage.tables,
+        "only_segments": _is_built_from_reports(connection),  # reports list no other files
         "contents": orphan_contents(connection, topic),
         "missing": list_missing_partitions(connection, topic)
         if summary["missing_partitions"]
@@ -201,6 +198,12 @@ def describe_directory(
         "groups": read_if_available(lambda: fetch_all(connection, groups_sql, (topic, LIST_LIMIT))),
         **list_findings_where(connection, _IN_DIRECTORY, (topic, prefix)),
     }
+
+
+def _is_built_from_reports(connection: SqlConnection) -> bool:
+    # Among partial databases, only those that were built from reports lack the table ``damage``.
+    coverage = coverage_of(connection)
+    return coverage is not None and "damage" not in coverage.tables
 
 
 def _path_prefix(topic: SqlName) -> bytes:
@@ -231,7 +234,7 @@ class _NamedTopic(msgspec.Struct):
     name: str
 
 
-class _Report(msgspec.Struct):
+class _ManifestReport(msgspec.Struct):
     """The output of ``manifest inspect``. The other two reports are parts of it."""
 
     manifest_present: bool
@@ -247,15 +250,15 @@ class _Report(msgspec.Struct):
         )
 
 
-def consumer_report(inventory: bytes) -> bytes:
+def derive_consumer_report(manifest_report: bytes) -> bytes:
     """The output of ``consumer-metadata inspect``, from that of ``manifest inspect``."""
-    report = msgspec.json.decode(inventory, type=_Report)
+    report = msgspec.json.decode(manifest_report, type=_ManifestReport)
     return report.encode(records=report.consumer_metadata_records or [])
 
 
-def orphan_report(inventory: bytes) -> bytes | None:
+def derive_orphan_report(manifest_report: bytes) -> bytes | None:
     """The output of ``orphan inspect``, or ``None`` if there is no manifest."""
-    report = msgspec.json.decode(inventory, type=_Report)
+    report = msgspec.json.decode(manifest_report, type=_ManifestReport)
     if not report.manifest_present:
         return None
     declared = set(report.manifest_topics)

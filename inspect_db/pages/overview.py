@@ -35,7 +35,7 @@ from inspect_db.pages import (
     read_partial_note,
 )
 from inspect_db.pages.groups import GROUPS, list_historical_groups
-from inspect_db.pages.inventory import HAS_INVENTORY, list_strays
+from inspect_db.pages.inventory import HAS_MANIFEST_REPORT, list_strays
 from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.topics import TOPICS
 from inspect_db.pages.transactions import list_blocking
@@ -59,7 +59,7 @@ def build_overview(connection: SqlConnection) -> JsonObject:
     build = fetch_one(
         connection,
         "select tool_version, built_at, log_dir, as_of, in_use, verdict, records, "
-        f"payload_bytes, hashed, changed_files, {HAS_INVENTORY} from build",
+        f"payload_bytes, hashed, changed_files, {HAS_MANIFEST_REPORT} from build",
     )
     if build is None:
         raise LookupError("the table build is empty")

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Final
 
@@ -41,11 +42,11 @@ from inspect_db.values import to_sql_name, to_sql_number
 MAX_HITS: Final = 1000
 #: A hit lists at most this many groups that have passed it, and as many that have not.
 _MAX_GROUPS: Final = 10
-_JOURNAL: Final = "journal_records"
+_JOURNAL_QUERY: Final = "journal_records"
 #: Each query, its parameter, and its share of the time that is left. The quick ones come first.
 _QUERIES: Final = (
-    (_JOURNAL, "key", 0.2),
-    (_JOURNAL, "text", 0.3),
+    (_JOURNAL_QUERY, "key", 0.2),
+    (_JOURNAL_QUERY, "text", 0.3),
     ("records_of_key", "key", 0.5),
     ("payload_search", "text", 1.0),
 )
@@ -63,29 +64,89 @@ where (r.file_id, r.position) = (?, ?) and r.record_offset between t.first_offse
 """
 
 
+@dataclass
+class _Results:
+    """What the queries have found so far."""
+
+    #: The hits of each section by their location, because two queries can find the same record.
+    hits: dict[str, dict[tuple[object, ...], JsonObject]]
+    orphans: set[str]
+    notes: list[str] = field(default_factory=list)
+    complete: bool = True
+
+    def mark_incomplete(self, *reasons: str) -> None:
+        self.notes += reasons
+        self.complete = False
+
+    def add(self, query: str, parameter: str, result: searching.SearchResult) -> None:
+        """Add the notes and hits of one query."""
+        # ``gaps`` are those notes that say what was not searched.
+        scope = _describe_scope(query, parameter)
+        self.notes += [f"{scope}: {note}" if note in result.gaps else note for note in result.notes]
+        if result.stopped or result.gaps:
+            self.complete = False
+        for hit in _decode_rows(result):
+            if query == _JOURNAL_QUERY and hit["in_log"]:
+                continue
+            section = "journal" if query == _JOURNAL_QUERY else _section_of(hit, self.orphans)
+            # ``item`` is the index of a record within one entry of the journal.
+            location = (hit.get("path"), hit["position"], hit.get("item"))
+            merged = self.hits[section].setdefault(location, hit | {"matches": []})
+            merged["matches"].append(parameter)
+
+
 def search_records(
     connection: SqlConnection,
     reader: EvidenceReader | None,
     text: str,
     seconds: float,
     *,
-    lost: bool = True,
+    note_losses: bool = True,
 ) -> JsonObject:
     """Return the first hits of each section. The queries end after about ``seconds`` in total.
 
     ``complete`` is false if some keys or payloads were not searched, and ``notes`` says which.
-    With ``lost``, a note also counts the lost offsets, which needs the table ``damage``.
+    With ``note_losses``, a note also counts the lost offsets, which needs the table ``damage``.
     """
     deadline = time.monotonic() + seconds
-    hits: dict[str, dict[tuple[object, ...], JsonObject]] = {section: {} for section in _SECTIONS}
-    journal_problem = why_no_staged_records(connection) if text else None
-    notes, complete = [journal_problem] if journal_problem else [], not journal_problem
-    orphans = _find_orphans(connection)
-    for query, parameter, share in _QUERIES if text else ():
-        if journal_problem and query == _JOURNAL:
+    results = _Results({section: {} for section in _SECTIONS}, _find_orphans(connection))
+    if text:
+        _run_queries(connection, reader, text, deadline, results)
+        if unread_folders := read_if_available(lambda: notes_on_unread_folders(connection)):
+            results.mark_incomplete(*unread_folders)
+        if note_losses:
+            results.notes += _list_loss_notes(connection)
+    list_groups = cache(partial(_list_groups, connection))
+    document: JsonObject = {
+        "search": text,
+        "complete": results.complete,
+        "notes": list(dict.fromkeys(results.notes)),
+    }
+    for section, section_hits in results.hits.items():
+        shown = list(section_hits.values())[:LIST_LIMIT]
+        document[f"{section}_total"] = len(section_hits)
+        document[section] = (
+            _describe_journal_hits(connection, reader, shown)
+            if section == "journal"
+            else _describe_log_hits(connection, reader, shown, list_groups)
+        )
+    return document | {"has_evidence": reader is not None, "not_searched": _NOT_SEARCHED}
+
+
+def _run_queries(
+    connection: SqlConnection,
+    reader: EvidenceReader | None,
+    text: str,
+    deadline: float,
+    results: _Results,
+) -> None:
+    """Add the hits of each query to ``results``. A query that cannot run adds a note instead."""
+    journal_problem = why_no_staged_records(connection)
+    if journal_problem:
+        results.mark_incomplete(journal_problem)
+    for query, parameter, time_share in _QUERIES:
+        if journal_problem and query == _JOURNAL_QUERY:
             continue
-        subject = f"{'Keys' if parameter == 'key' else 'Payloads'} in the "
-        subject += "journal" if query == _JOURNAL else "logs"
         try:
             result = searching.run_search(
                 connection,
@@ -93,45 +154,28 @@ def search_records(
                 named_queries()[query],
                 {parameter: text},
                 max_rows=MAX_HITS,
-                seconds=(deadline - time.monotonic()) * share,
-                escaped=True,
-                row_filter="not in_log" if query == _JOURNAL else "true",
+                seconds=(deadline - time.monotonic()) * time_share,
+                escaped=True,  # the text can have the backslash escapes that our pages print
+                row_filter="not in_log" if query == _JOURNAL_QUERY else "true",
             )
         except QueryError as error:
-            notes.append(f"{subject} were not searched. {error}")
-            complete = False
-            continue
-        # ``gaps`` are the notes that say what was not searched.
-        notes += [f"{subject}: {note}" if note in result.gaps else note for note in result.notes]
-        complete = complete and not result.stopped and not result.gaps
-        for hit in _decode_rows(result):
-            if query == _JOURNAL and hit["in_log"]:
-                continue
-            section = "journal" if query == _JOURNAL else _section_of(hit, orphans)
-            location = (hit.get("path"), hit["position"], hit.get("item"))
-            hits[section].setdefault(location, hit | {"matches": []})["matches"].append(parameter)
-    if text and (unread := read_if_available(lambda: notes_on_unread_folders(connection))):
-        notes += unread
-        complete = False
-    if text and lost:
-        notes += notes_on_losses(connection)
-        for query in ("payload_search", _JOURNAL):
-            notes += limit_notes.notes_on_gaps(connection, named_queries()[query], {})
-    groups = cache(partial(_list_groups, connection))
-    document: JsonObject = {
-        "search": text,
-        "complete": complete,
-        "notes": list(dict.fromkeys(notes)),
-    }
-    for section, section_hits in hits.items():
-        shown = list(section_hits.values())[:LIST_LIMIT]
-        document[f"{section}_total"] = len(section_hits)
-        document[section] = (
-            _describe_journal_hits(connection, reader, shown)
-            if section == "journal"
-            else _describe_log_hits(connection, reader, shown, groups)
-        )
-    return document | {"has_evidence": reader is not None, "not_searched": _NOT_SEARCHED}
+            scope = _describe_scope(query, parameter)
+            results.mark_incomplete(f"{scope} were not searched. {error}")
+        else:
+            results.add(query, parameter, result)
+
+
+def _describe_scope(query: str, parameter: str) -> str:
+    what = "Keys" if parameter == "key" else "Payloads"
+    where = "journal" if query == _JOURNAL_QUERY else "logs"
+    return f"{what} in the {where}"
+
+
+def _list_loss_notes(connection: SqlConnection) -> Iterator[str]:
+    """Warn of lost data in the logs and the journal, which no search can find."""
+    yield from notes_on_losses(connection)
+    for query in ("payload_search", _JOURNAL_QUERY):
+        yield from limit_notes.notes_on_gaps(connection, named_queries()[query], {})
 
 
 def _decode_rows(result: searching.SearchResult) -> Iterator[JsonObject]:
@@ -170,13 +214,13 @@ def _describe_log_hits(
     connection: SqlConnection,
     reader: EvidenceReader | None,
     hits: list[JsonObject],
-    groups: Callable[[str, int], list[JsonObject] | None],
+    list_groups: Callable[[str, int], list[JsonObject] | None],
 ) -> list[JsonObject]:
     for hit in hits:
         hit |= fetch_one(connection, _RECORD, (to_sql_name(hit["path"]), hit["position"])) or {}
         hit["outcome"] = read_if_available(partial(_find_outcome, connection, hit))
         hit["groups"] = _split_by_progress(
-            groups(hit["topic"], hit["partition"]), hit["record_offset"]
+            list_groups(hit["topic"], hit["partition"]), hit["record_offset"]
         )
     return payloads.with_payloads(connection, reader, hits)
 

@@ -65,7 +65,9 @@ def fetch_all(
     return items
 
 
-def fetch_one(connection: SqlConnection, sql: str, values: Sequence[Any] = ()) -> JsonObject | None:
+def fetch_one(
+    connection: SqlConnection, sql: str, values: Sequence[Any] | Mapping[str, Any] = ()
+) -> JsonObject | None:
     """Run a query, and return its first row as a dictionary, or ``None`` if it has no rows."""
     items = fetch_all(connection, sql, values)
     return items[0] if items else None

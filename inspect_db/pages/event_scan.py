@@ -73,7 +73,7 @@ class Scan:
     def __init__(
         self, connection: SqlConnection, values: Mapping[str, SqlValue], *, files: bool
     ) -> None:
-        self._rows = connection
+        self._connection = connection
         self._values = dict(values)
         self.chunks = [
             *self._split_commits(),
@@ -115,7 +115,7 @@ class Scan:
     def _count_commits(self) -> int:
         # The table has one row for each epoch of a group.
         sql = "select total(commits) from group_lives where group_name = :who"
-        return int(self._rows.execute(sql, self._values).fetchone()[0])
+        return int(self._connection.execute(sql, self._values).fetchone()[0])
 
     def _split_lifecycle_records(self) -> Iterator[Chunk]:
         types = {None: "group_*", "registration": "group_registration", "deletion": "*_tombstone"}
@@ -154,7 +154,7 @@ class Scan:
         """Yield the file and position at which each chunk begins, except the first."""
         sql = f"select file_id, coalesce(size, 0) from files where {where} order by file_id"
         next_start = _CHUNK_BYTES
-        for file_id, size in self._rows.execute(sql, (value,)).fetchall():
+        for file_id, size in self._connection.execute(sql, (value,)).fetchall():
             # A damaged file system can report any size.
             step = max(_CHUNK_BYTES, size // 1000)
             while next_start < size:
@@ -175,7 +175,7 @@ class Scan:
         sql = (
             f"select cast(group_concat({chunk.time_column}, '') as blob) {self._from_clause(chunk)}"
         )
-        (data,) = self._rows.execute(sql, self._values).fetchone()
+        (data,) = self._connection.execute(sql, self._values).fetchone()
         # All times have the same length, so the joined text is an array of them.
         times = np.sort(np.frombuffer(data or b"", TIME_DTYPE), kind="stable")
         if len(times):
@@ -231,7 +231,7 @@ class Scan:
         # The event of a file has no byte position, so it gets 0.
         columns = (chunk.time_column, "file_id", "0" if chunk.table == "files" else "position")
         order = "1 desc, 2 desc, 3 desc" if newest else "1, 2, 3"
-        cursor = self._rows.execute(
+        cursor = self._connection.execute(
             f"select {', '.join(columns)} {self._from_clause(chunk)} and {condition} "
             f"order by {order} limit {count}",
             {**self._values, **values},

@@ -108,32 +108,20 @@ def build_timeline(
     scan = Scan(connection, values, files=options.files)
     histogram = Histogram()
     folded = [chunk for chunk in scan.chunks if options.fold and chunk.routine]
-    separate = [chunk for chunk in scan.chunks if chunk not in folded]
-    separate_with_events = [chunk for chunk, _ in _read_chunks(scan, separate, histogram)]
-    locations = scan.find_first(separate_with_events, start, limit, newest=newest)
-    runs, folded = _group_into_runs(_read_chunks(scan, folded, histogram), locations, newest)
-    # Run n comes before locations[n]. The previous page has shown the run before this page's first
+    separator_chunks = [chunk for chunk in scan.chunks if chunk not in folded]
+    nonempty_chunks = [chunk for chunk, _ in _read_chunks(scan, separator_chunks, histogram)]
+    separators = scan.find_first(nonempty_chunks, start, limit, newest=newest)
+    runs, folded = _group_into_runs(_read_chunks(scan, folded, histogram), separators, newest)
+    # Run n comes before separators[n]. The previous page has shown the run before this page's first
     # event, and the next page shows the runs after its own first event.
     is_first_page = not start and not options.skip
     first_run = 0 if is_first_page else options.skip + 1
     runs = {number: run for number, run in runs.items() if first_run <= number < limit}
-    short_run_times = [
-        time for run in runs.values() if run.counts.total() <= _SHORT_RUN for time in run.edge_times
-    ]
-    unfolded = sorted(scan.find_at(folded, short_run_times), reverse=newest)
-    items = []
-    for number in range(options.skip, min(len(locations) + 1, limit)):
-        if (run := runs.get(number)) and run.counts.total() > _SHORT_RUN:
-            items.append(run.to_json())
-        elif run:
-            items += [
-                _load_event(connection, event) for event in unfolded if event.at in run.edge_times
-            ]
-        if number < min(len(locations), limit - 1):
-            items.append(_load_event(connection, locations[number]))
+    unfolded = sorted(_find_short_run_events(scan, folded, runs), reverse=newest)
+    items = _interleave(connection, separators, runs, unfolded, skip=options.skip, limit=limit)
     next_page = None
-    if len(locations) == limit:
-        next_page = _locate_next_page(locations, with_until=newest and not options.fold)
+    if len(separators) == limit:
+        next_page = _locate_next_page(separators, with_until=newest and not options.fold)
     filters = {key: decode_stored(key, values[key]) for key in FIELDS}
     page_notes += notes.notes_on_query(connection, query, values)
     return {
@@ -149,6 +137,43 @@ def build_timeline(
             *(limit_notes.notes_on_gaps(connection, query, values) if options.lost else ()),
         ],
     }
+
+
+def _find_short_run_events(
+    scan: Scan, chunks: list[Chunk], runs: dict[int, _Run]
+) -> list[EventLocation]:
+    """Find the events of the runs that are too short to fold."""
+    short_run_times = [
+        time for run in runs.values() if run.counts.total() <= _SHORT_RUN for time in run.edge_times
+    ]
+    return scan.find_at(chunks, short_run_times)
+
+
+def _interleave(
+    connection: SqlConnection,
+    separators: list[EventLocation],
+    runs: dict[int, _Run],
+    unfolded: list[EventLocation],
+    *,
+    skip: int,
+    limit: int,
+) -> list[JsonObject]:
+    """Return the lines of the page: run 0, separator 0, run 1, separator 1, and so on.
+
+    A short run is replaced by its events, which are in ``unfolded``. The separator at index
+    ``limit - 1`` belongs to the next page.
+    """
+    items = []
+    for number in range(skip, min(len(separators) + 1, limit)):
+        if (run := runs.get(number)) and run.counts.total() > _SHORT_RUN:
+            items.append(run.to_json())
+        elif run:
+            items += [
+                _load_event(connection, event) for event in unfolded if event.at in run.edge_times
+            ]
+        if number < min(len(separators), limit - 1):
+            items.append(_load_event(connection, separators[number]))
+    return items
 
 
 def _assume_utc(parameters: Mapping[str, str]) -> dict[str, str]:
@@ -203,13 +228,13 @@ def _group_into_runs(
     return runs, chunks
 
 
-def _locate_next_page(locations: list[EventLocation], *, with_until: bool) -> JsonObject:
+def _locate_next_page(separators: list[EventLocation], *, with_until: bool) -> JsonObject:
     """Return the parameters of the page that begins with the last of these events.
 
     ``with_until`` also returns ``until``, which programs for earlier releases use to page.
     """
-    start = locations[-1].at
-    skip = sum(location.at == start for location in locations[:-1])
+    start = separators[-1].at
+    skip = sum(location.at == start for location in separators[:-1])
     return {"start": start, "skip": skip} | ({"until": start} if with_until else {})
 
 

@@ -260,7 +260,20 @@ def _list_epochs(
             (name, *_oldest_shown(connection, name)),
         )
     ]
-    # Go from old to new, to compute how far each offset has moved since the previous revision.
+    _add_offsets(connection, revisions)
+    epochs = sorted({item["epoch"] for item in (*lifecycle_records, *revisions)}, reverse=True)
+    return [
+        {
+            "epoch": epoch,
+            "records": [item for item in lifecycle_records if item["epoch"] == epoch],
+            "revisions": [item for item in revisions if item["epoch"] == epoch],
+        }
+        for epoch in epochs
+    ]
+
+
+def _add_offsets(connection: SqlConnection, revisions: list[JsonObject]) -> None:
+    """Add ``items`` to each snapshot: its offsets, and their change since the previous one."""
     previous_offsets: dict[tuple[object, ...], dict[object, int]] = {}
     for item in reversed(revisions):
         location = (item["file_id"], item["position"])
@@ -279,15 +292,6 @@ def _list_epochs(
         }
         item["items"] = offsets[:MAX_PARTITIONS]
         item["items_total"] = len(offsets)
-    epochs = sorted({item["epoch"] for item in (*lifecycle_records, *revisions)}, reverse=True)
-    return [
-        {
-            "epoch": epoch,
-            "records": [item for item in lifecycle_records if item["epoch"] == epoch],
-            "revisions": [item for item in revisions if item["epoch"] == epoch],
-        }
-        for epoch in epochs
-    ]
 
 
 # -- consumer records that only later upstream releases write (docs/older-releases.md) --------

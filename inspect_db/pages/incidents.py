@@ -102,7 +102,8 @@ def _find_location(connection: SqlConnection, sentence: str) -> JsonObject | Non
     data = (sentence.encode("utf-8", "surrogateescape"),)
     # SQL that tests whether the sentence contains the beginning of the finding's message.
     quoted = "instr(?1, cast(rtrim(substr(f.message, 1, 30), '.') as blob))"
-    return fetch_one(
+    # Prefer a match of path and position, then one of path and message, then one of the message.
+    finding = fetch_one(
         connection,
         "select f.finding_id, f.path, f.file_id, f.position, p.type from findings as f "
         "left join files as p using (file_id) "
@@ -110,7 +111,8 @@ def _find_location(connection: SqlConnection, sentence: str) -> JsonObject | Non
         f"order by coalesce({_MENTIONS_POSITION}, 0) desc, f.path = '', "
         f"{quoted} desc, f.finding_id limit 1",
         data,
-    ) or fetch_one(
+    )
+    return finding or fetch_one(
         connection,
         "select null as finding_id, f.path, f.file_id, null as position, f.type from files as f "
         f"where instr(?1, cast(f.path as blob)) and ({_MENTIONS_PATH}) "
@@ -127,7 +129,7 @@ def _list_known_subjects(connection: SqlConnection, item: Impact) -> list[str]:
     topic = None if item.topic is None else to_sql_name(item.topic)
     partition = None if item.partition is None else to_sql_number(item.partition)
     group, key = (
-        None if text is None else to_sql_name(text) for text in (item.group, item.aggregate)
+        None if name is None else to_sql_name(name) for name in (item.group, item.aggregate)
     )
     sources = {
         "group": (f"({_ALL_GROUP_NAMES}) where group_name = ?", (group,)),

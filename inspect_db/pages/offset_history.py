@@ -62,32 +62,37 @@ def _find_snapshot_after(
     """Find the first snapshot after a loss.
 
     A row of ``snapshot_runs`` covers consecutive revisions whose offsets never decrease, so only
-    the first revision of each row is a candidate. Unless the loss begins a new epoch (``?7``), the
-    previous snapshot must have the offset from before the loss (``?8``).
+    the first revision of each row is a candidate. Unless the loss begins a new epoch, the
+    previous snapshot must have the offset from before the loss.
     """
     if loss["offset_after"] is None:
         return None
+    previous_offset = (
+        "select p.committed_offset from offset_history as p "
+        "where (p.group_name, p.topic, p.epoch, p.partition) "
+        "= (:group, :topic, :epoch, :partition) "
+        "and p.revision < h.revision and p.state <> 'deleted' order by p.revision desc limit 1"
+    )
     return fetch_one(
         connection,
         "select h.revision, h.file_id, h.position from snapshot_runs as r "
         "cross join offset_history as h on (h.group_name, h.topic, h.epoch, h.revision) "
         "= (r.group_name, r.topic, r.epoch, r.first_revision) "
-        "where (r.group_name, r.topic, r.epoch) = (?1, ?2, ?3) and r.first_committed_at is ?4 "
-        "and h.partition = ?5 and h.committed_offset = ?6 and h.state <> 'deleted' "
-        "and (?7 or ?8 = (select p.committed_offset from offset_history as p "
-        "where (p.group_name, p.topic, p.epoch, p.partition) = (?1, ?2, ?3, ?5) "
-        "and p.revision < h.revision and p.state <> 'deleted' order by p.revision desc limit 1)) "
+        "where (r.group_name, r.topic, r.epoch) = (:group, :topic, :epoch) "
+        "and r.first_committed_at is :committed_at and h.partition = :partition "
+        "and h.committed_offset = :offset_after and h.state <> 'deleted' "
+        f"and (:is_new_epoch or :offset_before = ({previous_offset})) "
         "order by h.revision limit 1",
-        (
-            *(
-                group,
-                to_sql_name(loss["topic"]),
-                to_sql_number(loss["epoch_after"]),
-                loss["committed_after"],
-            ),
-            *(loss["partition"], to_sql_number(loss["offset_after"])),
-            *(loss["epoch_after"] != loss["epoch_before"], to_sql_number(loss["offset_before"])),
-        ),
+        {
+            "group": group,
+            "topic": to_sql_name(loss["topic"]),
+            "epoch": to_sql_number(loss["epoch_after"]),
+            "committed_at": loss["committed_after"],
+            "partition": loss["partition"],
+            "offset_after": to_sql_number(loss["offset_after"]),
+            "is_new_epoch": loss["epoch_after"] != loss["epoch_before"],
+            "offset_before": to_sql_number(loss["offset_before"]),
+        },
     )
 
 

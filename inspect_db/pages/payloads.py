@@ -73,11 +73,10 @@ def _read_payloads(
     if span is None:
         return
     for item in batch:
-        # The file has grown since the build, and no stored digest confirms these bytes.
         if span.grown and not span.proven:
-            read_frame(
-                connection, reader, file_id, item["position"]
-            )  # compares it with the database
+            # The file has grown since the build, so no stored digest confirms these bytes. This
+            # call raises ReadRefused unless the record still matches its row in the database.
+            read_frame(connection, reader, file_id, item["position"])
         begin = item["position"] - start
         item["payload"] = excerpt(
             _extract_payload(span.data[begin : begin + min(item["length"], _HEAD_BYTES)])

@@ -84,10 +84,10 @@ def list_records(
     )
     if summary is None:
         return None
-    spans = _iter_byte_ranges(
+    byte_ranges = _iter_byte_ranges(
         connection, _list_segments(connection, topic, partition, selection.location), selection
     )
-    items, next_location = _read_page(connection, spans, selection)
+    items, next_location = _read_page(connection, byte_ranges, selection)
     shown_records = payloads.with_payloads(connection, reader, items[:LIST_LIMIT])
     lost_ranges = None
     if selection.lost:
@@ -125,8 +125,10 @@ def _list_lost_ranges(
     low, high = (end, start) if selection.newest else (start, end)
     if selection.key is not None or selection.transaction is not None:
         low = high = None
-    elif any(item["state"] == "deleted" for item in items) or (selection.location and not items):
-        return []
+    elif any(item["state"] == "deleted" for item in items):
+        return []  # the page shows deleted segments, which are not part of the log
+    elif selection.location and not items:
+        return []  # without a record, the offset of the location is unknown
     losses = fetch_all(
         connection,
         "select kind, first_offset, last_offset, records from damage "
@@ -230,14 +232,14 @@ def _find_out_of_order(
 
 def _read_page(
     connection: SqlConnection,
-    spans: Iterator[tuple[JsonObject, int, int]],
+    byte_ranges: Iterator[tuple[JsonObject, int, int]],
     selection: RecordSelection,
 ) -> tuple[list[JsonObject], RecordLocation | None]:
     """Return one record more than a page shows, and the location at which the next page begins."""
     where, values = _filter_clause(selection)
     items: list[JsonObject] = []
     records_left = MAX_SEARCHED
-    for segment, low, high in spans:
+    for segment, low, high in byte_ranges:
         file_id, average_bytes = segment["file_id"], max(segment["size"] // segment["records"], 1)
         if records_left <= 0:
             return items, (file_id, high if selection.newest else low)

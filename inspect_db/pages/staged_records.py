@@ -15,7 +15,7 @@ from itertools import groupby
 from typing import Final
 
 from cursus.findings import FormatError
-from cursus.formats.metadata import journal as journal
+from cursus.formats.metadata import journal
 from cursus.replay.checks.journal_scan import VERSIONS
 from inspect_db.db.record_reader import (
     DEFAULT_LIMIT,
@@ -70,9 +70,8 @@ def with_payloads(
     for position, frame_items in groupby(ordered, key=lambda item: item["position"]):
         frame = fetch_one(connection, sql, (position,)) or {}
         try:
-            records = journal.list_records_of_frame(
-                _decode_frame(connection, reader, frame, bytes_left)[0]
-            )
+            envelope, _ = _decode_frame(connection, reader, frame, bytes_left)
+            records = journal.list_records_of_frame(envelope)
         except (ReadRefused, FormatError) as error:
             for item in frame_items:
                 item |= {"payload": None, "refused": str(error)}

@@ -3,9 +3,9 @@
 ``run`` calls this to sync the files, write a checksum list as a backup has one, verify the contents
 against the restore plan, and give the directory to the broker's account.
 
-The *private broker* is the temporary one that has received the salvaged records. ``evidence`` is a
-read-only view of the directory. The *restore plan* says what was sent to the broker (``planned`` is
-a topic's definition), and the *startup plan* what a broker finds in the files.
+The *private broker* is the temporary one that has received the salvaged records. The *restore plan*
+says what was sent to it (``planned`` is a topic's definition). The *startup plan* says what a
+broker would find in the files, so the two must agree.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ _INDEX_PIECE: Final = 1 << 16
 
 def seal(log_dir: str) -> None:
     """Remove the lock files, shorten the indexes, sync everything and write the checksum list."""
-    with LogDirectory.at(log_dir) as evidence:
-        entries = evidence.entries
+    with LogDirectory.at(log_dir) as directory:
+        entries = directory.entries
 
     def sync_entry(entry: Entry) -> None:
         path = os.path.join(log_dir, entry.path)
@@ -80,9 +80,9 @@ def _measure_used_index_bytes(file: BinaryIO) -> int:
 
 
 def _compute_checksum_lines(log_dir: str) -> Iterator[bytes]:
-    with LogDirectory.at(log_dir, holds_lock=True) as evidence:
-        files = [entry.path for entry in evidence.entries if entry.type == "file"]
-        with closing(hash_files(evidence, files)) as file_digests:
+    with LogDirectory.at(log_dir, holds_lock=True) as directory:
+        files = [entry.path for entry in directory.entries if entry.type == "file"]
+        with closing(hash_files(directory, files)) as file_digests:
             for path, digest in file_digests:
                 if isinstance(digest, Exception):
                     raise Failure(f"the new directory is not valid: {path}: {digest}")
@@ -98,15 +98,15 @@ def hash_checksum_list(log_dir: str) -> str:
 def find_problem(log_dir: str) -> str | None:
     """The reason why ``backup validate`` would fail, or ``None``."""
     try:
-        with LogDirectory.at(log_dir) as evidence:
-            return _validate(evidence)
+        with LogDirectory.at(log_dir) as directory:
+            return _validate(directory)
     except LogDirectoryError as error:
         return str(error)
 
 
-def _validate(evidence: LogDirectory, plan: Plan | None = None) -> str | None:
+def _validate(directory: LogDirectory, plan: Plan | None = None) -> str | None:
     try:
-        problem = validate_backup(evidence, plan).problem
+        problem = validate_backup(directory, plan).problem
     except InventoryError as error:
         return str(error)
     if not problem:
@@ -123,9 +123,9 @@ def verify_and_count(
     Raises :class:`Failure` unless they match ``restore_plan``.
     """
     # The checksums were just computed from these files, and ``holds_lock`` skips their comparison.
-    with LogDirectory.at(log_dir, holds_lock=True) as evidence:
-        startup_plan = parallel_scan.plan(evidence)
-        problem = _validate(evidence, startup_plan)
+    with LogDirectory.at(log_dir, holds_lock=True) as directory:
+        startup_plan = parallel_scan.plan(directory)
+        problem = _validate(directory, startup_plan)
     if problem := problem or next(_list_differences(startup_plan, restore_plan), None):
         raise Failure(f"the new directory is not valid: {problem}")
     topics = []

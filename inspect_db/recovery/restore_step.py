@@ -110,7 +110,7 @@ async def _check(
             async with temporary_access(client, definition):
                 topic.planned = definition
 
-    async def check_pages() -> None:
+    async def check_health_and_metrics() -> None:
         ready, metrics = broker.get_status_urls()
         await call_in_thread(checks.check_ready, results, ready, client.timeout)
         await call_in_thread(checks.check_recovery, results, metrics, client.timeout)
@@ -119,11 +119,11 @@ async def _check(
         await broker.stop()
         await broker.start()
 
-    await check_pages()
+    await check_health_and_metrics()
     await checks.commit_and_restart(
         results, client, restart, [item.name for item in final_definitions]
     )
-    await check_pages()
+    await check_health_and_metrics()
     for name, result, detail in results.results:
         if result != "ok":
             raise Failure(broker.redact_token(f'the check "{name}" did not pass: {detail}'))

@@ -28,6 +28,7 @@ from cursus.evidence import recovery_report
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.lock_probe import is_path_in_use
 from cursus.formats.metadata import access_risks
+from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery import expectations, positions
 from cursus.formats.recovery.expectations import ExpectedTopic
 from cursus.formats.recovery.salvage_report import Report
@@ -126,18 +127,24 @@ def _build(
     paths = request.paths
     in_use = _is_in_use(source)
     source_state = _read_source_state(source)
-    report = salvage_with_report(
+    salvage_report = salvage_with_report(
         source, staging.salvage, fill_from=request.fill_from, settings=request.settings
     )
     # Backups and the journal can add any amount, which the first estimate does not know.
-    files = (os.path.join(staging.salvage, item.file) for item in report.partitions if item.records)
+    files = (
+        os.path.join(staging.salvage, item.file)
+        for item in salvage_report.partitions
+        if item.records
+    )
     size = sum(map(os.path.getsize, files))
     request.require_free_space(size)
     # A topic's definition comes from the salvage or from ``--expect``, or else it is inferred.
     user_expectations = request.expected or expectations.Expectations()
-    defined_topics = {item.topic for item in report.topics if item.definition}
+    defined_topics = {item.topic for item in salvage_report.topics if item.definition}
     defined_topics.update(item.topic for item in user_expectations.topics)
-    inferred = infer_topics(source, report, {item.topic for item in report.topics} - defined_topics)
+    inferred = infer_topics(
+        source, salvage_report, {item.topic for item in salvage_report.topics} - defined_topics
+    )
     all_expectations = expectations.Expectations(
         (*user_expectations.topics, *inferred), user_expectations.groups
     )
@@ -152,7 +159,7 @@ def _build(
         finalise.seal(staging.log_dir)
         topics, groups = finalise.verify_and_count(staging.log_dir, restore_plan)
     warnings = _hand_over_directory(staging, source, paths.new_dir)
-    _write_offset_files(staging, paths, report, restore_plan)
+    _write_offset_files(staging, paths, salvage_report, restore_plan)
 
     # If settings are guessed or may admit more clients than before, draft an ``expected.json`` that
     # the operator can correct for another run.
@@ -160,26 +167,23 @@ def _build(
     guessed_topics = to_expected_topics(
         item for item in definitions if item.name not in defined_topics
     )
-    unknown_topics = sorted(item.topic for item in guessed_topics)
+    guessed_names = sorted(item.topic for item in guessed_topics)
     policies = access_risks.policies_by_topic(definitions)
-    risks = report.find_access_risks(
+    risks = salvage_report.find_access_risks(
         policies, {access_risks.EXPECTATIONS: user_expectations.policies}
     )
     if risks:
-        names_to_draft = {risk.topic for risk in risks}.difference(user_expectations.policies)
-        drafted = to_expected_topics(item for item in definitions if item.name in names_to_draft)
-        draft = expectations.Expectations(
-            (*drafted, *user_expectations.topics), user_expectations.groups
-        )
-        _write_to_salvage(staging, paths.expected, expectations.encode(draft))
+        _write_settings_draft(staging, paths, risks, definitions, user_expectations)
 
     logins = _list_logins(restore_plan, policies)
-    losses = tuple(list_missing(report, restore_plan, topics, unknown_topics))
+    losses = tuple(list_missing(salvage_report, restore_plan, topics, guessed_names))
     notes = [
-        text.replace(staging.salvage, paths.salvage) for text in _list_notes(report, restore_plan)
+        text.replace(staging.salvage, paths.salvage)
+        for text in _list_notes(salvage_report, restore_plan)
     ]
     return RecoveryReport(
-        complete=report.complete and not (losses or source.plain_tar or source.kind == "topic"),
+        complete=salvage_report.complete
+        and not (losses or source.plain_tar or source.kind == "topic"),
         source=source.name,
         new_dir=paths.new_dir,
         salvage=paths.salvage,
@@ -195,18 +199,36 @@ def _build(
         missing=losses,
         notes=tuple(dict.fromkeys(notes)),
         steps=tuple(
-            _list_steps(request, source, report, restore_plan, logins, in_use or _is_in_use(source))
+            _list_steps(
+                request, source, salvage_report, restore_plan, logins, in_use or _is_in_use(source)
+            )
         ),
         request=digest,
         source_state=source_state,
-        borrowed=report.borrowed,
+        borrowed=salvage_report.borrowed,
         warnings=tuple(warnings),
         checksum_list=finalise.hash_checksum_list(staging.log_dir),
         access=risks,
         logins=logins,
-        differences=report.differences,
-        lost_keys=tuple(item for part in report.partitions for item in part.lost_keys),
+        differences=salvage_report.differences,
+        lost_keys=tuple(item for part in salvage_report.partitions for item in part.lost_keys),
     )
+
+
+def _write_settings_draft(
+    staging: StagingDirectory,
+    paths: cutover.RecoveryPaths,
+    risks: Collection[access_risks.Risk],
+    definitions: list[TopicDefinition],
+    user_expectations: expectations.Expectations,
+) -> None:
+    """Write an ``expected.json`` that the operator can correct, and pass to another run."""
+    names_to_draft = {risk.topic for risk in risks}.difference(user_expectations.policies)
+    drafted = to_expected_topics(item for item in definitions if item.name in names_to_draft)
+    draft = expectations.Expectations(
+        (*drafted, *user_expectations.topics), user_expectations.groups
+    )
+    _write_to_salvage(staging, paths.expected, expectations.encode(draft))
 
 
 def _hand_over_directory(
@@ -232,7 +254,7 @@ def _write_to_salvage(staging: StagingDirectory, final_path: str, content: bytes
 def _write_offset_files(
     staging: StagingDirectory,
     paths: cutover.RecoveryPaths,
-    report: Report,
+    salvage_report: Report,
     restore_plan: restore.Plan,
 ) -> None:
     """Write one file for each kind of consumer offsets."""
@@ -244,7 +266,9 @@ def _write_offset_files(
     if earlier:
         content = positions.encode(earlier, last_records)
         _write_to_salvage(staging, restore_plan.dated_file_name, content)
-    steps_use_combined_file = _sum_offsets(report, restore_plan).file_name == positions.ALL_NAME
+    steps_use_combined_file = (
+        _summarize_offsets(salvage_report, restore_plan).file_name == positions.ALL_NAME
+    )
     if steps_use_combined_file:
         combined = [*(exact or ()), *earlier]
         names = {item.group for item in combined}
@@ -292,17 +316,21 @@ def _format_rerun_command(request: RecoveryRequest, expect: str | None) -> str:
     )
 
 
-def _list_notes(report: Report, restore_plan: restore.Plan) -> Iterator[str]:
+def _list_notes(salvage_report: Report, restore_plan: restore.Plan) -> Iterator[str]:
     """Yield the report's notes. The salvage's come first, because the screen shows only a few."""
-    if report.about_manifest:
+    if salvage_report.about_manifest:
         yield (
             "the manifest is unreadable, so the list of topics comes from the files and the "
             "backups. Check that it is complete"
         )
     # The result says these things in other fields.
-    reported = {*report.borrowed, *report.about_groups, *restore_plan.missing_data_notes}
-    yield from (text for text in reversed(report.notes) if text not in reported)
-    for item in report.partitions:
+    reported = {
+        *salvage_report.borrowed,
+        *salvage_report.about_groups,
+        *restore_plan.missing_data_notes,
+    }
+    yield from (text for text in reversed(salvage_report.notes) if text not in reported)
+    for item in salvage_report.partitions:
         name = f"{item.topic} partition {item.partition}"
         # Expired records are no loss, so an unused backup of them is worth no note.
         # ``unfilled`` has the reasons why a backup did not fill a gap.
@@ -311,11 +339,11 @@ def _list_notes(report: Report, restore_plan: restore.Plan) -> Iterator[str]:
         yield from (f"{name}: {text}" for text in describe_repairs(item))
         for part in item.filled:
             yield f"{name}: {format_range('offset', part.first, part.last)} came from {part.origin}"
-    if count := sum(item.from_journal for item in report.partitions):
+    if count := sum(item.from_journal for item in salvage_report.partitions):
         yield f"{format_quantity(count, 'committed record')} came from the transaction journal"
-    reported.update(report.unknown)
+    reported.update(salvage_report.unknown)
     # A note that ends with the directory of possibly corrupt records repeats a listed loss.
-    files = (item.doubtful_file for item in report.partitions if item.doubtful_file)
+    files = (item.doubtful_file for item in salvage_report.partitions if item.doubtful_file)
     doubtful_suffixes = tuple(f"/{os.path.dirname(file)}" for file in files)
     yield from (
         text
@@ -327,7 +355,7 @@ def _list_notes(report: Report, restore_plan: restore.Plan) -> Iterator[str]:
 def _list_steps(
     request: RecoveryRequest,
     source: sources.Source,
-    report: Report,
+    salvage_report: Report,
     restore_plan: restore.Plan,
     logins: Mapping[str, tuple[str, ...]],
     in_use: bool,
@@ -346,11 +374,11 @@ def _list_steps(
         "BROKERS_LOG_DIR" if source.archive else source.name,
         request.paths,
         request.settings,
-        _sum_offsets(report, restore_plan),
+        _summarize_offsets(salvage_report, restore_plan),
         config=request.config,
-        older_release=bool(report.older_release),
+        older_release=bool(salvage_report.older_release),
     )
-    offset_warnings = warn_from_report(report)
+    offset_warnings = warn_from_report(salvage_report)
     if logins:  # only a finished recovery knows them
         described_logins = safe_text(access_risks.describe_logins(logins))
         offset_warnings += f" These topics need a login: {described_logins}."
@@ -365,15 +393,19 @@ def _list_steps(
             yield structs.replace(step, text=text)
 
 
-def _sum_offsets(report: Report, restore_plan: restore.Plan) -> cutover.RestorableOffsets:
+def _summarize_offsets(
+    salvage_report: Report, restore_plan: restore.Plan
+) -> cutover.RestorableOffsets:
     """Count the records that restoring the consumer offsets saves the groups from reprocessing."""
     exact = sum(item.offset for item in restore_plan.positions or ())
     earlier = sum(item.offset for item in restore_plan.dated_positions)
-    return cutover.RestorableOffsets(exact, earlier, report.dated_positions, report.outrun_topics)
+    return cutover.RestorableOffsets(
+        exact, earlier, salvage_report.dated_positions, salvage_report.outrun_topics
+    )
 
 
 def infer_topics(
-    source: sources.Source, report: Report, names: Collection[str]
+    source: sources.Source, salvage_report: Report, names: Collection[str]
 ) -> Iterator[ExpectedTopic]:
     """What file names and a damaged manifest still show about the topics ``names``.
 
@@ -387,8 +419,8 @@ def infer_topics(
     except LogDirectoryError as error:
         raise Failure.of(error) from None
     by_name = {item.topic: item for item in topics}
-    counts = {item.topic: item.partition + 1 for item in report.partitions}
-    with_snapshots = {item.topic for item in report.partitions if item.snapshots}
+    counts = {item.topic: item.partition + 1 for item in salvage_report.partitions}
+    with_snapshots = {item.topic for item in salvage_report.partitions if item.snapshots}
     for name in sorted(names):
         topic = by_name.get(name, ExpectedTopic(name, 1))
         topic = structs.replace(

@@ -44,19 +44,31 @@ def _expand_minus(a: str, b: str) -> str:
     """
     # Numbers that do not fit in 64 signed bits are subtracted in two halves of ten digits.
     half = 10**10
-    # Such a number is stored as a text of 20 digits. N stands for x or y, the larger and the
-    # smaller operand. The low half always borrows 1 from the high half, so it is never negative.
-    high = f"iif(typeof(N) = 'text', substr(N, 1, 10), N / {half})"
-    low = f"iif(typeof(N) = 'text', substr(N, 11), N % {half})"
-    highs, lows = (f"{part.replace('N', 'x')} - {part.replace('N', 'y')}" for part in (high, low))
+
+    def high(number: str) -> str:
+        return f"iif(typeof({number}) = 'text', substr({number}, 1, 10), {number} / {half})"
+
+    def low(number: str) -> str:
+        return f"iif(typeof({number}) = 'text', substr({number}, 11), {number} % {half})"
+
+    ordered = "select iif(a < b, '-', '') as sign, max(a, b) as x, min(a, b) as y"
+    # The low half always borrows 1 from the high half, so it is never negative.
+    subtracted = (
+        f"select sign, {high('x')} - {high('y')} - 1 as high, "
+        f"{low('x')} - {low('y')} + {half} as low from ({ordered})"
+    )
+    # If the borrowed 1 was not needed, it is carried back here.
+    joined = (
+        f"select sign, printf('%010d%010d', high + low / {half}, low % {half}) as digits "
+        f"from ({subtracted})"
+    )
+    fits_integer = f"digits < '0{2**63}' or sign || digits = '-0{2**63}'"
+    exact = (
+        f"select iif({fits_integer}, cast(sign || digits as integer), sign || digits) "
+        f"from ({joined})"
+    )
     return (
-        "(select iif(typeof(a - b) <> 'real', a - b, ("
-        f"select iif(digits < '0{2**63}' or sign || digits = '-0{2**63}', "
-        "cast(sign || digits as integer), sign || digits) from ("
-        f"select sign, printf('%010d%010d', high + low / {half}, low % {half}) as digits from ("
-        f"select sign, {highs} - 1 as high, {lows} + {half} as low from ("
-        "select iif(a < b, '-', '') as sign, max(a, b) as x, min(a, b) as y))))) "
-        f"from (select {a} as a, {b} as b))"
+        f"(select iif(typeof(a - b) <> 'real', a - b, ({exact})) from (select {a} as a, {b} as b))"
     )
 
 
@@ -78,7 +90,7 @@ def _expand_is_start(registered: str, committed: str) -> str:
 _MACRO_CALL: Final = re.compile(r"@(minus|short_time|json_number|is_start)\(([^()]+)\)")
 
 
-def _expand(call: re.Match[str]) -> str:
+def _expand_call(call: re.Match[str]) -> str:
     arguments = call[2].split(", ")
     match call[1]:
         case "minus":
@@ -93,7 +105,7 @@ def _expand(call: re.Match[str]) -> str:
 
 def expand(sql: str) -> str:
     """Replace the macros in ``sql``."""
-    return _MACRO_CALL.sub(_expand, sql)
+    return _MACRO_CALL.sub(_expand_call, sql)
 
 
 def read_sql_script(folder: str, name: str) -> str:
@@ -165,14 +177,14 @@ class SchemaObject:
         return self.name.startswith("_")
 
 
-_OBJECT: Final = re.compile(r"create (table|view) (\w+) \( -- (.+)", re.IGNORECASE)
-_COLUMN: Final = re.compile(r"    (\w+)(?: .*?)??,? -- (.+)")
+_CREATE_LINE: Final = re.compile(r"create (table|view) (\w+) \( -- (.+)", re.IGNORECASE)
+_COLUMN_LINE: Final = re.compile(r"    (\w+)(?: .*?)??,? -- (.+)")
 
 
 def parse_description(statement: str) -> SchemaObject:
     """Read the comments in the statement that creates a table or view."""
     head, *lines = statement.splitlines()
-    head_match = _OBJECT.fullmatch(head)
+    head_match = _CREATE_LINE.fullmatch(head)
     if head_match is None:
         raise ValueError(f"no comment after the name: {head}")
     columns: dict[str, str] = {}
@@ -180,7 +192,7 @@ def parse_description(statement: str) -> SchemaObject:
     for line in lines:
         if line.startswith(")"):
             break
-        if match := _COLUMN.fullmatch(line):
+        if match := _COLUMN_LINE.fullmatch(line):
             column, description = match.groups()
             if description.startswith("Deprecated"):
                 deprecated[column] = description

@@ -1,16 +1,18 @@
 """Count and find the events of the timeline page without sorting them all.
 
 Times have no index, and each pass over the view ``events`` takes seconds in a large store. So
-:class:`Scan` splits the tables behind this view into *chunks*, and reads only the times of each
-chunk, in the table's own order. It reads a chunk again only if the page shows one of its events.
+:class:`Scan` splits the tables behind this view into *chunks*, and :mod:`inspect_db.pages.events`
+uses them in two passes:
 
-Offset commits and ordinary transaction steps are *routine* events, which the page can fold.
-:mod:`inspect_db.pages.events` is the caller. The filters must match those of the named query
-``timeline``.
+1. ``read`` fetches only the times of each chunk. That suffices to count its events, and gives its
+   time range, such as 09:00 to 09:20.
+2. ``find_first`` and ``find_at`` locate the events that the page shows. A page that lists events
+   from 10:00 on need not read that chunk again.
 
-In the parameters of that query, ``who`` is a group name or a transactional ID. The table
-``snapshots`` has one row for each offset commit; its ``code`` says why a broker rejects the commit,
-and is otherwise null.
+There are three tables of events. ``snapshots`` has the offset commits, with an error ``code`` if a
+broker rejects one. ``lifecycle_records`` has the registrations and deletions of groups.
+``journal_frames`` has the steps of transactions. Accepted commits and steps other than aborts are
+*routine*. They get separate chunks, because the page can fold them into one line.
 """
 
 from __future__ import annotations
@@ -65,8 +67,10 @@ class Chunk:
 
 
 class Scan:
-    """The events that match the ``values`` of the query ``timeline``.
+    """The events that match the user's filters.
 
+    ``values`` has the filters: ``since``, ``until``, ``topic``, ``kind``, and ``who`` (a group name
+    or transactional ID). They must select the same events as in the built-in query ``timeline``.
     With ``files``, the modification time of each file is an event too.
     """
 
@@ -90,6 +94,7 @@ class Scan:
         return " and ".join((*always, *optional))
 
     def _split_commits(self) -> Iterator[Chunk]:
+        """Yield one chunk for the rejected commits, and chunks by byte range for the others."""
         if self._values["kind"] not in {None, "commit"}:
             return
         # The unary plus keeps SQLite from reading all commits of the group for each chunk.
@@ -128,6 +133,7 @@ class Scan:
                 yield Chunk("lifecycle_records", "written_at", where)
 
     def _split_journal(self) -> Iterator[Chunk]:
+        """Yield chunks by byte range. If they are routine, the aborts get a separate one."""
         if self._values["kind"] not in {None, "transaction", "abort"}:
             return
         where = self._join_conditions(
@@ -151,11 +157,14 @@ class Scan:
             yield Chunk("journal_frames", "updated_at", in_range, routine)
 
     def _chunk_starts(self, where: str, value: str) -> Iterator[tuple[int, int]]:
-        """Yield the file and position at which each chunk begins, except the first."""
+        """Yield the file and position at which each chunk begins, except the first.
+
+        The files that match ``where`` count as one sequence of bytes, so small files share a chunk.
+        """
         sql = f"select file_id, coalesce(size, 0) from files where {where} order by file_id"
         next_start = _CHUNK_BYTES
         for file_id, size in self._connection.execute(sql, (value,)).fetchall():
-            # A damaged file system can report any size.
+            # A damaged file system can report any size, so limit the chunks per file.
             step = max(_CHUNK_BYTES, size // 1000)
             while next_start < size:
                 yield int(file_id), next_start

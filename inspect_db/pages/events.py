@@ -1,12 +1,19 @@
 """Create the JSON document of the timeline page.
 
-The page lists the events of the named query ``timeline``, and optionally the modification times of
-files. Offset commits and ordinary transaction steps are *routine* events. The page can *fold* each
-*run* of adjacent routine events into one line, so that the other events stand out.
-:mod:`inspect_db.pages.event_scan` finds the events.
+The page lists the events of the built-in query ``timeline``, and optionally the modification times
+of files. Most events are *routine*: offset commits (table ``snapshots``) and ordinary transaction
+steps (``journal_frames``). The page can fold each *run* of them into one line, so that the other
+events, the *separators*, stand out::
 
-In an event, ``who`` is the group name or transactional ID. The table ``snapshots`` has the offset
-commits, and ``journal_frames`` has the transaction steps.
+    events:  commit commit commit   group deleted   commit    abort
+    lines:   "3 commits"            group deleted   commit    abort
+             run 0                  separator 0     run 1     separator 1
+
+A page has ``PAGE_SIZE`` separators. So it first finds these, and then only counts the routine
+events between them. Without folding, every event is a separator.
+
+:class:`Scan` provides the events in *chunks*, which are slices of one table. A chunk has either
+only routine events or none. In an event, ``who`` is the group name or transactional ID.
 """
 
 from __future__ import annotations
@@ -46,6 +53,7 @@ _EVENT: Final = """
 select at, event, who, topic, epoch, revision, initialisation, outcome, file_id, position
 from events where file_id = ? and position = ?
 """
+#: Every line of the page has all of these keys. Those that do not apply are null.
 _KEYS: Final = (
     *("at", "event", "who", "topic", "epoch", "revision", "initialisation", "outcome"),
     *("file_id", "position", "path", "kind", "topics", "offsets", "offsets_total", "code", "run"),
@@ -105,6 +113,7 @@ def build_timeline(
     start = None if options.start is None else str(parse_time_parameter("start", options.start))
     newest = values["order"] == "newest"
     limit = options.skip + PAGE_SIZE + 1  # the extra event begins the next page
+
     scan = Scan(connection, values, files=options.files)
     histogram = Histogram()
     folded = [chunk for chunk in scan.chunks if options.fold and chunk.routine]
@@ -112,13 +121,13 @@ def build_timeline(
     nonempty_chunks = [chunk for chunk, _ in _read_chunks(scan, separator_chunks, histogram)]
     separators = scan.find_first(nonempty_chunks, start, limit, newest=newest)
     runs, folded = _group_into_runs(_read_chunks(scan, folded, histogram), separators, newest)
-    # Run n comes before separators[n]. The previous page has shown the run before this page's first
-    # event, and the next page shows the runs after its own first event.
+    # A page ends with the run after its last separator. So only the first page begins with a run.
     is_first_page = not start and not options.skip
     first_run = 0 if is_first_page else options.skip + 1
     runs = {number: run for number, run in runs.items() if first_run <= number < limit}
     unfolded = sorted(_find_short_run_events(scan, folded, runs), reverse=newest)
     items = _interleave(connection, separators, runs, unfolded, skip=options.skip, limit=limit)
+
     next_page = None
     if len(separators) == limit:
         next_page = _locate_next_page(separators, with_until=newest and not options.fold)
@@ -213,13 +222,15 @@ def _group_into_runs(
 ) -> tuple[dict[int, _Run], list[Chunk]]:
     """Divide the routine events into runs between the ``separators``.
 
-    Return the runs by the index of the event that follows them on the page, and the chunks.
+    Return the runs by the index of the separator that follows them on the page. Also return the
+    chunks of ``scanned``, which now know their time ranges.
     """
     edges = np.array(sorted(location.at for location in separators), TIME_DTYPE)
     runs: dict[int, _Run] = {}
     chunks = []
     for chunk, times in scanned:
         chunks.append(chunk)
+        # Split the chunk's ascending times at the time of each separator.
         ends = [0, *np.searchsorted(times, edges, "right").tolist(), len(times)]
         for number, (low, high) in enumerate(pairwise(ends)):
             if low < high:

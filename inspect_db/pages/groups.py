@@ -1,16 +1,19 @@
 """Create the JSON documents for the list of consumer groups, and for one group.
 
-A *lifecycle record* registers or deletes a group, and begins an *epoch*. Within an epoch, each
-commit writes a *snapshot* of the group's offsets with the next *revision* number. The page of a
-group shows both kinds of record, and whether a broker would apply each one.
+The internal offsets topic has two kinds of record for a group. A *lifecycle record* registers or
+deletes it, and begins an *epoch*. Within an epoch, each commit writes a *snapshot* of the group's
+offsets with the next *revision* number.
 
-A record's ``disposition`` says how a broker uses it at startup, and its ``code`` why a broker
-rejects it. A group or snapshot is ``disputed`` if the disk has two snapshots with the same revision
-but different offsets. *Historical* offsets are in the formats of older upstream releases, which no
-current broker uses. ``group_lives`` has one row for each epoch.
+The page shows these records by epoch, each with its ``disposition``: what a broker does with it at
+startup. For example, revision 8 of the current epoch *counts*, revision 7 is merely *earlier*, and
+a snapshot of another epoch is *fenced* (ignored). If two snapshots have the same revision but
+different offsets, they and their group are ``disputed``.
 
-``read_if_available`` returns ``None`` if the database was built from only a part of a log
-directory, and lacks a table that the query reads.
+The files can also come from upstream Cursus, the original broker. Its older releases wrote
+*historical* offsets, and its newer ones write *later* records. The page lists both separately.
+
+A database that was built from only a part of a log directory lacks some tables.
+``read_if_available`` returns ``None`` if a query reads one of them.
 """
 
 from __future__ import annotations
@@ -70,9 +73,9 @@ _REASONS: Final = {
     "evidence": "a broker stops before it, or does not read this segment",
 }
 
-#: The list of groups. ``outside`` counts the committed offsets outside their log, ``unexplained``
-#: the lost offsets that no deletion of the group explains, and ``lost`` the partitions without a
-#: log.
+#: The list of groups. ``outside`` counts the committed offsets outside their log. ``unexplained``
+#: counts the lost offsets that no deletion of the group explains. ``lost`` counts the partitions
+#: without a log.
 GROUPS: Final = Listing(
     "g.group_name, g.state, g.topic, g.epoch, g.disputed, s.lag, s.bytes, s.last_activity, "
     "s.outside, s.unexplained, s.lost, g.partition_count",
@@ -143,6 +146,7 @@ def describe_group(connection: SqlConnection, name: SqlName) -> JsonObject | Non
         **offset_losses,
         "timeline": build_offset_timeline(connection, name, offset_losses["losses"]),
         "epochs": _list_epochs(connection, name, lifecycle_records),
+        # ``group_lives`` has one row for each epoch.
         "recreations": fetch_int(
             connection, "select max(count(*) - 1, 0) from group_lives where group_name = ?", (name,)
         ),
@@ -226,7 +230,8 @@ def _add_mark(item: JsonObject) -> JsonObject:
 def _oldest_shown(connection: SqlConnection, name: SqlName) -> tuple[SqlNumber, SqlNumber]:
     """Return an epoch and revision below which the page shows no snapshot.
 
-    This bound avoids sorting a long history.
+    This bound avoids sorting a long history. If one topic in one epoch has enough snapshots to fill
+    the page, nothing older can be shown. If none has, the bound is (0, 0).
     """
     # A row of ``snapshot_runs`` summarises snapshots with consecutive revisions.
     histories = connection.execute(

@@ -1,10 +1,12 @@
 """Create the part of the overview page that shows the incidents and their impact.
 
-An *incident* is a sentence of the verdict that says what happened. The *impact* counts the records
-that are lost or redelivered. This module adds the findings, files, groups and topics that each one
-refers to, so that the page can link to them.
+The build stores an *assessment* of the log directory. Its *incidents* are sentences that say what
+happened. Its *impact* is a table that counts the lost or redelivered records. Neither has row IDs,
+so this module looks up what the page can link to.
 
-The key ``place`` has such a link target: a file and a byte position.
+For an incident, it searches the sentence for the path, position or message of each *finding* (a
+problem that the startup check has reported). For example, a sentence with "orders/0.log at byte
+96:" links to the finding with that path and position. Such a link target has the key ``place``.
 """
 
 from __future__ import annotations
@@ -75,11 +77,12 @@ def list_damaged_logs(connection: SqlConnection) -> JsonObject:
 
 
 def describe_assessment(connection: SqlConnection, stored: Assessment | None) -> JsonObject:
-    """Return the fields of the verdict's JSON, with labels and link targets for each row."""
+    """Return the assessment as JSON, with labels and link targets for each row."""
     document = assessment_json(stored)
     if stored is not None:
         for incident in document["incidents"]:
             incident["place"] = _find_location(connection, incident["text"])
+        # Show the same rows, in the same words, as the verdict in the terminal.
         shown = text.pick_largest_impacts(stored.impact, text.ROWS)
         document["impact"] = [
             msgspec.structs.asdict(item)
@@ -137,6 +140,7 @@ def _list_known_subjects(connection: SqlConnection, item: Impact) -> list[str]:
             "aggregates where (topic, partition, key) = (?, ?, ?)",
             (topic, partition, key),
         ),
+        # A partition has a page if it is on disk, or if its topic declares it.
         "partition": (
             "(select topic, partition from partitions union all select topic, ?2 from topics "
             "where ?2 < declared_partitions) where (topic, partition) = (?1, ?2)",

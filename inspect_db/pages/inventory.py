@@ -1,16 +1,16 @@
 """Create the JSON documents for the inventory page, and for the directory of one topic.
 
-The inventory lists topics with their partitions and segments. It also lists *strays*, the topics
-whose files do not match the manifest: directories that it does not declare (orphans), and declared
-topics with missing partitions. The last section derives the reports of ``cursus-storage`` from the
-stored inventory.
+The inventory page lists what is on disk: topics, their partitions, and their segments. It also
+compares this with the manifest, the file in which a broker declares its topics. A topic that does
+not match is a *stray*: either a directory that is not declared (an *orphan*), or a declared topic
+with missing partitions.
 
-A *partial* database was built from less than a whole log directory, for example from the saved
-output of ``cursus-storage``. There, ``read_if_available`` returns ``None`` for a query that reads a
-missing table.
+The page also offers three JSON *reports* for download. They are what ``cursus-storage``, the
+command-line tool for a broker's files, would print. The database stores only the manifest report
+(in the column ``build.inventory``). The last section derives the other two from it.
 
-In the documents, ``parts`` are partitions and ``data_records`` are records other than transaction
-markers. An *unreachable* record is intact, but follows damage at which a broker stops reading.
+A *partial* database was built from less than a whole log directory, for example from saved reports.
+There, ``read_if_available`` returns ``None`` for a query that reads a missing table.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ _IN_DIRECTORY: Final = (
     "f.severity <> 'info' and (f.path = ?1 or substr(cast(f.path as blob), 1, length(?2)) = ?2)"
 )
 
-#: The inventory lists every record of a copied directory, so it can be too large to read on a page.
-#: ``typeof`` does not read it.
+#: Is the manifest report stored? It can be too large to read for a page, and ``typeof`` does not
+#: read it.
 HAS_MANIFEST_REPORT: Final = "typeof(inventory) <> 'null' as has_inventory"
 #: Directories that do not match the manifest. ``t`` is the table ``topics``.
 _STRAY: Final = "t.declared = 0 and t.segments > 0 or t.missing_partitions > 0"
@@ -100,11 +100,14 @@ _AVAILABLE_REPORTS: Final = (
 
 
 def _list_partitions(connection: SqlConnection, topic: SqlName) -> JsonObject:
-    """List the first partitions of a topic, each with its newest segments.
+    """List the first partitions (``parts``) of a topic, each with its newest segments.
 
-    ``torn_tail`` is 1 if the only damage is an unfinished last record. Of a segment, ``ends`` says
-    how the file ends (such as ``clean`` or ``torn``), and ``seam`` how its offsets follow those of
-    the previous segment (such as ``contiguous`` or ``gap``).
+    ``data_records`` excludes transaction markers. An *unreachable* record is intact, but follows
+    damage at which a broker stops reading. ``torn_tail`` is 1 if the only damage is an unfinished
+    last record.
+
+    Of a segment, ``ends`` says how the file ends (such as ``clean`` or ``torn``), and ``seam`` how
+    its offsets follow those of the previous segment (such as ``contiguous`` or ``gap``).
     """
     partitions = fetch_all(
         connection,
@@ -134,6 +137,7 @@ def list_strays(connection: SqlConnection, limit: int = LIST_LIMIT) -> JsonObjec
 
     Directories that may be deleted come last, so that a short list hides none that must be kept.
     """
+    # Without a manifest, every directory would look like an orphan.
     condition = "false" if is_manifest_missing(connection) else _STRAY
     source = f"from topics as t join _topic_totals as s using (topic) where {condition}"
 
@@ -235,7 +239,10 @@ class _NamedTopic(msgspec.Struct):
 
 
 class _ManifestReport(msgspec.Struct):
-    """The output of ``manifest inspect``. The other two reports are parts of it."""
+    """The output of ``cursus-storage manifest inspect``.
+
+    ``manifest_topics`` are the declared topics, and ``topics`` those on disk.
+    """
 
     manifest_present: bool
     manifest_topics: list[str] = []
@@ -251,13 +258,16 @@ class _ManifestReport(msgspec.Struct):
 
 
 def derive_consumer_report(manifest_report: bytes) -> bytes:
-    """The output of ``consumer-metadata inspect``, from that of ``manifest inspect``."""
+    """Keep only the consumer records, as ``cursus-storage consumer-metadata inspect`` does."""
     report = msgspec.json.decode(manifest_report, type=_ManifestReport)
     return report.encode(records=report.consumer_metadata_records or [])
 
 
 def derive_orphan_report(manifest_report: bytes) -> bytes | None:
-    """The output of ``orphan inspect``, or ``None`` if there is no manifest."""
+    """Keep only the undeclared topics, as ``cursus-storage orphan inspect`` does.
+
+    Return ``None`` if there is no manifest.
+    """
     report = msgspec.json.decode(manifest_report, type=_ManifestReport)
     if not report.manifest_present:
         return None

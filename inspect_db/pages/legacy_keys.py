@@ -4,8 +4,9 @@ Programs that were written for release 8a1d6e4 still read these keys. The values
 deprecated columns of the schema. :mod:`inspect_db.datasette.responses` adds them only to JSON
 responses, because the HTML pages do not use them.
 
-A *path* such as ``group.epochs.records`` is the name of a page, followed by the keys that lead to
-objects in its document.
+For example, the entry ``topic.parts`` below applies to the page ``topic``. For each object in its
+``document["parts"]``, the query runs with that object's ``topic`` and ``partition``. Each column of
+the result, such as ``record_count``, becomes a key of the object.
 """
 
 from __future__ import annotations
@@ -70,12 +71,14 @@ def add_old_keys(connection: SqlConnection, page: str, document: JsonObject) -> 
         page_name, *steps = path.split(".")
         if page_name != page:
             continue
+        # On the page of a record, the parameter ``file_id`` can come from the object ``file``.
         for item, context in _walk_objects(document, steps, document.get("file") or {}):
             values = [to_stored(context[key]) for key in _PARAMETER.findall(query)]
             cursor = connection.execute(f"select {_PARAMETER.sub('?', query)} limit 1", values)
             keys = [column[0] for column in cursor.description]
             for key, value in zip(keys, cursor.fetchone() or [None] * len(keys), strict=True):
-                # No old key holds a name, so each value can be decoded as an offset is.
+                # A very large number is stored as text. Passing the name of a numeric column
+                # converts it back. That is safe, because no old key holds a name.
                 item.setdefault(key, decode_stored("record_offset", value))
 
 

@@ -1,9 +1,9 @@
 """Create the section "Records this group missed" of the page of a consumer group.
 
-It combines two named queries. ``never_received`` finds the offsets that the group cannot have read.
-``forward_steps`` finds the largest jumps between two commits, which can come from an offset reset.
-
-Such a jump is called a *step*.
+It combines two built-in queries. ``never_received`` finds the ranges of offsets that the group
+cannot have read, for example because retention deleted them first. ``forward_steps`` finds the
+largest *steps* between two commits. A commit of 10 followed by one of 5,000 is a step of 4,990,
+which can mean that an offset reset has skipped these records.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ _SHORT_HISTORY: Final = 4_000
 #: Otherwise, a step must be at least 1/n of the group's total progress, which keeps the search
 #: fast.
 _STEP_DIVISOR: Final = 500
-#: The number of offsets that a group has committed, and its total progress in records.
-#: ``low`` and ``high`` are the first and last revision of a topic in one epoch. Each partition adds
-#: its offset at ``high`` to the progress, and subtracts its offset at ``low``.
+#: The number of offsets that a group has committed, and its total progress in records. Commits
+#: are numbered by revision, from ``low`` to ``high`` for each topic and epoch of the group. To be
+#: fast, the query reads only these two commits, and sums over their partitions:
+#: offsets = the number of commits; progress = the offset at ``high`` - the offset at ``low``.
 _HISTORY_SIZE: Final = """
 with histories as (
     select topic, epoch, min(first_revision) as low, max(last_revision) as high,

@@ -4,12 +4,8 @@ It has the verdict (whether a broker would start), its cause, and a summary of t
 section is null if the database was built from reports or from one topic directory, and so has no
 data for it.
 
-``coverage_of`` lists the tables of such a partial database, and is ``None`` for a complete one.
-
-In the document, ``word`` and ``sentence`` are the verdict's headline. ``way_out`` has the
-recovery steps for the operator, and ``steps`` the steps of a broker's startup. ``strays`` are
-topics whose files do not match the manifest. ``historical`` lists groups that only an older
-upstream release stored, and ``blocking`` the transactions at which read-committed consumers wait.
+For such a partial database, ``coverage_of`` lists the available tables, and ``read_if_available``
+returns ``None`` if a query reads another one. A complete database has no coverage.
 """
 
 from __future__ import annotations
@@ -69,17 +65,21 @@ def build_overview(connection: SqlConnection) -> JsonObject:
     return {
         **read_partial_note(connection),
         "build": build,
+        # The verdict, and the incidents that have led to it.
         "word": word,
         "sentence": sentence,
         "release": read_release(connection).notice or None,
         **incidents.describe_assessment(connection, assessment),
         **_read_list_or_nulls("damaged_logs", lambda: incidents.list_damaged_logs(connection)),
+        # Are the stored recovery steps for the operator out of date?
         "way_out_is_outdated": assessment is not None and has_outdated_steps(connection),
+        # The steps of a broker's startup, and what they would find and change.
         "steps": findings.summarize_steps(connection),
         "first_cause": _read_first_cause(connection),
         **findings.group_findings(connection),
         "actions": read_if_available(lambda: findings.group_actions(connection)),
         **findings.list_losses(connection),
+        # The contents of the directory.
         **_read_list_or_nulls("topics", lambda: _list_topics(connection)),
         **_read_list_or_nulls("groups", lambda: _list_groups(connection)),
         **(
@@ -93,11 +93,14 @@ def build_overview(connection: SqlConnection) -> JsonObject:
                 connection, replace(GROUPS, where=f"s.lag > 0 and not {_UNUSED_DEFAULT_GROUP}")
             )
         ),
+        # Groups that are stored only in the format of an older broker.
         "historical": list_historical_groups(connection),
         "troubled_groups": read_if_available(
             lambda: _read_top_rows(connection, replace(GROUPS, where=GROUPS.filters["troubled"]))
         ),
+        # Topics whose files do not match the manifest.
         **_read_list_or_nulls("strays", lambda: list_strays(connection, _TOP_ROWS)),
+        # Transactions at which read-committed consumers wait.
         **_read_list_or_nulls("blocking", lambda: list_blocking(connection)),
         "queries": list_queries(connection),
     }

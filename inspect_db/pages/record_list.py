@@ -1,11 +1,19 @@
 """Create the JSON document that lists the records of a partition, one page at a time.
 
-The database has no index of offsets or keys. An offset is found by bisecting the byte positions of
-a segment. A search for a key examines a limited number of records, and says where it can continue.
+The database indexes records only by their *location*: a segment file and a byte position. So a page
+is read in three steps:
 
-``reader`` reads payloads from the log directory. The table ``damage`` lists ranges of lost offsets,
-and *unreachable* ranges, whose records are intact but follow damage. ``read_if_available`` returns
-``None`` if the database was built without that table.
+1. Convert the requested offset to a location, by bisecting the byte positions of a segment.
+2. From there, list the byte range to read in each segment, forwards or (``newest``) backwards.
+3. Query these ranges until the page is full. A search for a rare key could read the whole log, so
+   it stops after ``MAX_SEARCHED`` records, and returns the location at which it can continue.
+
+The view ``records`` has all columns. ``_record_rows`` is the table behind it, and is faster for
+offsets and positions. ``reader`` reads payloads from the log directory.
+
+The page also shows where offsets are lost. The table ``damage`` lists these ranges, and also
+*unreachable* ones, whose records follow damage but are intact, and so are listed as usual.
+``read_if_available`` returns ``None`` if the database was built without that table.
 """
 
 from __future__ import annotations
@@ -203,6 +211,7 @@ def _locate_offset(
             low = position + 1
         else:
             high = middle
+    # Going backwards, ``low`` is just past the position of the first record to list.
     location = segment["file_id"], low - 1 if newest else low
     return _find_out_of_order(connection, segments, location, offset) or location
 
@@ -243,6 +252,7 @@ def _read_page(
         file_id, average_bytes = segment["file_id"], max(segment["size"] // segment["records"], 1)
         if records_left <= 0:
             return items, (file_id, high if selection.newest else low)
+        # SQL cannot limit the rows that it examines, so convert that limit to a byte range.
         max_bytes = records_left * average_bytes if where else _UNLIMITED
         exceeds_search_limit = high - low > max_bytes
         if exceeds_search_limit:
@@ -311,9 +321,12 @@ def gap_before(
 ) -> JsonObject | None:
     """Describe the missing offsets before a record, or return ``None`` if there are none.
 
-    ``requested`` is the offset that the user asked for. It comes from a URL, so it counts only if
-    it leads to this record. Without it, only damage directly before the record is reported. The
-    ``kind`` is ``None`` if no damage is known at the offset.
+    If a user asks for offset 7, and 5 to 9 are missing, the browser is redirected to record 10 with
+    ``requested`` = 7. That page then explains the gap. Its ``kind`` is ``None`` if no damage is
+    known at offset 7.
+
+    Anybody can edit the URL, so ``requested`` is ignored unless it leads to this record. Without
+    it, only damage directly before the record is reported.
     """
     topic_partition = (to_sql_name(record["topic"]), to_sql_number(record["partition"]))
     offset = record["record_offset"]

@@ -1,13 +1,16 @@
 """Create the JSON document of the search page: the records with a key, or a text in their payload.
 
-The named queries do the search (:mod:`inspect_db.sql.search`). This module sorts the hits into
-sections: logs, orphaned directories, the transaction journal and the internal topic. It adds the
-payload of each hit, the outcome of its transaction, and the groups that have committed past it.
+A record can be in a log, or in the transaction journal, where it is *staged* until its transaction
+is decided. So one search runs four of the built-in queries: for keys and for payloads, in both
+places. A staged record that has also reached a log (``in_log``) is reported only there.
 
-An *orphaned* directory is one that the manifest does not declare. A journal record is ``in_log`` if
-a live segment has it too, so that the search of the logs reports it. ``reader`` reads the log
-directory. ``read_if_available`` returns ``None`` if the database lacks a table that the query
-reads.
+The hits are sorted into sections: ordinary logs, *orphans* (topic directories that the broker's
+manifest does not declare), the journal, and the internal offsets topic. The first hits of each
+section then get their payload, which ``reader`` reads from the log directory. A hit in a log also
+gets the outcome of its transaction, and the groups that have committed past it.
+
+A database that was built from only a part of a log directory lacks some tables.
+``read_if_available`` returns ``None`` if a query reads one of them.
 """
 
 from __future__ import annotations
@@ -216,6 +219,7 @@ def _describe_log_hits(
     hits: list[JsonObject],
     list_groups: Callable[[str, int], list[JsonObject] | None],
 ) -> list[JsonObject]:
+    """Add each hit's key, payload and transaction outcome, and the progress of the groups."""
     for hit in hits:
         hit |= fetch_one(connection, _RECORD, (to_sql_name(hit["path"]), hit["position"])) or {}
         hit["outcome"] = read_if_available(partial(_find_outcome, connection, hit))

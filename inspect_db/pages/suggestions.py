@@ -9,7 +9,7 @@ from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import read_if_available
 from inspect_db.values import SqlName, from_name, to_sql_name
 
-#: For each kind of name, the table that has it as its key.
+#: For each kind of name, the table and its key column.
 _KEYS: Final = {
     "group": ("consumer_groups", "group_name"),
     "topic": ("topics", "topic"),

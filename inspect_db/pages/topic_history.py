@@ -1,10 +1,14 @@
 """Read the history of a topic, for the pages of topics and groups.
 
-The named query ``topic_history`` infers when a topic was created, truncated or deleted. It returns
-one row for each such event, and one row for each group epoch that ended.
+Truncating or deleting a topic also ends the current *epoch* (lifetime) of its groups. The built-in
+query ``topic_history`` infers such events, and returns two kinds of row::
 
-The rows of events have no ``group_name``. In the row of a group, ``stood_at`` has its last
-committed offsets, and ``ended_with`` is the time of the topic event that ended it, if any.
+    at     event      group_name  epoch  ended_with  stood_at
+    10:00  truncated                                             an event of the topic
+    10:00  ...        billing     1      10:00       0:41 1:17   the end of a group's epoch
+
+``ended_with`` is the time of the topic event that ended the epoch, if any. ``stood_at`` has the
+group's last committed offsets.
 """
 
 from __future__ import annotations
@@ -54,11 +58,11 @@ def read_history(connection: SqlConnection, topic: SqlName) -> JsonObject:
 def find_loss_causes(
     connection: SqlConnection, group: SqlName, losses: list[JsonObject]
 ) -> list[str]:
-    """Return the cause of each of a group's offset losses.
+    """Return why a group lost its committed offsets, for each of its rows in ``offset_losses``.
 
-    If the group was deleted, the history of its topic says whether the topic was truncated or
-    deleted with it. That is more exact than the cause in ``offset_losses``, and it keeps the pages
-    of a group and its topic consistent.
+    Each row already has a cause. But if the group was deleted, the history of its topic says more
+    exactly whether the topic was truncated or deleted with it. Using that cause also keeps the
+    pages of a group and its topic consistent.
     """
     query = named_queries()["topic_history"]
     topics = dict.fromkeys(item["topic"] for item in losses if item["cause"] in _DELIBERATE)

@@ -11,9 +11,15 @@ file. It does not use private members. There are three differences:
 - The values in one response have at most :data:`MAX_RESPONSE_BYTES` bytes. The values in all
   unsent responses have at most :data:`MAX_UNSENT_BYTES` bytes.
 
+Start with :meth:`EvidenceDatabase.execute`. Datasette passes it only SQL, so our middleware puts
+what it knows about the HTTP request into a context variable, as a :class:`RequestState`. The
+statement runs in a thread, which records the tables that it reads. The result is released only if
+the user may view them. Finally, *notes* (warnings such as "the result is incomplete") are left in
+the request's state, from where the page or download takes them.
+
 *Evidence* is the log directory from which a database was built. A *named query* comes with the
-program, and appears in Datasette as a table name that begins with ``QUERY_PREFIX``. *Remarks* are
-the notes that accompany a result, for example that it is incomplete.
+program, and appears in Datasette as a table name that begins with ``QUERY_PREFIX``. An
+``AdaptedStatement`` is SQL that may have been rewritten to suit the stored form of its parameters.
 """
 
 from __future__ import annotations
@@ -91,24 +97,22 @@ def signature(path: str) -> Signature | None:
 
 @dataclass
 class RequestState:
-    """What the middleware knows about a request, and the memory that its response uses.
-
-    ``query`` is true if the page can report that rows were omitted. On other pages, a response that
-    is too large is an error. ``table`` is the requested table or named query, and ``export`` is
-    true if the client asks for JSON or CSV. ``row`` is true if it asks for one row by its key.
-    ``shape`` is the ``_shape`` of JSON, and empty for the default.
-
-    ``reserved_bytes`` counts towards :data:`MAX_UNSENT_BYTES` until the request has ``ended``.
-    """
+    """What the middleware knows about a request, and the memory that its response uses."""
 
     pool: PoolName
+    #: Is it a named query, or has it SQL from the client? Such a page can say that rows were
+    #: omitted. On other pages, a response that is too large is an error.
     query: bool = False
     csv: bool = False
+    #: The requested table or named query.
     table: str = ""
+    #: Does the client ask for data, such as JSON or CSV, instead of HTML?
     export: bool = False
     database: str | None = None
     is_single_row: bool = False
+    #: Datasette's ``_shape`` of JSON. It is empty for the default.
     shape: str | None = None
+    #: Counts towards :data:`MAX_UNSENT_BYTES` until the request has ``ended``.
     reserved_bytes: int = 0
     ended: bool = False
     response: queries.ResponseNotes = field(default_factory=queries.ResponseNotes)
@@ -536,7 +540,10 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         page_size: int | None = None,
         log_sql_errors: bool = True,
     ) -> Results:
-        """Run one statement as Datasette does, but limit the size of the result."""
+        """Run one statement as Datasette does, but limit the size of the result.
+
+        Datasette sets ``truncate`` only for the main query, whose rows the client gets.
+        """
         request = _current.get()
         options = self._choose_fetch_options(request, truncate, custom_time_limit, page_size)
         # For the page of a named query, Datasette 1.0 also counts the rows of all tables.

@@ -9,10 +9,8 @@ metadata`` prints it as a file (:func:`build_metadata_file`).
 The ``units`` feature of Datasette is not used, because it evaluates arithmetic in filters, and
 ``9**9**9`` would block the server. Instead, :mod:`inspect_db.datasette.cells` adds the units.
 
-A *canned query* is Datasette's term for a stored query. ``coverage`` describes what a database has
-if it was built from only a part of a log directory, and is otherwise ``None``. A query's *occasion*
-is the subject under which it is listed, and its ``databases`` are the parameters that name a second
-database file.
+Our *named queries* are the SQL files that come with the program. Datasette shows each as a *canned
+query*: stored SQL with a form for its parameters.
 """
 
 from __future__ import annotations
@@ -94,7 +92,7 @@ def describe_tables() -> dict[str, dict[str, Any]]:
 
 
 def describe_database(urls: PageUrls, key: str | None, table: str | None) -> dict[str, Any]:
-    """The metadata of a database."""
+    """Return the metadata of a database. Datasette can ask for one ``key`` or one ``table``."""
     if key is not None and key not in _KEYS:
         return {}
     if table is not None:
@@ -111,11 +109,11 @@ def describe_without_plugin(
     ``verdict_html`` is HTML with the verdict.
     """
     lines = [verdict_html]
-    for heading, group in group_by_occasion().items():
+    for heading, group in group_by_occasion().items():  # the queries by subject
         links = (
             f'<a href="{escape(query_url(query_name(item.name)))}">{escape(item.title)}</a>'
             for item in group
-            if not item.databases
+            if not item.databases  # such a query opens a second database file
         )
         lines.append(f"{heading}: {', '.join(links)}")
     lines.append(_link_main_tables(table_url))
@@ -213,15 +211,16 @@ def canned_queries(
 ) -> dict[str, dict[str, Any]]:
     """Every named query as a canned query.
 
-    ``parameter_sql`` returns the SQL for the value of a parameter. By default, this SQL uses the
-    functions of the plugin. ``records`` and ``payload_bytes`` are the options with which the
-    database was built. If the database lacks data that a query needs, the query returns only a
-    message. ``version`` is the schema with which it was built. ``more`` adds or replaces queries.
+    If the database lacks data that a query needs, the query returns only a message. That depends on
+    how it was built: with which options (``records``, ``payload_bytes``), with which schema
+    ``version``, and whether from only a part of a log directory (``coverage``).
+
+    ``parameter_sql`` is passed to :func:`form_sql`. ``more`` adds or replaces queries.
     """
     entries = {}
     for query in (*named_queries().values(), *more):
         if query.databases:
-            continue  # clients must not open other files
+            continue  # it needs a second database, but clients must not open other files
         missing = coverage.explain_unavailable_query(query.name) if coverage else None
         missing = missing or query.explain_missing_data(records, payload_bytes, version)
         entries[query_name(query.name)] = {
@@ -253,7 +252,9 @@ def query_headings() -> dict[str, str]:
 def form_sql(query: NamedQuery, parameter_sql: ParameterSql | None = None) -> str:
     """The SQL of a query, adapted for use in a form.
 
-    A form sends an empty string for each field that is left blank.
+    A form sends only text, and an empty string for a blank field. So each parameter is wrapped in a
+    conversion: ``:limit`` becomes ``cursus_number(:limit, 100)`` if its default is 100.
+    ``parameter_sql`` can supply a conversion that needs no functions of the plugin.
     """
     sql = query.sql
     for item in query.parameters:

@@ -59,7 +59,11 @@ class Target:
         return any(key in {"sql", "_where"} for key, _ in self.parameters)
 
     def new_state(self) -> RequestState:
-        """Create the state of the request, which selects its thread pool and its limits."""
+        """Create the state of the request, which selects its thread pool and its limits.
+
+        Our pages, Datasette's tables and SQL from clients have separate pools, so that slow SQL
+        cannot delay the others.
+        """
         pool: PoolName
         if self.is_search_page:  # it can take as long as SQL, and must not delay the other pages
             pool = "sql"
@@ -103,8 +107,9 @@ def create_wrapper(datasette: Any) -> Callable[[App], App]:
         async def handle_http(target: Target | None, scope: Any, receive: Any, send: Any) -> None:
             base = datasette.setting("base_url")
             if target is None:
+                # Remove ``base_url`` from the path of the home page, as _without_base explains.
                 home = {"path": "/", "raw_path": b"/"} if scope["path"] == base else {}
-                await app({**scope, **home}, receive, send)  # see _without_base
+                await app({**scope, **home}, receive, send)
                 return
             is_read = scope["method"] in _READ_METHODS
             message = _check_parameters(target) if is_read else "Databases are read-only: use GET."
@@ -123,6 +128,7 @@ def create_wrapper(datasette: Any) -> Callable[[App], App]:
             request = target.new_state()
             handler = _wrap_for_csv(datasette, app, target, request) if request.csv else app
             if request.export:
+                # Warnings about the result go into headers, and into JSON that is an object.
                 shape = dict(target.parameters).get("_shape", "objects")
                 in_body = target.format == "json" and shape in {"objects", "arrays"}
                 send = queries.add_notes_to_download(
@@ -141,9 +147,11 @@ def create_wrapper(datasette: Any) -> Callable[[App], App]:
 
 
 def _wrap_for_csv(datasette: Any, app: App, target: Target, request: RequestState) -> App:
-    """Wrap ``app`` for a CSV request.
+    """Wrap ``app`` for a CSV request, so that its cells are escaped.
 
-    Datasette's link to the CSV file of a table returns only one page. Return all rows instead.
+    Datasette's link to the CSV file of a table returns only one page. For that link, stream all
+    rows instead. They go into a buffer first, so that the headers can say if a limit truncated
+    them.
     """
     parameters = dict(target.parameters)
     # Datasette's own link has ``_size=max``, and none of these other parameters.

@@ -90,8 +90,10 @@ def _view_sources() -> dict[str, set[str]]:
 def _required_tables() -> dict[str, set[str]]:
     """For everything that can be read, the tables that the user must be allowed to view.
 
-    An administrator will not think of denying an internal table. So it needs permission for all
-    views that are based on it. If there is no such view, it needs permission for every table.
+    An administrator who denies the view ``records`` will not think of ``_record_rows``, the
+    internal table behind it. So reading an internal table needs permission for all views that are
+    based on it. If there is no such view, it needs permission for every table, unless ``_TOTALS``
+    lists it.
     """
     listed = schema_objects()
     needs = {name: {name} for name in (*listed, *hidden_tables())}
@@ -148,6 +150,7 @@ async def _prefetch_allowed(datasette: Any, actor: Any, database: str) -> set[st
         return {item.child for item in allowed.resources}
     from datasette.plugins import pm
 
+    # If another plugin also decides on permissions, the metadata does not show what is allowed.
     deciding = {hook.plugin_name for hook in pm.hook.permission_allowed.get_hookimpls()}
     if deciding != {"datasette.default_permissions"}:
         return set()

@@ -171,6 +171,8 @@ def give_to_broker(log_dir: str, source: str | None, final_path: str) -> Iterato
     attributes: Attributes[str] = Attributes(
         DirectChanges(), find_log_owner(source) if source else None
     )
-    attributes.set_mode(log_dir, 0o700)  # this only finds out whether a share has kept the mode
+    # The directory was created with this mode. Setting it again produces a warning if the file
+    # system, such as a network share, ignores modes.
+    attributes.set_mode(log_dir, 0o700)
     attributes.set_tree_owner(log_dir)
     return attributes.warnings(final_path)

@@ -133,6 +133,8 @@ def _list_missing_groups(report: Report, restore_plan: restore.Plan) -> Iterator
         if restore_plan.unproven_positions:
             text += f". With {UNPROVEN_NAME}, groups reprocess less, but it {UNPROVEN_RISK}"
         yield Missing("positions", len(inexact), text, tuple(_list_reasons(inexact)))
+    # Whole groups may be lost if the salvage says so, or if offsets are incomplete although every
+    # known group has exact ones.
     if report.groups_missing or not (inexact or report.has_all_positions):
         reason = report.groups_missing
         is_already_listed = any(item.doubt == reason for item in inexact)
@@ -175,6 +177,7 @@ def _name_partition(item: Salvaged | Difference) -> str:
 
 def _list_loss_signs(item: Salvaged, report: Report) -> Iterator[str]:
     """The signs of a loss whose size is unknown."""
+    # These problems only say that an old release recorded too little, or that the manifest is lost.
     harmless = {*report.unknown, *report.about_manifest}
     yield from (text for text in item.problems if text not in harmless)
     yield from (f"{path} is not a regular file" for path in item.skipped)

@@ -1,7 +1,9 @@
 """Start and stop the temporary broker into which a recovery restores its salvage.
 
-It is ``cursus.server.child_broker`` in a child process. It listens on free local ports, and accepts
-only a random login, so it is *private*. ``run`` creates it, and ``restore_step`` uses it.
+The broker runs in a child process, with which we share a control socket. We send it the settings
+and a random login, which is the only one that it accepts, so it is *private*. It listens on free
+local ports, and replies with their numbers. Later it uses the socket to report problems.
+``PrivateChild.feed`` parses this output into ``ports`` and ``problem``.
 
 ``staging`` is the temporary directory in which the recovery builds its outputs. A *salvage* is the
 set of readable records, saved from the damaged log directory.
@@ -69,7 +71,8 @@ class PrivateBroker:
     """A broker on the new log directory. ``settings`` has all ``INHERITED_SETTINGS``.
 
     Call :meth:`close` at the end. ``failed`` is set if the broker ends although nobody asked it to,
-    reports a problem, or cannot be reached. The client would keep trying for minutes.
+    reports a problem, or cannot be reached. The caller polls this flag, because the client
+    would keep retrying for minutes.
     """
 
     def __init__(self, staging: StagingDirectory, settings: Mapping[str, Any]) -> None:
@@ -78,7 +81,7 @@ class PrivateBroker:
             **settings,
             **dict.fromkeys(_DISABLED_TIMERS, _NEVER_MS),
             "log_dir": staging.log_dir,
-            # The test commit needs one more topic, with two partitions.
+            # The final check of the broker creates a test topic with two partitions.
             "max_topics": settings["max_topics"] + 1,
             "max_partitions": settings["max_partitions"] + 2,
             "max_partitions_per_topic": max(settings["max_partitions_per_topic"], 2),
@@ -96,8 +99,8 @@ class PrivateBroker:
         self.failed = False
 
     def _spawn(self) -> PrivateChild:
-        # Its stderr is the socket, because a file would lose the cause if the disk is full. With
-        # the lock, the next run waits until this broker has ended.
+        # The child's stderr goes to the socket, because a file would lose the error on a full disk.
+        # The child inherits the staging lock, so the next recovery waits until it has ended.
         return PrivateChild("serve", pass_fds=[self._staging.lock])
 
     @contextmanager
@@ -151,6 +154,7 @@ class PrivateBroker:
         """Watch the broker's output, and set ``failed`` if it stops serving unexpectedly."""
         while await self._read_output():
             pass
+        # ``stop`` and ``kill`` clear the ports first, so an intended exit is no failure.
         self.failed = self.failed or self._ports is not None
         if self._problem is None:
             self._ports = None

@@ -115,7 +115,8 @@ def _list_files(source: sources.Source) -> list[Entry]:
     """List the source's files, except the locks, which even a failed start creates."""
     try:
         with LogDirectory.at(source.require_files()) as evidence:
-            # The salvage refuses this too, but a repeated command would first meet its own result.
+            # Refuse a directory that ``cursus replace`` has only half replaced. The salvage checks
+            # this too, but a rerun that finds its earlier output never gets that far.
             if finding := guard.find_interrupted_replace(evidence):
                 raise Failure(f"{source.name}: {guard.format_refusal(finding)}")
             files = (entry for entry in evidence.entries if entry.type != "directory")

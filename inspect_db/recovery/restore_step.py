@@ -1,10 +1,12 @@
 """Restore a salvage into the private broker, check the broker, and restart it.
 
-``run`` calls this step of a recovery. The private broker is a temporary child process on the new
-log directory. Its login gets access to protected topics only while records are sent.
+``run`` calls this step of a recovery. A *salvage* is the directory of records that were saved from
+the damaged storage. The *private broker* is a temporary child process on the new log directory.
 
-A *salvage* is the directory of records that were saved from the damaged storage. In the restore
-plan, ``planned`` is the definition that a topic should get.
+Our client logs in with a random name, which the access list of a protected topic would reject. So
+each topic is created with a definition (``topic.planned``) that also admits this login. After the
+records are sent and checked, the topic gets its final definition. The restart then proves that the
+broker has stored it.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ async def _restore_and_check(
     with _show_progress("checking the salvage", salvage, passes=1) as advance:
         await broker.start()
         plan = await restore.plan(client, salvage, expected=expected, progress=advance)
-    # Access for this login, which nobody else has, is not worth a note.
+    # Drop the notes about access for our temporary login, because nobody else can use it.
     plan.notes = [text for text in plan.notes if broker.principal not in text]
     # Remember the real definitions, and restore with ones that also admit the private login.
     final_definitions = [topic.planned for topic in plan.topics]
@@ -86,6 +88,7 @@ async def _restore_and_check(
     # Two passes: each record is sent, and then read back.
     with _show_progress("restoring", salvage, passes=2) as advance:
         await restore.execute(client, plan, advance)
+    # The process for the restart loads its code while the first checks run.
     with stage("checking the new broker"), broker.prespawn():
         await _check(broker, client, plan, final_definitions)
         await client.close()

@@ -1,14 +1,16 @@
 """Run a recovery: salvage the source, restore it into a new log directory, and write the report.
 
-``inspect-db recover`` calls :func:`recover`. It first exports the readable records to a directory,
-the *salvage*, which ``report`` describes. A temporary private broker then receives them on an empty
-log directory. Everything is built in a staging directory, and gets its final name from ``paths`` at
-the end.
+``inspect-db recover`` calls :func:`recover`, which never changes the damaged source:
 
-The new broker numbers the records from 0, so the consumer offsets (*positions*) are translated.
-``positions`` are exact. Where those are lost, ``dated_positions`` come from earlier commits and
-only redeliver records, whereas ``unproven_positions`` may skip some. The report also warns of topic
-settings that are ``borrowed`` from backups.
+1. Export the readable records to a directory, the *salvage*. ``salvage_report`` says what was
+   saved, lost, or taken from backups.
+2. Start a temporary private broker on an empty log directory, and send it these records.
+   ``restore_plan`` says what was sent.
+3. Stop that broker, and verify its directory.
+4. Write the consumer offsets to files, and a :class:`RecoveryReport` with the remaining steps (the
+   *cutover*): the operator installs the new directory, and then commits these offsets.
+
+Everything is built in a staging directory, and gets its final name from ``paths`` at the end.
 """
 
 from __future__ import annotations
@@ -138,7 +140,9 @@ def _build(
     )
     size = sum(map(os.path.getsize, files))
     request.require_free_space(size)
-    # A topic's definition comes from the salvage or from ``--expect``, or else it is inferred.
+
+    # A topic's definition comes from the salvage, or from the *expectations* that the user has
+    # passed with ``--expect``. Otherwise it is inferred.
     user_expectations = request.expected or expectations.Expectations()
     defined_topics = {item.topic for item in salvage_report.topics if item.definition}
     defined_topics.update(item.topic for item in user_expectations.topics)
@@ -161,8 +165,7 @@ def _build(
     warnings = _hand_over_directory(staging, source, paths.new_dir)
     _write_offset_files(staging, paths, salvage_report, restore_plan)
 
-    # If settings are guessed or may admit more clients than before, draft an ``expected.json`` that
-    # the operator can correct for another run.
+    # Find the topics whose settings are guessed, or may admit more clients than before.
     definitions = [item.planned for item in restore_plan.topics]
     guessed_topics = to_expected_topics(
         item for item in definitions if item.name not in defined_topics
@@ -182,6 +185,7 @@ def _build(
         for text in _list_notes(salvage_report, restore_plan)
     ]
     return RecoveryReport(
+        # A plain tar archive has no checksum, and one topic is not a whole log directory.
         complete=salvage_report.complete
         and not (losses or source.plain_tar or source.kind == "topic"),
         source=source.name,
@@ -205,7 +209,7 @@ def _build(
         ),
         request=digest,
         source_state=source_state,
-        borrowed=salvage_report.borrowed,
+        borrowed=salvage_report.borrowed,  # warnings about settings that come from backups
         warnings=tuple(warnings),
         checksum_list=finalise.hash_checksum_list(staging.log_dir),
         access=risks,
@@ -257,7 +261,14 @@ def _write_offset_files(
     salvage_report: Report,
     restore_plan: restore.Plan,
 ) -> None:
-    """Write one file for each kind of consumer offsets."""
+    """Write one file for each kind of consumer offsets (*positions*).
+
+    The new broker numbers the records from 0, so the plan has translated the offsets. Its
+    ``positions`` are exact. The ``unreliable_groups`` have lost theirs, and have two substitutes:
+    ``dated_positions`` come from earlier commits and only redeliver records, whereas
+    ``unproven_positions`` may skip some. Each file also has a digest of the last record of each
+    partition, which identifies the log that the offsets belong to.
+    """
     exact, earlier = restore_plan.positions, restore_plan.dated_positions
     last_records = restore_plan.last_records
     if exact is not None:
@@ -323,7 +334,7 @@ def _list_notes(salvage_report: Report, restore_plan: restore.Plan) -> Iterator[
             "the manifest is unreadable, so the list of topics comes from the files and the "
             "backups. Check that it is complete"
         )
-    # The result says these things in other fields.
+    # Omit the notes that the final report already has as warnings or losses.
     reported = {
         *salvage_report.borrowed,
         *salvage_report.about_groups,
@@ -378,6 +389,7 @@ def _list_steps(
         config=request.config,
         older_release=bool(salvage_report.older_release),
     )
+    # Warn of groups whose offsets are past records that came from a backup.
     offset_warnings = warn_from_report(salvage_report)
     if logins:  # only a finished recovery knows them
         described_logins = safe_text(access_risks.describe_logins(logins))
@@ -385,7 +397,8 @@ def _list_steps(
     for step in steps:
         # ``owner`` is true only for the step that restores the consumer offsets.
         text = step.text + offset_warnings if step.owner else step.text
-        # Without the replacement, a script would apply the new positions to the old log.
+        # For an archive, the broker's directory is unknown, so no script can replace it. Make every
+        # command an example, or a script would apply the new offsets to the old log.
         if source.archive and step.command:
             text = text.replace(", for example:", ".") + EXAMPLE_LABEL + step.command
             yield structs.replace(step, text=text, command=None)
@@ -428,5 +441,5 @@ def infer_topics(
             partitions=max(topic.partitions, counts.get(name, 1)),
             event_sourcing=topic.event_sourcing or name in with_snapshots,
         )
-        if topic != ExpectedTopic(name, topic.partitions):
+        if topic != ExpectedTopic(name, topic.partitions):  # some setting is not the default
             yield topic

@@ -181,7 +181,7 @@ def _require_own_staging(folder: str) -> None:
     status = os.lstat(folder)
     if not stat.S_ISDIR(status.st_mode):
         raise name_taken_error(folder)
-    # A share may show another owner, but then it does so for every directory.
+    # A network share may show one fixed owner for all files, so accept the parent's owner too.
     if status.st_uid not in {os.geteuid(), os.stat(os.path.dirname(folder)).st_uid}:
         raise name_taken_error(folder, ", and belongs to another account")
     names = {name for name in os.listdir(folder) if not _is_ignorable(name)}

@@ -1,19 +1,18 @@
 """Load the SQL scripts that create a database, and parse the descriptions in their comments.
 
-Builds run the scripts. Queries, pages and the reference use the descriptions.
+The scripts are the ``.sql`` files of this package. Their comments are also the documentation that
+the web pages and the reference show. :func:`parse_description` expects this layout::
 
-A database must work in any SQLite 3.37 without functions of our own, so expressions that many
-views need are macros. Their arguments are column names or literals.
+    create table topics ( -- Description of the table.
+        topic any not null, -- Description of the column.
 
-``@minus(a, b)``
-    The exact difference of two stored numbers, as :func:`inspect_db.values.difference` gives it.
-``@short_time(t)``
-    A stored time without trailing zeros, which is the form of schema 2.
-``@json_number(object, key)``
-    The stored form of an unsigned number in a JSON object.
-``@is_start(registered, committed)``
-    Can a first commit at this time be the initial offset of a new group? The consumer that creates
-    a group commits that offset at once, and nothing else marks the commit.
+A database must work in any SQLite 3.37 without functions of our own. So expressions that many views
+and queries need are macros, such as ``@minus(log_end, log_start)``. :func:`expand` replaces each
+with plain SQL from the ``_expand_`` function of the same name. The arguments must be column names
+or literals.
+
+Two macros exist because offsets are unsigned 64-bit numbers, while SQLite's integers are signed. A
+number that does not fit is stored as a text of 20 digits, such as ``'09223372036854775808'``.
 """
 
 from __future__ import annotations
@@ -37,10 +36,10 @@ class SqlConnection(Protocol):
 
 
 def _expand_minus(a: str, b: str) -> str:
-    """Return SQL for ``a - b``. SQLite's own result is used unless it overflows to a real.
+    """Return SQL for the exact value of ``a - b``, where each is an integer or a 20-digit text.
 
-    Read the fallback from the innermost select outwards: order the operands, subtract their
-    halves, join the halves to 20 digits, and cast these to an integer if they fit.
+    SQLite's own result is used unless it overflows to a real. The result must equal that of
+    :func:`inspect_db.values.difference`.
     """
     # Numbers that do not fit in 64 signed bits are subtracted in two halves of ten digits.
     half = 10**10
@@ -73,17 +72,25 @@ def _expand_minus(a: str, b: str) -> str:
 
 
 def _expand_short_time(time: str) -> str:
+    """Return SQL that shortens ``…:05.120000000Z`` to ``…:05.12Z``, as schema 2 stored times."""
     return f"rtrim(rtrim({time}, '0Z'), '.') || 'Z'"
 
 
 def _expand_json_number(document: str, key: str) -> str:
-    # json_extract rounds a large number. Given two paths, it returns the digits as "[N,null]".
+    """Return SQL that reads an unsigned number from JSON, as an integer or a 20-digit text."""
+    # json_extract rounds a large number to a real. Given a second path, which matches nothing, it
+    # returns the text "[N,null]" instead. Trimming that leaves the exact digits.
     value = f"json_extract({document}, '$.{key}')"
     digits = f"trim(json_extract({document}, '$.{key}', '$[0]'), '[,nul]')"
     return f"iif(typeof({value}) = 'real', substr('0' || {digits}, -20), {value})"
 
 
 def _expand_is_start(registered: str, committed: str) -> str:
+    """Return SQL that tests whether a commit came within 5 seconds of its group's registration.
+
+    A consumer that creates a group commits its starting offset at once. Only the time distinguishes
+    this commit from one that follows consumed records.
+    """
     return f"((julianday({committed}) - julianday({registered})) * 86400 between 0 and 5)"
 
 
@@ -132,7 +139,8 @@ def empty_database() -> Iterator[apsw.Connection]:
 
 #: The views with a row for each record.
 RECORD_VIEWS: Final = ("records", "committed_records")
-#: Views that were tables in earlier releases, each with its primary key. They still accept inserts.
+#: Views that act as tables, each with its primary key. They accept inserts, but their rows are
+#: stored in a compact (packed) form in internal tables.
 PACKED_TABLES: Final = {
     "consumer_records": ("file_id", "position"),
     "snapshots": ("file_id", "position"),
@@ -146,6 +154,7 @@ def column_types(connection: apsw.Connection, table: str) -> dict[str, str]:
     types = {str(name): str(declared) for name, declared in connection.execute(sql, (table,))}
     if table not in PACKED_TABLES:
         return types
+    # A view declares no types, so take them from the internal tables behind it.
     stored: dict[str, str] = {}
     for source in ("_histories", "_consumer_records", "_base_offsets"):
         stored |= column_types(connection, source)

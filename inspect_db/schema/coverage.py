@@ -144,7 +144,11 @@ class Coverage:
 
     @classmethod
     def of(cls, code: str, detail: Mapping[str, Any]) -> Coverage:
-        """The coverage for a finding of :mod:`cursus.replay.partial`."""
+        """Combine what the input provides.
+
+        ``code`` and ``detail`` come from the first finding. They give the kind of input and its
+        contents.
+        """
         if code == ONE_TOPIC:
             evidence, parts = "the folder of one topic", [_TOPIC_FILES]
             if detail["topic"] == INTERNAL_TOPIC:
@@ -186,6 +190,12 @@ class Coverage:
 
 
 def _list_provided_by_reports(detail: Mapping[str, Any]) -> list[_Provided]:
+    """List what a set of reports provides.
+
+    The *inventory* is the full report, with every topic and segment. The other reports have only
+    the consumer records, or only the topics that the manifest does not declare (orphans). So a list
+    of topics without an inventory is a list of orphans.
+    """
     has_topic_list = detail["topics"]
     has_consumer_records = detail["records"]
     has_inventory = detail["inventory"]
@@ -237,6 +247,8 @@ def explain_unavailable_column(connection: apsw.Connection, sql: str) -> str | N
     }
     if not coverage_by_schema:
         return None
+    # SQLite's authorizer reports every column that is read, even through ``*`` or a view. Refuse
+    # only those that the statement names.
     words = set(re.findall(r"\w+", sql.lower()))
     refusals = []
     previous_authorizer = connection.authorizer

@@ -94,7 +94,7 @@ def recorded():
         if line.startswith(("class cursus.broker.", "class cursus.storage.")):
             _, place, *members = line.split()
             kind = pkgutil.resolve_name(place.rstrip(":"))
-            if not issubclass(kind, Exception) and not dataclasses.is_dataclass(kind):
+            if not issubclass(kind, Exception | tuple) and not dataclasses.is_dataclass(kind):
                 found[kind.__name__] = [name for name in members if name not in APART]
     return found
 

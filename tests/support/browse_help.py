@@ -16,7 +16,6 @@ from datasette.app import Datasette
 from inspect_db.datasette.databases import PLUGIN
 from support import database_help
 
-
 _unused: list[tuple[Datasette, asyncio.AbstractEventLoop]] = []
 
 

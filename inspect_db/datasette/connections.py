@@ -362,6 +362,20 @@ class EvidenceConnection(sqlite3.Connection):
         super().set_authorizer(authorize)
 
 
+@dataclass
+class _ThreadConnection:
+    """Closes a thread's connection when the thread replaces it or exits.
+
+    The garbage collector never frees the connection: its SQL functions refer to it, and sqlite3
+    does not report that cycle.
+    """
+
+    connection: sqlite3.Connection
+
+    def __del__(self) -> None:
+        self.connection.close()
+
+
 class InvalidQuery(sqlite3.OperationalError, BadRequest):  # type: ignore[misc]  # no types
     """SQLite rejects the SQL or a parameter. Datasette returns the HTTP status 400."""
 
@@ -474,13 +488,10 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
 
     def _connection(self) -> Any:
         """The connection of this thread to the current file."""
-        current = getattr(self._thread_local, "connection", None)
-        if current is not None and current.file_signature == signature(self.path):
-            return current
-        if current is not None:
-            current.close()
-        self._thread_local.connection = self.connect()
-        return self._thread_local.connection
+        current = getattr(self._thread_local, "current", None)
+        if current is None or current.connection.file_signature != signature(self.path):
+            current = self._thread_local.current = _ThreadConnection(self.connect())
+        return current.connection
 
     async def execute_fn(
         self,

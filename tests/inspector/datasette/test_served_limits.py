@@ -261,3 +261,13 @@ def test_metadata_describes_a_database_without_the_plugin(foreign: tuple[Site, s
         assert answer == [list(row) for row in direct], name
         assert answer
     connection.close()
+
+
+def test_closing_a_database_closes_the_connections_of_its_threads() -> None:
+    site = Site({"broker": database_help.built(SMALL)})
+    database = site.datasette.get_database("broker")
+    connection, thread = site.run(database.execute_fn(lambda it: (it, threading.current_thread())))
+    database.close()
+    thread.join(GUARD)
+    with pytest.raises(sqlite3.ProgrammingError, match="closed database"):
+        connection.execute("select 1")

@@ -10,6 +10,9 @@ application asks for the next one. So a close must decide about the last record:
   has raised an exception.
 * If another task closes it, the reader may still be working on the record. The client then stays
   usable, and the record is committed when the reader asks for the next one.
+
+The wrapped consumer makes that decision. This module only tells it which object the application
+has received, and whether the ``async with`` block has failed.
 """
 
 from __future__ import annotations
@@ -111,7 +114,7 @@ class AsyncConsumer:
             return
         self._client = new_client
         self._consumer = client.Consumer(self._client, config.topic, **self._options)
-        # Let ``auto_offset_reset`` decide where a new group begins.
+        # Without a start position, ``auto_offset_reset`` decides where a new group begins.
         self._consumer.has_start = False
         try:
             await self._consumer.start()
@@ -133,9 +136,11 @@ class AsyncConsumer:
         """Close the client, unless the reader may still need it to commit its last record."""
         assert self._consumer is not None
         assert self._client is not None
-        # Closing only the ``shared`` connection lets the client reconnect for that commit.
         if self._consumer.cursor.has_unprocessed:
-            await self._client.shared.close()
+            # A closed client refuses requests. If we close only its socket, it reconnects when the
+            # reader commits, and leaves nothing open if the reader never does.
+            request_connection = self._client.shared
+            await request_connection.close()
         else:
             await self._client.close()
 
@@ -169,10 +174,11 @@ class AsyncConsumer:
             raise
         except CursusError as error:
             raise to_official_error(error, refusal_is_connection_error=True) from error
-        # A close must know which task has the record, and the commit tracker takes the first task
-        # that uses the object. The application gets the converted message and never the record,
-        # so the tracker must watch the message.
-        return consumer.cursor.commit_tracker.transfer_watch(record, message(record, consumer))
+        decoded = message(record, consumer)
+        # This call may run in a temporary task, as under asyncio.wait(). To learn which task then
+        # has the record, the tracker watches for the first use of the record object. The
+        # application only ever sees ``decoded``, so watch that instead, and return it.
+        return consumer.cursor.commit_tracker.transfer_watch(record, decoded)
 
     async def anext(self) -> Message:
         """Return the next record."""
@@ -189,8 +195,10 @@ class AsyncConsumer:
         trace: TracebackType | None,
     ) -> None:
         if self._consumer is not None:
-            # Stop delivering. If another thread has asked for this close, let it begin to wait.
+            # Stop delivering, and find out who is closing. A thread that closes through
+            # run_coroutine_threadsafe() can be identified only once it waits for the result.
             await self._consumer.await_askers()
-            # Decide whether the last record counts as processed.
+            # Mark the last record as processed if its reader is closing without an error. The
+            # close below then commits it.
             self._consumer.let_go(failed=error is not None)
         await self.close()

@@ -148,7 +148,15 @@ def _list_task_and_waiters(task: asyncio.Task[Any] | None) -> list[object]:
 
 
 def find_caller(local: threading.local) -> Caller:
-    """Return the caller of the blocking producer, and cache it in ``local.cached_caller``."""
+    """Return the caller of the blocking producer, and cache it in ``local.cached_caller``.
+
+    The thread is running an asyncio task, a job that an event loop has submitted, or ordinary code.
+    The producer calls this only if the cached result is out of date::
+
+        probe, expected, caller = local.cached_caller
+        if probe() is not expected:
+            caller = find_caller(local)
+    """
     # setdefault() is atomic, so a signal handler that interrupts this call gets the same key.
     thread = local.__dict__.setdefault("thread", ContextKey())
     contexts: list[object]
@@ -198,31 +206,35 @@ def _find_loop_job(local: threading.local) -> Job[Any] | None:
     may_be_loop_thread = has_asyncio_name or "uvloop" in sys.modules
     if may_be_loop_thread and not hasattr(local, "is_ordinary_thread"):
         job = introspection.current_context()
+        # A loop's job is recognised by the done callback that passes its result to the loop. The
+        # loop adds it just after submitting the job, so the job may have to wait for it briefly.
         if isinstance(job, Job) and introspection.block_until_chained(job, _CALLBACK_WAIT_SECONDS):
             return job
-        local.is_ordinary_thread = True
+        local.is_ordinary_thread = True  # so that later calls do not wait again
     return None
 
 
 def find_error_receivers(caller: object) -> tuple[list[object], list[object]]:
     """Return the contexts that receive the error of a flush, and those that only may receive it.
 
-    A task that awaits the flush alone receives its error. A task that awaits several things at once
-    may never see it.
+    The error travels outwards, from each task to the one that awaits it. If A awaits only B, and B
+    flushes, both receive it. If A awaits ``asyncio.wait([B, C])``, it may never look at B's result,
+    so it is uncertain whether A, or any task that awaits A, sees the error.
 
     The producer considers the loss reported to the contexts in the first list. Those in the second
     list still get the error from a flush of their own.
     """
     notified = list_live_contexts(caller)
     maybe_notified: list[object] = []
-    context = notified[0] if notified else None
-    context = context.job if isinstance(context, ContextKey) else context
+    innermost = notified[0] if notified else None
+    context = innermost.job if isinstance(innermost, ContextKey) else innermost
     for _ in range(_MAX_CHAIN_LENGTH):
         if not isinstance(context, asyncio.Task | Job):
             break
         waiting_task, waits_alone = introspection.find_waiting_task(context)
         if waiting_task is None:
             break
+        # A job or a wrapper flushes on behalf of its waiter, so that counts as the waiter's flush.
         propagates = waits_alone or isinstance(context, Job) or is_wrapper(context.get_coro())
         if propagates and not maybe_notified:
             notified.append(waiting_task)

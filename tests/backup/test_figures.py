@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from server.running import RunningBroker
-from support.upkeep_help import MINUTE, World, store
+from support.upkeep_help import MINUTE, ManualMachine, store
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -114,7 +114,7 @@ def test_the_forecast_is_what_a_broker_deletes(made, seed):
     Path("broker.json").write_text(json.dumps(settings))
     said = replace("--config=broker.json", "--execute")
     with store(
-        Path("log"), World(), build_storage_settings(load(file="broker.json").config)
+        Path("log"), ManualMachine(), build_storage_settings(load(file="broker.json").config)
     ) as broker:
         for _ in range(11):
             broker.after(MINUTE // 2)

@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from support.upkeep_help import COMPACTS, HOUR, MINUTE, World, store
+from support.upkeep_help import COMPACTS, HOUR, MINUTE, ManualMachine, store
 
 from cursus import layout
 from cursus.evidence.directory import LogDirectory
@@ -24,7 +24,7 @@ def errors(caplog):
 
 
 def test_a_failed_read_is_logged_once(tmp_path, caplog):
-    with store(tmp_path, World()) as it:
+    with store(tmp_path, ManualMachine()) as it:
         it.storage.create_topic("t", {"partitions": 1})
         it.fill("t")
         delete(tmp_path, 0)
@@ -38,7 +38,7 @@ def test_a_failed_read_is_logged_once(tmp_path, caplog):
 
 @pytest.mark.parametrize("number", [0, 1])
 def test_retention_reports_the_loss_and_passes_it_with_the_next_segment(tmp_path, caplog, number):
-    world = World()
+    world = ManualMachine()
     with store(tmp_path, world) as it:
         it.storage.create_topic("t", {"partitions": 1, "retention_hours": 1})
         it.fill("t")
@@ -56,7 +56,7 @@ def test_retention_reports_the_loss_and_passes_it_with_the_next_segment(tmp_path
 
 
 def test_compaction_goes_on_and_does_not_hide_the_loss(tmp_path, caplog):
-    with store(tmp_path, World()) as it:
+    with store(tmp_path, ManualMachine()) as it:
         it.storage.create_topic("t", COMPACTS)
         it.fill("t", 20, key=b"k")
         bases = bases_in(tmp_path)

@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 
 import pytest
-from support.upkeep_help import HOUR, MINUTE, SETTINGS, SMALL, World, store
+from support.upkeep_help import HOUR, MINUTE, SETTINGS, SMALL, ManualMachine, store
 
 from cursus.formats.record import Record
 from cursus.host.birth import read_birth_ns
@@ -54,7 +54,7 @@ def test_the_birth_time_is_that_of_stat_and_stays(tmp_path, births):
 
 def test_pauses_do_not_keep_a_segment_young_without_birth_times(tmp_path, monkeypatch):
     monkeypatch.setattr(durable, "read_birth_ns", lambda _: None)
-    with store(tmp_path, World(), DAILY) as broker:
+    with store(tmp_path, ManualMachine(), DAILY) as broker:
         for _ in range(3):
             write(broker, tmp_path)
             assert segments(broker) == (0,)
@@ -63,7 +63,7 @@ def test_pauses_do_not_keep_a_segment_young_without_birth_times(tmp_path, monkey
 
 
 def test_short_lives_do_not_keep_a_segment_young(tmp_path, births):
-    world = World()
+    world = ManualMachine()
     for expected in [(0,), (0,), (0,), (0, 3)]:
         with store(tmp_path, world, DAILY) as broker:
             broker.after(1000)
@@ -73,11 +73,11 @@ def test_short_lives_do_not_keep_a_segment_young(tmp_path, births):
 
 
 def test_a_clock_that_is_set_back_does_not_stop_the_rolls(tmp_path):
-    world = World()
+    world = ManualMachine()
     machine = replace(world.machine, now_ns=lambda: world.now + error)
     error = 365 * DAY
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(World, "machine", machine)
+        patch.setattr(ManualMachine, "machine", machine)
         with store(tmp_path, world, DAILY) as broker:
             write(broker, tmp_path)
             broker.storage.partition("orders", 0).roll()
@@ -90,7 +90,7 @@ def test_a_clock_that_is_set_back_does_not_stop_the_rolls(tmp_path):
 
 
 def test_an_old_segment_keeps_its_young_records(tmp_path, births, caplog):
-    world = World()
+    world = ManualMachine()
     with store(tmp_path, world, DAILY) as broker:
         write(broker, tmp_path)
         world.now += 30 * DAY + HOUR  # as if an earlier release had kept it open
@@ -109,10 +109,10 @@ def test_an_old_segment_keeps_its_young_records(tmp_path, births, caplog):
 
 
 def test_a_copy_is_as_old_as_its_last_write(tmp_path, births, caplog):
-    with store(tmp_path, World(), DAILY) as broker:
+    with store(tmp_path, ManualMachine(), DAILY) as broker:
         write(broker, tmp_path)
     os.utime(max(tmp_path.glob("orders/*.log")), (time.time() - 3 * 86_400,) * 2)
-    with store(tmp_path, World(), DAILY) as broker:
+    with store(tmp_path, ManualMachine(), DAILY) as broker:
         broker.after(MINUTE // 2)
         assert segments(broker) == (0,)
         assert "at the first check after the start" in caplog.text

@@ -2,7 +2,7 @@
 
 import logging
 
-from support.upkeep_help import DELETES, HOUR, MINUTE, World, store
+from support.upkeep_help import DELETES, HOUR, MINUTE, ManualMachine, store
 
 from cursus.formats.record import Record
 from cursus.server.monitoring.metrics import _upkeep_metrics
@@ -10,7 +10,7 @@ from cursus.server.monitoring.metrics import _upkeep_metrics
 
 def test_each_deletion_is_logged_and_counted(tmp_path, caplog):
     caplog.set_level(logging.INFO, "cursus.broker.upkeep")
-    with store(tmp_path, World()) as running:
+    with store(tmp_path, ManualMachine()) as running:
         storage = running.storage
         storage.create_topic("capped", DELETES)
         storage.create_topic("hourly", {"partitions": 1, "retention_hours": 1})

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 from campaigns.crash.harness import write_tree
-from campaigns.crash.memory import Tree, replayed
+from campaigns.crash.memory import Tree, replay_trace
 from campaigns.crash.recording import NOON, SETTINGS, record
 from campaigns.crash.workloads import WORKLOADS
 from support.directory_entries import entries
@@ -77,7 +77,8 @@ def recorded(name: str) -> tuple[Tree, ...]:
     count = len(recording.trace)
     moments = (count // 3, count // 2, count)
     return tuple(
-        replayed(recording.base, recording.trace[:moment], clock=NOON).tree() for moment in moments
+        replay_trace(recording.base, recording.trace[:moment], clock=NOON).tree()
+        for moment in moments
     )
 
 

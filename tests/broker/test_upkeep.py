@@ -14,10 +14,10 @@ from support.upkeep_help import (
     MINUTE,
     SETTINGS,
     SMALL,
-    World,
+    ManualMachine,
     hwm_of,
+    producer_record,
     producers_of,
-    sent,
     store,
 )
 
@@ -29,10 +29,12 @@ from cursus.storage.errors import StoreError
 
 
 def test_a_checkpoint_is_written_when_its_time_has_come(tmp_path: Path) -> None:
-    world = World()
+    world = ManualMachine()
     with store(tmp_path, world) as running:
         running.storage.create_topic("orders", {"partitions": 1})
-        running.storage.publish("orders", 0, [sent("desk", 1), sent("desk", 2)])
+        running.storage.publish(
+            "orders", 0, [producer_record("desk", 1), producer_record("desk", 2)]
+        )
         running.after(CHECKPOINT // 2)
         assert hwm_of(tmp_path, "orders") is None, "not before its time"
         running.after(CHECKPOINT)
@@ -40,16 +42,16 @@ def test_a_checkpoint_is_written_when_its_time_has_come(tmp_path: Path) -> None:
 
 
 def test_a_store_that_stands_still_writes_nothing(tmp_path: Path) -> None:
-    world = World()
+    world = ManualMachine()
     with store(tmp_path, world) as running:
         running.storage.create_topic("orders", {"partitions": 3})
-        running.storage.publish("orders", 1, [sent("desk", 1)])
+        running.storage.publish("orders", 1, [producer_record("desk", 1)])
         running.after(CHECKPOINT)
         seen = len(world.operations)
         for _ in range(5):
             running.after(CHECKPOINT)
         assert len(world.operations) == seen
-        running.storage.publish("orders", 2, [sent("desk", 1)])
+        running.storage.publish("orders", 2, [producer_record("desk", 1)])
         seen = len(world.operations)
         running.after(CHECKPOINT)
         touched = {Path(item.path).name.split(".")[0] for item in world.operations[seen:]}
@@ -59,12 +61,12 @@ def test_a_store_that_stands_still_writes_nothing(tmp_path: Path) -> None:
 def test_a_checkpoint_that_cannot_be_written_is_known_and_comes_again(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    world = World()
+    world = ManualMachine()
     world.code = errno.ENOSPC
     with store(tmp_path, world) as running:
         for name in ("orders", "other"):
             running.storage.create_topic(name, {"partitions": 1})
-            running.storage.publish(name, 0, [sent("desk", 1)])
+            running.storage.publish(name, 0, [producer_record("desk", 1)])
         world.fails = lambda item: "orders" in item.path and ".hwm" in item.path
         running.after(CHECKPOINT)
         (failure,) = running.upkeep.failures.values()
@@ -87,12 +89,12 @@ def test_a_checkpoint_that_cannot_be_written_is_known_and_comes_again(
 @pytest.mark.parametrize("file", [".hwm", ".producers"])
 def test_a_checkpoint_that_any_error_ended_comes_again(tmp_path: Path, file: str) -> None:
     """Not only an error of the disk: nothing else would remind the store of it."""
-    world = World()
+    world = ManualMachine()
     world.kind = MemoryError
     with store(tmp_path, world) as running:
         for name in ("orders", "other"):
             running.storage.create_topic(name, {"partitions": 1})
-            running.storage.publish(name, 0, [sent("desk", 1)])
+            running.storage.publish(name, 0, [producer_record("desk", 1)])
         world.fails = lambda item: "orders" in item.path and file in item.path
         running.after(CHECKPOINT)
         assert [item.work for item in running.upkeep.failures.values()] == ["checkpoint"]
@@ -108,7 +110,7 @@ def test_a_checkpoint_that_any_error_ended_comes_again(tmp_path: Path, file: str
 
 
 def test_retention_and_compaction_come_at_their_intervals(tmp_path: Path) -> None:
-    world = World()
+    world = ManualMachine()
     with store(tmp_path, world) as running:
         storage = running.storage
         storage.create_topic("orders", DELETES)
@@ -132,10 +134,10 @@ def test_retention_and_compaction_come_at_their_intervals(tmp_path: Path) -> Non
 
 
 def test_retention_writes_the_producers_down_first(tmp_path: Path) -> None:
-    world = World()
+    world = ManualMachine()
     with store(tmp_path, world) as running:
         running.storage.create_topic("orders", DELETES)
-        running.storage.publish("orders", 0, [sent("desk", 1)])
+        running.storage.publish("orders", 0, [producer_record("desk", 1)])
         running.fill("orders")
         seen = len(world.operations)
         running.after(MINUTE)
@@ -150,10 +152,10 @@ def test_retention_writes_the_producers_down_first(tmp_path: Path) -> None:
 
 
 def test_retention_waits_for_a_checkpoint_and_says_so(tmp_path: Path) -> None:
-    world = World()
+    world = ManualMachine()
     with store(tmp_path, world) as running:
         running.storage.create_topic("orders", DELETES)
-        running.storage.publish("orders", 0, [sent("desk", 1)])
+        running.storage.publish("orders", 0, [producer_record("desk", 1)])
         running.fill("orders")
         log = running.storage.partition("orders", 0)
         world.fails = lambda item: ".producers" in item.path
@@ -170,7 +172,7 @@ def test_retention_waits_for_a_checkpoint_and_says_so(tmp_path: Path) -> None:
 def test_a_retention_that_fails_leaves_a_log_that_is_whole_and_comes_again(
     tmp_path: Path, kind: str
 ) -> None:
-    world = World()
+    world = ManualMachine()
     with store(tmp_path, world) as running:
         running.storage.create_topic("orders", DELETES)
         running.fill("orders")
@@ -190,12 +192,12 @@ def test_a_retention_that_fails_leaves_a_log_that_is_whole_and_comes_again(
         running.after(MINUTE)
         assert running.upkeep.failures == {}
         assert len(log.segments) == 1
-    with store(tmp_path, World()) as running:
+    with store(tmp_path, ManualMachine()) as running:
         assert running.storage.partition("orders", 0).leo == 12
 
 
 def test_a_compaction_that_fails_leaves_data_as_they_are_and_others_go_on(tmp_path: Path) -> None:
-    world = World()
+    world = ManualMachine()
     with store(tmp_path, world) as running:
         for name in ("prices", "rates"):
             running.storage.create_topic(name, COMPACTS)
@@ -213,7 +215,7 @@ def test_a_compaction_that_fails_leaves_data_as_they_are_and_others_go_on(tmp_pa
 
 
 def test_a_segment_that_is_old_is_rolled_and_an_empty_one_is_not(tmp_path: Path) -> None:
-    world = World()
+    world = ManualMachine()
     settings = replace(SETTINGS, log=replace(SMALL, log_segment_roll_ms=90_000))
     with store(tmp_path, world, settings) as running:
         running.storage.create_topic("orders", {"partitions": 1})
@@ -228,7 +230,7 @@ def test_a_segment_that_is_old_is_rolled_and_an_empty_one_is_not(tmp_path: Path)
 
 
 def test_a_roll_whose_disk_fails_ends_the_writing_of_one_partition(tmp_path: Path) -> None:
-    world = World()
+    world = ManualMachine()
     world.code = errno.ENOSPC
     settings = replace(SETTINGS, log=replace(SMALL, log_segment_roll_ms=1000))
     with store(tmp_path, world, settings) as running:

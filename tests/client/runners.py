@@ -16,9 +16,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from unittest.mock import patch
 
 from campaigns.simulation import bank
+from campaigns.simulation.host import FaultSchedule, SimulatedHost
 from campaigns.simulation.network_clients import SETTINGS
 from campaigns.simulation.run import Report
-from campaigns.simulation.universe import FaultSchedule, Universe
 
 from client.help import run_unawaited
 from cursus import client as core
@@ -42,9 +42,9 @@ class Simulated:
     hidden = ("late", "late wait_for", "as_completed", "with a rival")
 
     def __init__(self):
-        self.universe = Universe(random.Random(0), {}, 0.0, FaultSchedule())
-        self.machine = bank.Machine(self.universe, Report(0), bank.STORAGE)
-        self.loop = self.universe.loop
+        self.host = SimulatedHost(random.Random(0), {}, 0.0, FaultSchedule())
+        self.machine = bank.Machine(self.host, Report(0), bank.STORAGE)
+        self.loop = self.host.loop
         with patch.object(bank, "CONFIG", _CONFIG):
             self.loop.run(self.machine.start())
         self.machine.listens = True
@@ -66,7 +66,7 @@ class Simulated:
         return self.loop.run_until_complete(result)
 
     def client(self):
-        return core.Client("broker", dial=self.machine.dial, random=self.universe.rng)
+        return core.Client("broker", dial=self.machine.dial, random=self.host.rng)
 
     async def sleep(self, seconds):
         await asyncio.sleep(seconds)
@@ -188,13 +188,13 @@ class Simulated:
 
     def end(self):
         """Return the errors that nobody has seen."""
-        errors = [text for text in self.universe.errors if "destroyed" not in text]
+        errors = [text for text in self.host.errors if "destroyed" not in text]
         self.machine.kill()
         for _ in range(5):
             for task in asyncio.all_tasks(self.loop):
                 task.cancel()
             self.loop.run(asyncio.sleep(0))
-        self.universe.end()
+        self.host.end()
         return errors
 
 

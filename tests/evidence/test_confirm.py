@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.upkeep_help import COMPACTS, DELETES, Store, World, store
+from support.upkeep_help import COMPACTS, DELETES, ManualMachine, Store, store
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -41,7 +41,7 @@ NEVER = 1 << 60
 class Lockstep:
     """Runs an action of the engine, one durable operation at a time."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ManualMachine) -> None:
         self.world = world
         self.reader = threading.get_ident()
         self.calls = 0
@@ -110,7 +110,7 @@ class Lockstep:
 
 @pytest.fixture
 def steps(monkeypatch: pytest.MonkeyPatch) -> Lockstep:
-    found = Lockstep(World())
+    found = Lockstep(ManualMachine())
 
     def intercepted(name: str) -> Callable[..., Any]:
         real = getattr(os, name)
@@ -129,7 +129,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Lockstep:
 
 
 @contextmanager
-def broker(log_dir: Path, world: World) -> Iterator[Store]:
+def broker(log_dir: Path, world: ManualMachine) -> Iterator[Store]:
     """A broker with something of everything."""
     with store(log_dir, world) as running:
         storage = running.storage
@@ -301,7 +301,7 @@ def test_a_broker_in_the_middle_of_something_is_not_broken(
 
 @pytest.mark.slow
 def test_damage_beside_a_broker_is_reported_when_two_looks_agree(tmp_path: Path) -> None:
-    with store(tmp_path, World()):
+    with store(tmp_path, ManualMachine()):
         write_undeclared_log(tmp_path)
         with open_and_check(str(tmp_path)) as (_, plan):
             assert plan.in_use
@@ -314,7 +314,7 @@ def test_what_never_holds_still_is_undetermined(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits: list[float] = []
-    with store(tmp_path, World()):
+    with store(tmp_path, ManualMachine()):
         write_undeclared_log(tmp_path)
         monkeypatch.setattr(
             time, "sleep", lambda it: (waits.append(it), write_undeclared_log(tmp_path))
@@ -342,13 +342,13 @@ def test_a_compaction_between_the_listing_and_the_files(
 ) -> None:
     """Steps 6 and 7 of a compaction fall right behind the first listing of its directory."""
     old, new = tmp_path / "old", tmp_path / "new"
-    with store(old, World()) as running:
+    with store(old, ManualMachine()) as running:
         running.storage.create_topic("orders", {"partitions": 1})
         running.storage.register_group("billing", "orders", 1)
         for offset in range(20):
             running.storage.commit_offsets("billing", "orders", {0: offset})
     shutil.copytree(old, new)
-    with store(new, World()) as running:
+    with store(new, ManualMachine()) as running:
         for partition in range(4):
             running.storage.compact(layout.INTERNAL_TOPIC, partition)
     marker = next((new / layout.INTERNAL_TOPIC).glob("*.compacted-*"))

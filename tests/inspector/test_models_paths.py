@@ -17,7 +17,7 @@ def test_an_engine_reads_the_named_file_and_never_writes(tmp_path: Path, name: s
     (tmp_path / "b.db").write_bytes(b"another file")
     path = tmp_path / name
     path.parent.mkdir(exist_ok=True)
-    shutil.copy(database_help.built("small-healthy"), path)
+    shutil.copy(database_help.database_of("small-healthy"), path)
     before = sorted(tmp_path.rglob("*"))
     engine = models.engine(str(path))
     with engine.connect() as connection:

@@ -33,7 +33,7 @@ CONDITIONS = {
 
 @pytest.fixture(scope="module")
 def connection():
-    engine = models.engine(str(database_help.built("small-healthy")))
+    engine = models.engine(str(database_help.database_of("small-healthy")))
     with engine.connect() as found:
         yield found
     engine.dispose()

@@ -37,12 +37,12 @@ def test_build_open_and_ask(tmp_path: Path) -> None:
     ("name", "given"), [("no_such", {}), ("unread", {"topic": "orders"}), ("offsets_at", {})]
 )
 def test_what_cannot_be_asked_is_told(name: str, given: dict[str, str]) -> None:
-    with inspect_db.open(str(help_.built(NAME))) as database, pytest.raises(Failure):
+    with inspect_db.open(str(help_.database_of(NAME))) as database, pytest.raises(Failure):
         database.query(name, **given)
 
 
 def test_nothing_is_written() -> None:
-    with inspect_db.open(str(help_.built(NAME))) as database, pytest.raises(Failure):
+    with inspect_db.open(str(help_.database_of(NAME))) as database, pytest.raises(Failure):
         database.sql("delete from files")
 
 
@@ -58,7 +58,7 @@ def test_paths_of_any_bytes_and_kinds(tmp_path: Path, capsys: pytest.CaptureFixt
 
 
 def test_unsigned_parameters_and_wrong_ones() -> None:
-    with inspect_db.open(help_.built(NAME)) as database:
+    with inspect_db.open(help_.database_of(NAME)) as database:
         assert database.sql("select :a", a=2**64 - 1).rows == [(str(2**64 - 1),)]
         for wrong in (-(2**64), object()):
             with pytest.raises(Failure):

@@ -94,7 +94,7 @@ NOON = datetime(2026, 9, 7, 10, 30, tzinfo=UTC)
     ],
 )
 def test_the_models_compare_times_as_times(value, stored, compare):
-    path = database_help.built("small-healthy")
+    path = database_help.database_of("small-healthy")
     times = [at for (at,) in database_help.rows(path, "select at from events where at is not null")]
     expected = sum(compare(at, stored) for at in times)
     assert 0 < expected < len(times)
@@ -176,7 +176,7 @@ def test_a_missing_column_gets_the_nearest_ones(shop, sql, hint):
 
 
 def test_the_timeline_refuses_a_name_that_does_not_exist():
-    with inspect_db.open(str(database_help.built("small-healthy"))) as database:
+    with inspect_db.open(str(database_help.database_of("small-healthy"))) as database:
         assert {row["who"] for row in database.query("timeline", who="batch-1").dicts()} == {
             "batch-1"
         }

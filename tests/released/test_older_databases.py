@@ -18,8 +18,8 @@ from support.released_databases import (
     SCHEMAS,
     WITHOUT_RECORDS,
     content,
-    recorded,
-    stored,
+    recorded_json,
+    released_database,
 )
 
 import inspect_db
@@ -44,7 +44,7 @@ def test_every_released_schema_has_stored_databases():
 @every_schema
 def test_it_has_every_current_column(schema):
     """A new column needs a new schema version and a conversion."""
-    with read_connection(str(stored(schema, OLDER))) as old:
+    with read_connection(str(released_database(schema, OLDER))) as old:
         for table, item in schema_objects().items():
             if schema == max(SCHEMAS) or table in OF_THE_BUILD:
                 cursor = old.execute(f"select {', '.join(item.columns)} from {table} limit 1")
@@ -56,8 +56,8 @@ def test_it_has_every_current_column(schema):
 @pytest.mark.parametrize("name", FIXTURES)
 def test_it_has_the_rows_of_a_new_build(schema, name):
     with (
-        read_connection(str(stored(schema, name))) as old,
-        read_connection(str(database_help.built(name))) as new,
+        read_connection(str(released_database(schema, name))) as old,
+        read_connection(str(database_help.database_of(name))) as new,
     ):
         for table, item in schema_objects().items():
             if table in {"incidents", "impact", "way_out"} and schema < 6:
@@ -67,7 +67,9 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
                 continue
             if table in OF_THE_BUILD:
                 sql = f"select count(*) from {table}"
-                assert list(old.execute(sql)) == database_help.rows(stored(schema, name), sql)
+                assert list(old.execute(sql)) == database_help.rows(
+                    released_database(schema, name), sql
+                )
                 continue
             columns = [it for it in item.columns if schema > 2 or it not in NOT_IN_SCHEMA_2]
             if schema < 6 or name == OLDER:  # 0.3.0 missed that its offsets predate the journal
@@ -88,14 +90,14 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
 @every_schema
 @pytest.mark.parametrize("name", [*FIXTURES, WITHOUT_RECORDS])
 def test_it_keeps_the_digest_that_its_release_printed(schema, name):
-    with read_connection(str(stored(schema, name))) as connection:
-        assert digest.digest(connection) == recorded(schema, name)["digest"]
+    with read_connection(str(released_database(schema, name))) as connection:
+        assert digest.digest(connection) == recorded_json(schema, name)["digest"]
 
 
 @pytest.mark.slow
 @every_schema
 def test_a_command_changes_nothing_and_leaves_nothing(schema, tmp_path):
-    path = stored(schema, OLDER)
+    path = released_database(schema, OLDER)
     done = subprocess.run(
         [sys.executable, "-m", "inspect_db", "query", path, "commits_beyond_log_end", "--csv"],
         env=os.environ | {"TMPDIR": str(tmp_path)},
@@ -111,10 +113,12 @@ def test_a_command_changes_nothing_and_leaves_nothing(schema, tmp_path):
 
 @every_schema
 def test_python_reads_its_verdict_and_attaches_it(schema):
-    path = str(stored(schema, OLDER))
+    path = str(released_database(schema, OLDER))
     count = "select count(*) from {}offset_history"
-    ((offsets,),) = database_help.rows(database_help.built(OLDER), count.format(""))
-    with inspect_db.open(str(stored(schema, DAMAGED)), attached={"other": path}) as database:
+    ((offsets,),) = database_help.rows(database_help.database_of(OLDER), count.format(""))
+    with inspect_db.open(
+        str(released_database(schema, DAMAGED)), attached={"other": path}
+    ) as database:
         assert database.judgement.verdict == "refuses"
         assert database.sql(count.format("other.")).rows == [(offsets,)]
         assert database.query("backup_offsets", backup=path).rows
@@ -130,12 +134,12 @@ def test_python_reads_its_verdict_and_attaches_it(schema):
 @every_schema
 @pytest.mark.parametrize("name", [OLDER, WITHOUT_RECORDS])
 def test_datasette_serves_it(schema, name):
-    site = Site({"old": stored(schema, name)}, settings={"sql_time_limit_ms": 60_000})
+    site = Site({"old": released_database(schema, name)}, settings={"sql_time_limit_ms": 60_000})
     for page in ("", "/group/billing", "/topic/payments", "/topic/payments/0"):
         assert "payments" in site.page(f"/-/cursus/old{page}")
     assert (
         site.json("/old/query-groups.json")["rows"]
-        == recorded(2, name)["queries"]["groups"]["rows"]
+        == recorded_json(2, name)["queries"]["groups"]["rows"]
     )
     assert "bytes" in site.json("/old/query-largest_records.json")["columns"]
     assert site.json("/old/replayed_groups.json")["rows"]
@@ -149,13 +153,13 @@ def test_datasette_serves_it(schema, name):
     ("schema", "query"), [(2, "producer_gaps"), (2, "transaction_outcomes"), (4, "behind_damage")]
 )
 def test_an_answer_that_was_not_stored_is_an_error_and_not_empty(schema, query):
-    path = str(stored(schema, WITHOUT_RECORDS))
+    path = str(released_database(schema, WITHOUT_RECORDS))
     with inspect_db.open(path) as database, pytest.raises(Failure, match="--records all"):
         database.query(query)
 
 
 def test_records_without_their_metadata_are_not_compared():
-    path = str(stored(2, OLDER))
+    path = str(released_database(2, OLDER))
     with inspect_db.open(path) as database, pytest.raises(Failure, match="record metadata"):
         database.query("backup_records", backup=path)
 

@@ -8,7 +8,14 @@ from collections import Counter
 import pytest
 from click.testing import CliRunner
 from support import database_help
-from support.released_databases import DAMAGED, FIXTURES, OLDER, SCHEMAS, recorded, stored
+from support.released_databases import (
+    DAMAGED,
+    FIXTURES,
+    OLDER,
+    SCHEMAS,
+    recorded_json,
+    released_database,
+)
 
 from inspect_db.cli.program import cli
 from inspect_db.db.database import read_connection
@@ -38,9 +45,9 @@ def answer(connection, query, expected):
 
 @pytest.mark.parametrize("name", FIXTURES)
 def test_the_queries_of_schema_2_give_the_recorded_answers(name):
-    queries = recorded(2, name)["queries"]
+    queries = recorded_json(2, name)["queries"]
     assert len(queries) == 44
-    with read_connection(str(stored(2, name))) as connection:
+    with read_connection(str(released_database(2, name))) as connection:
         for query, expected in queries.items():
             found = answer(connection, query, expected)
             if query == "offset_history":
@@ -52,9 +59,9 @@ def test_the_queries_of_schema_2_give_the_recorded_answers(name):
 @pytest.mark.parametrize("schema", SCHEMAS[1:])
 @pytest.mark.parametrize("name", [OLDER, DAMAGED])
 def test_the_queries_of_later_schemas_give_the_recorded_answers(schema, name):
-    assert len(recorded(schema, name)["queries"]) > 30
-    with read_connection(str(stored(schema, name))) as connection:
-        for query, expected in recorded(schema, name)["queries"].items():
+    assert len(recorded_json(schema, name)["queries"]) > 30
+    with read_connection(str(released_database(schema, name))) as connection:
+        for query, expected in recorded_json(schema, name)["queries"].items():
             found = answer(connection, query, expected)
             if (schema, query) == (4, "unread"):  # it wrongly left out partitions without a commit
                 at = expected["columns"].index("committed_offset")
@@ -64,7 +71,7 @@ def test_the_queries_of_later_schemas_give_the_recorded_answers(schema, name):
 
 @pytest.mark.parametrize("form", ["--json", "--jsonl", "--csv"])
 def test_the_command_prints_the_columns_of_schema_2_for_programs(form):
-    done = CliRunner().invoke(cli, ["query", str(stored(4, OLDER)), "space", form])
+    done = CliRunner().invoke(cli, ["query", str(released_database(4, OLDER)), "space", form])
     assert done.exit_code == 0, done.output
     assert {"class", "kind", "files", "bytes"} <= set(re.findall(r"\w+", done.stdout))
 
@@ -72,7 +79,7 @@ def test_the_command_prints_the_columns_of_schema_2_for_programs(form):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FIXTURES)
 def test_the_tables_and_views_of_schema_2_have_the_stored_rows(name):
-    path = stored(2, name)
+    path = released_database(2, name)
     with read_connection(str(path)) as connection:
         for (table,) in database_help.rows(path, "select distinct tbl_name from sqlite_schema"):
             if re.match("check_q|cm_|kept_|sqlite_", table):
@@ -89,15 +96,15 @@ def test_the_tables_and_views_of_schema_2_have_the_stored_rows(name):
 @pytest.mark.parametrize("table", ["producer_runs", "unreachable_runs", "replayed_offsets"])
 def test_later_schemas_have_what_only_schema_2_stored(table):
     sql = f"select * from {table}"
-    expected = Counter(database_help.rows(stored(2, DAMAGED), sql))
+    expected = Counter(database_help.rows(released_database(2, DAMAGED), sql))
     assert expected
-    for path in (stored(4, DAMAGED), database_help.built(DAMAGED)):
+    for path in (released_database(4, DAMAGED), database_help.database_of(DAMAGED)):
         with read_connection(str(path)) as connection:
             assert Counter(connection.execute(sql)) == expected
 
 
 def test_the_first_tutorial_runs_on_a_new_build():
-    path = database_help.built(OLDER)
+    path = database_help.database_of(OLDER)
     assert database_help.rows(
         path,
         "select group_name, l.epoch, type, topic, t.lifecycle_epoch as topic_epoch "
@@ -111,7 +118,7 @@ def test_the_first_tutorial_runs_on_a_new_build():
     assert last == [("2026-09-07T10:55:13.243942Z",)]
     with read_connection(str(path)) as connection:
         for query in ("lag", "commits_beyond_log_end", "committed_offsets", "persistence_unit"):
-            expected = recorded(2, OLDER)["queries"][query]
+            expected = recorded_json(2, OLDER)["queries"][query]
             assert answer(connection, query, expected) == expected["rows"]
 
 
@@ -127,7 +134,7 @@ def test_a_parameter_of_schema_2_selects_rows(query, given, parameter, column):
         columns, rows = session.run(connection, catalogue.get(query), given)
         return Counter(row[columns.index(column)] for row in rows)
 
-    with read_connection(str(database_help.built(DAMAGED))) as connection:
+    with read_connection(str(database_help.database_of(DAMAGED))) as connection:
         every = values(given)
         for value, count in every.items():
             assert values(given | {parameter: str(value)}) == {value: count}

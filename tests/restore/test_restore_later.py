@@ -11,7 +11,7 @@ from inspect_db.salvage import salvage
 
 def test_records_and_snapshots_arrive_and_the_rest_is_named(cursus, broker, tmp_path):
     saved = tmp_path / "saved"
-    salvage(str(later.upgraded(tmp_path / "old")), str(saved))
+    salvage(str(later.write_upgraded_directory(tmp_path / "old")), str(saved))
     found = cursus("restore", str(saved), "--execute")
     assert found.status == 3, found.err
     said = " ".join(found.err.split())
@@ -29,7 +29,7 @@ def test_records_and_snapshots_arrive_and_the_rest_is_named(cursus, broker, tmp_
 
 
 def test_events_never_go_into_a_plain_topic(cursus, broker, tmp_path):
-    logs, expected = later.upgraded(tmp_path / "old"), tmp_path / "expected.json"
+    logs, expected = later.write_upgraded_directory(tmp_path / "old"), tmp_path / "expected.json"
     salvage(str(logs), str(tmp_path / "saved"))
     inspect(["bootstrap-plan", str(logs), "--delete-later-release", "--expect", str(expected)])
     text = expected.read_text()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from support.checkpoint_vectors import VECTORS, log_of
-from support.store_help import Tape, files, tree_of
+from support.store_help import OperationRecorder, files, tree_of
 
 from cursus import layout
 from cursus.evidence.directory import LogDirectory
@@ -20,7 +20,7 @@ HWM = f"t/{layout.hwm_file_name(0)}"
 
 @pytest.mark.parametrize("offset", [0, 42, 2**64 - 1])
 def test_what_is_written_is_what_a_start_reads(offset: int, tmp_path: Path) -> None:
-    tape = Tape()
+    tape = OperationRecorder()
     (tmp_path / "t").mkdir()
     write_hwm(files(tape), str(tmp_path), "t", 0, offset)
     assert tape.kinds() == [

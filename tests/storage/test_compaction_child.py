@@ -11,7 +11,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from support.compactable_logs import TOPIC, compactable
+from support.compactable_logs import TOPIC, write_compactable_log
 
 from cursus.storage import compaction_child
 from cursus.storage.compaction_child import compact_in_a_child
@@ -45,7 +45,7 @@ def files_of(place: Path) -> dict[str, bytes]:
 def test_a_child_makes_the_same_copies(tmp_path: Path) -> None:
     made = []
     for name, compact in (("here", compact_copies), ("child", compact_in_a_child)):
-        store, _ = compactable(tmp_path / name)
+        store, _ = write_compactable_log(tmp_path / name)
         paths = PartitionPaths(str(tmp_path / name), TOPIC, 0)
         log = store.inner
         made.append(compact(real_file_system(), paths, log.extent, log.settings))
@@ -57,7 +57,7 @@ def test_a_child_makes_the_same_copies(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_damage_is_told_with_its_place(tmp_path: Path) -> None:
-    store, _ = compactable(tmp_path)
+    store, _ = write_compactable_log(tmp_path)
     path = tmp_path / TOPIC / f"partition_0_segment_{store.segments[1]:020}.log"
     path.write_bytes(b"\0\0\0\x05nonsense")
     paths = PartitionPaths(str(tmp_path), TOPIC, 0)
@@ -68,7 +68,7 @@ def test_damage_is_told_with_its_place(tmp_path: Path) -> None:
 
 
 def test_one_that_is_stopped_leaves_nothing(tmp_path: Path) -> None:
-    store, _ = compactable(tmp_path)
+    store, _ = write_compactable_log(tmp_path)
     before = files_of(tmp_path)
     paths = PartitionPaths(str(tmp_path), TOPIC, 0)
     with pytest.raises(CompactionStoppedError):
@@ -87,7 +87,7 @@ def test_one_that_the_system_kills_leaves_nothing(
         "c.compact_copies = lambda *given: (make(*given), os.kill(os.getpid(), 9)); c.main()"
     )
     monkeypatch.setattr(compaction_child, "_COMMAND", (sys.executable, "-P", "-c", killed))
-    store, _ = compactable(tmp_path)
+    store, _ = write_compactable_log(tmp_path)
     before = files_of(tmp_path)
     paths = PartitionPaths(str(tmp_path), TOPIC, 0)
     with pytest.raises(OSError, match="ended with status -9"):
@@ -120,7 +120,7 @@ def test_a_child_ends_with_its_parent() -> None:
 
 def test_a_child_that_starts_after_its_parent_ended_writes_nothing(tmp_path: Path) -> None:
     """Else a copy would appear after the next broker has removed what it found."""
-    store, _ = compactable(tmp_path)
+    store, _ = write_compactable_log(tmp_path)
     before, log = files_of(tmp_path), store.inner
     request = {
         "parent": 0,

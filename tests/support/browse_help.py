@@ -94,7 +94,7 @@ class Site:
 def site(*names: str) -> Site:
     """One instance over the databases of fixtures, with the evidence of each."""
     return Site(
-        {name: database_help.built(name) for name in names},
+        {name: database_help.database_of(name) for name in names},
         {name: database_help.log_dir(name) for name in names},
         settings={"sql_time_limit_ms": 5000},
     )

@@ -111,7 +111,7 @@ def history(seed: int, commits: int = 120) -> list[dict]:
     return records
 
 
-def steady(commits: int) -> list[dict]:
+def steady_commits(commits: int) -> list[dict]:
     """Group "a" commits offset 10 with revision 1 at second 1, offset 20 at second 2, and so on."""
     group = _Group("a", random.Random(0))
     log, key, payload = group.lifecycle("group_registration")

@@ -57,7 +57,7 @@ def value(number: int, key: bytes = b"") -> Record:
     return Record(payload=b"value %06d" % number, key=key)
 
 
-def compactable(
+def write_compactable_log(
     place: Path, observer: Callable[[Operation], None] = lambda _operation: None
 ) -> tuple[BlockingLog, dict[bytes, bytes]]:
     """Return a log of 120 records with 11 keys, and the latest payload of each key."""

@@ -38,7 +38,7 @@ def log_dir(name: str) -> Path:
 
 
 @cache
-def built(name: str) -> Path:
+def database_of(name: str) -> Path:
     """Return the path of the database that is built from the fixture ``name``."""
     directory = log_dir(name)
     target = directory.parent / "broker.db"
@@ -47,7 +47,7 @@ def built(name: str) -> Path:
 
 
 @cache
-def judged(name: str) -> Plan:
+def plan_of_fixture(name: str) -> Plan:
     """Return the result of the startup check on the fixture ``name``."""
     with LogDirectory.at(str(log_dir(name))) as evidence:
         return plan(evidence, as_of=FIXTURES[name].as_of)
@@ -62,6 +62,6 @@ def rows(path: Path, sql: str, *values: object) -> list[tuple[object, ...]]:
         connection.close()
 
 
-def places(connection: apsw.Connection, sql: str) -> set[tuple[object, ...]]:
+def row_set(connection: apsw.Connection, sql: str) -> set[tuple[object, ...]]:
     """Return the rows of a query as a set."""
     return {tuple(row) for row in connection.execute(sql)}

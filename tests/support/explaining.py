@@ -29,15 +29,15 @@ def assess_and_render(
             source.require_whole_directory()
     except Failure:
         return None
-    judged = verdict.check_and_assess(source, as_of=as_of, fill_from=fill_from)
-    found = judged.assessment
+    result = verdict.check_and_assess(source, as_of=as_of, fill_from=fill_from)
+    found = result.assessment
     assert found is not None
-    assert list(verdict.format_page(judged, everything=True))
-    assert json.dumps(verdict.verdict_json(judged))
+    assert list(verdict.format_page(result, everything=True))
+    assert json.dumps(verdict.verdict_json(result))
     assert all(row.records is None or row.records >= 0 for row in found.impact), found.impact
     # Nothing changes during a test, so everything can be counted.
     assert not [step for step in found.way_out if "cannot be counted" in step.text]
-    if judged.verdict in {"refuses", "starts_with_damage"}:
+    if result.verdict in {"refuses", "starts_with_damage"}:
         assert found.incidents
         assert found.way_out
     return found

@@ -14,7 +14,7 @@ from cursus.broker.settings import Settings
 from cursus.formats import timestamps
 from cursus.replay.plan import Plan
 from cursus.storage.log_settings import LogSettings
-from support.store_help import NOW, Tape, files, plan_of
+from support.store_help import NOW, OperationRecorder, files, plan_of
 
 SETTINGS = Settings(log=LogSettings(log_index_size_bytes=4096))
 
@@ -22,13 +22,15 @@ SETTINGS = Settings(log=LogSettings(log_index_size_bytes=4096))
 class Storage:
     """A storage engine on disk, with blocking methods for consumer group operations."""
 
-    def __init__(self, directory: Path, tape: Tape | None = None, *, judge: bool = True) -> None:
+    def __init__(
+        self, directory: Path, tape: OperationRecorder | None = None, *, judge: bool = True
+    ) -> None:
         self.directory = directory
         moment = NOW - timestamps.from_unix_ns(0)
         self.machine = replace(this_machine(files(tape)), now_ns=lambda: moment)
         self.failing = False
         if judge:
-            self.judged()
+            self.check_startup()
         self.open()
 
     def open(self) -> None:
@@ -37,7 +39,7 @@ class Storage:
         self.storage = self.runtime.storage
         self.groups = self.storage.inner.groups
 
-    def judged(self) -> Plan:
+    def check_startup(self) -> Plan:
         plan = plan_of(self.directory)
         assert plan.verdict == "starts_clean", plan.first_cause
         return plan
@@ -72,7 +74,7 @@ class Storage:
 
     def restart(self) -> None:
         self.close()
-        self.judged()
+        self.check_startup()
         self.open()
 
     def close(self) -> None:

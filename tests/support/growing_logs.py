@@ -22,7 +22,7 @@ def tables(path: Path) -> dict[str, str]:
         return {table: f"{rows} {value}" for table, rows, value in digest.table_digests(connection)}
 
 
-class Bench:
+class GrowingDirectory:
     """A writable log directory made from a fixture, and the database that is built from it."""
 
     def __init__(self, place: Path, name: str = NAME, **options: object) -> None:
@@ -77,7 +77,7 @@ def frames(path: Path) -> list[tuple[int, codec.Record]]:
     return found
 
 
-def following(path: Path, count: int) -> list[codec.Record]:
+def next_records(path: Path, count: int) -> list[codec.Record]:
     """Return ``count`` records that continue the segment at ``path``, or none if it is empty."""
     held = frames(path)
     if not held:
@@ -99,20 +99,20 @@ def following(path: Path, count: int) -> list[codec.Record]:
 
 def append(path: Path, count: int = 3) -> None:
     with path.open("ab") as log:
-        for record in following(path, count):
+        for record in next_records(path, count):
             log.write(codec.encode_frame(record))
 
 
 def tear(path: Path) -> None:
     """Append an incomplete frame, as a crash during a write would."""
     with path.open("ab") as log:
-        for record in following(path, 1):
+        for record in next_records(path, 1):
             log.write(codec.encode_frame(record)[:-5])
 
 
 def roll(path: Path) -> None:
     """Create the segment that follows ``path``, with a few records."""
-    records = following(path, 2)
+    records = next_records(path, 2)
     if records:
         partition = records[0].partition
         following_path = path.with_name(layout.segment_log(partition, records[0].offset))

@@ -23,7 +23,7 @@ def _entry(value):
 _TABLE = [_entry(byte) for byte in range(256)]
 
 
-def checked(data):
+def with_crc(data):
     """``data``, followed by its CRC32C."""
     value = 0xFFFFFFFF
     for byte in data:
@@ -51,7 +51,7 @@ def frame(digit, topic, offset, payload, *, partition=0, **more):
         data += text(get("event_id", "")) + text(get("digest", ""))
     if digit >= 6:
         data += get("time", 1_793_000_000_000 + offset).to_bytes(8)
-    return text(checked(data) if digit >= 4 else data, 4)
+    return text(with_crc(data) if digit >= 4 else data, 4)
 
 
 def write_log(logs, topic, frames, *, partition=0, base=0, hwm=None):
@@ -86,7 +86,7 @@ def manifest(*topics, version=4):
 
 def snapshot(key, version, payload):
     """One entry of a ``_snapshots_v2.dat``."""
-    return checked(text(key) + version.to_bytes(8) + text(payload, 4))
+    return with_crc(text(key) + version.to_bytes(8) + text(payload, 4))
 
 
 def journal(*transactions, version=3):
@@ -150,7 +150,7 @@ def parcels():
     ]
 
 
-def upgraded(logs):
+def write_upgraded_directory(logs):
     """A healthy directory with plain records, events, snapshots and two groups."""
     write_log(logs, "parcels", parcels())
     (logs / "parcels/.cursus_lifecycle_epoch").write_text("2\n")

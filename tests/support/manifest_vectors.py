@@ -25,6 +25,6 @@ def definition_of(value: dict[str, Any]) -> tm.TopicDefinition:
     return tm.TopicDefinition(**rest, policy=policy_of(value.get("policy") or {}))
 
 
-def plain(definition: tm.TopicDefinition) -> Any:
+def definition_json(definition: tm.TopicDefinition) -> Any:
     """Convert a topic definition to the JSON value that the manifest stores."""
     return json.loads(tm.canonical_json.encode_compact(to_json_object(definition, tm.DEFINITION)))

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
-Accident = Callable[[Random, Path, list[Path]], None]
+Mutation = Callable[[Random, Path, list[Path]], None]
 
 
 def _flip(rng: Random, path: Path, _: list[Path]) -> None:
@@ -61,7 +61,7 @@ def _delete(rng: Random, path: Path, _: list[Path]) -> None:
         path.rename(path.with_name(f"{path.name}.deleted"))
 
 
-_ACCIDENTS: tuple[Accident, ...] = (
+_MUTATIONS: tuple[Mutation, ...] = (
     *(_flip, _flip, _zero, _cut, _cut),
     *(_remove, _append, _exchange, _copy, _delete),
 )
@@ -76,7 +76,7 @@ def damage(rng: Random, log_dir: Path) -> list[str]:
         if not logs:
             break
         path = rng.choice(logs if rng.random() < 0.85 else files)
-        inject_fault = rng.choice(_ACCIDENTS)
+        inject_fault = rng.choice(_MUTATIONS)
         inject_fault(rng, path, logs)
         descriptions.append(f"{inject_fault.__name__} {path.relative_to(log_dir)}")
     return descriptions

@@ -12,7 +12,7 @@ OLDER = Path(__file__).parents[2] / "fixtures" / "older"
 NAMES = sorted(path.parent.name for path in OLDER.glob("*/truth.json"))
 
 
-def truth(name):
+def read_truth(name):
     return json.loads((OLDER / name / "truth.json").read_text("utf-8"))
 
 

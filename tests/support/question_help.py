@@ -73,6 +73,6 @@ def unordered(rows: Any) -> list[str]:
     return sorted(json.dumps(list(row)) for row in rows)
 
 
-def named(sql: str) -> set[str]:
+def parameter_names(sql: str) -> set[str]:
     """Names of the parameters in a statement."""
     return set(re.findall(r"(?<![:\w]):([a-z]\w*)", sql))

@@ -24,7 +24,7 @@ def content(schema, name, kind="db"):
 
 
 @cache
-def stored(schema, name):
+def released_database(schema, name):
     """Return the path of a read-only database with this schema version."""
     path = database_help.temporary_folder("cursus-released-") / "old.db"
     path.write_bytes(content(schema, name))
@@ -33,7 +33,7 @@ def stored(schema, name):
 
 
 @cache
-def recorded(schema, name):
+def recorded_json(schema, name):
     """Return the JSON that was recorded with that database."""
     return json.loads(content(schema, name, "json"))
 

@@ -70,11 +70,11 @@ def ref(size: int, **changes: Any) -> SegmentRef:
 def check_with_scanner(kind: type[LogDirectory], log_dir: Path, as_of: int = 0) -> Any:
     """Run the startup check with the scanner of ``kind``, and return a comparable result."""
     with kind.at(str(log_dir)) as evidence:
-        judged = plan(evidence, as_of=as_of)
-    named = list_journal_epochs(judged.journal)
-    for partition in judged.partitions.values():
+        startup_plan = plan(evidence, as_of=as_of)
+    named = list_journal_epochs(startup_plan.journal)
+    for partition in startup_plan.partitions.values():
         complete_remaining(partition.transactions, named)
-    return plain(judged)
+    return to_comparable(startup_plan)
 
 
 def complete_remaining(index, named):
@@ -87,22 +87,22 @@ def complete_remaining(index, named):
             index.settled_epochs[name] = max(epoch, index.settled_epochs.get(name, epoch))
 
 
-def plain(value: Any) -> Any:
+def to_comparable(value: Any) -> Any:
     """Convert ``value`` to lists and dicts, without details that differ between the scanners."""
     if isinstance(value, np.ndarray):
         return value.tolist()
     if isinstance(value, Snapshots):  # where a run ends depends on the batches
-        return plain(sorted(value.rows(), key=lambda row: (row.path, row.position)))
+        return to_comparable(sorted(value.rows(), key=lambda row: (row.path, row.position)))
     if isinstance(value, Marker | DataRecords):  # each scan numbers its batches in its own way
         value = replace(value, batch_number=0)
     if is_dataclass(value) and not isinstance(value, type):
-        return {item.name: plain(getattr(value, item.name)) for item in fields(value)}
+        return {item.name: to_comparable(getattr(value, item.name)) for item in fields(value)}
     if isinstance(value, dict):
-        return {key: plain(item) for key, item in value.items()}
+        return {key: to_comparable(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [plain(item) for item in value]
+        return [to_comparable(item) for item in value]
     if hasattr(value, "__dict__"):
-        return plain(vars(value))
+        return to_comparable(vars(value))
     return value
 
 

@@ -1,7 +1,7 @@
 """Open the manifest and journal stores on disk, with injected I/O errors.
 
-The storage and coordinator tests use :class:`Tape` to record file operations and to fail one of
-them.
+The storage and coordinator tests use :class:`OperationRecorder` to record file operations and to
+fail one of them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cursus.storage.metadata.manifest_store import ManifestStore
 NOW = timestamps.parse("2026-09-02T00:00:00Z")
 
 
-class Tape:
+class OperationRecorder:
     """Records each file operation before it runs, and fails number ``fail_at`` (from 0)."""
 
     def __init__(self, fail_at: int | None = None, *, dead: bool = False) -> None:
@@ -51,8 +51,8 @@ class Tape:
         return [f"{item.kind} {Path(item.target or item.path).name}" for item in self.operations]
 
 
-def files(tape: Tape | None = None) -> Durable:
-    return Durable(tape or Tape())
+def files(tape: OperationRecorder | None = None) -> Durable:
+    return Durable(tape or OperationRecorder())
 
 
 def plan_of(directory: Path, as_of: int = NOW) -> Plan:
@@ -71,7 +71,7 @@ class Topics(ManifestStore):
     """The registry with the steps of ``cursus.broker.lifecycle``, where nobody uses a topic."""
 
     @classmethod
-    def opened(cls, directory: Path, tape: Tape | None = None) -> Topics:
+    def opened(cls, directory: Path, tape: OperationRecorder | None = None) -> Topics:
         """As a plan finds it, unfinished truncations included."""
         found = plan_of(directory)
         assert found.verdict != "refuses", found.first_refusal
@@ -104,8 +104,8 @@ def tree_of(directory: Path) -> dict[str, bytes]:
     }
 
 
-def steps_of(run: Callable[[Tape], object]) -> int:
+def steps_of(run: Callable[[OperationRecorder], object]) -> int:
     """Count the operations of ``run`` when nothing fails."""
-    tape = Tape()
+    tape = OperationRecorder()
     run(tape)
     return len(tape.operations)

@@ -42,7 +42,7 @@ DELETES = {"partitions": 1, "retention_bytes": 1}
 COMPACTS = {"partitions": 1, "cleanup_policy": "compact"}
 
 
-class World:
+class ManualMachine:
     """A machine whose clocks the test moves, and whose disk fails where the test wants it."""
 
     def __init__(self) -> None:
@@ -72,7 +72,7 @@ class World:
 class Store:
     """An open storage engine whose upkeep timers are running."""
 
-    def __init__(self, runtime: BlockingRuntime, world: World) -> None:
+    def __init__(self, runtime: BlockingRuntime, world: ManualMachine) -> None:
         assert runtime.storage is not None, runtime.diagnostics
         assert runtime.upkeep is not None
         self.runtime = runtime
@@ -97,7 +97,7 @@ class Store:
 
 
 @contextmanager
-def store(log_dir: Path, world: World, settings: Settings = SETTINGS) -> Iterator[Store]:
+def store(log_dir: Path, world: ManualMachine, settings: Settings = SETTINGS) -> Iterator[Store]:
     begun = world.now
     loop = CallersLoop(lambda: (world.now - begun) / 1e9, world.wait)
     with BlockingRuntime.start(
@@ -119,7 +119,7 @@ def producers_of(log_dir: Path, topic: str) -> dict[str, int]:
     return {name: entry.sequence for name, entry in found.items()}
 
 
-def sent(name: str, sequence: int) -> Record:
+def producer_record(name: str, sequence: int) -> Record:
     """Return the record that the producer ``name`` sends with this sequence number."""
     return Record(payload=b"x", producer_id=name.encode(), sequence=sequence)
 

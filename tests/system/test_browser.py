@@ -38,7 +38,7 @@ NEXT = Path(sys.prefix) / "next"
 
 def serve(name: str, packages: Path | None = None) -> Iterator[str]:
     """Address of the page of a fixture, served by the command as people start it."""
-    command = [sys.executable, "-m", "inspect_db", "serve", str(help_.built(name))]
+    command = [sys.executable, "-m", "inspect_db", "serve", str(help_.database_of(name))]
     command += ["--evidence", str(help_.log_dir(name)), "--port", "0"]
     environment = {**os.environ, **({"PYTHONPATH": str(packages)} if packages else {})}
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment) as process:
@@ -255,7 +255,7 @@ PATHS = {
 
 def path_of(name: str) -> str:
     ((file_id,),) = help_.rows(
-        help_.built(REFUSED),
+        help_.database_of(REFUSED),
         "select file_id from findings where code = 'snapshot_offset_regression'",
     )
     return PATHS[name].format(record=f"{file_id}/1126")
@@ -303,7 +303,7 @@ def test_the_first_key_leads_past_the_header(chromium: Browser, refused: str) ->
 
 
 def test_a_server_that_cannot_listen_says_so(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "inspect_db", "serve", str(help_.built(REFUSED))]
+    command = [sys.executable, "-m", "inspect_db", "serve", str(help_.database_of(REFUSED))]
     result = subprocess.run(
         [*command, "--host", "192.0.2.1"], capture_output=True, text=True, check=False, timeout=60
     )

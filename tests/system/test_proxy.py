@@ -43,7 +43,7 @@ def test_every_link_works_behind_nginx(release, name, whole, tmp_path):
     location = location.replace(":8001", f":{port}").replace("/etc/nginx", str(tmp_path))
     (tmp_path / "cursus.htpasswd").write_text("reader:{PLAIN}word\n")
     (tmp_path / "nginx.conf").write_text(NGINX.format(port=outer, location=location))
-    database = shutil.copy(help_.built(CASE), tmp_path / f"{name}.db")
+    database = shutil.copy(help_.database_of(CASE), tmp_path / f"{name}.db")
     serve = [sys.executable, "-m", "inspect_db", "serve", database, "--base-url", "/cursus/"]
     serve += ["--evidence", help_.log_dir(CASE), "--host", "127.0.0.1", "--port", port]
     nginx = ["nginx", "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"]

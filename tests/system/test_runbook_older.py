@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 from support.broker_process import BrokerProcess
-from support.older_storage import NAMES, truth, unpack_log_dir
+from support.older_storage import NAMES, read_truth, unpack_log_dir
 from support.saved_records import value_of
 from support.warm_commands import warm_commands
 
@@ -24,9 +24,9 @@ def test_the_plan_recognises_every_topic(name, tmp_path):
     found = plan(str(unpack_log_dir(name, tmp_path)), backup_dir=str(tmp_path))
     assert (found.dangers, found.others) == ((), ())
     counts = {item.topic: item.partitions for item in found.expectations.topics}
-    for topic, arguments in truth(name)["topics"].items():
+    for topic, arguments in read_truth(name)["topics"].items():
         assert f"partitions={counts[topic]}" in arguments.split()
-    assert {item.group for item in found.expectations.groups} >= set(truth(name)["commits"])
+    assert {item.group for item in found.expectations.groups} >= set(read_truth(name)["commits"])
 
 
 def test_the_plan_says_what_was_never_stored_before_the_deletion(tmp_path, capsys):
@@ -69,7 +69,7 @@ def follow(steps, number):
     ],
 )
 def test_the_whole_runbook(name, tmp_path, monkeypatch, request):
-    logs, ledger = unpack_log_dir(name, tmp_path), truth(name)
+    logs, ledger = unpack_log_dir(name, tmp_path), read_truth(name)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(warm_commands()), prepend=":")
     broker = BrokerProcess(logs, enable_exporter="true")

@@ -77,7 +77,7 @@ def test_the_plugin_of_the_wheel_appears_and_works(wheel: Path, tmp_path: Path) 
                 (dependencies / item.name).symlink_to(item)
     (packages / "dependencies.pth").write_text(f"{dependencies}\n")
     environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
-    arguments = [str(help_.built("small-healthy")), str(help_.log_dir("small-healthy"))]
+    arguments = [str(help_.database_of("small-healthy")), str(help_.log_dir("small-healthy"))]
     result = subprocess.run(
         [str(home / "bin" / "python"), "-c", PROGRAM, *arguments],
         cwd=tmp_path,

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 from support.consumer_vectors import VECTORS, as_vector
 from support.group_storage import Storage
-from support.store_help import NOW, Tape, plan_of
+from support.store_help import NOW, OperationRecorder, plan_of
 
 from cursus import layout
 from cursus.broker.coordinator.group_offsets import MAX_GROUP_NAME_BYTES
@@ -88,7 +88,7 @@ def run_step(storage: Storage, step: dict[str, Any]) -> Any:
             assert step["result"] == {"found": found is not None, "offset": found or 0}
         case "restart":
             storage.restart()
-            assert storage.judged().consumers.status.as_dict() == step["status"]
+            assert storage.check_startup().consumers.status.as_dict() == step["status"]
         case other:
             raise AssertionError(other)
 
@@ -122,7 +122,7 @@ def test_write_path(vector: dict[str, Any], tmp_path: Path) -> None:
     assert as_states(storage.groups.states) == without_members(after["groups"])
     for group, epoch in after["group_epochs"].items():
         assert storage.groups.epoch(group) == epoch
-    assert storage.judged().consumers.status.as_dict() == vector["after_restart_status"]
+    assert storage.check_startup().consumers.status.as_dict() == vector["after_restart_status"]
     storage.close()
 
 
@@ -242,7 +242,7 @@ def test_epochs_go_above_every_record_of_the_group(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kind", ["write", "fsync"])
 def test_nothing_counts_that_is_not_on_the_disk(kind: str, tmp_path: Path) -> None:
-    tape = Tape()
+    tape = OperationRecorder()
     storage = Storage(tmp_path, tape)
     storage.register("t", "g", 1)
     storage.commit("g", "t", 0, 5)
@@ -263,7 +263,7 @@ def test_nothing_counts_that_is_not_on_the_disk(kind: str, tmp_path: Path) -> No
 
 def test_the_internal_topic_does_not_grow_behind_a_failed_write(tmp_path: Path) -> None:
     """A key would move away from a record of unknown outcome that has its revision."""
-    tape = Tape()
+    tape = OperationRecorder()
     storage = Storage(tmp_path, tape)
     for number in range(49):
         storage.register("t", f"g{number}", 1)
@@ -282,7 +282,7 @@ def test_the_internal_topic_does_not_grow_behind_a_failed_write(tmp_path: Path) 
 
 
 def test_growth_that_fails_is_no_error(tmp_path: Path) -> None:
-    tape = Tape()
+    tape = OperationRecorder()
     storage = Storage(tmp_path, tape)
     for number in range(49):
         storage.register("t", f"g{number}", 1)

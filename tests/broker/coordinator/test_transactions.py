@@ -14,7 +14,7 @@ from msgspec import structs
 from msgspec.structs import asdict
 from support.group_storage import SETTINGS, Storage
 from support.plan_help import plan_with_records
-from support.store_help import NOW, Tape, plan_of
+from support.store_help import NOW, OperationRecorder, plan_of
 
 import inspect_db
 from cursus import layout
@@ -144,7 +144,7 @@ def committing(revision: int = 3, **values: Any) -> Transaction:
     )
 
 
-def prepared(place: Path, tape: Tape | None = None) -> Storage:
+def prepared(place: Path, tape: OperationRecorder | None = None) -> Storage:
     """Two topics, and a group with an offset."""
     storage = Storage(place, tape)
     storage.storage.create_topic("orders", {"partitions": 2})
@@ -187,7 +187,7 @@ def test_every_crash_of_a_commit_is_carried_on(tmp_path: Path) -> None:
     while True:
         place = tmp_path / str(number)
         place.mkdir()
-        tape = Tape(dead=True)
+        tape = OperationRecorder(dead=True)
         storage = prepared(place, tape)
         storage.storage.journal_append(asdict(committing()))
         tape.operations.clear()

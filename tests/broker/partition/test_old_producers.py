@@ -8,7 +8,14 @@ import pytest
 from campaigns.crash import recording
 from campaigns.crash.memory import ROOT, MemoryFileSystem
 from campaigns.crash.model import Disk
-from support.upkeep_help import MINUTE, SETTINGS, World, assert_starts_clean, producers_of, store
+from support.upkeep_help import (
+    MINUTE,
+    SETTINGS,
+    ManualMachine,
+    assert_starts_clean,
+    producers_of,
+    store,
+)
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -52,7 +59,7 @@ def test_a_restart_keeps_forgotten_producers_out_of_the_checkpoint(tmp_path):
 @pytest.mark.parametrize("disk_fails", [False, True])
 @pytest.mark.parametrize("policy", [{"retention_bytes": 1}, {"cleanup_policy": "compact"}])
 def test_a_retry_is_recognised_after_two_crashes_and_a_removal(tmp_path, policy, disk_fails):
-    world = World()
+    world = ManualMachine()
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         create(runtime.storage, **policy)
         for sequence in (1, 2, 3, 4):
@@ -79,7 +86,7 @@ def test_a_retry_is_recognised_after_two_crashes_and_a_removal(tmp_path, policy,
 @pytest.mark.slow
 @pytest.mark.parametrize("compact", [compact_copies, compact_in_a_child])
 def test_compaction_reads_again_only_if_forgetting_gives_it_work(tmp_path, compact):
-    passes, world = [], World()
+    passes, world = [], ManualMachine()
     machine = replace(world.machine, compact=lambda *given: passes.append(1) or compact(*given))
     with BlockingRuntime.start(str(tmp_path), None, machine) as runtime:
         storage = runtime.storage
@@ -109,7 +116,7 @@ def fill_with_superseded_segments(storage):
 
 
 def test_emptied_segments_go_unless_they_explain_a_gap(tmp_path):
-    with store(tmp_path, World()) as broker:
+    with store(tmp_path, ManualMachine()) as broker:
         fill_with_superseded_segments(broker.storage)
         broker.after(3 * MINUTE)
         log = broker.storage.partition("prices", 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 
 import pytest
-from support.store_help import Tape, files, plan_of
+from support.store_help import OperationRecorder, files, plan_of
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
@@ -24,7 +24,7 @@ SETTINGS = Settings(
 
 @contextmanager
 def started(place, machine=None):
-    machine = machine or this_machine(files(Tape()))
+    machine = machine or this_machine(files(OperationRecorder()))
     with BlockingRuntime.start(str(place), SETTINGS, machine) as runtime:
         assert runtime.plan.verdict == "starts_clean", runtime.plan.first_cause
         yield runtime.storage

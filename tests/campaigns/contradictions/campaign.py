@@ -27,7 +27,7 @@ from campaigns.contradictions import invariants
 CHUNK = 250
 
 
-def kind(complaint: invariants.Violation) -> str:
+def normalise_violation(complaint: invariants.Violation) -> str:
     """A complaint without its numbers and names."""
     return re.sub(r"b?'[^']*'|b?\"[^\"]*\"|\d+|(?<= at ).*", "#", str(complaint))[:110]
 
@@ -41,7 +41,9 @@ def chunk(number: int, only: frozenset[str]) -> tuple[Counter[str], Counter[str]
         seed = f"{number}-{position}"
         verdict, wrong = invariants.examine(invariants.directory(seed)[0])
         verdicts[verdict] += 1
-        for name in {kind(item) for item in wrong if not only or item.invariant in only}:
+        for name in {
+            normalise_violation(item) for item in wrong if not only or item.invariant in only
+        }:
             kinds[name] += 1
             seeds.setdefault(name, seed)
     return verdicts, kinds, seeds

@@ -1,6 +1,6 @@
 """Compare the actions that a verdict announces with what a startup changed on disk.
 
-``invariants.py`` and ``test_actions.py`` call :func:`unexplained`.
+``invariants.py`` and ``test_actions.py`` call :func:`find_unexplained_changes`.
 
 An action lists in ``files`` what becomes of each file (docs/verdict-json.md)::
 
@@ -27,7 +27,7 @@ LOCKS: Final = re.compile(r"\.cursus\.lock|[^/]+/partition_\d+\.lock")
 _ABSENT: Final = object()
 
 
-def changed(before: Files, after: Files) -> set[str]:
+def find_changed_paths(before: Files, after: Files) -> set[str]:
     """Paths that appeared, disappeared or hold other bytes; lock files left out."""
     return {
         path
@@ -36,19 +36,21 @@ def changed(before: Files, after: Files) -> set[str]:
     }
 
 
-def unexplained(before: Files, after: Files, actions: Sequence[Mapping[str, Any]]) -> list[str]:
+def find_unexplained_changes(
+    before: Files, after: Files, actions: Sequence[Mapping[str, Any]]
+) -> list[str]:
     """Differences between what the actions say and what happened, as sentences."""
-    told: dict[str, list[Change]] = {}
+    announced: dict[str, list[Change]] = {}
     for action in actions:
         for change in action.get("files", ()):
-            told.setdefault(change["path"], []).append(change)
-    folders = {path.rpartition("/")[0] for path in told}
+            announced.setdefault(change["path"], []).append(change)
+    folders = {path.rpartition("/")[0] for path in announced}
     wrong = []
-    for path in sorted(changed(before, after) - told.keys()):
+    for path in sorted(find_changed_paths(before, after) - announced.keys()):
         is_folder = before.get(path) is None and after.get(path) is None
         if not (is_folder and any(f"{folder}/".startswith(f"{path}/") for folder in folders)):
             wrong.append(f"{path} changed, and no action says so")
-    for path, changes in told.items():
+    for path, changes in announced.items():
         text = _difference(before.get(path), after.get(path, _ABSENT), changes)
         if text is not None:
             wrong.append(f"{path}: {text}")

@@ -66,7 +66,7 @@ def _examine(before: Files) -> tuple[str, list[Violation]]:
         text = f"{found}, and the start ended in {started.failure or 'open storage'}"
         return found, [Violation("foreseen", text)]
     if not possible:
-        changed = sorted(changes.changed(before, started.files))
+        changed = sorted(changes.find_changed_paths(before, started.files))
         return found, [Violation("untouched", f"changed {changed}")] if changed else []
     wrong = [
         Violation("refused", f"{found}, but {code}: {reason}")
@@ -79,8 +79,8 @@ def _examine(before: Files) -> tuple[str, list[Violation]]:
     wrong += [Violation("settled", text) for text in unsettled(started.verdict, again)]
     wrong += [Violation("told", text) for text in find_unreported_losses(before, started.verdict)]
     wrong += [Violation("retried", text) for text in unsent]
-    told = changes.unexplained(before, started.files, started.verdict["actions"])
-    return found, wrong + [Violation("explained", text) for text in told]
+    reported = changes.find_unexplained_changes(before, started.files, started.verdict["actions"])
+    return found, wrong + [Violation("explained", text) for text in reported]
 
 
 def find_unfinished_commits(before: Files, after: Files) -> list[str]:
@@ -128,7 +128,7 @@ def find_unreported_losses(before: Files, verdict: Mapping[str, Any]) -> list[st
     What lies in a place that is reported already needs no finding of its own
     (docs/spec/README.md, decision 65).
     """
-    told = {item["code"] for item in verdict["findings"]}
+    reported = {item["code"] for item in verdict["findings"]}
     harmless = {"ignores", "recovers"}
     places = [item["path"] for item in verdict["findings"] if item["effect"] not in harmless]
     found = []
@@ -136,7 +136,7 @@ def find_unreported_losses(before: Files, verdict: Mapping[str, Any]) -> list[st
         log = path.partition(":")[0].removesuffix(".producers").replace("/partition_", "/")
         topic, _, partition = log.rpartition("/")
         damaged = any(place.startswith(f"{topic}/partition_{partition}_") for place in places)
-        if code not in told and not (code in proofs.IN_LOGS and damaged):
+        if code not in reported and not (code in proofs.IN_LOGS and damaged):
             found.append(f"{verdict['verdict']}, but {code} at {path}")
     return found
 

@@ -480,11 +480,11 @@ def mutate(scene: Scene, files: Files, seed: str, keep: frozenset[int] | None = 
     ``keep``: numbers of the mutations that are carried out, for a smaller failure.
     """
     rng = Random(f"{seed}/bends")
-    told = []
+    descriptions = []
     for number, one in enumerate(rng.choices(MUTATIONS, k=rng.choice([1, 1, 2, 2, 3]))):
         text = None
         if keep is None or number in keep:
             text = one(scene, files, Random(f"{seed}/{number}"))
         if text is not None:
-            told.append(text)
-    return told
+            descriptions.append(text)
+    return descriptions

@@ -92,8 +92,8 @@ def compose(seed: str, without: Iterable[str] = ()) -> Scene:
 def _topics(scene: Scene, rng: Random) -> None:
     scene.create("orders", rng.choice([1, 1, 2]), idempotent=rng.random() < 0.6)
     if rng.random() < 0.35:
-        lives = rng.choice([1, 2])
-        scene.create("plain", 1, lifecycle_epoch=lives, revision=lives)
+        topic_epoch = rng.choice([1, 2])
+        scene.create("plain", 1, lifecycle_epoch=topic_epoch, revision=topic_epoch)
     if rng.random() < 0.3:
         scene.create("carts", 1, event_sourcing=True)
     elif rng.random() < 0.3:
@@ -138,12 +138,14 @@ def _transactions(scene: Scene, rng: Random) -> None:
     for name in ("a", "b", "c")[: rng.choice([0, 1, 1, 2, 3])]:
         revision = 0
         for epoch in range(rng.choice([1, 1, 2, 3])):
-            revision, finished = _life(scene, rng, name, epoch, revision)
+            revision, finished = _add_producer_epoch(scene, rng, name, epoch, revision)
             if not finished:
                 break
 
 
-def _life(scene: Scene, rng: Random, name: str, epoch: int, revision: int) -> tuple[int, bool]:
+def _add_producer_epoch(
+    scene: Scene, rng: Random, name: str, epoch: int, revision: int
+) -> tuple[int, bool]:
     """One epoch of a transactional id: its last revision, and may another epoch follow?"""
     producer = f"txn-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
     state: dict[str, Any] = {"id": name, "producer": producer, "epoch": epoch}

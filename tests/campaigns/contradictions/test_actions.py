@@ -30,7 +30,7 @@ def test_a_start_does_what_the_verdict_lists(name: str, tmp_path: Path) -> None:
     started = adapter.start_on_disk(log_dir, as_of)
     assert started.ready, started.failure
     assert code in {0, 3, 4}
-    wrong = changes.unexplained(before, started.files, verdict["actions"])
+    wrong = changes.find_unexplained_changes(before, started.files, verdict["actions"])
     wrong += invariants.unsettled(verdict, adapter.command(log_dir, as_of)[1])
     assert not wrong, "\n".join(wrong)
 
@@ -101,7 +101,7 @@ def test_what_the_check_accepts() -> None:
         changes_of("anew", GONE, made(b"")),
         changes_of("same", made(b"1")),
     ]
-    assert not changes.unexplained(before, after, json.loads(json.dumps(actions)))
+    assert not changes.find_unexplained_changes(before, after, json.loads(json.dumps(actions)))
 
 
 @pytest.mark.parametrize(
@@ -124,5 +124,5 @@ def test_what_the_check_accepts() -> None:
 def test_what_the_check_finds(
     after: dict[str, bytes | None], files: list[dict[str, Any]], told: str
 ) -> None:
-    (found,) = changes.unexplained({"log": b"xyz"}, after, [changes_of("log", *files)])
+    (found,) = changes.find_unexplained_changes({"log": b"xyz"}, after, [changes_of("log", *files)])
     assert told in found

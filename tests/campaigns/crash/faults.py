@@ -55,17 +55,17 @@ from campaigns.crash.operations import (
 from campaigns.crash.recording import (
     NOON,
     SETTINGS,
-    Begun,
     Recording,
+    StartedEngine,
     Step,
     Workload,
     Wrap,
     begin,
     machine,
-    prepared,
     record,
+    run_setup,
 )
-from campaigns.crash.world import Fact, RecoveredWorld, World, fact
+from campaigns.crash.world import Fact, RecoveredWorld, World, record_content
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.findings import FormatError
 from cursus.layout import INTERNAL_TOPIC
@@ -295,16 +295,16 @@ def _distinct(worlds: Sequence[World]) -> list[World]:
 
 @dataclass(frozen=True, slots=True)
 class VisibleData:
-    """What could be read before the end; ``lives``: epochs of the topics and groups it is of."""
+    """What could be read before the end; ``epochs``: epochs of the topics and groups it is of."""
 
-    lives: dict[str, int]
+    epochs: dict[str, int]
     logs: dict[tuple[str, int], dict[int, Fact]]
     offsets: dict[tuple[str, str, int], int]
 
     def taken_back(self, seen: RecoveredWorld) -> str | None:
         """The first thing that somebody has read and that is not there after a start."""
         for (topic, partition), records in self.logs.items():
-            if topic in seen.topics and seen.topics[topic].epoch == self.lives[topic]:
+            if topic in seen.topics and seen.topics[topic].epoch == self.epochs[topic]:
                 # A partition that was added may be gone again, but not if it had records.
                 start, _, found = seen.logs.get((topic, partition), (0, 0, {}))
                 for offset, item in records.items():
@@ -312,7 +312,7 @@ class VisibleData:
                         return f"offset {offset} of {topic} {partition} was read, and is gone"
         for (name, topic, partition), offset in self.offsets.items():
             group = seen.groups.get(name)
-            if group is not None and group.epoch == self.lives[f"group {name}"]:
+            if group is not None and group.epoch == self.epochs[f"group {name}"]:
                 held = group.offsets.get(topic, {}).get(partition, 0)
                 if held < offset:
                     return f"offset {offset} of group {name} was read, and is {held}"
@@ -329,9 +329,11 @@ def _read_visible_data(runtime: BlockingRuntime) -> VisibleData:
     for key, log in storage.partitions.items():
         if key[0] != INTERNAL_TOPIC:
             with suppress(StoreError, OSError):
-                shown.logs[key] = {item.offset: fact(item) for item in log.records(log.log_start)}
+                shown.logs[key] = {
+                    item.offset: record_content(item) for item in log.records(log.log_start)
+                }
     for name, group in storage.groups.items():
-        shown.lives[f"group {name}"] = group.epoch
+        shown.epochs[f"group {name}"] = group.epoch
         for topic, held in group.offsets.items():
             shown.offsets.update({(name, topic, p): offset for p, offset in held.items()})
     return shown
@@ -345,9 +347,9 @@ class _Examination(Examination):
 
     def _compare(self, state: State, seen: RecoveredWorld) -> None:
         super()._compare(state, seen)
-        told = self.shown.taken_back(seen) if state.last >= self.read else None
-        if told is not None:
-            self.report.violate("whole", f"{self._where(state)}: {told}")
+        violation = self.shown.taken_back(seen) if state.last >= self.read else None
+        if violation is not None:
+            self.report.violate("whole", f"{self._where(state)}: {violation}")
 
 
 # -- running -------------------------------------------------------------------------------
@@ -382,11 +384,11 @@ def run(
     disk.armed, disk.trace = True, begun.system.trace
     expected, broken = Expected([begun.current]), list[str]()
     for operation in workload.operations:
-        told, done = _step(begun, operation, expected)
-        if told is None and not done and fault is not None and fault.again:
-            told, _ = _step(begun, operation, expected)
-        if told is not None:
-            broken.append(f"{workload.name} with {fault}, in {operation!r:.120}: {told}")
+        violation, done = _step(begun, operation, expected)
+        if violation is None and not done and fault is not None and fault.again:
+            violation, _ = _step(begun, operation, expected)
+        if violation is not None:
+            broken.append(f"{workload.name} with {fault}, in {operation!r:.120}: {violation}")
             break
     end = len(begun.system.trace)
     shown = _read_visible_data(begun.runtime)
@@ -407,13 +409,15 @@ def run(
     )
 
 
-def _step(begun: Begun, operation: Operation, expected: Expected) -> tuple[str | None, bool]:
+def _step(
+    begun: StartedEngine, operation: Operation, expected: Expected
+) -> tuple[str | None, bool]:
     """One operation, and what is expected behind it: in words what cannot be; is it done?"""
     system, storage = begun.system, begun.runtime.storage
     assert storage is not None
     before = expected.outcome
     moment = begun.next(operation)
-    raised, told, note = None, None, None
+    raised, violation, note = None, None, None
     try:
         note = operation.run(storage)
     except RAISED as error:
@@ -425,13 +429,13 @@ def _step(begun: Begun, operation: Operation, expected: Expected) -> tuple[str |
     else:
         expected.acknowledged(operation, note, storage)
         if not expected.worlds:
-            told = "acknowledged, though it may not be so after a restart"
+            violation = "acknowledged, though it may not be so after a restart"
     system.mark("acknowledged" if raised is None else "raised")
     stages = [stage for world in before for stage in _stages(operation, world) or [world]]
     step = Step(operation, stages, moment, len(system.trace), expected.outcome, expected.refuses)
     begun.steps.append(step)
     unfinished = isinstance(operation, Delete) and note is False
-    return told, raised is None and not unfinished
+    return violation, raised is None and not unfinished
 
 
 def faults(effects: Sequence[Effect], *, every: int = 1, first: int = 0) -> Iterator[Fault]:
@@ -472,7 +476,7 @@ class FaultExamination:
         inside: bool = False,
     ) -> None:
         self.workload = workload
-        self.base = prepared(workload, wrap)
+        self.base = run_setup(workload, wrap)
         self.effects = run(workload, self.base, None, wrap).effects
         self.report = Report()
         self.runs = 0
@@ -485,8 +489,8 @@ class FaultExamination:
         """One run, and the states that it leaves."""
         failed = run(self.workload, self.base, fault, self._wrap)
         self.runs += 1
-        for told in failed.broken:
-            self.report.violate("acknowledged", told)
+        for violation in failed.broken:
+            self.report.violate("acknowledged", violation)
         if not failed.broken:
             examination = self._examination(failed.recording, failed.shown)
             examination.read = failed.moments[0]

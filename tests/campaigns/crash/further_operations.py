@@ -20,7 +20,7 @@ _PAYLOAD = b"after the start"
 
 
 @dataclass
-class Promised:
+class AcknowledgedWrites:
     """``records``: where the new one of each partition stands; the rest by name."""
 
     records: dict[tuple[str, int], int] = field(default_factory=dict)
@@ -55,9 +55,9 @@ class Promised:
 
 def run_further_operations(
     storage: BlockingStorage, before: RecoveredWorld, deleted: Iterable[str]
-) -> Promised:
+) -> AcknowledgedWrites:
     """Run one operation of each kind. ``deleted`` names groups that do not exist at present."""
-    done = Promised()
+    done = AcknowledgedWrites()
     storage.create_topic(_TOPIC, {"partitions": 1, "cleanup_policy": "delete,compact"})
     for key in list(storage.partitions):
         if key[0] == INTERNAL_TOPIC:
@@ -85,7 +85,10 @@ def run_further_operations(
 
 
 def _groups(
-    storage: BlockingStorage, before: RecoveredWorld, deleted: Iterable[str], done: Promised
+    storage: BlockingStorage,
+    before: RecoveredWorld,
+    deleted: Iterable[str],
+    done: AcknowledgedWrites,
 ) -> None:
     """Everybody commits once more; who is deleted comes back, in a life of its own."""
     for name, group in before.groups.items():

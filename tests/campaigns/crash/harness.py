@@ -32,11 +32,11 @@ from pathlib import Path
 
 from campaigns.crash.evidence import MemoryEvidence
 from campaigns.crash.further_operations import run_further_operations
-from campaigns.crash.memory import ROOT, Event, Leaf, MemoryFileSystem, Tree, replayed
+from campaigns.crash.memory import ROOT, Event, Leaf, MemoryFileSystem, Tree, replay_trace
 from campaigns.crash.model import Disk, State, crash_states, fingerprint
 from campaigns.crash.operations import INTERNAL_TAIL, NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
 from campaigns.crash.recording import NOON, SETTINGS, Recording, Wrap, machine
-from campaigns.crash.world import Fact, Group, RecoveredWorld, Topic, difference, fact
+from campaigns.crash.world import Fact, Group, RecoveredWorld, Topic, difference, record_content
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage as storage_cli
@@ -67,7 +67,7 @@ def observe(runtime: BlockingRuntime, names: Iterable[str]) -> RecoveredWorld:
     for key, log in storage.partitions.items():
         if key[0] == INTERNAL_TOPIC:
             continue
-        found = {item.offset: fact(item) for item in log.records(log.log_start)}
+        found = {item.offset: record_content(item) for item in log.records(log.log_start)}
         logs[key] = (log.log_start, log.leo, found)
         states = storage.producers(*key).state
         producers[key] = {name: (item.epoch, item.sequence) for name, item in states.items()}
@@ -227,11 +227,11 @@ class Examination:
     def _compare(self, state: State, seen: RecoveredWorld) -> None:
         for moment in self._phases(state):
             worlds, _ = self.recording.allowed(moment)
-            told = [difference(world.started(), seen) for world in worlds]
-            if all(text is not None for text in told):
+            mismatch = [difference(world.started(), seen) for world in worlds]
+            if all(text is not None for text in mismatch):
                 invariant = "acknowledged" if len(worlds) == 1 else "whole"
                 self.report.violate(
-                    invariant, f"{self._where(state)}: {told[-1]}; before it: {told[0]}"
+                    invariant, f"{self._where(state)}: {mismatch[-1]}; before it: {mismatch[0]}"
                 )
                 return
 
@@ -281,11 +281,11 @@ class Examination:
                 # A segment compacted twice keeps its older marker until the next opening.
                 left = [item for item in runtime.plan.actions if item.kind != "remove_stale_marker"]
                 assert not left, left
-                told = promised.broken_in(runtime.storage, before)
+                mismatch = promised.broken_in(runtime.storage, before)
         except Exception as error:  # whatever an engine raises here is a violation
-            told = f"{type(error).__name__}: {error}"
-        if told is not None:
-            self.report.violate("continues", f"{self._where(state)}: {told}")
+            mismatch = f"{type(error).__name__}: {error}"
+        if mismatch is not None:
+            self.report.violate("continues", f"{self._where(state)}: {mismatch}")
 
     def inside(self, actions: set[str]) -> None:
         """What is examined next was left by a start with these actions that did not end."""
@@ -318,7 +318,7 @@ class Examination:
         recording = self.recording
         for moment in moments:
             trace = recording.trace[:moment]
-            system = replayed(recording.base, trace, clock=NOON + 3600 * 10**9)
+            system = replay_trace(recording.base, trace, clock=NOON + 3600 * 10**9)
             runtime = BlockingRuntime.start(ROOT, SETTINGS, machine(system, self._wrap(system)))
             disk = recording.disk()
             for event in trace:

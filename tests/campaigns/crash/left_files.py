@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from campaigns.crash.memory import replayed
+from campaigns.crash.memory import replay_trace
 from campaigns.crash.random_workloads import random_workload
 from campaigns.crash.recording import Workload, record
 from campaigns.crash.workloads import WORKLOADS
@@ -33,18 +33,20 @@ def workloads() -> Iterator[Workload]:
         yield random_workload(seed)
 
 
-def left_by(workload: Workload) -> list[str]:
+def list_files_after(workload: Workload) -> list[str]:
     """Run a workload, shut down in order, and describe what is there: one line a file."""
     recording = record(workload)
     lines = []
-    for path, leaf in sorted(replayed(recording.base, recording.trace).tree().items()):
-        told = "directory"
+    for path, leaf in sorted(replay_trace(recording.base, recording.trace).tree().items()):
+        description = "directory"
         if leaf is not None:
-            told = f"{leaf.mode:o} {len(leaf.data)} {hashlib.sha256(leaf.data).hexdigest()[:32]}"
-        lines.append(f"{workload.name} {path} {told}")
+            description = (
+                f"{leaf.mode:o} {len(leaf.data)} {hashlib.sha256(leaf.data).hexdigest()[:32]}"
+            )
+        lines.append(f"{workload.name} {path} {description}")
     return lines
 
 
 if __name__ == "__main__":
     for workload in workloads():
-        print("\n".join(left_by(workload)))
+        print("\n".join(list_files_after(workload)))

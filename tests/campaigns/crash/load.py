@@ -73,7 +73,7 @@ TOPICS: dict[str, dict[str, Any]] = {
 GROUPS = ("billing", "mailer", "packing")
 
 
-def say(*words: object) -> None:
+def print_event(*words: object) -> None:
     """Print one JSON line with a single write, so that a kill cannot leave a part of it."""
     os.write(1, (json.dumps(words) + "\n").encode())
 
@@ -130,8 +130,8 @@ class Load:
             accepted.append((self.storage.publish("queue", 0, records), records))
         for answer, records in accepted:
             offsets = await answer.durable()
-            told = [["", record.payload.decode()] for record in records]
-            say("did", "publish", "queue", 0, offsets.start, told)
+            contents = [["", record.payload.decode()] for record in records]
+            print_event("did", "publish", "queue", 0, offsets.start, contents)
 
     async def prices(self, rng: random.Random) -> None:
         key = f"item-{rng.randrange(12)}"
@@ -141,7 +141,7 @@ class Load:
     async def _publish(self, topic: str, partition: int, records: list[Record]) -> None:
         offsets = await self.storage.publish(topic, partition, records).durable()
         found = [[record.key.decode(), record.payload.decode()] for record in records]
-        say("did", "publish", topic, partition, offsets.start, found)
+        print_event("did", "publish", topic, partition, offsets.start, found)
 
     async def carts(self, rng: random.Random) -> None:
         key = f"cart-{rng.randrange(5)}".encode()
@@ -156,30 +156,32 @@ class Load:
             aggregate_version=version,
         )
         offsets = await (await partition.append_event(record)).durable()
-        say("did", "publish", "carts", 0, offsets.start, [[key.decode(), record.payload.decode()]])
-        say("did", "event", key.decode(), version)
+        print_event(
+            "did", "publish", "carts", 0, offsets.start, [[key.decode(), record.payload.decode()]]
+        )
+        print_event("did", "event", key.decode(), version)
         if rng.random() < 0.2:
             payload = os.urandom(rng.randint(1, 200))
-            say("will", "snapshot", key.decode(), version, payload.hex())
+            print_event("will", "snapshot", key.decode(), version, payload.hex())
             await partition.events.save_snapshot(key, version, payload)
-            say("did", "snapshot", key.decode(), version, payload.hex())
+            print_event("did", "snapshot", key.decode(), version, payload.hex())
 
     async def commits(self, rng: random.Random) -> None:
         name, lifecycle = rng.choice(GROUPS), self.storage.lifecycle
         group = self.storage.groups.get(name)
         if group is None:
             await lifecycle.register_group(name, "orders", 2)
-            say("did", "register", name, self.storage.groups.epoch(name))
+            print_event("did", "register", name, self.storage.groups.epoch(name))
             return
         if rng.random() < 0.01:
-            say("will", "unregister", name)
+            print_event("will", "unregister", name)
             await lifecycle.delete_group(name)
-            say("did", "unregister", name, self.storage.groups.epoch(name))
+            print_event("did", "unregister", name, self.storage.groups.epoch(name))
             return
         partition = rng.randrange(2)
         offset = group.offsets.get("orders", {}).get(partition, 0) + rng.randrange(1, 4)
         await self.storage.commit_offsets(name, "orders", {partition: offset}).durable()
-        say("did", "commit", name, group.epoch, partition, offset)
+        print_event("did", "commit", name, group.epoch, partition, offset)
 
     async def transactions(self, rng: random.Random) -> None:
         """Stage a record, decide, carry out: what is decided has to be there after a kill."""
@@ -211,7 +213,7 @@ class Load:
         transactions.add({**values, "state": "open", "revision": revision + 1})
         end = transactions.add({**values, "state": "committing", "revision": revision + 2})
         await transactions.journal.until_durable(end)
-        say("did", "decide", name, epoch, message.partition)
+        print_event("did", "decide", name, epoch, message.partition)
         await transactions.finish(name)
 
     async def topics(self, rng: random.Random) -> None:
@@ -220,14 +222,14 @@ class Load:
         if known is None:
             await lifecycle.create_topic(name, {"partitions": 1})
             await self.storage.publish(name, 0, [Record(payload=b"first")]).durable()
-            say("did", "create", name)
+            print_event("did", "create", name)
         elif known.partitions < 3 and rng.random() < 0.3:
             await lifecycle.create_topic(name, {"partitions": known.partitions + 1})
         elif rng.random() < 0.5:
-            say("will", "delete", name)
+            print_event("will", "delete", name)
             await lifecycle.truncate_topic(name, known.revision)
         else:
-            say("will", "delete", name)
+            print_event("will", "delete", name)
             await lifecycle.delete_topic(name)
 
     async def maintenance(self, rng: random.Random) -> None:
@@ -236,7 +238,7 @@ class Load:
         await self.storage.transactions.journal.compact()
         for failure in self.upkeep.failures.values():
             raise RuntimeError(f"upkeep failed: {failure}")
-        say("did", "upkeep", {f"{a} {b}": n for (a, b), n in self.upkeep.counts.items()})
+        print_event("did", "upkeep", {f"{a} {b}": n for (a, b), n in self.upkeep.counts.items()})
 
     def clients(self, pace: str) -> list[Act]:
         """One of each, and several of what shares an fsync."""
@@ -247,7 +249,7 @@ class Load:
         return acts if pace else [*acts, self.topics]
 
 
-async def keep(act: Act, seed: str, pace: str) -> None:
+async def repeat_forever(act: Act, seed: str, pace: str) -> None:
     """Repeat ``act`` forever. A concurrent change of a topic or group may refuse it."""
     rng = random.Random(seed)
     while True:
@@ -256,7 +258,7 @@ async def keep(act: Act, seed: str, pace: str) -> None:
             await act(rng)
         except StoreError as error:
             if error.code not in {"topic_lifecycle_in_progress", "txn_state_invalid"}:
-                say("failed", act.__name__, error.code, str(error))
+                print_event("failed", act.__name__, error.code, str(error))
                 raise
 
 
@@ -264,20 +266,20 @@ async def run(log_dir: str, seed: int, pace: str) -> int:
     runtime = await Runtime.start(log_dir, PACES[pace])
     if runtime.storage is None or runtime.upkeep is None:
         assert runtime.diagnostics is not None
-        say("refused", runtime.diagnostics.code, runtime.diagnostics.path)
+        print_event("refused", runtime.diagnostics.code, runtime.diagnostics.path)
         return 5
     for name, given in TOPICS.items():
         if name not in runtime.storage.topics.definitions:
             await runtime.storage.lifecycle.create_topic(name, given)
-            say("did", "create", name)
-    say("ready")
+            print_event("did", "create", name)
+    print_event("ready")
     load = Load(runtime.storage, runtime.upkeep, seed)
     clients = [
-        asyncio.ensure_future(keep(act, f"{seed} {number}", pace))
+        asyncio.ensure_future(repeat_forever(act, f"{seed} {number}", pace))
         for number, act in enumerate(load.clients(pace))
     ]
     done, _ = await asyncio.wait(clients, return_when=asyncio.FIRST_EXCEPTION)
-    say("failed", *(repr(client.exception()) for client in done))
+    print_event("failed", *(repr(client.exception()) for client in done))
     return 1
 
 

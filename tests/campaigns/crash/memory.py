@@ -338,7 +338,7 @@ class MemoryFileSystem:
         return found
 
 
-def replayed(tree: Tree, trace: Iterable[Event], *, clock: int = 0) -> MemoryFileSystem:
+def replay_trace(tree: Tree, trace: Iterable[Event], *, clock: int = 0) -> MemoryFileSystem:
     """The file system that ``trace`` leaves, begun on ``tree``: same names, bytes and inodes.
 
     That is what a killed process leaves: the kernel still holds what was not synced.

@@ -39,7 +39,7 @@ Forgets = Callable[[str, str], bool]
 """(kind, path) of an operation that this file system forgets."""
 
 
-class Forgetful:
+class SkippingFileSystem:
     """A file system wrapper that silently skips some operations."""
 
     def __init__(self, inner: FileSystem, forgets: Forgets) -> None:
@@ -78,7 +78,7 @@ def forgets(kind: str, matches: Callable[[str], bool]) -> Wrap:
     """A wrapper that forgets one kind of operation on the paths that match."""
 
     def wrap(inner: FileSystem) -> FileSystem:
-        return Forgetful(inner, lambda k, path: k == kind and matches(path))  # type: ignore[return-value]
+        return SkippingFileSystem(inner, lambda k, path: k == kind and matches(path))  # type: ignore[return-value]
 
     return wrap
 
@@ -243,7 +243,9 @@ async def _compact_without_checkpoint(partition: Partition) -> Any:
 
 def _rename_unsynced(files: AggregateFiles) -> None:
     """Treat the rename of a rewritten snapshot file as durable without a directory sync."""
-    with patch.object(files, "_fs", Forgetful(files._fs, lambda kind, _: kind == "sync_directory")):
+    with patch.object(
+        files, "_fs", SkippingFileSystem(files._fs, lambda kind, _: kind == "sync_directory")
+    ):
         _REAL_REWRITE(files)
 
 

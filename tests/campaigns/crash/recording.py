@@ -125,7 +125,7 @@ class Workload:
 
 
 @dataclass(slots=True)
-class Begun:
+class StartedEngine:
     """A started engine and its expected state, before the first operation of a workload."""
 
     system: MemoryFileSystem
@@ -144,7 +144,7 @@ class Begun:
         return len(self.system.trace)
 
 
-def prepared(workload: Workload, wrap: Wrap = lambda system: system) -> tuple[Tree, World]:
+def run_setup(workload: Workload, wrap: Wrap = lambda system: system) -> tuple[Tree, World]:
     """Run a workload's setup and shut down. Return the files and the expected state."""
     world = _fresh_world()
     if not workload.before:
@@ -163,8 +163,8 @@ def begin(
     world: World,
     wrap: Wrap = lambda system: system,
     observer: Observer = lambda _: None,
-) -> Begun:
-    """Start on what :func:`prepared` left.
+) -> StartedEngine:
+    """Start on what :func:`run_setup` left.
 
     The first start on an empty directory belongs to the trace, unless the
     workload has operations that come before it.
@@ -173,15 +173,15 @@ def begin(
     runtime = BlockingRuntime.start(ROOT, SETTINGS, machine(system, wrap(system)))
     assert runtime.storage is not None, runtime.diagnostics
     if tree:
-        return Begun(system, runtime, tree, world, world, [])
+        return StartedEngine(system, runtime, tree, world, world, [])
     fresh = _fresh_world()
     opened = Step(_Start(), [world, fresh], 0, len(system.trace))
-    return Begun(system, runtime, tree, world, fresh, [opened])
+    return StartedEngine(system, runtime, tree, world, fresh, [opened])
 
 
 def record(workload: Workload, wrap: Wrap = lambda system: system) -> Recording:
     """Run a workload on an in-memory file system and note everything."""
-    begun = begin(*prepared(workload, wrap), wrap)
+    begun = begin(*run_setup(workload, wrap), wrap)
     system, runtime = begun.system, begun.runtime
     assert runtime.storage is not None
     steps, current, notes = begun.steps, begun.current, []

@@ -14,7 +14,7 @@ import hashlib
 
 import pytest
 
-from campaigns.crash.left_files import RECORDED, left_by, workloads
+from campaigns.crash.left_files import RECORDED, list_files_after, workloads
 from campaigns.crash.recording import SETTINGS, Workload
 
 
@@ -53,4 +53,4 @@ def test_a_workload_leaves_the_files_that_were_recorded(workload: Workload) -> N
     lines = RECORDED.read_text("utf-8").splitlines()
     expected = comparable([line for line in lines if line.startswith(f"{workload.name} ")])
     assert expected, "nothing was recorded for it"
-    assert comparable(left_by(workload)) == expected
+    assert comparable(list_files_after(workload)) == expected

@@ -24,7 +24,7 @@ from cursus.formats.record import Record, encoded_size
 Fact = tuple[Any, ...]
 
 
-def fact(record: Record) -> Fact:
+def record_content(record: Record) -> Fact:
     """A record without its address, as something to compare."""
     return (
         record.key,
@@ -66,7 +66,7 @@ class Log:
         self.put(record, size)
 
     def put(self, record: Record, size: int) -> None:
-        self.records[self.end] = fact(record)
+        self.records[self.end] = record_content(record)
         self.end += 1
         self.segments[-1][1] += size
 

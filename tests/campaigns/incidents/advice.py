@@ -19,8 +19,13 @@ from campaigns.incidents import (
     witness_invariants,
 )
 from campaigns.incidents import advice_invariants as invariants
-from campaigns.incidents.days import PER_HISTORY, WITNESSED_FROM, live
-from campaigns.incidents.recovery import Operator, carry_on, changes_the_broker, recover_and_live_on
+from campaigns.incidents.days import PER_HISTORY, WITNESSED_FROM, run_days
+from campaigns.incidents.recovery import (
+    Operator,
+    changes_the_broker,
+    recover_and_run_days,
+    resume_application,
+)
 from campaigns.incidents.scenarios import AFTER_A_RECOVERY, WEIGHTS, FaultScenario, is_at
 from campaigns.incidents.witnesses import BackupFaultScenario
 
@@ -33,8 +38,8 @@ MACHINE = ("permissions", "space")
 def history(number, recovered=False):
     with tempfile.TemporaryDirectory() as name:
         if recovered:
-            return recover_and_live_on(number, history(number, False), Path(name))
-        return live(number, Path(name) / "logs")
+            return recover_and_run_days(number, history(number, False), Path(name))
+        return run_days(number, Path(name) / "logs")
 
 
 def scenario_for_seed(seed, only=WEIGHTS):
@@ -87,7 +92,7 @@ def _logged(log, seeds):
 
 
 def _outcome(scenario, logs):
-    return witness_invariants.as_written(scenario, carry_on(logs, scenario.ledger), logs)
+    return witness_invariants.as_written(scenario, resume_application(logs, scenario.ledger), logs)
 
 
 def _check(scenario, operator, counts, story):

@@ -12,7 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from campaigns.incidents.invariants import consumed
+from campaigns.incidents.invariants import consume_all
 from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.broker.topics import partition_of
 from cursus.formats.record import Record
@@ -112,7 +112,7 @@ class Application:
     def served(self, topic, partition, start=0):
         """The records from ``start`` on, as a consumer gets them, with their offsets."""
         found = []
-        for record in consumed(self.storage, (topic, partition)):
+        for record in consume_all(self.storage, (topic, partition)):
             key, value = (text.decode(errors="replace") for text in (record.key, record.payload))
             if record.offset >= start:
                 entry = Entry(topic, partition, key, value, record.aggregate_version)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from campaigns.incidents import invariants
 from campaigns.incidents.accidents import Incident
-from campaigns.incidents.history import live, put
+from campaigns.incidents.history import put, run_workload
 from inspect_db.check.judgement import judge
 from inspect_db.incident.verdict import format_page
 from inspect_db.salvage import salvage
@@ -38,7 +38,7 @@ def run(seeds: range) -> tuple[Counter, list[str]]:
 
 def _healthy(number, work):
     """Without an accident, the verdict is clean, and the salvage is what a broker serves."""
-    history = live(number, work / "logs")
+    history = run_workload(number, work / "logs")
     shutil.rmtree(work / "logs")
     put(history.files, work / "logs")
     found = salvage(str(work / "logs"), str(work / "saved"))
@@ -53,7 +53,7 @@ def _healthy(number, work):
 def _check(incident, healthy, work):
     logs = work / "logs"
     put(incident.files, logs)
-    with unreadable(work, [logs / name for name in incident.unreadable]):
+    with deny_reading(work, [logs / name for name in incident.unreadable]):
         found = salvage(str(logs), str(work / "saved"))
         headline = next(format_page(judge(str(logs)))).partition(":")[0]
     complete = {(item.topic, item.partition): item.complete for item in found}
@@ -74,7 +74,7 @@ def _check(incident, healthy, work):
 
 
 @contextmanager
-def unreadable(work, paths, mode=0):
+def deny_reading(work, paths, mode=0):
     """Take permissions from ``paths``. Root ignores them, so it acts as another user."""
     paths = sorted(path for path in paths if path.exists())
     as_root = bool(paths) and os.geteuid() == 0

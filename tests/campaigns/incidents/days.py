@@ -36,7 +36,7 @@ WITNESSED_FROM = 1_000_000
 AGES = (10, 3)
 
 
-class Moment(NamedTuple):
+class CrashImage(NamedTuple):
     """What ``kill -9`` would leave, and the ledger that the next broker must honour.
 
     ``write`` is the file and the data of the append that comes next, if one does.
@@ -55,9 +55,9 @@ class Days:
     If a recovery came before the first day, ``earlier`` has the stops before that recovery.
     """
 
-    stops: list[Moment] = field(default_factory=list)
-    moments: list[Moment] = field(default_factory=list)
-    earlier: list[Moment] = field(default_factory=list)
+    stops: list[CrashImage] = field(default_factory=list)
+    moments: list[CrashImage] = field(default_factory=list)
+    earlier: list[CrashImage] = field(default_factory=list)
     aged: bool = False
 
     def set_times(self, files: Files, root: Path, now: int):
@@ -93,12 +93,12 @@ class Recorder:
         step()
         seen, self.seen = self.seen, None
         for files, write in seen:
-            yield Moment(files, ledger, write, in_commit)
+            yield CrashImage(files, ledger, write, in_commit)
             if write and (write[0] != JOURNAL or b'"committing"' in write[1]):
                 ledger, in_commit = application.ledger, in_commit or write[0] == JOURNAL
 
 
-def live(seed: int, root: Path, earlier=(), ledger=None) -> Days:
+def run_days(seed: int, root: Path, earlier=(), ledger=None) -> Days:
     """With ``earlier`` days, ``root`` is their recovery, and holds the records of ``ledger``."""
     rng = random.Random(f"days {seed}" + " again" * bool(earlier))
     witnessed = seed * PER_HISTORY >= WITNESSED_FROM
@@ -120,17 +120,17 @@ def live(seed: int, root: Path, earlier=(), ledger=None) -> Days:
                     days.moments += recorder.moments_of(step, app)
                 else:
                     step()
-        days.stops.append(Moment(copy_of(root), app.ledger))
+        days.stops.append(CrashImage(copy_of(root), app.ledger))
     return days
 
 
-def continued(start: Moment, rng, work) -> Moment:
+def run_broker_on(start: CrashImage, rng, work) -> CrashImage:
     """What a broker makes of a directory while ``work`` gets the application."""
     with tempfile.TemporaryDirectory() as name:
         put(start.files, Path(name))
         with BlockingRuntime.start(name, SETTINGS) as runtime:
             work(app := Application(runtime.storage, rng, start.ledger, serial=5_000))
-        return Moment(copy_of(Path(name)), app.ledger)
+        return CrashImage(copy_of(Path(name)), app.ledger)
 
 
 def another_day(app):

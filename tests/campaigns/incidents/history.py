@@ -60,7 +60,7 @@ def put(files: Files, root: Path) -> None:
             file.truncate(size)
 
 
-def live(seed: int, root: Path) -> History:
+def run_workload(seed: int, root: Path) -> History:
     """Run a workload in ``root``. A third of the histories end without a shutdown."""
     rng, history = random.Random(f"history {seed}"), History()
     machine = replace(this_machine(), compact=compact_copies)

@@ -41,11 +41,11 @@ def served_from(root: Path) -> dict | None:
             (*where, record.key, record.payload, record.aggregate_version): record.offset
             for where in storage.partitions
             if where[0] != "__consumer_offsets"
-            for record in consumed(storage, where)
+            for record in consume_all(storage, where)
         }
 
 
-def consumed(storage, where):
+def consume_all(storage, where):
     partition = storage.inner.topics.partition(*where)
     offset, options = partition.log.log_start, {"max_records": 10_000, "max_bytes": 1 << 20}
     while True:

@@ -26,7 +26,7 @@ from server.running import free_port
 from support.warm_commands import warm_commands
 
 from campaigns.incidents.application import AGGREGATES, GROUPS, Application, Entry
-from campaigns.incidents.days import OFFSETS, SETTINGS, Days, live
+from campaigns.incidents.days import OFFSETS, SETTINGS, Days, run_days
 from campaigns.incidents.history import copy_of, put
 from campaigns.incidents.invariants import MANIFEST
 from campaigns.incidents.scenarios import FaultScenario
@@ -280,7 +280,7 @@ def definitions_in(manifest: bytes) -> list[dict]:
     return [item for item in json.loads(manifest)["topics"] if item["name"] != OFFSETS]
 
 
-def recover_and_live_on(seed: int, days: Days, work: Path) -> Days:
+def recover_and_run_days(seed: int, days: Days, work: Path) -> Days:
     """Three more days, after a recovery that follows the steps of its own result."""
     scenario = FaultScenario(seed, days, chosen=["mark_manifest"])
     scenario.interruption, scenario.named = (None, False, 0), []
@@ -290,10 +290,10 @@ def recover_and_live_on(seed: int, days: Days, work: Path) -> Days:
     # The new log has neither markers nor gaps.
     offsets = defaultdict(count)
     records = {entry: next(offsets[entry[:2]]) for entry in scenario.ledger.records}
-    return live(seed, operator.logs, days.stops, replace(scenario.ledger, records=records))
+    return run_days(seed, operator.logs, days.stops, replace(scenario.ledger, records=records))
 
 
-def carry_on(logs: Path, ledger) -> Outcome:
+def resume_application(logs: Path, ledger) -> Outcome:
     with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
         assert runtime.storage, f"the broker refuses after the way out: {runtime.diagnostics}"
         app = Application(runtime.storage, random.Random(0), ledger, serial=10_000)

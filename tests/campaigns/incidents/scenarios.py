@@ -19,10 +19,10 @@ from campaigns.incidents.days import (
     JOURNAL,
     OFFSETS,
     PER_HISTORY,
+    CrashImage,
     Days,
-    Moment,
     another_day,
-    continued,
+    run_broker_on,
 )
 from campaigns.incidents.invariants import MANIFEST
 
@@ -97,7 +97,7 @@ CONFLICTS = [
 ]
 
 
-class Accident(NamedTuple):
+class InjectedFault(NamedTuple):
     """``names`` has the kinds that are true of it, and the first is its proper name.
 
     ``trace`` tells from the files after all accidents whether they show this one. A ``harmless``
@@ -118,9 +118,9 @@ class Accident(NamedTuple):
         return self.harmless or self.names[0] in {"orphan", "damaged_bytes"}
 
 
-def unseen(story, name, **more):
+def harmless_fault(story, name, **more):
     """An accident after which the files are fine."""
-    return Accident(story, (name,), lambda _: False, **more)
+    return InjectedFault(story, (name,), lambda _: False, **more)
 
 
 def interruption(rng):
@@ -261,7 +261,7 @@ class FaultScenario:
             self.files[name] = (content, len(content))
             self.touched.add(name)
             story += f" while writing {name}"
-        return Accident(story, ("crash",), lambda seen: bool(torn) or seen.unfinished(), True)
+        return InjectedFault(story, ("crash",), lambda seen: bool(torn) or seen.unfinished(), True)
 
     def kill_in_commit(self):
         return self.kill([moment for moment in self.days.moments if moment.in_commit])
@@ -284,7 +284,7 @@ class FaultScenario:
         self.ledger = moment.ledger
         story = f"copied from moment {first} to {first + span} in the order {' '.join(folders)}"
         # The copy has the unfinished work of a broker that never shut down, as after a crash.
-        return Accident(story, ("different_times", "crash"), traces.Traces.disagree)
+        return InjectedFault(story, ("different_times", "crash"), traces.Traces.disagree)
 
     # -- a whole directory that is fine, but not the right one -----------------------------
 
@@ -292,13 +292,13 @@ class FaultScenario:
         self.files, day = {}, self.rng.randrange(3)
         self.copies = [self.days.stops[day]]
         story = f"a new disk beside backup {day}"
-        return Accident(story, ("another directory", "missing"), lambda _: False)
+        return InjectedFault(story, ("another directory", "missing"), lambda _: False)
 
     def older_directory(self):
         day = self.rng.randrange(2)
         self.files, self.older = dict(self.days.stops[day].files), self.days.stops[day].ledger
         self.copies = [self.days.stops[self.rng.randint(day + 1, 2)]]
-        return unseen(f"went back to backup {day} beside a newer copy", "another directory")
+        return harmless_fault(f"went back to backup {day} beside a newer copy", "another directory")
 
     def yesterdays_directory(self):
         """On the other disk, the broker has continued, and retention may have deleted records."""
@@ -317,17 +317,19 @@ class FaultScenario:
                 app.expire("clicks", 0)
 
         self.go_on(self.days.stops[2], evening)
-        newer = continued(Moment(self.files, self.ledger), self.rng, work)
+        newer = run_broker_on(CrashImage(self.files, self.ledger), self.rng, work)
         self.older, self.ledger, self.copies = self.ledger, newer.ledger, [newer]
         self.frames |= traces.frames_by_value(newer.files)
         story = "went back one day beside the newer disk" + ", where records expired" * expires
-        return unseen(story, "another directory")
+        return harmless_fault(story, "another directory")
 
     def diverge(self):
         """A backup was put into service, and then the old disk turned up."""
         self.go_on(self.days.stops[1], another_day)
         self.copies = [self.days.stops[2]]
-        return unseen("continued backup 1 beside the old disk", "another history", harmless=True)
+        return harmless_fault(
+            "continued backup 1 beside the old disk", "another history", harmless=True
+        )
 
     def delete_topic(self):
         return self.remove("deleted", Application.delete)
@@ -350,10 +352,10 @@ class FaultScenario:
         self.go_on(self.days.stops[2], work)
         self.copies, self.emptied = [self.days.stops[self.rng.randint(1, 2)]], {topic}
         story = f"{verb} {topic}" + " and used it again" * again
-        return unseen(story, "on purpose", harmless=True)
+        return harmless_fault(story, "on purpose", harmless=True)
 
     def go_on(self, start, work):
-        self.files, self.ledger, *_ = continued(start, self.rng, work)
+        self.files, self.ledger, *_ = run_broker_on(start, self.rng, work)
         self.frames |= traces.frames_by_value(self.files)
 
     # -- parts from a backup ---------------------------------------------------------------
@@ -366,17 +368,17 @@ class FaultScenario:
 
     def old_offsets(self):
         story = self.replace(self.pick([f"{OFFSETS}/"]), self.rng.randrange(2))
-        return Accident(story, ("different_times",), traces.Traces.offsets_behind_journal)
+        return InjectedFault(story, ("different_times",), traces.Traces.offsets_behind_journal)
 
     def old_part(self):
         part = self.pick(["rides/", "payments/", "trips/", JOURNAL, MANIFEST])
         # The manifest has not changed since the second backup.
         story = self.replace(part, 0 if part == MANIFEST else self.rng.randrange(2))
         if part == MANIFEST:
-            return Accident(story, ("different_times",))
+            return InjectedFault(story, ("different_times",))
         if part == JOURNAL:
-            return Accident(story, ("different_times",), traces.Traces.journal_behind_logs)
-        return Accident(story, ("different_times",), lambda seen: seen.shows_loss(part[:-1]))
+            return InjectedFault(story, ("different_times",), traces.Traces.journal_behind_logs)
+        return InjectedFault(story, ("different_times",), lambda seen: seen.shows_loss(part[:-1]))
 
     def leave_orphan(self):
         """The deletion of a topic has stopped after the manifest.
@@ -388,7 +390,7 @@ class FaultScenario:
         def shows(seen):
             return MANIFEST in seen.files and not seen.declares("trial")
 
-        return Accident("left the folder trial", ("orphan",), shows, harmless=True)
+        return InjectedFault("left the folder trial", ("orphan",), shows, harmless=True)
 
     # -- lost files ------------------------------------------------------------------------
 
@@ -398,8 +400,10 @@ class FaultScenario:
         parts = [log, segment, partition, log.partition("/")[0] + "/", JOURNAL, MANIFEST]
         part = self.drop(self.pick(parts))
         if part in {log, segment}:
-            return Accident(f"lost {part}*", ("missing",), lambda seen: seen.misses_segment(log))
-        return Accident(f"lost {part}*", ("missing",))
+            return InjectedFault(
+                f"lost {part}*", ("missing",), lambda seen: seen.misses_segment(log)
+            )
+        return InjectedFault(f"lost {part}*", ("missing",))
 
     def drop(self, part):
         self.files = {name: file for name, file in self.files.items() if not name.startswith(part)}
@@ -409,12 +413,12 @@ class FaultScenario:
         self.have_a_copy()
         folders = {name.partition("/")[0] + "/" for name in self.logs("rides", "pay", "trips", "o")}
         topic = self.drop(self.pick(folders))[:-1]
-        return Accident(f"removed the folder {topic}", ("missing",), restores=(topic,))
+        return InjectedFault(f"removed the folder {topic}", ("missing",), restores=(topic,))
 
     def lose_wages(self):
         self.have_a_copy()
         self.drop(self.pick(["wages/"]))
-        return Accident("removed the folder wages", ("missing",), restores=("wages",))
+        return InjectedFault("removed the folder wages", ("missing",), restores=("wages",))
 
     def flip_manifest(self):
         """The name of a setting changes, so that a lenient reader takes its default."""
@@ -426,24 +430,24 @@ class FaultScenario:
         self.files[MANIFEST] = (data[:at] + bytes([data[at] ^ 2]) + data[at + 1 :], size)
         story = f"flipped a bit in the name {setting} of {topic}"
         # The manifest is still JSON, so a person or another release could have written it.
-        return Accident(story, ("unknown", "damaged_bytes"), harmless=True)
+        return InjectedFault(story, ("unknown", "damaged_bytes"), harmless=True)
 
     def lose_manifest(self):
         self.have_a_copy()
         self.drop(self.pick([MANIFEST]))
-        return Accident("removed the manifest", ("missing",), restores=(MANIFEST,))
+        return InjectedFault("removed the manifest", ("missing",), restores=(MANIFEST,))
 
     def mark_manifest(self):
         data, size = self.files[self.pick([MANIFEST])]
         self.files[MANIFEST] = (b"\xef\xbb\xbf" + data, size + 3)
         story = "saved the manifest with a byte order mark"
-        return Accident(story, ("damaged_bytes",), harmless=True, restores=(MANIFEST,))
+        return InjectedFault(story, ("damaged_bytes",), harmless=True, restores=(MANIFEST,))
 
     def lose_offsets(self):
         self.have_a_copy()
         self.drop(self.pick([f"{OFFSETS}/"]))
         story = f"removed the folder {OFFSETS}"
-        return Accident(story, ("missing",), restores=(OFFSETS,))
+        return InjectedFault(story, ("missing",), restores=(OFFSETS,))
 
     def copytruncate(self):
         """logrotate copies and empties an active log. The broker goes on at its old position."""
@@ -454,7 +458,7 @@ class FaultScenario:
         size, cut = self.files[name][1], self.rng.choice(ends[name][:-1])
         self.moves.append((name, cut))
         story = f"rotated {name} with copytruncate at byte {cut} of {size}"
-        return Accident(story, ("damaged_bytes", "renamed"), harmless=True)
+        return InjectedFault(story, ("damaged_bytes", "renamed"), harmless=True)
 
     # -- bad sectors -----------------------------------------------------------------------
 
@@ -475,7 +479,7 @@ class FaultScenario:
         copies = (it.files for it in self.copies if it.ledger.records.keys() <= known)
         covered = any(files.get(name, [b""])[0][:stop] == data[:stop] for files in copies)
         story = f"zeroed {name} at {starts}" + ", which a backup covers" * covered
-        return Accident(story, ("damaged_bytes",), harmless=covered)
+        return InjectedFault(story, ("damaged_bytes",), harmless=covered)
 
     def zero_backed_up(self):
         backup = self.days.stops[1].files
@@ -497,7 +501,7 @@ class FaultScenario:
         name = self.pick({it.partition("_segment")[0]: it for it in logs}.values())
         data = self.files[name][0] + bytes(self.rng.choice([16, 400, 4096]))
         self.files[name] = (data, len(data))
-        return Accident(f"left zeros at the end of {name}", ("damaged_bytes",))
+        return InjectedFault(f"left zeros at the end of {name}", ("damaged_bytes",))
 
     def delete_oldest(self):
         """Somebody frees space. Without a copy, that looks like retention."""
@@ -507,7 +511,7 @@ class FaultScenario:
         closed = {part: it for part, it, after in reversed([*pairs]) if after.startswith(part)}
         log = self.pick(closed.values())
         self.drop(log.removesuffix("log"))
-        return Accident(f"deleted {log} to free space", ("missing",), lambda _: False)
+        return InjectedFault(f"deleted {log} to free space", ("missing",), lambda _: False)
 
     def zero_events(self):
         return self.zero(self.pick(self.logs("trips")))
@@ -519,7 +523,7 @@ class FaultScenario:
 
     def rename(self, old, new):
         self.moves.append((old, new))
-        return Accident(f"renamed {old} to {new}", ("renamed",), harmless=True)
+        return InjectedFault(f"renamed {old} to {new}", ("renamed",), harmless=True)
 
     def rename_log(self):
         name = self.pick(self.logs("rides", "payments", "trips", OFFSETS))
@@ -552,7 +556,7 @@ class FaultScenario:
     def conflict_copies(self):
         self.conflicts = self.rng.choice(CONFLICTS), self.rng.randint(1, 4)
         story = "a sync tool left copies with {!r} of {} logs".format(*self.conflicts)
-        return Accident(story, ("conflict_copies",), harmless=True)
+        return InjectedFault(story, ("conflict_copies",), harmless=True)
 
     def duplicate(self, mark, count):
         """Each log was seen at two moments, and either version can have kept the name."""
@@ -575,8 +579,8 @@ class FaultScenario:
             [it for it in sorted({*opened, *folders}) if it not in moved]
         )
         story = f"took away the right to write {self.forbidden}"
-        return unseen(story, "permissions", harmless=True, offer="permissions")
+        return harmless_fault(story, "permissions", harmless=True, offer="permissions")
 
     def fill_disk(self):
         self.full = True
-        return unseen("filled the disk", "space", harmless=True, offer="space")
+        return harmless_fault("filled the disk", "space", harmless=True, offer="space")

@@ -9,7 +9,7 @@ import subprocess
 
 from campaigns.incidents.advice_invariants import bounds
 from campaigns.incidents.application import GROUPS
-from campaigns.incidents.recovery import carry_on
+from campaigns.incidents.recovery import resume_application
 from cursus.formats.recovery.positions import UNPROVEN_RISK
 
 _NEW_GROUP = re.compile(r"Give the consumers of .* a new group\.")
@@ -65,7 +65,7 @@ def recover_instead(scenario, verdict, operator):
     try:
         command = f"inspect-db recover {operator.evidence} -o instead --allow-missing --json"
         operator.take_all(json.loads(operator.run(command))["steps"])
-        return carry_on(operator.logs, scenario.ledger)
+        return resume_application(operator.logs, scenario.ledger)
     finally:
         subprocess.run(["rm", "-rf", operator.logs, *operator.work.glob("instead*")], check=True)
         kept.rename(operator.logs)

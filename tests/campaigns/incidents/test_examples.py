@@ -10,7 +10,7 @@ import pytest
 from support import later_storage
 from support.database_help import log_dir
 
-from campaigns.incidents.campaign import unreadable
+from campaigns.incidents.campaign import deny_reading
 from campaigns.incidents.history import copy_of, put
 from campaigns.incidents.invariants import lines_in
 from cursus import layout
@@ -78,7 +78,7 @@ def test_an_absent_topic_is_named(logs, save):
 
 @pytest.mark.parametrize("name", ["u", f"u/{layout.segment_log(0, 0)}", layout.JOURNAL])
 def test_what_cannot_be_read_is_named(logs, save, name):
-    with unreadable(logs.parent, [logs / name]):
+    with deny_reading(logs.parent, [logs / name]):
         status, output, values = save()
     assert (status, values) == (3, VALUES)
     assert f"{name}: " in output

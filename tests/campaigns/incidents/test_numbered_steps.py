@@ -10,7 +10,7 @@ import pytest
 from campaigns.incidents import step_invariants
 from campaigns.incidents.advice import history
 from campaigns.incidents.advice_invariants import facts, nothing_is_invented
-from campaigns.incidents.recovery import Operator, carry_on
+from campaigns.incidents.recovery import Operator, resume_application
 from campaigns.incidents.scenarios import FaultScenario
 
 
@@ -28,7 +28,7 @@ def inject_fault(accident, work, day, seed=0):
 def follow(scenario, operator):
     verdict = json.loads(operator.verdict())
     operator.follow(verdict["way_out"])
-    outcome = carry_on(operator.logs, scenario.ledger)
+    outcome = resume_application(operator.logs, scenario.ledger)
     assert set(outcome.served) >= scenario.ledger.records.keys()
     assert not list(nothing_is_invented(scenario, outcome))
     assert not facts(scenario, outcome)["never_read"]

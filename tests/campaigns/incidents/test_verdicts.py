@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.database_help import log_dir
 
-from campaigns.incidents.campaign import unreadable
+from campaigns.incidents.campaign import deny_reading
 from campaigns.incidents.history import copy_of, put
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -108,7 +108,7 @@ def test_an_emptied_journal_is_like_a_missing_one(tmp_path, verdict):
 @pytest.mark.parametrize("mode", [0, 0o444])
 @pytest.mark.parametrize("name", ["t", layout.INTERNAL_TOPIC, "carts/partition_0"])
 def test_a_folder_that_cannot_be_entered_proves_nothing(logs, name, mode):
-    with unreadable(logs.parent, [logs / name], mode):
+    with deny_reading(logs.parent, [logs / name], mode):
         judged = judge(str(logs))
     assert judged.verdict == "undetermined"
     assert {item.effect for item in judged.findings if item.severity != "info"} == {"unknown"}

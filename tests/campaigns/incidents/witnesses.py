@@ -12,16 +12,16 @@ from typing import NamedTuple
 
 from campaigns.incidents import traces
 from campaigns.incidents.application import Entry
-from campaigns.incidents.days import JOURNAL, OFFSETS, PER_HISTORY, Moment
+from campaigns.incidents.days import JOURNAL, OFFSETS, PER_HISTORY, CrashImage
 from campaigns.incidents.invariants import MANIFEST
 from campaigns.incidents.scenarios import (
     ENDINGS,
     LATER_WEIGHTS,
     NEWEST_WEIGHTS,
-    Accident,
     FaultScenario,
+    InjectedFault,
     NoFileError,
-    unseen,
+    harmless_fault,
 )
 from cursus import layout
 from cursus.formats.record import Record, decode
@@ -118,7 +118,7 @@ class BackupFaultScenario(FaultScenario):
             files = seal(files)
         for edit in after:
             edit(files)
-        return Moment(files, stop.ledger)
+        return CrashImage(files, stop.ledger)
 
     def choose(self, _):
         names = self.planned or super().choose(LATER_WEIGHTS | NEWEST_WEIGHTS)
@@ -183,7 +183,7 @@ class BackupFaultScenario(FaultScenario):
 
     def _changed(self, story):
         """``witness_invariants`` checks the changed record, and the other modules the rest."""
-        return Accident(story, ("damaged_bytes",), lambda _: False, harmless=True)
+        return InjectedFault(story, ("damaged_bytes",), lambda _: False, harmless=True)
 
     def _edit_backup(self, stop, edit, *, after):
         self.in_backups.setdefault(id(stop), ([], []))[after].append(edit)
@@ -227,7 +227,7 @@ class BackupFaultScenario(FaultScenario):
     # -- no damage -------------------------------------------------------------------------
 
     def leave_alone(self):
-        return unseen("nothing happened", "healthy", harmless=True)
+        return harmless_fault("nothing happened", "healthy", harmless=True)
 
     def live_on(self):
         """A backup goes into service, and the broker works, compacts and expires for a day."""
@@ -244,7 +244,7 @@ class BackupFaultScenario(FaultScenario):
 
         stop = self.days.stops[2]
         self.go_on(stop._replace(files=seal(stop.files)), work)
-        return unseen("restored backup 2 and lived on", "healthy", harmless=True)
+        return harmless_fault("restored backup 2 and lived on", "healthy", harmless=True)
 
     # -- losses ----------------------------------------------------------------------------
 
@@ -255,20 +255,22 @@ class BackupFaultScenario(FaultScenario):
         lost = set(traces.Traces(self.files, self.ledger).absent())
         self.lost_keys = {it for it in lost if any(it in cp.ledger.records for cp in self.copies)}
         story = f"lost all files of {log}"
-        return Accident(story, ("missing",), lambda _: False, restores=("tariffs",))
+        return InjectedFault(story, ("missing",), lambda _: False, restores=("tariffs",))
 
     def lose_partition(self):
         """In an aged directory, retention has removed the start of each of these logs."""
         topic = self.rng.choice(["rides", "payments", "clicks"])
         part = self.drop(f"{topic}/partition_0" + self.rng.choice(["", "", "_segment"]))
-        return Accident(f"lost {part}*", ("missing",))
+        return InjectedFault(f"lost {part}*", ("missing",))
 
     def lose_first_segment(self):
         """Both backups have some of its records, so the steps make an offer needless."""
         topic = self.rng.choice(["trips", "offers"])
         log = min(self.logs(f"{topic}/partition_0"))
         self.drop(log.removesuffix("log"))
-        return Accident(f"lost all files of {log}", ("missing",), lambda it: it.misses_segment(log))
+        return InjectedFault(
+            f"lost all files of {log}", ("missing",), lambda it: it.misses_segment(log)
+        )
 
     def lose_early_manifest(self):
         """The only backup is from before the topic tariffs was compacted."""
@@ -282,16 +284,16 @@ class BackupFaultScenario(FaultScenario):
         topic, day = self.rng.choice([("rides", 0), ("rides", 1), ("offers", 1)])
         story, count = self.replace(f"{topic}/", day), self.rng.choice([3, 8, 40])
         self.copies = [self.days.stops[2], self.days.stops[day]]
-        self.go_on(Moment(self.files, self.ledger), lambda app: app.publish(topic, 0, count))
+        self.go_on(CrashImage(self.files, self.ledger), lambda app: app.publish(topic, 0, count))
         story += f", and published {count} records"
-        return Accident(story, ("different_times", "missing"), lambda _: False)
+        return InjectedFault(story, ("different_times", "missing"), lambda _: False)
 
     def revive_truncated_topic(self):
         """The offsets of the group are about the records after the truncation."""
         story = self.replace("offers/", 0)
         records = self.days.stops[0].ledger.records
         self.revived = {entry for entry in records if entry.topic == "offers"}
-        return Accident(story, ("different_times", "missing", "crash"), lambda _: False)
+        return InjectedFault(story, ("different_times", "missing", "crash"), lambda _: False)
 
     def leave_orphan_with_group(self):
         """The manifest is from before the topic was created, and nobody has deleted the topic."""
@@ -303,13 +305,13 @@ class BackupFaultScenario(FaultScenario):
             app.publish("offers", count=6)
             app.read("mail", 4)
 
-        self.go_on(Moment(self.files, self.ledger), work)
+        self.go_on(CrashImage(self.files, self.ledger), work)
         self.files[MANIFEST], self.last_manifest = manifest, None
         self.emptied = self.wanted_back = {"offers"}
         story = "took the manifest from before offers was created again"
-        return Accident(story, ("orphan", "different_times"), lambda _: False)
+        return InjectedFault(story, ("orphan", "different_times"), lambda _: False)
 
     def old_metadata(self):
         day = self.rng.randrange(2)
         story = "; ".join(self.replace(part, day) for part in (f"{OFFSETS}/", JOURNAL))
-        return Accident(story, ("different_times",), traces.Traces.journal_behind_logs)
+        return InjectedFault(story, ("different_times",), traces.Traces.journal_behind_logs)

@@ -24,11 +24,11 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from campaigns.simulation.host import FaultSchedule, SimulatedHost
 from campaigns.simulation.ledger import check_invariant
-from campaigns.simulation.network import Link
+from campaigns.simulation.network import SimulatedConnection
 from campaigns.simulation.network_clients import SETTINGS
 from campaigns.simulation.run import BUSY, ROOT
-from campaigns.simulation.universe import FaultSchedule, Universe
 from cursus.broker.runtime import Runtime
 from cursus.client import Client, Consumer, NotAccepted, OutcomeUnknown, Producer
 from cursus.client.network.address import Address
@@ -46,42 +46,42 @@ TIMEOUT = 4.0
 class Broker:
     """A process that can be killed; its successor opens the same files."""
 
-    def __init__(self, universe: Universe) -> None:
-        self.universe = universe
-        self.links: dict[Link, None] = {}
-        self._life: list[bool] = [False]
+    def __init__(self, host: SimulatedHost) -> None:
+        self.host = host
+        self.links: dict[SimulatedConnection, None] = {}
+        self._is_alive: list[bool] = [False]
         #: Can somebody connect? Not while it starts, or they would meet its predecessor.
         self.listens = False
 
     async def start(self) -> None:
         """Start on the files that are there."""
-        self._life[0] = False  # of a start that was cancelled
-        life = self._life = [True]
+        self._is_alive[0] = False  # of a start that was cancelled
+        is_alive = self._is_alive = [True]
 
         def executor(job: Job, done: DoneCallback) -> None:
             """What a dead process has begun has no effect any more."""
-            if life[0]:
-                self.universe.executor(
-                    lambda: job() if life[0] else None,
-                    lambda result, error: done(result, error) if life[0] else None,
+            if is_alive[0]:
+                self.host.executor(
+                    lambda: job() if is_alive[0] else None,
+                    lambda result, error: done(result, error) if is_alive[0] else None,
                 )
 
-        machine = self.universe.machine()
+        machine = self.host.machine()
         runtime = await Runtime.start(ROOT, BUSY, machine, door=executor)
         check_invariant("starts", runtime.storage is not None, str(runtime.plan.first_cause))
         assert runtime.storage is not None
-        config, loop = load(SETTINGS).config, self.universe.loop
-        services = Services(config, runtime.storage, loop, executor, self.universe.rng)
+        config, loop = load(SETTINGS).config, self.host.loop
+        services = Services(config, runtime.storage, loop, executor, self.host.rng)
         self._server = Server(services)
         self._runtime = runtime
         self.listens = True
 
     def kill(self) -> None:
         """End the process between two of its steps."""
-        self._life[0] = self.listens = False
+        self._is_alive[0] = self.listens = False
         self.cut(self.links)
 
-    def cut(self, links: Iterable[Link]) -> None:
+    def cut(self, links: Iterable[SimulatedConnection]) -> None:
         """Break connections."""
         for link in list(links):
             link.cut()
@@ -89,12 +89,12 @@ class Broker:
 
     async def dial(self, _address: Address, make_link: Callable[[], ClientLink], _s: float) -> None:
         """Connect a client, as ``loop.create_connection`` does."""
-        await asyncio.sleep(self.universe.rng.expovariate(3000))
+        await asyncio.sleep(self.host.rng.expovariate(3000))
         if not self.listens:
             raise ConnectionRefusedError(111, "nobody listens")
         near = ClientEndpoint(make_link())
-        link = near.link = Link(
-            self.universe.loop, self.universe.rng, Connection(self._server), near.receive
+        link = near.link = SimulatedConnection(
+            self.host.loop, self.host.rng, Connection(self._server), near.receive
         )
         self.links[link] = None
         near.protocol.connection_made(near)
@@ -106,7 +106,7 @@ class ClientEndpoint(asyncio.Transport):
     def __init__(self, protocol: ClientLink) -> None:
         super().__init__()
         self.protocol = protocol
-        self.link: Link
+        self.link: SimulatedConnection
         self._over = False
 
     def receive(self, data: bytes) -> None:
@@ -158,19 +158,19 @@ class Applications:
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.universe = Universe(self.rng, {}, 0.0, FaultSchedule())
-        self.broker = Broker(self.universe)
+        self.host = SimulatedHost(self.rng, {}, 0.0, FaultSchedule())
+        self.broker = Broker(self.host)
         self.counts: Counter[str] = Counter()
         #: By topic and value: an offset, "not there" or "unknown".
-        self.told: dict[tuple[str, bytes], tuple[int, int] | str] = {}
+        self.reported: dict[tuple[str, bytes], tuple[int, int] | str] = {}
         self.read: defaultdict[int, list[int]] = defaultdict(list)
         self.over = False
 
     def run(self) -> Counter[str]:
         """Run one seed; raises :class:`campaigns.simulation.ledger.InvariantError`."""
-        self.universe.loop.run(self._main())
-        check_invariant("answer", not self.universe.errors, "; ".join(self.universe.errors))
-        self.universe.end()
+        self.host.loop.run(self._main())
+        check_invariant("answer", not self.host.errors, "; ".join(self.host.errors))
+        self.host.end()
         return self.counts
 
     def client(self) -> Client:
@@ -213,17 +213,17 @@ class Applications:
             for number in range(self.rng.randint(20, 60)):
                 value = f"{name} {number}".encode()
                 started = loop.time()
-                told: tuple[int, int] | str
+                reported: tuple[int, int] | str
                 try:
                     receipt = await producer.send(topic, value, key=str(number % 7))
                     assert receipt.offset is not None
-                    told = (receipt.partition, receipt.offset)
+                    reported = (receipt.partition, receipt.offset)
                 except OutcomeUnknown:
-                    told = "unknown"
+                    reported = "unknown"
                 except NotAccepted:
-                    told = "not there"
-                self.told[topic, value] = told
-                self.counts[told if isinstance(told, str) else "there"] += 1
+                    reported = "not there"
+                self.reported[topic, value] = reported
+                self.counts[reported if isinstance(reported, str) else "there"] += 1
                 check_invariant(
                     "answer", loop.time() - started <= TIMEOUT + 0.2, f"{topic}: a call is late"
                 )
@@ -260,12 +260,12 @@ class Applications:
                     async for record in log:
                         found[topic, record.value].append((record.partition, record.offset))
             everything = {item.partition: item.latest for item in await client.offsets("once")}
-        for (topic, value), told in self.told.items():
+        for (topic, value), reported in self.reported.items():
             there = found[topic, value]
-            text = f"{topic} {value!r}: the client said {told}, the log has {there}"
-            if isinstance(told, tuple):
-                check_invariant("there", there == [told], text)
-            elif told == "not there":
+            text = f"{topic} {value!r}: the client said {reported}, the log has {there}"
+            if isinstance(reported, tuple):
+                check_invariant("there", there == [reported], text)
+            elif reported == "not there":
                 check_invariant("there", not there, text)
             check_invariant("once", len(there) <= 1, text)
         until = asyncio.get_running_loop().time() + 60

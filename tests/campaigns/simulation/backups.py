@@ -22,8 +22,8 @@ from unittest.mock import patch
 from campaigns.crash.evidence import MemoryEvidence
 from campaigns.crash.memory import ROOT, File, Leaf, MemoryReader, Tree
 from campaigns.simulation.bank import STORAGE, Bank, run_seed
-from campaigns.simulation.bank_audit import Book, Served, served
-from campaigns.simulation.bank_clients import Staff, open_bank
+from campaigns.simulation.bank_audit import BankLedger, CommittedData, read_committed_data
+from campaigns.simulation.bank_clients import BankClients, open_bank
 from campaigns.simulation.ledger import check_invariant
 from campaigns.simulation.run import Report
 from cursus.backup import copy_files
@@ -44,7 +44,7 @@ Shape = dict[str, tuple[int, int]]
 class TakenBackup:
     """A backup, and what was known when it began. ``shapes`` is a range of ``Backups.shapes``."""
 
-    book: Book
+    book: BankLedger
     ends: dict[str, int]
     shapes: slice
     tree: Tree = field(default_factory=dict)
@@ -65,10 +65,10 @@ class Backups(Bank):
         self.ends = dict.fromkeys(SHRINKING, 0)
         self.shapes: list[Shape] = [{}]
 
-    def _check_database(self, found: Served) -> None:
+    def _check_database(self, found: CommittedData) -> None:
         """The bank does this, and it would take most of the time."""
 
-    async def _main(self) -> Served:
+    async def _main(self) -> CommittedData:
         rng, machine = self.rng, self.machine
         await machine.start()
         storage = machine.storage
@@ -77,7 +77,7 @@ class Backups(Bank):
         for topic, policy in SHRINKING.items():
             await storage.lifecycle.create_topic(topic, {"partitions": 1, **policy})
         machine.listens = True
-        staff = Staff(self._inside, rng, self.book.note)
+        staff = BankClients(self._inside, rng, self.book.note)
         work = [staff.teller("teller"), staff.writer(1000), self._change_topics(storage)]
         work += [staff.customer(name, 1000) for name in ("first", "second")]
         work += [self._fill(storage, topic) for topic in SHRINKING]
@@ -167,7 +167,7 @@ class Backups(Bank):
 
     # -- the audit -------------------------------------------------------------------------
 
-    async def _audit(self, taken: TakenBackup) -> Served:
+    async def _audit(self, taken: TakenBackup) -> CommittedData:
         machine, counts = self.machine, self.report.counts
         problem = validate_backup(MemoryEvidence(taken.tree)).problem
         check_invariant("valid", problem is None, str(problem))
@@ -175,7 +175,7 @@ class Backups(Bank):
         machine.settings = STORAGE
         await machine.start()
         async with self._inside() as client:
-            found = await served(client)
+            found = await read_committed_data(client)
         known_before(taken.book, self.book).check(found)
         shape = _shape(machine.storage)
         check_invariant(
@@ -203,7 +203,7 @@ def _shape(storage: Storage) -> Shape:
     return {name: (item.partitions, item.revision) for name, item in found if "guest" in name}
 
 
-def known_before(before: Book, last: Book) -> Book:
+def known_before(before: BankLedger, last: BankLedger) -> BankLedger:
     """A backup may contain what was acknowledged after it began, but nothing that was refused."""
     for orders, outcome in last.orders.items():
         if before.orders.get(orders) != "yes":

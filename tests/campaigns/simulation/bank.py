@@ -28,13 +28,18 @@ from campaigns.crash.harness import write_tree
 from campaigns.crash.memory import ROOT, MemoryFileSystem, Tree
 from campaigns.crash.operations import INTERNAL_TAIL
 from campaigns.simulation.applications import ClientEndpoint
-from campaigns.simulation.bank_audit import Book, Served, check_with_sql, served
-from campaigns.simulation.bank_clients import Staff, open_bank
+from campaigns.simulation.bank_audit import (
+    BankLedger,
+    CommittedData,
+    check_with_sql,
+    read_committed_data,
+)
+from campaigns.simulation.bank_clients import BankClients, open_bank
+from campaigns.simulation.host import FaultSchedule, PowerLossError, SimulatedHost
 from campaigns.simulation.ledger import InvariantError, check_invariant
-from campaigns.simulation.network import Link
+from campaigns.simulation.network import SimulatedConnection
 from campaigns.simulation.network_clients import SETTINGS
 from campaigns.simulation.run import BUSY, Report
-from campaigns.simulation.universe import FaultSchedule, PowerLossError, Universe
 from cursus.broker.runtime import Runtime
 from cursus.broker.settings import Settings, UpkeepSettings
 from cursus.client import Client
@@ -69,12 +74,12 @@ _DEAD_TASK = "Task was destroyed but it is pending"
 class Machine:
     """The broker's machine. ``down`` is set when the broker has died."""
 
-    def __init__(self, universe: Universe, report: Report, settings: Settings) -> None:
-        self.universe = universe
+    def __init__(self, host: SimulatedHost, report: Report, settings: Settings) -> None:
+        self.host = host
         self.settings = settings
         self.report = report
         self.down = asyncio.Event()
-        self.links: list[Link] = []
+        self.links: list[SimulatedConnection] = []
         #: Can the applications connect?
         self.listens = False
         #: Number of disk operations until the power goes, and until one fails.
@@ -82,20 +87,20 @@ class Machine:
         #: Has the disk failed since the last loss of power, or ever?
         self.failed = self.ever_failed = False
         self._dark = False
-        self._life: object = None
+        self._incarnation: object = None
         self.install({})
 
     def install(self, tree: Tree) -> None:
         """Give the machine a disk with these files."""
-        universe = self.universe
-        universe.tree = tree
-        universe.disk = MemoryFileSystem(tree, self._observe, clock=universe.now_ns())
+        host = self.host
+        host.tree = tree
+        host.disk = MemoryFileSystem(tree, self._observe, clock=host.now_ns())
         self._dark = self.failed = False
 
     def count(self, what: str) -> None:
         """Note an accident."""
         self.report.counts[what] += 1
-        self.report.history.append(f"{self.universe.time:.4f} {what}")
+        self.report.history.append(f"{self.host.time:.4f} {what}")
 
     def _observe(self, operation: Operation) -> None:
         self.power -= 1
@@ -118,7 +123,7 @@ class Machine:
 
     def kill(self) -> None:
         """End the broker. Its files stay as they are."""
-        self._life, self.listens = None, False
+        self._incarnation, self.listens = None, False
         for link in self.links:
             link.cut()
         self.links.clear()
@@ -128,14 +133,12 @@ class Machine:
         """Start a broker. After a loss of power, use a disk that this loss may have left."""
         trees: Iterator[Tree | None] = iter([None])
         if self._dark:
-            trees = self.universe.left_by_power_loss()
+            trees = self.host.left_by_power_loss()
         for tree in trees:
             if tree is not None:
                 self.install(tree)
             executor = self._new_life()
-            runtime = await Runtime.start(
-                ROOT, self.settings, self.universe.machine(), door=executor
-            )
+            runtime = await Runtime.start(ROOT, self.settings, self.host.machine(), door=executor)
             if runtime.storage is not None:
                 break
             # The specification refuses a torn tail of the internal topic.
@@ -148,30 +151,28 @@ class Machine:
         check_invariant(
             "there", runtime.plan.verdict != "starts_with_damage", str(runtime.plan.first_cause)
         )
-        universe, self.storage = self.universe, runtime.storage
-        self._server = Server(
-            Services(CONFIG, runtime.storage, universe.loop, executor, universe.rng)
-        )
+        host, self.storage = self.host, runtime.storage
+        self._server = Server(Services(CONFIG, runtime.storage, host.loop, executor, host.rng))
 
     def _new_life(self) -> Callable[[Job, DoneCallback], None]:
-        life = self._life = object()
+        incarnation = self._incarnation = object()
 
         def executor(job: Job, done: DoneCallback) -> None:
             """What a dead broker has begun has no effect any more."""
 
             def run() -> object:
                 with suppress(PowerLossError):
-                    return job() if self._life is life else None
+                    return job() if self._incarnation is incarnation else None
 
-            self.universe.executor(
-                run, lambda *result: done(*result) if self._life is life else None
+            self.host.executor(
+                run, lambda *result: done(*result) if self._incarnation is incarnation else None
             )
 
         return executor
 
     async def dial(self, _address: Address, make_link: Callable[[], ClientLink], _s: float) -> None:
         """Connect an application."""
-        await asyncio.sleep(self.universe.rng.expovariate(3000))
+        await asyncio.sleep(self.host.rng.expovariate(3000))
         if not self.listens:
             raise ConnectionRefusedError(111, "nobody listens")
         await self.dial_inside(_address, make_link, _s)
@@ -180,8 +181,8 @@ class Machine:
         self, _a: Address, make_link: Callable[[], ClientLink], _s: float
     ) -> None:
         """Connect the audit, which runs before the applications are admitted."""
-        near, universe = ClientEndpoint(make_link()), self.universe
-        near.link = Link(universe.loop, universe.rng, Connection(self._server), near.receive)
+        near, host = ClientEndpoint(make_link()), self.host
+        near.link = SimulatedConnection(host.loop, host.rng, Connection(self._server), near.receive)
         self.links.append(near.link)
         near.protocol.connection_made(near)
 
@@ -194,35 +195,35 @@ class Bank:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.report = Report(seed)
-        self.book = Book(counts=self.report.counts)
-        self.universe = Universe(self.rng, {}, 0.0, FaultSchedule())
-        self.machine = Machine(self.universe, self.report, self.settings)
+        self.book = BankLedger(counts=self.report.counts)
+        self.host = SimulatedHost(self.rng, {}, 0.0, FaultSchedule())
+        self.machine = Machine(self.host, self.report, self.settings)
         self._calm = False
 
     def run(self) -> Report:
         """Run the seed. The report contains the violation, if there is one."""
-        universe, report = self.universe, self.report
+        host, report = self.host, self.report
         try:
-            found = universe.loop.run(self._main())
-            errors = [text for text in universe.errors if not text.startswith(_DEAD_TASK)]
+            found = host.loop.run(self._main())
+            errors = [text for text in host.errors if not text.startswith(_DEAD_TASK)]
             check_invariant("answer", not errors, "; ".join(errors))
             self._check_database(found)
             report.requests = len(self.book.orders) + len(self.book.events)
-            report.trace = repr((universe.time, found))
+            report.trace = repr((host.time, found))
         except InvariantError as error:
             report.violation = str(error)
         except Exception as error:  # whatever else is raised here is also a violation
             report.violation = f"answer: {type(error).__name__}: {error}"
         self.machine.kill()
-        universe.loop.run(self._end_tasks())
-        universe.end()
+        host.loop.run(self._end_tasks())
+        host.end()
         return report
 
-    def _check_database(self, found: Served) -> None:
+    def _check_database(self, found: CommittedData) -> None:
         with tempfile.TemporaryDirectory(prefix="bank-") as folder:
             log_dir = Path(folder, "logs")
             log_dir.mkdir()
-            write_tree(self.universe.disk.tree(), log_dir)
+            write_tree(self.host.disk.tree(), log_dir)
             check_with_sql(found, log_dir, Path(folder, "bank.db"))
 
     @staticmethod
@@ -241,13 +242,13 @@ class Bank:
     def _inside(self) -> Client:
         return Client("bank:9000", dial=self.machine.dial_inside, random=self.rng)
 
-    async def _main(self) -> Served:
+    async def _main(self) -> CommittedData:
         rng, machine = self.rng, self.machine
         await machine.start()
         async with self._inside() as client:
             await open_bank(client)
         machine.listens = True
-        staff = Staff(self._client, rng, self.book.note, lambda: machine.ever_failed)
+        staff = BankClients(self._client, rng, self.book.note, lambda: machine.ever_failed)
         # Now and then two tellers have the same ID, like a worker and its replacement.
         tellers = [staff.teller(f"teller-{rng.randrange(6)}") for _ in range(rng.randint(1, 2))]
         endless = [asyncio.ensure_future(work) for work in (*tellers, staff.teller("last"))]
@@ -282,7 +283,7 @@ class Bank:
 
     async def _drained(self) -> None:
         async with self._inside() as client:
-            while (await served(client)).pending:
+            while (await read_committed_data(client)).pending:
                 await asyncio.sleep(0.5)
 
     # -- accidents -------------------------------------------------------------------------
@@ -290,11 +291,11 @@ class Bank:
     async def _accidents(self) -> None:
         """Let one life of the broker after the other end, until the work is done or time is up."""
         rng, machine = self.rng, self.machine
-        while not self._calm and self.universe.time < STORMY_SECONDS:
+        while not self._calm and self.host.time < STORMY_SECONDS:
             machine.power = rng.randrange(1, 250) if rng.random() < 0.7 else -1
             machine.failure = rng.randrange(1, 150) if rng.random() < 0.2 else -1
-            end = self.universe.time + rng.choice([0.1, 0.4, 1.5]) * rng.uniform(0.5, 1)
-            while self.universe.time < end and not machine.down.is_set():
+            end = self.host.time + rng.choice([0.1, 0.4, 1.5]) * rng.uniform(0.5, 1)
+            while self.host.time < end and not machine.down.is_set():
                 machine.links[:] = [link for link in machine.links if not link.is_closing()]
                 if machine.links:
                     rng.choice(machine.links).cut()
@@ -317,7 +318,7 @@ class Bank:
         while not self._calm:
             await asyncio.sleep(0.1)
 
-    async def _recover(self) -> Served:
+    async def _recover(self) -> CommittedData:
         """Start the broker until it survives its start, and audit it."""
         machine = self.machine
         while True:
@@ -332,7 +333,7 @@ class Bank:
             machine.count("power lost during a start")
         machine.power = -1
         async with self._inside() as client:
-            found = await served(client)
+            found = await read_committed_data(client)
         self.book.check(found)
         return found
 

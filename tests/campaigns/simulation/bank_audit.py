@@ -48,7 +48,7 @@ _OFFSETS = """
 
 
 @dataclass
-class Served:
+class CommittedData:
     """The committed data that a broker serves while no client writes."""
 
     orders: list[Record]
@@ -73,9 +73,9 @@ class Served:
         return dict(found)
 
 
-async def served(client: Client) -> Served:
+async def read_committed_data(client: Client) -> CommittedData:
     """Read everything that is committed."""
-    found = Served([], [], {}, [], {})
+    found = CommittedData([], [], {}, [], {})
     for topic, records in (("orders", found.orders), ("ledger", found.entries)):
         async with Consumer(client, topic, until="end") as consumer:
             records += [record async for record in consumer]
@@ -91,7 +91,7 @@ async def served(client: Client) -> Served:
 
 
 @dataclass
-class Book:
+class BankLedger:
     """What the applications were told. Outcomes are ``yes``, ``no`` and ``unknown``."""
 
     orders: dict[tuple[str, ...], str] = field(default_factory=dict)
@@ -104,7 +104,7 @@ class Book:
     counts: Counter[str] = field(default_factory=Counter)
 
     def note(self, kind: str, *values: Any) -> None:
-        """Take a note of :class:`campaigns.simulation.bank_clients.Staff`."""
+        """Take a note of :class:`campaigns.simulation.bank_clients.BankClients`."""
         match kind, values:
             case "orders", (orders, outcome):
                 self.orders[tuple(orders)] = outcome
@@ -124,13 +124,13 @@ class Book:
             case _:
                 raise AssertionError(f"unknown note {kind} {values}")
 
-    def check(self, found: Served) -> None:
+    def check(self, found: CommittedData) -> None:
         """Raise ``BrokenLawError`` if the broker contradicts the notes."""
         self._check_orders(found)
         self._check_ledger(found)
         self._check_aggregates(found)
 
-    def _check_orders(self, found: Served) -> None:
+    def _check_orders(self, found: CommittedData) -> None:
         there = Counter(order.value.decode() for order in found.orders)
         check_invariant(
             "once", there.total() == len(there), f"orders are repeated: {there.most_common(1)}"
@@ -148,7 +148,7 @@ class Book:
                 "there", not wrong, f"the client said {outcome} to {orders}; {count} are there"
             )
 
-    def _check_ledger(self, found: Served) -> None:
+    def _check_ledger(self, found: CommittedData) -> None:
         there = Counter(entry.value.decode() for entry in found.entries)
         check_invariant(
             "once", there.total() == len(there), f"entries are repeated: {there.most_common(1)}"
@@ -171,7 +171,7 @@ class Book:
             "there", self.seen <= places, f"read, and now gone: {sorted(self.seen - places)}"
         )
 
-    def _check_aggregates(self, found: Served) -> None:
+    def _check_aggregates(self, found: CommittedData) -> None:
         there, last = set(), dict.fromkeys(AGGREGATES, (0, "-"))
         for key, version, value in found.events:
             name, previous = value.split()
@@ -192,7 +192,7 @@ class Book:
             )
 
 
-def check_with_sql(found: Served, log_dir: Path, database: Path) -> None:
+def check_with_sql(found: CommittedData, log_dir: Path, database: Path) -> None:
     """Build a database from the directory of a stopped broker, and compare it with ``found``."""
     inspect_db.build(log_dir, database, jobs=1, payload_bytes=100)
     with closing(sqlite3.connect(database)) as connection:

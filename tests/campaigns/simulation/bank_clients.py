@@ -59,7 +59,7 @@ async def open_bank(client: Client) -> None:
     await client.register_group(GROUP, "orders")
 
 
-class Staff:
+class BankClients:
     """The applications of one process. ``disk_failed`` says whether other errors are excused."""
 
     def __init__(
@@ -240,7 +240,7 @@ async def _work(address: str, seed: int, worker: str) -> None:
     def note(*values: Any) -> None:
         os.write(1, json.dumps(values).encode() + b"\n")
 
-    staff = Staff(lambda: Client(address, timeout=5.0), random.Random(seed), note)
+    staff = BankClients(lambda: Client(address, timeout=5.0), random.Random(seed), note)
     await asyncio.gather(
         staff.customer("customer", sys.maxsize),
         staff.sleeper(),

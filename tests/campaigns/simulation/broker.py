@@ -14,9 +14,9 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from campaigns.simulation.clients import Clients
+from campaigns.simulation.host import SimulatedHost
 from campaigns.simulation.network_clients import NetworkClients
 from campaigns.simulation.run import Report, Simulation
-from campaigns.simulation.universe import Universe
 from cursus.broker.coordinator import group_offsets
 from cursus.broker.storage import Storage
 
@@ -26,11 +26,9 @@ class BrokerSimulation(Simulation):
 
     requests, longest = 300, 0.12  # thirty clients ask for much in that time
 
-    def _clients(self, universe: Universe, storage: Storage) -> Clients:
+    def _clients(self, host: SimulatedHost, storage: Storage) -> Clients:
         report = self.report
-        return NetworkClients(
-            universe, storage, self.ledger, self.rng, report.counts, report.history
-        )
+        return NetworkClients(host, storage, self.ledger, self.rng, report.counts, report.history)
 
 
 def simulate_broker(seed: int) -> Report:

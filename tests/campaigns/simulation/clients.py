@@ -131,42 +131,42 @@ class Clients:
 
     def _topic(self, *names: str, ending: bool = False) -> TopicEpoch | None:
         known = [self.ledger.topics[name] for name in names if name in self.ledger.topics]
-        usable = [life for life in known if ending or not life.ending]
+        usable = [tracked for tracked in known if ending or not tracked.ending]
         return self.rng.choice(usable) if usable else None
 
     # -- records ---------------------------------------------------------------------------
 
     async def produce(self, sender: str) -> None:
         """Ordinary records, in batches."""
-        life = self._topic("plain", "keyed", "short", *CHURN, ending=True)
-        if life is None:
+        tracked = self._topic("plain", "keyed", "short", *CHURN, ending=True)
+        if tracked is None:
             return
-        partition = self.rng.randrange(life.partitions)
+        partition = self.rng.randrange(tracked.partitions)
         numbers = [self.ledger.next() for _ in range(self.rng.choice([1, 1, 2, 5]))]
-        key = self.rng.choice([b"k1", b"k2"]) if life.name == "keyed" else b""
+        key = self.rng.choice([b"k1", b"k2"]) if tracked.name == "keyed" else b""
         records = [Record(key=key, payload=self._payload(number)) for number in numbers]
-        life.sent.update(dict.fromkeys(numbers, (partition, sender)))
-        if life.ending:  # they may reach the next life, if that has begun
-            life.late.update(dict.fromkeys(numbers, (partition, sender)))
+        tracked.sent.update(dict.fromkeys(numbers, (partition, sender)))
+        if tracked.ending:  # they may reach the next life, if that has begun
+            tracked.late.update(dict.fromkeys(numbers, (partition, sender)))
 
         async def published() -> range:
-            return await self.storage.publish(life.name, partition, records).durable()
+            return await self.storage.publish(tracked.name, partition, records).durable()
 
         offsets = await self.ask("publish", published())
-        if not life.ending:
-            life.tell(partition, offsets.start, numbers)
-            life.in_order(partition, offsets)
+        if not tracked.ending:
+            tracked.acknowledge(partition, offsets.start, numbers)
+            tracked.in_order(partition, offsets)
 
     def _payload(self, number: int) -> bytes:
         return b"%d" % number + b"." * self.rng.choice([0, 5, 60, 200])
 
     async def produce_once(self, sender: str, known: dict[int, int]) -> None:
         """An idempotent producer, who now and then sends the same thing again at once."""
-        life = self.ledger.topics["once"]
-        partition = self.rng.randrange(life.partitions)
+        tracked = self.ledger.topics["once"]
+        partition = self.rng.randrange(tracked.partitions)
         state = known.setdefault(partition, 0)
         number = self.ledger.next()
-        life.sent[number] = (partition, sender)
+        tracked.sent[number] = (partition, sender)
         record = Record(
             payload=self._payload(number), producer_id=sender.encode(), sequence=state + 1
         )
@@ -176,7 +176,7 @@ class Clients:
 
         async def again() -> range:
             found = await self.ask("publish again", published())
-            self.there_now(life, partition, number)
+            self.there_now(tracked, partition, number)
             return found
 
         known[partition] = -1  # of unknown outcome until there is an answer
@@ -188,23 +188,23 @@ class Clients:
             if isinstance(answer, BaseException) and not isinstance(answer, Refused | Unknown):
                 raise answer
         if isinstance(first, range):
-            life.tell(partition, first.start, [number])
+            tracked.acknowledge(partition, first.start, [number])
         if any(isinstance(answer, range) for answer in (first, *more)):
             known[partition] = state + 1
 
-    def there_now(self, life: TopicEpoch, partition: int, number: int) -> None:
+    def there_now(self, tracked: TopicEpoch, partition: int, number: int) -> None:
         """Who is told that something was sent before can rely on it from now on."""
-        life.promised.add((partition, number))
+        tracked.promised.add((partition, number))
 
     async def read(self) -> None:
         """Read a partition from its beginning: what is there stays there."""
-        life = self._topic(*TOPICS, *CHURN)
-        if life is None or life.name == "carts":
+        tracked = self._topic(*TOPICS, *CHURN)
+        if tracked is None or tracked.name == "carts":
             return
-        partition = self.rng.randrange(life.partitions)
-        held, found = await self.ask("read", self.look(life.name, partition, tail=40))
-        if self.ledger.topics.get(life.name) is life and not life.ending:
-            life.look(partition, found, held)
+        partition = self.rng.randrange(tracked.partitions)
+        held, found = await self.ask("read", self.look(tracked.name, partition, tail=40))
+        if self.ledger.topics.get(tracked.name) is tracked and not tracked.ending:
+            tracked.look(partition, found, held)
 
     async def look(self, topic: str, partition: int, tail: int = 0) -> tuple[range, dict[int, int]]:
         """What consumers see of a partition: its offsets, and the number at each of them."""
@@ -239,7 +239,7 @@ class Clients:
         await self.ask("commit", committed())
         if not group.ending:
             for partition, offset in offsets.items():
-                group.tell(partition, offset)
+                group.acknowledge(partition, offset)
 
     async def fetch_offsets(self) -> None:
         """Look at what is committed."""
@@ -283,8 +283,8 @@ class Clients:
     async def lives_of_topics(self) -> None:
         """Create, grow, truncate and delete topics that others write to."""
         name, lifecycle = self.rng.choice(CHURN), self.storage.lifecycle
-        life = self.ledger.topics.get(name)
-        if life is None:
+        tracked = self.ledger.topics.get(name)
+        if tracked is None:
             if name in self.ledger.creating:
                 return
             self.ledger.creating.add(name)
@@ -295,18 +295,18 @@ class Clients:
                 raise
             self.ledger.topics[name] = TopicEpoch(name, 1)
             self.ledger.creating.discard(name)
-        elif life.ending:
+        elif tracked.ending:
             return
-        elif life.partitions < 3 and self.rng.random() < 0.4:
-            given = {"partitions": life.partitions + 1}
+        elif tracked.partitions < 3 and self.rng.random() < 0.4:
+            given = {"partitions": tracked.partitions + 1}
             await self.ask("grow", lifecycle.create_topic(name, given))
-            life.partitions += 1
+            tracked.partitions += 1
         else:
-            await self._end(life, self.rng.choice(["delete", "truncate"]))
+            await self._end(tracked, self.rng.choice(["delete", "truncate"]))
 
-    async def _end(self, life: TopicEpoch, how: str) -> None:
-        lifecycle, name = self.storage.lifecycle, life.name
-        life.ending = how
+    async def _end(self, tracked: TopicEpoch, how: str) -> None:
+        lifecycle, name = self.storage.lifecycle, tracked.name
+        tracked.ending = how
         try:
             if how == "delete":
                 gone = await self.ask(how, lifecycle.delete_topic(name))
@@ -317,10 +317,10 @@ class Clients:
             else:
                 revision = self.storage.topics.definitions[name].revision
                 await self.ask(how, lifecycle.truncate_topic(name, revision))
-                self.ledger.topics[name] = life.next()
+                self.ledger.topics[name] = tracked.next()
         except Refused as error:
             if str(error) != "topic_lifecycle_pending":
-                life.ending = ""
+                tracked.ending = ""
             raise
 
     # -- transactions ----------------------------------------------------------------------
@@ -337,12 +337,12 @@ class Clients:
         deal = TrackedTransaction(name, epoch)
         places = [("plain", 0), (self.rng.choice(["plain", "plain", *CHURN]), 1)]
         for topic, partition in places:
-            life = self.ledger.topics.get(topic)
-            if life is None or life.ending or life.partitions <= partition:
+            tracked = self.ledger.topics.get(topic)
+            if tracked is None or tracked.ending or tracked.partitions <= partition:
                 return
             number = self.ledger.next()
-            life.sent[number] = (partition, f"{name} {epoch}")
-            deal.staged[topic, partition] = (number, life)
+            tracked.sent[number] = (partition, f"{name} {epoch}")
+            deal.staged[topic, partition] = (number, tracked)
         self.ledger.deals.append(deal)
         group = self.ledger.groups.get(self.rng.choice(GROUPS))
         offsets = self._staged_offset(group) if group is not None and not group.ending else []

@@ -34,7 +34,7 @@ def check_invariant(name: str, holds: bool, text: str) -> None:
 class TopicEpoch:
     """One life of a topic. ``sent``: partition and sender of each number that was sent to it.
 
-    ``told``: numbers by their offset, where that was acknowledged; ``seen``: where it was
+    ``acknowledged``: numbers by their offset, where that was acknowledged; ``seen``: where it was
     read. ``ending``: somebody has asked to delete or truncate it, and has no answer yet.
     ``thins``: retention or compaction may take records. ``late``: what was sent while it was
     ending. ``promised``: partition and number of what somebody was told to be there.
@@ -44,7 +44,7 @@ class TopicEpoch:
     partitions: int
     thins: bool = False
     sent: dict[int, tuple[int, str]] = field(default_factory=dict)
-    told: dict[tuple[int, int], int] = field(default_factory=dict)
+    acknowledged: dict[tuple[int, int], int] = field(default_factory=dict)
     seen: dict[tuple[int, int], int] = field(default_factory=dict)
     ending: str = ""
     epoch: int = 1
@@ -70,10 +70,10 @@ class TopicEpoch:
         check_invariant("order", offsets.start > last, text)
         self.answered[partition] = offsets.start
 
-    def tell(self, partition: int, first: int, numbers: Iterable[int]) -> None:
+    def acknowledge(self, partition: int, first: int, numbers: Iterable[int]) -> None:
         """Records were acknowledged at the offsets from ``first`` on."""
         for offset, number in enumerate(numbers, first):
-            held = self.told.setdefault((partition, offset), number)
+            held = self.acknowledged.setdefault((partition, offset), number)
             text = f"offset {offset} of {self.name} {partition} was given to {held} and {number}"
             check_invariant("there", held == number, text)
 
@@ -94,7 +94,7 @@ class TopicEpoch:
                 "there", number > last.get(sender, 0), f"{where} has {number} of {sender} late"
             )
             last[sender] = number
-            for name, known in (("there", self.told), ("back", self.seen)):
+            for name, known in (("there", self.acknowledged), ("back", self.seen)):
                 held = known.get((partition, offset), number)
                 check_invariant(
                     name, held == number, f"{where} has {number} at {offset}, it was {held}"
@@ -105,7 +105,7 @@ class TopicEpoch:
                 gone = at == partition and number not in found.values()
                 check_invariant("there", not gone, f"{where} has lost {number}")
         if not self.thins:
-            for name, known in (("there", self.told), ("back", self.seen)):
+            for name, known in (("there", self.acknowledged), ("back", self.seen)):
                 for (at, offset), number in known.items():
                     gone = at == partition and offset in offsets and offset not in found
                     check_invariant(name, not gone, f"{where} has lost {number} at {offset}")
@@ -117,7 +117,7 @@ class GroupEpoch:
 
     name: str
     epoch: int
-    told: dict[int, int] = field(default_factory=dict)
+    acknowledged: dict[int, int] = field(default_factory=dict)
     asked: dict[int, set[int]] = field(default_factory=dict)
     seen: dict[int, int] = field(default_factory=dict)
     ending: bool = False
@@ -126,9 +126,9 @@ class GroupEpoch:
         """Somebody is about to commit this offset."""
         self.asked.setdefault(partition, set()).add(offset)
 
-    def tell(self, partition: int, offset: int) -> None:
+    def acknowledge(self, partition: int, offset: int) -> None:
         """It was acknowledged."""
-        self.told[partition] = max(offset, self.told.get(partition, 0))
+        self.acknowledged[partition] = max(offset, self.acknowledged.get(partition, 0))
 
     def look(self, found: Mapping[int, int]) -> None:
         """Somebody read the committed offsets."""
@@ -141,7 +141,7 @@ class GroupEpoch:
             text = f"{where} is at {offset} and was seen at {self.seen.get(partition)}"
             check_invariant("back", offset >= self.seen.get(partition, 0), text)
             self.seen[partition] = offset
-        for partition, offset in self.told.items():
+        for partition, offset in self.acknowledged.items():
             text = f"group {self.name} partition {partition} is at {found.get(partition)}"
             check_invariant("there", found.get(partition, 0) >= offset, f"{text}, not {offset}")
 
@@ -156,12 +156,12 @@ class TrackedTransaction:
     asked: bool = False
     decided: bool = False
 
-    def look(self, lives: Mapping[str, TopicEpoch]) -> None:
+    def look(self, topics: Mapping[str, TopicEpoch]) -> None:
         """After a start: it is there as a whole, or not at all. Topics that are gone are not."""
         there = [
-            number in life.shown
-            for (topic, _), (number, life) in self.staged.items()
-            if lives.get(topic) is life
+            number in tracked.shown
+            for (topic, _), (number, tracked) in self.staged.items()
+            if topics.get(topic) is tracked
         ]
         where = f"transaction {self.name} {self.epoch}"
         check_invariant("whole", self.asked or not any(there), f"{where} wrote before its decision")
@@ -200,6 +200,6 @@ class Ledger:
 
     def deleted(self, topic: str, *, gone: bool) -> None:
         """Somebody was told that a topic is deleted, and whether its directory is gone."""
-        life = self.topics.pop(topic)
+        tracked = self.topics.pop(topic)
         if not gone:
-            self.leftover[topic] = life
+            self.leftover[topic] = tracked

@@ -58,8 +58,8 @@ async def _nothing_yet(*_: Any, **__: Any) -> None:
 # -- the queue of a log --------------------------------------------------------------------
 
 
-def _acknowledge_at_once(queue: LogQueue[Any], _end: int, told: Any) -> None:
-    queue._loop.call_soon(told, None)
+def _acknowledge_at_once(queue: LogQueue[Any], _end: int, callback: Any) -> None:
+    queue._loop.call_soon(callback, None)
 
 
 def _last_first(queue: LogQueue[Any], end: int) -> None:
@@ -67,8 +67,8 @@ def _last_first(queue: LogQueue[Any], end: int) -> None:
     queue._after_job()
     done = [item for item in queue._waiting if item[0] <= end]
     queue._waiting = deque(item for item in queue._waiting if item[0] > end)
-    for _, told in reversed(done):
-        queue._notify(told, None)
+    for _, callback in reversed(done):
+        queue._notify(callback, None)
 
 
 async def _roll_and_forget(log: PartitionLog) -> bool:
@@ -88,8 +88,8 @@ def _go_on_after_failure(queue: LogQueue[Any], error: BaseException) -> None:
     """Only those who wait are told; the queue goes on."""
     queue._after_job()
     waiting, queue._waiting = queue._waiting, deque()
-    for _, told in waiting:
-        queue._notify(told, queue._make_error(error, False))
+    for _, callback in waiting:
+        queue._notify(callback, queue._make_error(error, False))
 
 
 def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
@@ -97,8 +97,8 @@ def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
     waiting = queue._waiting
     queue._waiting = deque()
     _FAIL(queue, error)
-    for _, told in waiting:
-        queue._notify(told, None)
+    for _, callback in waiting:
+        queue._notify(callback, None)
 
 
 async def _close_at_once(queue: LogQueue[Any], job: Any) -> None:
@@ -106,8 +106,8 @@ async def _close_at_once(queue: LogQueue[Any], job: Any) -> None:
     if not queue.closed:
         queue.closed = True
         queue._entries.clear()
-        for _, told in queue._waiting:
-            queue._notify(told, None)
+        for _, callback in queue._waiting:
+            queue._notify(callback, None)
         queue._waiting.clear()
         await queue._submit(_entry(queue, job))
 

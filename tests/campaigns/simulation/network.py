@@ -47,7 +47,7 @@ class _Direction:
         self._arrive(piece)
 
 
-class Link(asyncio.Transport):
+class SimulatedConnection(asyncio.Transport):
     """A connection; as a transport it is the broker's end.
 
     ``receive`` is called with what the client gets, and with ``b""`` at the end.

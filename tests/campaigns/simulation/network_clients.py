@@ -16,9 +16,9 @@ from contextlib import suppress
 from typing import Any
 
 from campaigns.simulation.clients import CHURN, Clients, Refused, Unknown
+from campaigns.simulation.host import SimulatedHost
 from campaigns.simulation.ledger import GroupEpoch, Ledger, TopicEpoch, check_invariant
-from campaigns.simulation.network import Link
-from campaigns.simulation.universe import Universe
+from campaigns.simulation.network import SimulatedConnection
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.server.context.services import Services
@@ -78,8 +78,8 @@ class Caller:
         self._wire = ClientConnection(Offer(compressions=(compression,)))
         self._events: deque[Any] = deque()
         self._waiting: asyncio.Future[None] | None = None
-        self._link = Link(
-            clients.universe.loop,
+        self._link = SimulatedConnection(
+            clients.host.loop,
             clients.rng,
             Connection(clients.server),
             self._receive,
@@ -108,7 +108,7 @@ class Caller:
     async def event(self, what: str) -> Any:
         """The next event; raises :class:`Unknown` when the connection has ended."""
         if not self._events:
-            self._waiting = self.clients.universe.loop.create_future()
+            self._waiting = self.clients.host.loop.create_future()
             self.clients.waiting += 1
             done, _ = await asyncio.wait([self._waiting], timeout=LONG_ENOUGH)
             self.clients.waiting -= 1
@@ -130,7 +130,7 @@ class Caller:
         self.clients.history.append(command.name)
         self._link.send(b"".join(self._wire.request(command, payload)[1]))
         if rng.random() < 0.03:
-            self.clients.universe.loop.call_later(rng.expovariate(300), self._link.cut)
+            self.clients.host.loop.call_later(rng.expovariate(300), self._link.cut)
 
     async def reply(self, what: str) -> bytes:
         """The payload of the next reply; raises :class:`Refused` or :class:`Unknown`."""
@@ -158,21 +158,21 @@ class NetworkClients(Clients):
 
     def __init__(
         self,
-        universe: Universe,
+        host: SimulatedHost,
         storage: Storage,
         ledger: Ledger,
         rng: random.Random,
         counts: Counter[str],
         history: list[str],
     ) -> None:
-        super().__init__(storage, ledger, rng, counts, history, lambda: universe.failed)
-        self.universe = universe
+        super().__init__(storage, ledger, rng, counts, history, lambda: host.failed)
+        self.host = host
         sessions = {
             "consumer_session_timeout_ms": str(SESSION_MS),
             "consumer_heartbeat_check_ms": str(CHECK_MS),
         }
         config = load(SETTINGS | sessions).config
-        self.services = Services(config, storage, universe.loop, universe.executor, rng)
+        self.services = Services(config, storage, host.loop, host.executor, rng)
         self.server = Server(self.services)
         #: Clients that are waiting for an answer.
         self.waiting = 0
@@ -245,39 +245,39 @@ class NetworkClients(Clients):
     async def publish(self, caller: Caller, sender: str) -> None:
         """Some batches, one after the other, without waiting for each answer."""
         sent = [self._send_batch(caller, sender) for _ in range(self.rng.choice([1, 1, 2, 4]))]
-        for life, partition, numbers in filter(None, sent):
+        for tracked, partition, numbers in filter(None, sent):
             try:
                 found = json.loads(await caller.reply("PUBLISH"))
             except Refused:
                 continue  # the others have answers of their own
-            if not life.ending and self.ledger.topics.get(life.name) is life:
-                life.tell(partition, found["last_offset"] - len(numbers) + 1, numbers)
+            if not tracked.ending and self.ledger.topics.get(tracked.name) is tracked:
+                tracked.acknowledge(partition, found["last_offset"] - len(numbers) + 1, numbers)
                 for number in numbers:
-                    del life.late[number], self.ledger.late[life.name][number]
+                    del tracked.late[number], self.ledger.late[tracked.name][number]
 
     def _send_batch(self, caller: Caller, sender: str) -> tuple[TopicEpoch, int, list[int]] | None:
-        life = self._topic("plain", "keyed", "short", *CHURN, ending=True)
-        if life is None:
+        tracked = self._topic("plain", "keyed", "short", *CHURN, ending=True)
+        if tracked is None:
             return None
-        partition = self.rng.randrange(life.partitions)
+        partition = self.rng.randrange(tracked.partitions)
         numbers = [self.ledger.next() for _ in range(self.rng.choice([1, 1, 2, 5, 40]))]
-        key = self.rng.choice([b"k1", b"k2"]) if life.name == "keyed" else b""
+        key = self.rng.choice([b"k1", b"k2"]) if tracked.name == "keyed" else b""
         records = [WireRecord(key=key, payload=self._payload(number)) for number in numbers]
         on_its_way = dict.fromkeys(numbers, (partition, sender))
-        life.sent.update(on_its_way)
-        life.late.update(on_its_way)  # it may arrive in the next life of the topic
-        self.ledger.late[life.name].update(on_its_way)
-        head = BatchHead(life.name.encode(), partition, "1")
+        tracked.sent.update(on_its_way)
+        tracked.late.update(on_its_way)  # it may arrive in the next life of the topic
+        self.ledger.late[tracked.name].update(on_its_way)
+        head = BatchHead(tracked.name.encode(), partition, "1")
         caller.send(Command.PUBLISH, encode_batch(Batch(head, records)))
-        return life, partition, numbers
+        return tracked, partition, numbers
 
     async def publish_once(self, sender: str) -> None:
         """An idempotent producer: each record is sent until somebody says that it is there."""
-        life, sequences = self.ledger.topics["once"], self._sequences(sender)
+        tracked, sequences = self.ledger.topics["once"], self._sequences(sender)
         while not self.over:
-            partition = self.rng.randrange(life.partitions)
+            partition = self.rng.randrange(tracked.partitions)
             number = self.ledger.next()
-            life.sent[number] = (partition, sender)
+            tracked.sent[number] = (partition, sender)
             record = WireRecord(
                 payload=self._payload(number),
                 producer_id=sender.encode(),
@@ -285,11 +285,11 @@ class NetworkClients(Clients):
             )
             head = BatchHead(b"once", partition, "all", True)
             batch = encode_batch(Batch(head, [record]))
-            if not await self._until_there(batch, life, partition, number):
+            if not await self._until_there(batch, tracked, partition, number):
                 return
             sequences[partition] += 1
 
-    async def _until_there(self, batch: bytes, life: TopicEpoch, partition: int, n: int) -> bool:
+    async def _until_there(self, batch: bytes, tracked: TopicEpoch, partition: int, n: int) -> bool:
         while not self.over:
             await asyncio.sleep(self.rng.expovariate(50))
             caller = Caller(self)
@@ -302,51 +302,51 @@ class NetworkClients(Clients):
                 continue
             finally:
                 caller.close()
-            life.tell(partition, offset, [n])
-            self.there_now(life, partition, n)
+            tracked.acknowledge(partition, offset, [n])
+            self.there_now(tracked, partition, n)
             return True
         return False
 
-    def _found(self, life: TopicEpoch, partition: int, start: int, payload: bytes) -> int:
+    def _found(self, tracked: TopicEpoch, partition: int, start: int, payload: bytes) -> int:
         """Hold the records of an answer against what is known; where the next one begins."""
         records = decode_batch(payload).records
         if not records:
             return start
-        if self.ledger.topics.get(life.name) is life and not life.ending:
+        if self.ledger.topics.get(tracked.name) is tracked and not tracked.ending:
             for record in records:
                 if not record.control_type:
-                    self._hold(life, partition, record.offset, int(record.payload.rstrip(b".")))
+                    self._hold(tracked, partition, record.offset, int(record.payload.rstrip(b".")))
         return records[-1].offset + 1
 
     @staticmethod
-    def _hold(life: TopicEpoch, partition: int, offset: int, number: int) -> None:
-        where = f"{life.name} {partition} at {offset}"
+    def _hold(tracked: TopicEpoch, partition: int, offset: int, number: int) -> None:
+        where = f"{tracked.name} {partition} at {offset}"
         check_invariant(
-            "dead", number in life.sent, f"{where} has {number}, which nobody sent to it"
+            "dead", number in tracked.sent, f"{where} has {number}, which nobody sent to it"
         )
         check_invariant(
-            "there", life.sent[number][0] == partition, f"{where} has {number} of another one"
+            "there", tracked.sent[number][0] == partition, f"{where} has {number} of another one"
         )
-        for known in (life.told, life.seen):
+        for known in (tracked.acknowledged, tracked.seen):
             held = known.get((partition, offset), number)
             check_invariant("there", held == number, f"{where} has {number}, it was {held}")
-        life.seen[partition, offset] = number
-        life.shown.add(number)
+        tracked.seen[partition, offset] = number
+        tracked.shown.add(number)
 
     async def consume(self, caller: Caller) -> None:
         """Read a partition from somewhere on, and wait for more at its end."""
-        life = self._topic("plain", "once", "keyed", "short", *CHURN)
-        if life is None:
+        tracked = self._topic("plain", "once", "keyed", "short", *CHURN)
+        if tracked is None:
             return
-        partition, at = self.rng.randrange(life.partitions), 0
+        partition, at = self.rng.randrange(tracked.partitions), 0
         reader = f"r{self.ledger.next()}"
         for _ in range(4):
-            if self.over or self.ledger.topics.get(life.name) is not life or life.ending:
+            if self.over or self.ledger.topics.get(tracked.name) is not tracked or tracked.ending:
                 return
             payload = await self.asked(
                 caller,
                 "CONSUME",
-                topic=life.name,
+                topic=tracked.name,
                 partition=partition,
                 offset=at,
                 member=reader,
@@ -355,15 +355,15 @@ class NetworkClients(Clients):
                 wait_ms=self.rng.choice([1, 20]),
                 isolation=self.rng.choice(["read_committed", "read_uncommitted"]),
             )
-            at = self._found(life, partition, at, payload)
+            at = self._found(tracked, partition, at, payload)
 
     async def stream(self, caller: Caller) -> None:
         """Read a stream for a while; then the connection is gone."""
-        life = self._topic("plain", "once")
-        if life is None:
+        tracked = self._topic("plain", "once")
+        if tracked is None:
             return
-        partition, at = self.rng.randrange(life.partitions), 0
-        fields = {"topic": life.name, "partition": str(partition), "group": "readers"}
+        partition, at = self.rng.randrange(tracked.partitions), 0
+        fields = {"topic": tracked.name, "partition": str(partition), "group": "readers"}
         if self.rng.random() < 0.2:
             fields["unused"] = "x" * 5000  # a large request needs memory from the broker's budget
         caller.send(Command.STREAM, CommandPayload(fields | {"offset": "0"}))
@@ -374,11 +374,11 @@ class NetworkClients(Clients):
                 check_invariant("order", batch.records[0].offset >= at, "a stream goes back")
                 skipped = set(range(at, batch.records[-1].offset))
                 skipped -= {record.offset for record in batch.records}
-                lost = [offset for offset in skipped if (partition, offset) in life.told]
+                lost = [offset for offset in skipped if (partition, offset) in tracked.acknowledged]
                 check_invariant(
-                    "there", not lost, f"a stream of {life.name} {partition} skips {lost}"
+                    "there", not lost, f"a stream of {tracked.name} {partition} skips {lost}"
                 )
-                at = self._found(life, partition, at, payload)
+                at = self._found(tracked, partition, at, payload)
             elif payload:
                 break
         raise Unknown("the connection belonged to the stream")
@@ -425,7 +425,7 @@ class NetworkClients(Clients):
     async def _read_as_member(
         self, group: str, member: str, generation: int, partitions: Sequence[int]
     ) -> None:
-        life = self.ledger.groups[group]
+        tracked = self.ledger.groups[group]
         positions = {}
         me = {"member": member, "generation": generation}
         for partition in partitions:
@@ -447,14 +447,14 @@ class NetworkClients(Clients):
                 topic = self.ledger.topics["plain"]
                 positions[partition] = self._found(topic, partition, at, payload)
                 if positions[partition] > at or self.rng.random() < 0.5:  # clients repeat commits
-                    life.ask(partition, positions[partition])
+                    tracked.ask(partition, positions[partition])
                     offset = positions[partition]
                     await self._ask_group(
                         "COMMIT_OFFSET", group, **me, partition=partition, offset=offset
                     )
                     owner = self.owners.get((group, generation, partition))
                     check_invariant("owner", owner == member, f"{member} commits for {owner}")
-                    life.tell(partition, offset)
+                    tracked.acknowledge(partition, offset)
             await asyncio.sleep(self.rng.expovariate(100))
             chance = self.rng.random()
             if chance < 0.05:
@@ -471,7 +471,7 @@ class NetworkClients(Clients):
 
     async def _heartbeat(self, group: str, me: dict[str, Any], heard: float | None) -> float:
         """Send a heartbeat, and return when it was sent. ``heard`` is the time of the last one."""
-        now = self.universe.loop.time
+        now = self.host.loop.time
         sent = now()
         try:
             await self._ask_group("HEARTBEAT", group, **me)
@@ -485,7 +485,7 @@ class NetworkClients(Clients):
 
     async def register(self) -> None:
         """Register a group, perhaps for a topic that is being deleted."""
-        ending = [name for name, life in self.ledger.topics.items() if life.ending]
+        ending = [name for name, tracked in self.ledger.topics.items() if tracked.ending]
         topic = self.rng.choice(ending or CHURN)
         with suppress(Refused):
             await self.once("REGISTER_GROUP", topic=topic, group=self.rng.choice(IDLE_GROUPS))
@@ -520,7 +520,7 @@ class NetworkClients(Clients):
         if group is None:
             return
         for partition in range(2):
-            least = max(group.told.get(partition, 0), group.seen.get(partition, 0))
+            least = max(group.acknowledged.get(partition, 0), group.seen.get(partition, 0))
             text = await self.asked(
                 caller, "FETCH_OFFSET", topic="plain", partition=partition, group=group.name
             )
@@ -536,8 +536,8 @@ class NetworkClients(Clients):
     async def administer(self) -> None:
         """Create, grow, truncate and delete topics that others use."""
         name = self.rng.choice(CHURN)
-        life = self.ledger.topics.get(name)
-        if life is None:
+        tracked = self.ledger.topics.get(name)
+        if tracked is None:
             if name not in self.ledger.creating:
                 self.ledger.creating.add(name)
                 try:
@@ -551,10 +551,10 @@ class NetworkClients(Clients):
                     raise
                 self.ledger.topics[name] = TopicEpoch(name, 1, sent=dict(self.ledger.late[name]))
                 self.ledger.creating.discard(name)
-        elif not life.ending:
-            life.ending = self.rng.choice(["delete", "truncate"])
+        elif not tracked.ending:
+            tracked.ending = self.rng.choice(["delete", "truncate"])
             try:
-                if life.ending == "delete":
+                if tracked.ending == "delete":
                     gone = b"cleanup_pending=true" not in await self.once("DELETE", topic=name)
                     check_invariant(
                         "answer", gone or self.broken(), f"the directory of {name} is still there"
@@ -563,11 +563,11 @@ class NetworkClients(Clients):
                 else:
                     revision = self.storage.topics.definitions[name].revision
                     text = await self.once("TRUNCATE", topic=name, expected_revision=revision)
-                    emptied = self.ledger.topics[name] = life.next()
+                    emptied = self.ledger.topics[name] = tracked.next()
                     emptied.sent.update(self.ledger.late[name])
                     emptied.epoch = int(_word(text, "lifecycle_epoch"))
             except Refused:
-                life.ending = ""
+                tracked.ending = ""
                 raise
 
     def all(self) -> list[Coroutine[Any, Any, None]]:

@@ -29,6 +29,7 @@ from campaigns.crash.memory import ROOT, Tree
 from campaigns.crash.operations import INTERNAL_TAIL, NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
 from campaigns.crash.recording import SETTINGS
 from campaigns.simulation.clients import CHURN, PATIENCE, TOPICS, Clients
+from campaigns.simulation.host import FaultSchedule, SimulatedHost
 from campaigns.simulation.ledger import (
     GroupEpoch,
     InvariantError,
@@ -36,7 +37,6 @@ from campaigns.simulation.ledger import (
     TopicEpoch,
     check_invariant,
 )
-from campaigns.simulation.universe import FaultSchedule, Universe
 from cursus.broker.runtime import Diagnostics, Runtime
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
@@ -89,7 +89,7 @@ class Simulation:
         trees: Iterable[Tree] = [{}]
         try:
             while report.requests < self.requests or not report.counts["power lost"]:
-                trees = self._life(trees)
+                trees = self._run_until_stopped(trees)
         except InvariantError as error:
             report.violation = str(error)
         except Exception as error:  # whatever an engine raises here is a violation
@@ -97,31 +97,31 @@ class Simulation:
         report.trace = self._digest.hexdigest()
         return report
 
-    def _life(self, trees: Iterable[Tree]) -> Iterable[Tree]:
+    def _run_until_stopped(self, trees: Iterable[Tree]) -> Iterable[Tree]:
         """Start on the first of these disks that a start accepts; the disks that are left."""
         trees = iter(trees)
         for tree in trees:
-            universe = Universe(self.rng, tree, self.time, self._accidents())
-            universe.counts, universe.history = self.report.counts, self.report.history
+            host = SimulatedHost(self.rng, tree, self.time, self._accidents())
+            host.counts, host.history = self.report.counts, self.report.history
             try:
-                refused = universe.loop.run(self._live(universe))
+                refused = host.loop.run(self._live(host))
             except RuntimeError:
-                if not universe.dead_by_accident:
+                if not host.dead_by_accident:
                     raise
                 refused = None  # the loop has stopped: the power is gone
-            universe.end()
-            self.time = universe.time
-            self.report.operations.append(universe.operations)
-            self._digest.update(repr((universe.disk.trace, universe.history[-50:])).encode())
-            check_invariant("answer", not universe.errors, "; ".join(universe.errors))
+            host.end()
+            self.time = host.time
+            self.report.operations.append(host.operations)
+            self._digest.update(repr((host.disk.trace, host.history[-50:])).encode())
+            check_invariant("answer", not host.errors, "; ".join(host.errors))
             if refused is not None:
                 remedied = self._remedied(tree, refused)
                 if remedied is None:
                     continue
                 return chain([remedied], trees)  # a second fault may need another disk, too
-            if universe.dead_by_accident:
-                return universe.left_by_power_loss()
-            return [universe.disk.tree()]
+            if host.dead_by_accident:
+                return host.left_by_power_loss()
+            return [host.disk.tree()]
         raise InvariantError("starts: no disk that the crash may have left is accepted")
 
     def _accidents(self) -> FaultSchedule:
@@ -132,29 +132,29 @@ class Simulation:
 
     # -- one life --------------------------------------------------------------------------
 
-    def _clients(self, universe: Universe, storage: Storage) -> Clients:
+    def _clients(self, host: SimulatedHost, storage: Storage) -> Clients:
         """Who uses the storage."""
         report = self.report
         return Clients(
-            storage, self.ledger, self.rng, report.counts, report.history, lambda: universe.failed
+            storage, self.ledger, self.rng, report.counts, report.history, lambda: host.failed
         )
 
-    async def _live(self, universe: Universe) -> Diagnostics | None:
-        machine = universe.machine()
-        runtime = await Runtime.start(ROOT, BUSY, machine, door=universe.executor)
+    async def _live(self, host: SimulatedHost) -> Diagnostics | None:
+        machine = host.machine()
+        runtime = await Runtime.start(ROOT, BUSY, machine, door=host.executor)
         if runtime.storage is None:
             assert runtime.diagnostics is not None
-            if not universe.failed:
+            if not host.failed:
                 return runtime.diagnostics
             await runtime.close()
             return None
         storage = runtime.storage
-        clients = self._clients(universe, storage)
+        clients = self._clients(host, storage)
         damaged = runtime.plan.verdict == "starts_with_damage"
         check_invariant("there", not damaged, f"after a crash: {runtime.plan.first_cause}")
         await self._check(storage, clients)
         await self._create(storage, clients)
-        universe.armed = True
+        host.armed = True
         tasks = [asyncio.ensure_future(work) for work in clients.all()]
         requests = sum(self.report.counts.values())
         seconds = self.rng.uniform(self.longest / 4, self.longest)
@@ -202,14 +202,14 @@ class Simulation:
     async def _check(self, storage: Storage, clients: Clients) -> None:
         """Hold what was recovered against what clients were told."""
         self._settle_topics(storage)
-        for name, life in self.ledger.topics.items():
+        for name, tracked in self.ledger.topics.items():
             check_invariant("there", name in storage.topics.definitions, f"topic {name} is gone")
-            life.partitions = storage.topics.definitions[name].partitions
+            tracked.partitions = storage.topics.definitions[name].partitions
             if name == "carts":
                 continue
-            for partition in range(life.partitions):
+            for partition in range(tracked.partitions):
                 held, found = await clients.look(name, partition)
-                life.look(partition, found, range(held.start, MAX_OFFSET))
+                tracked.look(partition, found, range(held.start, MAX_OFFSET))
         self._check_deals(storage)
         self._settle_groups(storage)
         await self._check_events(storage)
@@ -217,29 +217,29 @@ class Simulation:
     def _settle_topics(self, storage: Storage) -> None:
         """Topics of which nobody knew whether they are still there, or there already."""
         ledger, declared = self.ledger, storage.topics.definitions
-        for name, life in ledger.leftover.items():
+        for name, tracked in ledger.leftover.items():
             if name in declared and name not in ledger.topics:
-                new = TopicEpoch(name, life.partitions, sent=life.sent)
-                ledger.topics[name] = new if name in ledger.creating else life
+                new = TopicEpoch(name, tracked.partitions, sent=tracked.sent)
+                ledger.topics[name] = new if name in ledger.creating else tracked
         for name in CHURN:
-            life, epoch = ledger.topics.get(name), 1
+            tracked, epoch = ledger.topics.get(name), 1
             if name in declared:
                 epoch = declared[name].lifecycle_epoch
-            if life is None:
+            if tracked is None:
                 text = f"topic {name} was deleted, and is there"
                 check_invariant("dead", name not in declared or name in ledger.creating, text)
                 if name in declared:
                     ledger.topics[name] = TopicEpoch(
                         name, declared[name].partitions, sent=ledger.late[name]
                     )
-            elif life.ending == "delete" and name not in declared:
+            elif tracked.ending == "delete" and name not in declared:
                 del ledger.topics[name]
-            elif life.ending == "truncate" and epoch > life.epoch:
-                ledger.topics[name] = life.next()
+            elif tracked.ending == "truncate" and epoch > tracked.epoch:
+                ledger.topics[name] = tracked.next()
                 ledger.topics[name].sent.update(ledger.late[name])
-            life = ledger.topics.get(name)
-            if life is not None:
-                life.ending, life.epoch = "", epoch
+            tracked = ledger.topics.get(name)
+            if tracked is not None:
+                tracked.ending, tracked.epoch = "", epoch
             ledger.creating.discard(name)
         ledger.late.clear()
         ledger.leftover.clear()  # a start refuses as long as there is one
@@ -295,8 +295,10 @@ class Simulation:
         if code == INTERNAL_TAIL:
             return None
         ledger = self.ledger
-        life = ledger.topics.get(path)
-        moving = life.ending != "" if life else path in ledger.creating or path in ledger.leftover
+        tracked = ledger.topics.get(path)
+        moving = (
+            tracked.ending != "" if tracked else path in ledger.creating or path in ledger.leftover
+        )
         if code == OUT_OF_RANGE:
             return _without_undeclared_partitions(tree)
         allowed = code == NO_MANIFEST or (code == UNDECLARED and (moving or path == INTERNAL_TOPIC))

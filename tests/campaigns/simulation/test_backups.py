@@ -18,7 +18,7 @@ from server.running import wait_for
 from support.broker_process import BrokerProcess
 
 from campaigns.simulation.backups import known_before, simulate_backups
-from campaigns.simulation.bank_audit import Book, served
+from campaigns.simulation.bank_audit import BankLedger, read_committed_data
 from campaigns.simulation.bank_clients import open_bank
 from campaigns.simulation.campaign import format_violation
 from campaigns.simulation.mutants import Mutant
@@ -82,7 +82,7 @@ def change_topics(address: str, done: Event) -> None:
 
 
 def test_backups_of_a_busy_broker_validate_and_are_served(tmp_path: Path, size) -> None:
-    rng, book, backups = random.Random(1), Book(), []
+    rng, book, backups = random.Random(1), BankLedger(), []
     small = {"log_segment_bytes": 1 << 20, "log_index_size_bytes": 1 << 20}
     with ExitStack() as stack:
         broker = stack.enter_context(BrokerProcess(tmp_path / "logs", **SETTINGS, **small))
@@ -97,7 +97,7 @@ def test_backups_of_a_busy_broker_validate_and_are_served(tmp_path: Path, size) 
         stack.callback(done.set)
         for number in range(size(1, 50)):
             wait_for(lambda orders=worker.orders(): worker.orders() > orders, 120)  # noqa: B008
-            before = Book()
+            before = BankLedger()
             for line in (tmp_path / "notes").read_bytes().split(b"\n")[:-1]:
                 before.note(*json.loads(line))
             backups.append((before, back_up(str(broker.log_dir), f"{tmp_path}/{number}").path))
@@ -106,4 +106,4 @@ def test_backups_of_a_busy_broker_validate_and_are_served(tmp_path: Path, size) 
         with LogDirectory.at(path) as evidence:
             assert validate_backup(evidence).problem is None
         with BrokerProcess(Path(path), **small) as restored:
-            known_before(before, book).check(ask(restored, served))
+            known_before(before, book).check(ask(restored, read_committed_data))

@@ -17,8 +17,13 @@ import pytest
 from server.running import wait_for
 from support.broker_process import BrokerProcess
 
-from campaigns.simulation.bank_audit import Book, Served, check_with_sql, served
-from campaigns.simulation.bank_clients import Staff, open_bank
+from campaigns.simulation.bank_audit import (
+    BankLedger,
+    CommittedData,
+    check_with_sql,
+    read_committed_data,
+)
+from campaigns.simulation.bank_clients import BankClients, open_bank
 from cursus.client import Client
 
 T = TypeVar("T")
@@ -32,7 +37,7 @@ SETTINGS = {
 class Worker:
     """A process with a customer, a teller, a reader and a writer. Its notes go to a file."""
 
-    def __init__(self, name: str, address: str, notes: Path, book: Book) -> None:
+    def __init__(self, name: str, address: str, notes: Path, book: BankLedger) -> None:
         self._name, self._address, self._notes, self._book = name, address, notes, book
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -75,21 +80,25 @@ def ask(broker: BrokerProcess, work: Callable[[Client], Awaitable[T]]) -> T:
     return asyncio.run(main())
 
 
-async def finish(client: Client, book: Book) -> Served:
+async def finish(client: Client, book: BankLedger) -> CommittedData:
     """Let one teller do the remaining orders."""
-    staff = Staff(lambda: Client(str(client.address)), random.Random(0), book.note)
+    staff = BankClients(lambda: Client(str(client.address)), random.Random(0), book.note)
     staff.calm = True
     teller = asyncio.ensure_future(staff.teller("last"))
     async with asyncio.timeout(300):
-        while (await served(client)).pending and not teller.done():
+        while (await read_committed_data(client)).pending and not teller.done():
             await asyncio.sleep(0.2)
     assert teller.cancel(), teller.result()
     await asyncio.wait([teller])
-    return await served(client)
+    return await read_committed_data(client)
 
 
 def test_the_bank_survives_kill_9(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    rounds, rng, book = request.config.getoption("--server-kill-rounds"), random.Random(1), Book()
+    rounds, rng, book = (
+        request.config.getoption("--server-kill-rounds"),
+        random.Random(1),
+        BankLedger(),
+    )
     with ExitStack() as stack:
         broker = stack.enter_context(BrokerProcess(tmp_path / "logs", **SETTINGS))
         ask(broker, open_bank)
@@ -112,7 +121,7 @@ def test_the_bank_survives_kill_9(tmp_path: Path, request: pytest.FixtureRequest
                     worker.kill()
             broker.start()
             if everybody:
-                book.check(ask(broker, served))
+                book.check(ask(broker, read_committed_data))
         for worker in workers:
             worker.kill()
         found = ask(broker, lambda client: finish(client, book))

@@ -30,7 +30,7 @@ from io import StringIO
 from itertools import pairwise
 from pathlib import Path
 
-from support.upkeep_help import HOUR, MINUTE, World, store
+from support.upkeep_help import HOUR, MINUTE, ManualMachine, store
 
 from cursus import layout
 from cursus.backup.staging import back_up
@@ -55,7 +55,7 @@ TOPICS = {
 RETENTION = {("orders", 0): 7 * DAY, ("bills", 0): 7 * DAY, ("clicks", 0): DAY, ("clicks", 1): DAY}
 
 
-class Calendar(World):
+class Calendar(ManualMachine):
     """A machine whose files have the times of its own clock."""
 
     def __init__(self, monkeypatch) -> None:
@@ -106,12 +106,12 @@ class Year:
         self.audited: list[bytes] = []
         #: For each measure, the day and its value.
         self.sizes = defaultdict(list)
-        self._life = ExitStack()
+        self._broker_scope = ExitStack()
 
     def run(self, days: int, verdict_every: int) -> None:
         """The verdict runs once in ``verdict_every`` weeks."""
         first_daily, crash = self.rng.randrange(30, 120), self.rng.randrange(20, days)
-        with self._life:
+        with self._broker_scope:
             self._start()
             for name, settings in TOPICS.items():
                 self.storage.create_topic(name, settings)
@@ -125,13 +125,13 @@ class Year:
                 if day % 7 == 6:
                     self._end_week(day, verdict_every)
                 elif first_daily <= day < first_daily + 15:
-                    self._life.close()
+                    self._broker_scope.close()
                     self._start()
             self._check_ledger()
 
     def _start(self) -> None:
         self.world.stamp()
-        self.broker = self._life.enter_context(store(self.logs, self.world, Settings()))
+        self.broker = self._broker_scope.enter_context(store(self.logs, self.world, Settings()))
         self.storage = self.broker.storage
 
     def _wait_for(self, day: int) -> None:
@@ -150,7 +150,7 @@ class Year:
     def _end_week(self, day: int, verdict_every: int) -> None:
         self._jump_to(self.world.now + MINUTE)
         self.sizes["memory"].append((day, _measure_memory(self.storage.inner)))
-        self._life.close()
+        self._broker_scope.close()
         files = [it for it in self.logs.rglob("*") if it.is_file() and it.parent.name != "carts"]
         self.sizes["files"].append((day, len(files)))
         logs = [it for it in files if it.suffix != ".index" and it.name != layout.JOURNAL]
@@ -177,7 +177,7 @@ class Year:
         self._back_up("backup-last")
         self._check_witnesses(has_all_events=True)
 
-        with self._life:
+        with self._broker_scope:
             self._start()
             self.storage.truncate_topic("clicks", self.storage.topics["clicks"].revision)
             self.storage.delete_topic("prices")
@@ -186,7 +186,7 @@ class Year:
         with max((self.logs / "orders").glob("*.log")).open("ab") as active:
             active.write(encode_frame(Record(topic=b"orders", payload=b"torn"))[:-9])
         self._back_up("backup-torn")
-        with self._life:
+        with self._broker_scope:
             self._start()
             self._work_for_days("repaired")
         self._check_witnesses(has_all_events=True)
@@ -196,7 +196,7 @@ class Year:
         subprocess.run(["cp", "-a", restored, self.logs], check=True)
         (self.logs / layout.CHECKSUM_LIST).unlink()
         del self.sent["carts", 0][events:]
-        with self._life:
+        with self._broker_scope:
             self._start()
             self._work_for_days("restored")
         self._back_up("backup-restored")
@@ -225,7 +225,7 @@ class Year:
         self._send("orders", 0, orders)
         if crash:
             self.storage.run(self.storage.inner.abandon())  # before the checkpoints
-            self._life.close()
+            self._broker_scope.close()
             self._start()
             assert not self.storage.publish("orders", 0, orders), "ledger: a retry was stored"
         if rng.random() < 0.5:
@@ -323,7 +323,7 @@ class Year:
 
 def _measure_memory(storage) -> int:
     """The bytes of all objects that the engine keeps, except those about events."""
-    outside = (type, types.ModuleType, types.FunctionType, CallersLoop, Machine, World)
+    outside = (type, types.ModuleType, types.FunctionType, CallersLoop, Machine, ManualMachine)
     seen, waiting, total = set(), [storage], 0
     while waiting:
         item = waiting.pop()

@@ -197,10 +197,10 @@ class Run:
         load.events.close()
         load.ticks.close()
         async with load.client() as client, asyncio.timeout(PATIENCE):
-            while (await bank_audit.served(client)).pending:
+            while (await bank_audit.read_committed_data(client)).pending:
                 await asyncio.sleep(0.5)
             # The first reading may have missed the last transfers.
-            self.served = await bank_audit.served(client)
+            self.served = await bank_audit.read_committed_data(client)
         load.book.check(self.served)
 
 
@@ -259,15 +259,15 @@ def main() -> int:
     try:
         result = soak(folder, options.minutes * 60, options.restarts, options.seed, options.mutant)
         _report(result, time.monotonic() - began)
-        judged = len(result.samples) >= usage.FEWEST
-        leaks = usage.leaks(result.samples) if judged else []
+        has_enough_samples = len(result.samples) >= usage.FEWEST
+        leaks = usage.leaks(result.samples) if has_enough_samples else []
         check_invariant("flat", not leaks, "; ".join(leaks))
     except InvariantError as error:
         print(f"FAILED, {error}\nThe log directory and the logs remain in {folder}.")
         return 1
     shutil.rmtree(folder)
     print("All answers agree with the ledger.")
-    if judged:
+    if has_enough_samples:
         print("Memory, descriptors and threads stayed flat.")
     else:
         print(

@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from support.broker_process import BrokerProcess
 
 from campaigns.simulation import bank_audit
-from campaigns.simulation.bank_clients import Staff, open_bank
+from campaigns.simulation.bank_clients import BankClients, open_bank
 from campaigns.simulation.ledger import check_invariant
 from campaigns.soak.ledger import SEGMENT_BYTES, Ledger
 from cursus.client import (
@@ -48,7 +48,7 @@ class Load:
         self.rng = rng
         self.events = Ledger("events", 4, 300, retention_bytes=2 << 20)
         self.ticks = Ledger("ticks", 1, 8000, retention_bytes=3 * SEGMENT_BYTES)
-        self.book = bank_audit.Book()
+        self.book = bank_audit.BankLedger()
         self.counts = self.book.counts
         #: Increases when a restart begins and when it ends, so it is odd during a restart.
         self.phase = 0
@@ -241,7 +241,7 @@ class Load:
                     await self.reread(client, ledger, partition, marks.start)
 
 
-class _PacedStaff(Staff):
+class _PacedStaff(BankClients):
     """The bank at a slower pace. Only a restart excuses a lost answer or connection."""
 
     def __init__(self, load: Load) -> None:

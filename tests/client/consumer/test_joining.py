@@ -41,7 +41,7 @@ def far_client(runner):
 
         await runner.machine.dial(address, slow_link, seconds)
 
-    return Client("broker", dial=dial, random=runner.universe.rng)
+    return Client("broker", dial=dial, random=runner.host.rng)
 
 
 @pytest.mark.slow

@@ -28,11 +28,11 @@ from support.segment_scans import (
     entries_of,
     log_of,
     mutations,
-    plain,
     prefix_of,
     records,
     ref,
     scan_plain,
+    to_comparable,
 )
 
 from cursus.evidence.directory import LogDirectory
@@ -178,7 +178,7 @@ def test_every_directory_is_judged_the_same(part: int) -> None:
         for kind in (ReferenceScanDirectory, VectorizedScanDirectory, LogDirectory):
             try:
                 with kind.at(str(log_dir)) as evidence:
-                    judged.append(plain(plan(evidence)))
+                    judged.append(to_comparable(plan(evidence)))
             except OSError as error:
                 judged.append(str(error))
         assert judged[0] == judged[1] == judged[2], log_dir

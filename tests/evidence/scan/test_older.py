@@ -80,7 +80,7 @@ def value_of(item):
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", older_storage.NAMES)
 def test_the_database_and_dump_have_what_the_broker_wrote(name, tmp_path):
-    truth, log_dir = older_storage.truth(name), older_storage.unpack_log_dir(name, tmp_path)
+    truth, log_dir = older_storage.read_truth(name), older_storage.unpack_log_dir(name, tmp_path)
     found = plan_startup(log_dir)
     assert found.verdict == "refuses"
     assert [losses(part.log) for part in found.partitions.values() if losses(part.log)] == []

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from support.manifest_vectors import GOLDEN, VECTORS, definition_of, plain, policy_of
+from support.manifest_vectors import GOLDEN, VECTORS, definition_json, definition_of, policy_of
 
 from cursus.catalogue import look_up_error
 from cursus.findings import FormatError
@@ -67,8 +67,8 @@ def test_policy(vector: dict[str, Any]) -> None:
 def test_save_is_byte_identical(vector: dict[str, Any]) -> None:
     expected = (GOLDEN / "manifest" / vector["file"]).read_bytes()
     assert manifest.encode([definition_of(d) for d in vector["input_definitions"]]) == expected
-    decoded = [plain(d) for d in manifest.decode(expected).definitions]
-    assert decoded == [plain(definition_of(d)) for d in vector["decoded"]]
+    decoded = [definition_json(d) for d in manifest.decode(expected).definitions]
+    assert decoded == [definition_json(definition_of(d)) for d in vector["decoded"]]
 
 
 @for_each_vector("rejected_saves")
@@ -92,8 +92,8 @@ def test_read(vector: dict[str, Any]) -> None:
         code = override["value"] if override["field"] == "code" else override["code"]
     data = vector["text"].encode("utf-8", "surrogatepass")
     if valid:
-        actual = [plain(d) for d in manifest.decode(data).definitions]
-        assert actual == [plain(definition_of(d)) for d in vector["decoded"]]
+        actual = [definition_json(d) for d in manifest.decode(data).definitions]
+        assert actual == [definition_json(definition_of(d)) for d in vector["decoded"]]
     else:
         with pytest.raises(FormatError) as error:
             manifest.decode(data)
@@ -120,7 +120,7 @@ def test_patch(vector: dict[str, Any]) -> None:
     name = vector["current"]["name"]
     if "result" in vector:
         actual, _ = manifest.patch(current, name, vector["patch"])
-        assert plain(actual) == plain(definition_of(vector["result"]))
+        assert definition_json(actual) == definition_json(definition_of(vector["result"]))
     else:
         with pytest.raises(FormatError) as error:
             manifest.patch(current, name, vector["patch"])

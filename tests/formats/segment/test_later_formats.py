@@ -79,11 +79,11 @@ def test_numbers_out_of_range_are_refused_despite_a_right_checksum(members, code
 def test_fields_must_end_at_the_checksum():
     body = later.frame(5, "t", 0, "v")[4:-4]
     assert (
-        expect_format_error(later_records.decode, later.checked(body + b"x")).code
+        expect_format_error(later_records.decode, later.with_crc(body + b"x")).code
         == "record_trailing_bytes"
     )
     assert (
-        expect_format_error(later_records.decode, later.checked(body[:-1])).code
+        expect_format_error(later_records.decode, later.with_crc(body[:-1])).code
         == "record_field_truncated"
     )
 

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.database_help import built, log_dir
+from support.database_help import database_of, log_dir
 
 from cursus import layout
 from inspect_db.cli.program import run
@@ -31,7 +31,7 @@ def run_expecting_error(capsys: pytest.CaptureFixture[str], *words: object, stat
 
 @pytest.fixture(scope="module")
 def database() -> Path:
-    return built(SMALL)
+    return database_of(SMALL)
 
 
 @pytest.mark.slow

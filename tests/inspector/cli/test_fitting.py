@@ -39,7 +39,7 @@ def run_piped(*words: str) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("words", WIDEST, ids=lambda words: words[0])
 def test_a_wide_table_fits_80_columns(words: list[str]) -> None:
-    database = str(database_help.built("damaged-length-bit-flip"))
+    database = str(database_help.database_of("damaged-length-bit-flip"))
     whole = run_piped("query", database, *words).splitlines()
     names = whole[0].split()
     assert len(whole[1]) > 80, "the query is no longer wide"
@@ -57,7 +57,7 @@ def test_a_wide_table_fits_80_columns(words: list[str]) -> None:
 
 @pytest.mark.slow
 def test_a_narrow_terminal_keeps_the_cause_of_a_loss() -> None:
-    database = database_help.built("small-healthy")
+    database = database_help.database_of("small-healthy")
     for words in (["offset_losses"], ["--sql", "select * from offset_losses"]):
         assert run_on_screen("query", database, *words).splitlines()[0].split()[-2:] == [
             "cause",
@@ -121,5 +121,5 @@ def test_the_words_that_matter_have_a_colour_on_a_terminal() -> None:
 @pytest.mark.slow
 def test_a_closed_stderr_disturbs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stderr", None)  # as Python has it after 2>&-
-    assert run_piped("query", str(database_help.built("damaged-length-bit-flip")), "unread")
+    assert run_piped("query", str(database_help.database_of("damaged-length-bit-flip")), "unread")
     assert run(["nonsense"]) == 2

@@ -84,7 +84,7 @@ class Terminal:
 
 @pytest.fixture
 def shell() -> Iterator[Terminal]:
-    terminal = Terminal([*INSPECT_DB, "shell", str(database_help.built("small-healthy"))])
+    terminal = Terminal([*INSPECT_DB, "shell", str(database_help.database_of("small-healthy"))])
     terminal.wait_for("sql>")
     yield terminal
     terminal.close()
@@ -127,7 +127,7 @@ def test_ctrl_c_ends_a_statement_that_would_never_end() -> None:
         raise KeyboardInterrupt
 
     endless = "with recursive n(x) as (select 1 union all select x from n) select count(*) from n"
-    words = ["query", str(database_help.built("small-healthy")), "--sql", endless]
+    words = ["query", str(database_help.database_of("small-healthy")), "--sql", endless]
     before = signal.signal(signal.SIGALRM, interrupt)
     signal.setitimer(signal.ITIMER_REAL, 0.5)
     try:
@@ -138,7 +138,7 @@ def test_ctrl_c_ends_a_statement_that_would_never_end() -> None:
 
 def pipe_into_shell(text: str) -> Result:
     """What the shell answers to a file of statements and commands."""
-    database = str(database_help.built("small-healthy"))
+    database = str(database_help.database_of("small-healthy"))
     return CliRunner().invoke(cli, ["shell", database], input=text, standalone_mode=False)
 
 
@@ -234,7 +234,7 @@ with progress.stage("checking"), files.open_file(os.__file__) as file:
 
 @pytest.mark.slow
 def test_a_question_that_is_nearly_named_is_named() -> None:
-    words = [*INSPECT_DB, "query", str(database_help.built("small-healthy")), "unred"]
+    words = [*INSPECT_DB, "query", str(database_help.database_of("small-healthy")), "unred"]
     result = subprocess.run(words, capture_output=True, check=False, text=True)
     assert result.returncode == 1
     assert "did you mean 'unread'?" in result.stderr

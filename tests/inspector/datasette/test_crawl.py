@@ -99,7 +99,7 @@ def test_storage_of_an_older_release(name, tmp_path, size):
     texts = crawl(tmp_path / "a.db", logs, tables=size(10, 100))
     assert not advice_of(texts)
     assert "inspect-db recover" in texts[HOME]
-    if older_storage.truth(name)["commits"]:
+    if older_storage.read_truth(name)["commits"]:
         assert "There are no groups" not in texts[HOME]
     ours = (text for address, text in texts.items() if address.startswith(HOME))
     assert not [text for text in ours if re.search(r"\borphan\b|Orphaned", text)]

@@ -88,7 +88,7 @@ SERVED = sorted(
 def test_every_named_query_is_a_canned_query(small: Site, name: str) -> None:
     """It gives the rows that the catalogue gives, with its help on the page."""
     query = named_queries()[name]
-    connection = sqlite3.connect(database_help.built(SMALL))
+    connection = sqlite3.connect(database_help.database_of(SMALL))
     direct = connection.execute(query.sql, query.bind(given(query)))
     wanted, width = direct.fetchall(), len(direct.description)
     connection.close()
@@ -105,7 +105,7 @@ def test_every_named_query_is_a_canned_query(small: Site, name: str) -> None:
 
 
 def test_a_query_says_what_the_build_left_out() -> None:
-    bare = Site({SMALL: database_help.built(SMALL)})
+    bare = Site({SMALL: database_help.database_of(SMALL)})
     (row,) = bare.json(f"/{SMALL}/query-payload_search.json?text=a&_shape=arrays")["rows"]
     assert "again with --payload-bytes 65535" in row[0]
 
@@ -158,11 +158,11 @@ def mixed(tmp_path: Path) -> Site:
         "insert into files values ('http://example.org/', 5, 'orders');"
     )
     connection.close()
-    shutil.copy(database_help.built(SMALL), older)
+    shutil.copy(database_help.database_of(SMALL), older)
     connection = sqlite3.connect(older)
     connection.execute("pragma user_version = 99")
     connection.close()
-    return Site({"small": database_help.built(SMALL), "foreign": foreign, "older": older})
+    return Site({"small": database_help.database_of(SMALL), "foreign": foreign, "older": older})
 
 
 @pytest.mark.slow
@@ -208,7 +208,7 @@ def test_an_unknown_address_is_not_logged_although_rich_is_installed(
 )
 def test_the_rows_of_former_tables_keep_their_addresses(small: Site, table: str, key: str) -> None:
     sql = f"select {key} from {table} order by position desc limit 1"
-    (row,) = database_help.rows(database_help.built(SMALL), sql)
+    (row,) = database_help.rows(database_help.database_of(SMALL), sql)
     address = f"/{SMALL}/{table}/{','.join(map(str, row))}"
     (found,) = small.json(f"{address}.json?_shape=array")
     assert tuple(found[name] for name in key.split(", ")) == row
@@ -220,7 +220,7 @@ def test_the_rows_of_former_tables_keep_their_addresses(small: Site, table: str,
 
 def test_a_replaced_database_is_noticed(tmp_path: Path) -> None:
     database = tmp_path / "broker.db"
-    shutil.copy(database_help.built(SMALL), database)
+    shutil.copy(database_help.database_of(SMALL), database)
     own = Site({"broker": database})
     sql = "select verdict from build"
     assert own.rows("broker", sql) == [["starts_clean"]]
@@ -233,11 +233,11 @@ def test_a_replaced_database_is_noticed(tmp_path: Path) -> None:
 def test_a_replaced_database_is_noticed_without_threads(tmp_path: Path) -> None:
     """And whatever the name of its file is."""
     database = tmp_path / "a?b #1%20'é.db"
-    shutil.copy(database_help.built(SMALL), database)
+    shutil.copy(database_help.database_of(SMALL), database)
     own = Site({}, files=[database], settings={"num_sql_threads": 0})
     (home,) = re.findall(r'href="(/-/cursus/[^"]+)"', own.page("/-/cursus"))
     assert "STARTS CLEAN" in own.page(home)
-    shutil.copy(database_help.built("offset-goes-backwards"), tmp_path / "new.db")
+    shutil.copy(database_help.database_of("offset-goes-backwards"), tmp_path / "new.db")
     (tmp_path / "new.db").replace(database)
     assert "REFUSES" in own.page(home)
 
@@ -248,8 +248,8 @@ def test_a_replaced_database_is_noticed_without_threads(tmp_path: Path) -> None:
 def test_what_is_no_file_takes_the_place_of_a_database(what: str, tmp_path: Path) -> None:
     """Nobody waits for the other end of a pipe, and other databases are served on."""
     database = tmp_path / "broker.db"
-    shutil.copy(database_help.built(SMALL), database)
-    own = Site({"broker": database, "other": database_help.built("offset-goes-backwards")})
+    shutil.copy(database_help.database_of(SMALL), database)
+    own = Site({"broker": database, "other": database_help.database_of("offset-goes-backwards")})
     assert own.rows("broker", "select verdict from build") == [["starts_clean"]]
     database.unlink()
     if what == "pipe":
@@ -268,7 +268,7 @@ def test_what_is_no_file_takes_the_place_of_a_database(what: str, tmp_path: Path
 
 def test_a_foreign_database_in_the_place_of_ours_gets_no_more_rights(tmp_path: Path) -> None:
     database = tmp_path / "broker.db"
-    shutil.copy(database_help.built(SMALL), database)
+    shutil.copy(database_help.database_of(SMALL), database)
     own = Site({"broker": database})
     assert own.rows("broker", "select verdict from build") == [["starts_clean"]]
     connection = sqlite3.connect(tmp_path / "new.db")
@@ -282,13 +282,13 @@ def test_a_foreign_database_in_the_place_of_ours_gets_no_more_rights(tmp_path: P
 @pytest.mark.slow
 def test_a_database_takes_the_place_of_one_of_another_version(tmp_path: Path) -> None:
     database = tmp_path / "broker.db"
-    shutil.copy(database_help.built(SMALL), database)
+    shutil.copy(database_help.database_of(SMALL), database)
     connection = sqlite3.connect(database)
     connection.execute("pragma user_version = 99")
     connection.close()
     own = Site({"broker": database})
     assert own.json("/broker.json")["queries"] == []
-    shutil.copy(database_help.built(SMALL), tmp_path / "new.db")
+    shutil.copy(database_help.database_of(SMALL), tmp_path / "new.db")
     (tmp_path / "new.db").replace(database)
     assert (
         len(own.json("/broker.json")["queries"]) == len(SERVED) + 1

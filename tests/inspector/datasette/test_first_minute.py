@@ -69,14 +69,14 @@ def shop(tmp_path_factory):
 @pytest.mark.parametrize("base", ["/", "/cursus/"])
 def test_the_root_of_the_server_leads_to_the_overview(base):
     own = site(CASE)
-    application = server.make_application(server.instance(str(help_.built(CASE)), None, base))
+    application = server.make_application(server.instance(str(help_.database_of(CASE)), None, base))
     client = httpx.AsyncClient(transport=httpx.ASGITransport(application), base_url="http://a")
     assert own.run(client.get(base)).headers["location"] == f"{base}-/cursus/broker"
     assert list(own.run(client.get(f"{base}.json")).json()) == ["broker"]
 
 
 def test_the_root_of_another_datasette_links_to_each_overview_that_the_user_may_see():
-    paths = dict.fromkeys("abc", help_.built(CASE))
+    paths = dict.fromkeys("abc", help_.database_of(CASE))
     page = Site(paths, metadata={"databases": {"c": {"allow": False}}}).page("/")
     assert re.findall(r'href="([^"]*)">Overview of', page) == ["/-/cursus/a", "/-/cursus/b"]
 

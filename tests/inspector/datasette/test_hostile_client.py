@@ -67,7 +67,7 @@ def opened() -> list[str]:
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A database, its evidence, and something beside them that nobody may read."""
     found = tmp_path_factory.mktemp("hostile")
-    shutil.copy(help_.built(SMALL), found / "broker.db")
+    shutil.copy(help_.database_of(SMALL), found / "broker.db")
     shutil.copytree(help_.log_dir(SMALL), found / "evidence", symlinks=True)
     connection = sqlite3.connect(found / "secret.db")
     connection.execute("create table secret as select 'SECRET' as word")

@@ -15,7 +15,7 @@ from support import database_help as help_
 from support import later_storage
 from support.browse_help import Site, site
 from support.released_databases import SCHEMAS
-from support.released_databases import stored as released
+from support.released_databases import released_database as released
 
 from cursus.formats.record import decode
 from inspect_db import load
@@ -48,7 +48,7 @@ def stored(topic, partition):
 
 def changed(tmp_path, name, sql):
     """A site for the database of a fixture, after ``sql`` has changed it."""
-    connection = sqlite3.connect(shutil.copy(help_.built(name), tmp_path / "b.db"))
+    connection = sqlite3.connect(shutil.copy(help_.database_of(name), tmp_path / "b.db"))
     connection.executescript(f"{sql}; {read_sql_script('load', 'totals.sql')}")
     connection.close()
     return Site({"b": tmp_path / "b.db"})
@@ -193,10 +193,12 @@ def test_the_pages_of_datasette_have_the_navigation_bar(path):
 
 def test_deliberate_losses_are_told_apart_from_unexplained_ones(tmp_path):
     sql = "select distinct group_name, cause from offset_losses"
-    causes = dict(help_.rows(help_.built(SHOP), sql))
+    causes = dict(help_.rows(help_.database_of(SHOP), sql))
     assert causes.pop("session-counter") == "topic_truncated"  # only its topic has epoch 2
     assert set(causes.values()) == {"group_deleted"}
-    assert help_.rows(help_.built("offset-goes-backwards"), sql) == [("dispatch", "moved_back")]
+    assert help_.rows(help_.database_of("offset-goes-backwards"), sql) == [
+        ("dispatch", "moved_back")
+    ]
     own = changed(
         tmp_path,
         SHOP,
@@ -246,7 +248,7 @@ def test_payloads_are_cut_and_need_the_evidence():
     path = f"topic/orders/0/records?offset={large.offset}&as=hex"
     left = len(large.payload) - 1024
     assert f'{large.payload[:1024].hex(" ")}</span> <span class="quiet">… {left:,} ' in page(path)
-    text = Site({SHOP: help_.built(SHOP)}).page(f"/-/cursus/{SHOP}/{path}")
+    text = Site({SHOP: help_.database_of(SHOP)}).page(f"/-/cursus/{SHOP}/{path}")
     assert 'class="payload"' not in text
     assert "--evidence" in text
 
@@ -343,7 +345,7 @@ def test_an_older_database_has_the_same_lists(schema):
 
 @pytest.mark.slow
 def test_the_storage_of_a_later_release(tmp_path):
-    logs = later_storage.upgraded(tmp_path / "logs")
+    logs = later_storage.write_upgraded_directory(tmp_path / "logs")
     load.build(str(logs), str(tmp_path / "b.db"), load.BuildOptions(help_.FIXTURES[SHOP].as_of))
     own = Site({"b": tmp_path / "b.db"}, {"b": logs})
     found = own.json("/-/cursus/b/topic/parcels/0/records.json")["items"]

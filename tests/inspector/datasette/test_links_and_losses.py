@@ -28,7 +28,9 @@ def between(text, start, end):
 
 def test_an_incident_links_to_its_bytes():
     path, position = "orders/partition_0_segment_00000000000000000501.log", 17138
-    ((file,),) = help_.rows(help_.built(FLIPPED), "select file_id from files where path = ?", path)
+    ((file,),) = help_.rows(
+        help_.database_of(FLIPPED), "select file_id from files where path = ?", path
+    )
     text = site(FLIPPED).page(f"/-/cursus/{FLIPPED}")
     address = links(between(text, "<dt>Incident", "</dd>"))["Show the bytes"]
     assert address == f"/-/cursus/{FLIPPED}/record/{file}/{position}"
@@ -64,7 +66,8 @@ def test_the_findings_link_to_the_way_out():
 @pytest.mark.parametrize("order", ["oldest", "newest"])
 def test_the_records_and_the_lost_rows_cover_every_offset_once(order):
     ((topic, partition, end),) = help_.rows(
-        help_.built(GAP), "select topic, partition, log_end from partitions where missing_offsets"
+        help_.database_of(GAP),
+        "select topic, partition, log_end from partitions where missing_offsets",
     )
     address = f"/-/cursus/{GAP}/topic/{topic}/{partition}/records?order={order}"
     seen, lost = [], 0
@@ -84,7 +87,7 @@ def test_the_records_and_the_lost_rows_cover_every_offset_once(order):
 @pytest.mark.slow
 @pytest.mark.parametrize("release", ["0.65", pytest.param("1.0", marks=pytest.mark.full_size)])
 def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
-    path, port = help_.built(SMALL), free_port()
+    path, port = help_.database_of(SMALL), free_port()
     command = [sys.executable, "-m", "inspect_db", "serve", path, "--base-url", "/cursus/"]
     command += ["--host", "127.0.0.1", "--port", port]
     with (
@@ -103,7 +106,9 @@ def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
 def test_a_csv_file_that_lacks_rows_says_so(settings, monkeypatch):
     if not settings:
         monkeypatch.setattr(middleware, "MAX_RESPONSE_BYTES", 20_000)
-    answer = Site({"b": help_.built(SMALL)}, settings=settings).get("/b/records.csv?_size=max")
+    answer = Site({"b": help_.database_of(SMALL)}, settings=settings).get(
+        "/b/records.csv?_size=max"
+    )
     count = len(list(csv.DictReader(io.StringIO(answer.text))))
     assert count > 50
     assert f"incomplete-first-{count}-rows.csv" in answer.headers["content-disposition"]

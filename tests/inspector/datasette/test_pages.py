@@ -116,7 +116,7 @@ def every_page_answers(name: str) -> None:
 
 
 def every_query_answers(name: str) -> None:
-    own, connection = site(name), sqlite3.connect(help_.built(name))
+    own, connection = site(name), sqlite3.connect(help_.database_of(name))
     for query in named_queries().values():
         if query.databases or "payloads" in query.needs:
             continue
@@ -167,7 +167,7 @@ def the_first_page_says_what_the_case_expects(name: str) -> None:
 
 
 def verdict_and_counts_are_those_of_the_directory(name: str) -> None:
-    own, plan = site(name), help_.judged(name)
+    own, plan = site(name), help_.plan_of_fixture(name)
     found = own.get(f"{home(name)}/verdict.json")
     assert found.headers["content-type"] == "application/json; charset=utf-8"
     # A plan has no assessment. tests/inspector/incident/test_assessment.py compares that.
@@ -272,7 +272,7 @@ def frames(path: Path) -> Iterator[tuple[int, bytes]]:
 
 @cache
 def ids(name: str) -> dict[str, int]:
-    paths: Any = help_.rows(help_.built(name), "select path, file_id from files")
+    paths: Any = help_.rows(help_.database_of(name), "select path, file_id from files")
     return {from_name(path): number for path, number in paths}
 
 
@@ -362,7 +362,7 @@ def test_hostile_names_have_pages() -> None:
     own = site(name)
     names = [
         from_name(row[0])
-        for row in help_.rows(help_.built(name), "select group_name from consumer_groups")
+        for row in help_.rows(help_.database_of(name), "select group_name from consumer_groups")
     ]  # type: ignore[arg-type]
     assert len(names) == case(name)["inspector"]["facts"]["group_count"]
     first = own.page(f"{home(name)}/groups")
@@ -654,7 +654,7 @@ def test_no_list_is_longer_than_needed() -> None:
 
 def test_a_base_url_is_kept_in_every_link() -> None:
     own = Site(
-        {"broker": help_.built("small-healthy")},
+        {"broker": help_.database_of("small-healthy")},
         settings={"base_url": "/cursus/"},
     )
     page = own.page("/-/cursus/broker/")

@@ -147,13 +147,13 @@ def test_the_page_of_a_transaction_has_its_staged_records():
 @pytest.mark.slow
 @pytest.mark.parametrize("evidence", [False, True])
 def test_a_user_who_may_not_view_records_sees_no_staged_record(evidence):
-    own = Site({"a": help_.built(SHOP)})
+    own = Site({"a": help_.database_of(SHOP)})
     pages = [f"transaction/{ABORTED}", f"transaction/{ABORTED}.json", f"search?q={STAGED[0]}"]
     assert all(ABORTED in own.page(f"/-/cursus/a/{it}") for it in pages)
     rules = {"allow_sql": False, "tables": {"records": {"allow": False}}}
     if evidence:
         rules["plugins"] = {"cursus-storage": {"evidence": str(help_.log_dir(SHOP))}}
-    own = Site({"a": help_.built(SHOP)}, metadata={"databases": {"a": rules}})
+    own = Site({"a": help_.database_of(SHOP)}, metadata={"databases": {"a": rules}})
     answers = [own.get(f"/-/cursus/a/{it}") for it in [*pages, "timeline"]]
     history = 403 if evidence else 200
     assert [it.status_code for it in answers] == [history, history, 403, 200]
@@ -241,7 +241,7 @@ def test_a_database_of_an_earlier_release_says_what_it_lacks():
 @pytest.mark.parametrize("release", ["0.65", "1.0"])
 def test_the_search_box_of_any_page_works_behind_a_prefix(release, tmp_path):
     port = free_port()
-    command = [sys.executable, "-m", "inspect_db", "serve", help_.built(SHOP), "--port", port]
+    command = [sys.executable, "-m", "inspect_db", "serve", help_.database_of(SHOP), "--port", port]
     command += ["--host", "127.0.0.1", "--base-url", "/x/", "--evidence", help_.log_dir(SHOP)]
     with (
         running(command, port, tmp_path / "log", environment_of(release)) as root,

@@ -33,7 +33,7 @@ GUARD = 300
 def own() -> Site:
     """One thread for each kind of request, and more time for a query than the test has."""
     settings = {"num_sql_threads": 1, "sql_time_limit_ms": 10 * GUARD * 1000}
-    return Site({"broker": database_help.built(SMALL)}, settings=settings)
+    return Site({"broker": database_help.database_of(SMALL)}, settings=settings)
 
 
 # -- bytes ---------------------------------------------------------------------------------
@@ -129,7 +129,7 @@ def test_an_answer_that_is_ready_after_its_client_left_takes_no_room(
 @pytest.mark.slow
 def test_a_csv_file_has_all_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also those with binary values, and if all pages together exceed the limit."""
-    path = database_help.built(SMALL)
+    path = database_help.database_of(SMALL)
     small = Site({"broker": path}, settings={"default_page_size": 500})
     monkeypatch.setattr(connections, "MAX_UNSENT_BYTES", 250_000)
     text = small.page("/broker/records.csv?_stream=on")
@@ -234,7 +234,7 @@ def test_methods_that_do_not_read_are_not_allowed(own: Site, method: str, path: 
 def foreign(tmp_path: Path) -> tuple[Site, str]:
     """A database that the plugin leaves alone, with what `inspect-db metadata` prints."""
     path = tmp_path / "broker a.db"
-    path.write_bytes(database_help.built(SMALL).read_bytes())
+    path.write_bytes(database_help.database_of(SMALL).read_bytes())
     document = json.loads(json.dumps(metadata.build_metadata_file(str(path))))
     connection = sqlite3.connect(path)
     connection.execute("pragma application_id = 0")
@@ -252,7 +252,7 @@ def test_metadata_describes_a_database_without_the_plugin(foreign: tuple[Site, s
     assert "The hundred largest records" in table
     assert re.search(r"_segment_[0-9]{20}\.log</a>", table), "a foreign key shows a name"
     given = {"group": "billing", "moment": "2026-09-08T08:00:00Z", "key": "quote-0001"}
-    connection = sqlite3.connect(database_help.built(SMALL))
+    connection = sqlite3.connect(database_help.database_of(SMALL))
     for name in ("unread", "offsets_at", "largest_records", "records_of_key"):
         query = named_queries()[name]
         values = {item.name: given[item.name] for item in query.parameters if item.required}
@@ -264,7 +264,7 @@ def test_metadata_describes_a_database_without_the_plugin(foreign: tuple[Site, s
 
 
 def test_closing_a_database_closes_the_connections_of_its_threads() -> None:
-    site = Site({"broker": database_help.built(SMALL)})
+    site = Site({"broker": database_help.database_of(SMALL)})
     database = site.datasette.get_database("broker")
     connection, thread = site.run(database.execute_fn(lambda it: (it, threading.current_thread())))
     database.close()

@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import pytest
 from support import database_help as help_
 from support.browse_help import Site, site
-from support.released_databases import OLDER, SCHEMAS, stored
+from support.released_databases import OLDER, SCHEMAS, released_database
 
 import inspect_db
 from inspect_db.pages import event_scan
@@ -37,7 +37,7 @@ def places(items):
 
 def stored_events(where="true"):
     sql = f"select at, file_id, position from events where {where} order by 1, 2, 3"
-    return [tuple(row) for row in help_.rows(help_.built(SHOP), sql)]
+    return [tuple(row) for row in help_.rows(help_.database_of(SHOP), sql)]
 
 
 @pytest.mark.slow
@@ -54,7 +54,7 @@ def stored_events(where="true"):
     ],
 )
 def test_the_page_the_query_and_the_csv_file_have_the_same_events(query, where):
-    with inspect_db.open(help_.built(SHOP)) as opened:
+    with inspect_db.open(help_.database_of(SHOP)) as opened:
         expected = sorted(places(opened.query("timeline", limit=999, **query).dicts()))
     assert expected
     assert where is None or expected == stored_events(where)
@@ -123,10 +123,10 @@ def test_a_rejected_commit_is_never_folded():
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_a_database_of_any_release_has_the_timeline_and_its_damaged_logs(schema):
-    path = stored(schema, OLDER)
+    path = released_database(schema, OLDER)
     with inspect_db.open(path) as opened:
         ((count,),) = opened.sql("select count(at) from events").rows
-    old = Site({"a": path, "b": stored(schema, "damaged-zero-sector")})
+    old = Site({"a": path, "b": released_database(schema, "damaged-zero-sector")})
     assert f"<strong>{count} event" in old.page("/-/cursus/a/timeline")
     assert ", partition " in old.page("/-/cursus/b")
 

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 from support import database_help as help_
-from support.released_databases import OLDER, SCHEMAS, stored
+from support.released_databases import OLDER, SCHEMAS, released_database
 
 from inspect_db.datasette import metadata
 
@@ -19,7 +19,7 @@ def described(path):
 @pytest.mark.slow
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_every_query_runs_on_the_stored_schema(schema):
-    path = stored(schema, OLDER)
+    path = released_database(schema, OLDER)
     queries = described(path)["queries"]
     with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as file:
         answers = {
@@ -36,7 +36,7 @@ def test_every_query_runs_on_the_stored_schema(schema):
 
 
 def test_the_descriptions_warn_of_filters_and_of_missing_notes():
-    found = described(help_.built("small-healthy"))
+    found = described(help_.database_of("small-healthy"))
     assert "can miss every row" in found["tables"]["records"]["description_html"]
     assert all(
         "has truncated the result" in it["description_html"] for it in found["queries"].values()

@@ -61,8 +61,8 @@ def test_a_copy_elsewhere_on_another_day_has_the_same_digest(name: str, tmp_path
     as_of = database_help.FIXTURES[name].as_of
     for index, later in enumerate((0, DAY, 400 * DAY)):
         other = build_database(log_dir, tmp_path / f"{index}.db", as_of + later)
-        assert tables_of(other) == tables_of(database_help.built(name))
-        assert digest_of(other) == digest_of(database_help.built(name))
+        assert tables_of(other) == tables_of(database_help.database_of(name))
+        assert digest_of(other) == digest_of(database_help.database_of(name))
 
 
 def test_a_plain_copy_has_the_same_digest(tmp_path: Path) -> None:
@@ -70,7 +70,7 @@ def test_a_plain_copy_has_the_same_digest(tmp_path: Path) -> None:
     shutil.copytree(database_help.log_dir("small-healthy"), log_dir)
     as_of = database_help.FIXTURES["small-healthy"].as_of
     built = build_database(log_dir, tmp_path / "broker.db", as_of)
-    assert digest_of(built) == digest_of(database_help.built("small-healthy"))
+    assert digest_of(built) == digest_of(database_help.database_of("small-healthy"))
 
 
 @pytest.mark.slow
@@ -82,7 +82,7 @@ def test_jobs_and_the_command_change_nothing(tmp_path: Path, size) -> None:
         result = CliRunner().invoke(cli, ["build", log_dir, "-o", target, "--jobs", jobs])
         assert result.exit_code == 0, result.output
         digests.add(CliRunner().invoke(cli, ["digest", target]).stdout.strip())
-    assert digests == {digest_of(database_help.built("small-healthy"))}
+    assert digests == {digest_of(database_help.database_of("small-healthy"))}
 
 
 def segments_with_payload(log_dir: Path) -> list[Path]:
@@ -127,8 +127,8 @@ def test_one_byte_of_a_payload_changes_it(which: int, tmp_path: Path) -> None:
         changed = build_database(
             log_dir, tmp_path / f"{index}.db", database_help.FIXTURES[name].as_of
         )
-        assert digest_of(changed) != digest_of(database_help.built(name)), path.name
-        assert tables_of(changed)["files"] != tables_of(database_help.built(name))["files"]
+        assert digest_of(changed) != digest_of(database_help.database_of(name)), path.name
+        assert tables_of(changed)["files"] != tables_of(database_help.database_of(name))["files"]
         path.write_bytes(before)
     assert tried > 2
 
@@ -155,7 +155,7 @@ def test_any_other_file_that_a_start_reads_counts(tmp_path: Path) -> None:
     """A file of the same size with one other byte, of every kind that is there."""
     name = "small-healthy"
     log_dir = copy_fixture(name, tmp_path / "evidence")
-    reference = digest_of(database_help.built(name))
+    reference = digest_of(database_help.database_of(name))
     seen = set()
     with LogDirectory.at(str(log_dir)) as evidence:
         entries = [entry for entry in evidence.entries if entry.type == "file" and entry.size]

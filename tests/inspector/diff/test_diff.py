@@ -28,7 +28,7 @@ CLOSED = "orders/partition_0_segment_00000000000000000166.log"
 
 @pytest.fixture(scope="module", autouse=True)
 def _made_outside_the_private_folder():
-    help_.built(HEALTHY)
+    help_.database_of(HEALTHY)
 
 
 @pytest.fixture
@@ -155,14 +155,14 @@ def test_a_database_says_which_payloads_it_lacks(copy, tmp_path):
 @pytest.mark.slow
 def test_digests_prove_that_archives_and_databases_are_equal(tmp_path, capsys, private):  # noqa: F811
     archive = write_tar(tmp_path / "a.tar", {"log": help_.log_dir(HEALTHY)})
-    code, out, _ = run_inspector(capsys, "diff", help_.built(HEALTHY), archive)
+    code, out, _ = run_inspector(capsys, "diff", help_.database_of(HEALTHY), archive)
     assert (code, out.split(":")[0]) == (0, "EQUAL")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("schema", released_databases.SCHEMAS)
 def test_a_database_of_an_earlier_release(schema):
-    old = released_databases.stored(schema, released_databases.DAMAGED)
+    old = released_databases.released_database(schema, released_databases.DAMAGED)
     assert diff(old, help_.log_dir(released_databases.DAMAGED)).result == "equal"
     comparison = diff(old, help_.log_dir(HEALTHY))
     assert list_messages(comparison, "records") == ["orders/0 gains 4 records: offsets 223 to 226"]
@@ -199,7 +199,7 @@ def test_a_restore_that_brings_back_a_topic_and_undoes_a_truncation(tmp_path):
 @pytest.mark.slow
 def test_an_older_journal_shows_in_the_transactions(copy):
     (copy / layout.JOURNAL).unlink()
-    known = help_.rows(help_.built(HEALTHY), "select transactional_id from transactions")
+    known = help_.rows(help_.database_of(HEALTHY), "select transactional_id from transactions")
     comparison = [
         it for it in diff(help_.log_dir(HEALTHY), copy).changes if it.subject == "transaction"
     ]

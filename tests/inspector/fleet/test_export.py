@@ -29,7 +29,7 @@ SAMPLE = ["damaged-zero-sector", *ODD]
 
 @pytest.fixture(scope="module", autouse=True)
 def _made_outside_the_private_folder():
-    help_.built(HEALTHY)
+    help_.database_of(HEALTHY)
 
 
 def query_exports(capsys, folder, sql):
@@ -124,9 +124,9 @@ def test_a_second_export_replaces_the_first_and_all_files_fit(tmp_path, capsys, 
     inventory, *_ = write_reports(help_.log_dir(HEALTHY), tmp_path / "reports")
     for broker in ("a/b", "a-b"):
         assert (
-            run_inspector(capsys, "export", help_.built(HEALTHY), "-o", folder, "--broker", broker)[
-                0
-            ]
+            run_inspector(
+                capsys, "export", help_.database_of(HEALTHY), "-o", folder, "--broker", broker
+            )[0]
             == 0
         )
     assert (
@@ -154,8 +154,12 @@ def test_an_interrupted_export_leaves_the_old_tables_or_the_new(
     renames, verdict, tmp_path, capsys, monkeypatch
 ):
     words = ("-o", tmp_path / "exports", "--broker", "b")
-    run_inspector(capsys, "export", help_.built(HEALTHY), *words)
-    database, rename, left = help_.built("damaged-zero-sector"), os.rename, iter(range(renames))
+    run_inspector(capsys, "export", help_.database_of(HEALTHY), *words)
+    database, rename, left = (
+        help_.database_of("damaged-zero-sector"),
+        os.rename,
+        iter(range(renames)),
+    )
 
     def failing(*paths):
         if next(left, None) is None:
@@ -166,7 +170,7 @@ def test_an_interrupted_export_leaves_the_old_tables_or_the_new(
         patch.setattr(os, "rename", failing)
         assert run_inspector(capsys, "export", database, *words)[0] == 130
     sql = "select verdict, (select count(*) from damage), (select count(*) from records) from build"
-    source = database if verdict == "refuses" else help_.built(HEALTHY)
+    source = database if verdict == "refuses" else help_.database_of(HEALTHY)
     assert query_exports(capsys, tmp_path / "exports", sql) == help_.rows(source, sql)
 
 
@@ -177,7 +181,7 @@ def test_only_a_folder_of_exports_is_written(tmp_path, capsys):
         assert "is inside" in run_inspector(capsys, *words, log, "-o", log / "out")[2]
         assert (
             "not a folder of exports"
-            in run_inspector(capsys, *words, help_.built(HEALTHY), "-o", log)[2]
+            in run_inspector(capsys, *words, help_.database_of(HEALTHY), "-o", log)[2]
         )
     assert "has no exports" in run_inspector(capsys, "fleet", "query", log, "--sql", "select 1")[2]
     assert sorted(tmp_path.rglob("*")) == before
@@ -186,7 +190,7 @@ def test_only_a_folder_of_exports_is_written(tmp_path, capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["CORP\\anna", "a[1]*?{b,c}'", "a\\[b]", "caf\udce9"])
 def test_a_folder_can_have_any_name_and_a_query_can_pivot(name, tmp_path, capsys):
-    run_inspector(capsys, "export", help_.built(HEALTHY), "-o", tmp_path / "exports")
+    run_inspector(capsys, "export", help_.database_of(HEALTHY), "-o", tmp_path / "exports")
     folder = (tmp_path / "exports").rename(tmp_path / name)
     sql = "pivot (select verdict, 'é;' as a from build) on verdict using count(*); -- ;"
     assert query_exports(capsys, folder, sql) == [("é;", 1)]
@@ -195,7 +199,7 @@ def test_a_folder_can_have_any_name_and_a_query_can_pivot(name, tmp_path, capsys
 @pytest.mark.slow
 def test_a_query_only_reads_the_exports(tmp_path, capsys):
     folder = tmp_path / "exports"
-    run_inspector(capsys, "export", help_.built(HEALTHY), "-o", folder)
+    run_inspector(capsys, "export", help_.database_of(HEALTHY), "-o", folder)
     (tmp_path / "other.csv").write_text("a\n1\n")
     for sql, reason in (
         (f"copy build to '{folder}/a.csv'", "must be one query"),

@@ -150,7 +150,9 @@ def test_an_empty_directory_replaces_data_only_on_purpose(log, tmp_path, capsys)
 def test_a_query_names_a_broker_whose_file_is_missing(tmp_path, capsys):
     folder = tmp_path / "out [1]"
     for broker in ("one", "two"):
-        run_inspector(capsys, "export", help_.built(HEALTHY), "-o", folder, "--broker", broker)
+        run_inspector(
+            capsys, "export", help_.database_of(HEALTHY), "-o", folder, "--broker", broker
+        )
     assert "note" not in query(capsys, folder, "records")[2]
     next((folder / "records").glob("two-*")).unlink()
     err = query(capsys, folder, "records")[2]

@@ -10,7 +10,13 @@ from inspect_db.fleet.query import run_query
 def test_a_column_that_one_export_lacks_gets_a_note(tmp_path, capsys):
     for broker in ("north", "south"):
         run_inspector(
-            capsys, "export", help_.built("written-by-0.2.0"), "-o", tmp_path, "--broker", broker
+            capsys,
+            "export",
+            help_.database_of("written-by-0.2.0"),
+            "-o",
+            tmp_path,
+            "--broker",
+            broker,
         )
     (path,) = tmp_path.glob("events/south-*")
     pq.write_table(pq.read_table(path).drop_columns(["initialisation", "outcome"]), path)

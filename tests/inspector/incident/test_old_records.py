@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 from server.running import RunningBroker
 from support.rides import copy, verdict_document
-from support.upkeep_help import MINUTE, World, store
+from support.upkeep_help import MINUTE, ManualMachine, store
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.settings import Settings, UpkeepSettings
@@ -100,7 +100,7 @@ def test_the_advice_keeps_the_records(shop, capsys):
     capsys.readouterr()
     assert list(notes(capsys, shop)) == ["small"]
     for place, left in [(shop, 3), (unkept, 0)]:
-        with store(place, World(), Settings()) as later:
+        with store(place, ManualMachine(), Settings()) as later:
             later.after(6 * MINUTE)
             assert len(list(later.storage.partition("orders", 0).records())) == left
             if left:
@@ -117,13 +117,13 @@ def test_the_advice_of_a_broker_keeps_the_records_and_the_commits(shop, capsys, 
     assert notes(capsys, shop)["__consumer_offsets"] == earlier
     assert run(["verdict", str(shop)]) == 0
     assert "build a database first" in " ".join(capsys.readouterr().out.split())
-    with store(shop, World(), Settings()) as first:
+    with store(shop, ManualMachine(), Settings()) as first:
         first.after(2 * MINUTE)  # the segments are closed now
     assert earlier in caplog.text
     unkept = copy(shop, shop.parent / "unkept")
     alter, *settings, build = re.findall("`(.*?)`", caplog.text)
     delays = {name: int(value) for name, value in (it.split(": ") for it in settings)}
-    with store(shop, World(), Settings(upkeep=UpkeepSettings(**delays))) as second:
+    with store(shop, ManualMachine(), Settings(upkeep=UpkeepSettings(**delays))) as second:
         second.after(60 * MINUTE)
     assert run(shlex.split(build.replace("LOG_DIR", "shop"))[1:]) == 0
     with RunningBroker(shop, **delays) as broker:
@@ -131,7 +131,7 @@ def test_the_advice_of_a_broker_keeps_the_records_and_the_commits(shop, capsys, 
             words = shlex.split(alter.replace("TOPIC", topic) + more)[1:]
             main([*words, f"--broker=127.0.0.1:{broker.port}"], standalone_mode=False)
     for place, left in [(shop, [3, 3, 3]), (unkept, [0, 1, 0])]:
-        with store(place, World(), Settings()) as later:
+        with store(place, ManualMachine(), Settings()) as later:
             later.after(6 * MINUTE)
             logs = [later.storage.partition(name, 0) for name in ("orders", "prices", "small")]
             assert [len(list(log.records())) for log in logs] == left

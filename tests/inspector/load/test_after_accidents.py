@@ -83,7 +83,7 @@ def test_a_group_whose_new_registration_is_lost_has_no_old_offset(last_commit_lo
 
 @pytest.mark.slow
 def test_the_pages_do_not_count_markers_as_records():
-    path = database_help.built("shop-healthy")
+    path = database_help.database_of("shop-healthy")
     ((topic, data, everything),) = database_help.rows(
         path,
         "select topic, count(*) filter (where transaction_marker is null), count(*) from records "

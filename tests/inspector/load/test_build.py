@@ -86,7 +86,7 @@ def test_one_byte_of_a_payload_changes_the_digest(
 ) -> None:
     load.build(str(evidence), str(tmp_path / "a.db"), options(records=records))
     ((path, position, length),) = help_.rows(
-        help_.built(NAME),
+        help_.database_of(NAME),
         "select path, position, length from records where topic = 'orders' "
         "order by payload_bytes desc limit 1",
     )
@@ -312,7 +312,7 @@ def test_payloads_and_hashes(evidence: Path, tmp_path: Path) -> None:
 
 
 def test_a_time_outside_the_calendar_stands_beside_as_it_was_written() -> None:
-    connection = open_database(str(help_.built("journal-year-out-of-range")))
+    connection = open_database(str(help_.database_of("journal-year-out-of-range")))
     rows = [
         *connection.execute("select updated_at, updated_at_written from journal_frames"),
         *connection.execute("select began_at, began_at_written from transactions"),
@@ -351,7 +351,7 @@ def test_functions_read_the_evidence_and_only_where_told(
     "sql", ["create table x (a)", "delete from files", "attach 'x.db' as x", "select", "pragma x"]
 )
 def test_queries_only_read(sql: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    path = help_.built(NAME)
+    path = help_.database_of(NAME)
     before = path.read_bytes()
     cli.run(["query", str(path), "--sql", sql])
     assert "Traceback" not in capsys.readouterr().err
@@ -362,13 +362,13 @@ def test_queries_only_read(sql: str, tmp_path: Path, capsys: pytest.CaptureFixtu
 def test_models_by_the_example() -> None:
     example = Path(__file__).resolve().parents[3] / "docs" / "examples" / "unread.py"
     done = subprocess.run(
-        [sys.executable, str(example), str(help_.built(NAME))],
+        [sys.executable, str(example), str(help_.database_of(NAME))],
         capture_output=True,
         text=True,
         check=True,
     )
     expected = help_.rows(
-        help_.built(NAME),
+        help_.database_of(NAME),
         "select group_name, sum(unread) as total from consumer_lag where place = 'in_log' "
         "group by 1 order by 2 desc, 1 limit 5",
     )
@@ -415,7 +415,7 @@ def test_questions_without_an_answer(name: str, fixture: str) -> None:
 
 
 def run_named_query(query: str, fixture: str, **parameters: str) -> list[dict[str, object]]:
-    connection = open_database(str(help_.built(fixture)))
+    connection = open_database(str(help_.database_of(fixture)))
     try:
         columns, found = session.run(connection, catalogue.get(query), parameters)
         return [dict(zip(columns, row, strict=True)) for row in found]
@@ -472,7 +472,7 @@ def test_every_query_answers_a_question_and_says_how_to_read_it() -> None:
 
 @pytest.mark.parametrize("form", ["--json", "--jsonl", "--csv"])
 def test_forms_of_an_answer(form: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.run(["query", str(help_.built(NAME)), "unread", form]) == 0
+    assert cli.run(["query", str(help_.database_of(NAME)), "unread", form]) == 0
     text = capsys.readouterr().out
     if form == "--json":
         names = [row["group_name"] for row in json.loads(text)]

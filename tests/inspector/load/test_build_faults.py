@@ -39,7 +39,7 @@ def command(before: str = "") -> list[str]:
 def old_database(folder: Path) -> tuple[Path, bytes]:
     """A database where the next one goes, and its bytes."""
     target = folder / "broker.db"
-    target.write_bytes(database_help.built(OLD).read_bytes())
+    target.write_bytes(database_help.database_of(OLD).read_bytes())
     return target, target.read_bytes()
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from support import growing_logs as updates
-from support.growing_logs import Bench
+from support.growing_logs import GrowingDirectory
 
 from cursus.evidence.fs.read_buffer import FrameWindow
 from cursus.formats import record as codec
@@ -29,7 +29,7 @@ def edit(log: Path) -> None:
 def test_edited_between_the_comparison_of_its_beginning_and_its_scan(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     log = max(bench.logs("orders"), key=lambda path: path.name)
     end = log.stat().st_size
     updates.append(log)
@@ -56,7 +56,7 @@ def test_edited_between_its_scan_and_its_digests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Segments below 32 KiB are read twice: by the plain scan, then for their digests."""
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     log = max(bench.logs("orders"), key=lambda path: path.name)
     real, done = FrameWindow.drain, []
 

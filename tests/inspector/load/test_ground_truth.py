@@ -33,7 +33,7 @@ def truth(name: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("name", HEALTHY)
 def test_groups_epochs_offsets_and_revisions(name: str) -> None:
-    path = help_.built(name)
+    path = help_.database_of(name)
     expected = truth(name)["consumer_groups"]
     groups = {
         row[0]: row[1:]
@@ -63,7 +63,7 @@ def test_groups_epochs_offsets_and_revisions(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HEALTHY)
 def test_partitions_and_segments(name: str) -> None:
-    path = help_.built(name)
+    path = help_.database_of(name)
     for topic, want in truth(name)["topics"].items():
         for part in want["partitions"]:
             key = (topic, part["partition"])
@@ -102,7 +102,7 @@ def test_partitions_and_segments(name: str) -> None:
 @pytest.mark.parametrize("name", HEALTHY)
 def test_records_one_row_each(name: str) -> None:
     totals = truth(name)["totals"]
-    path = help_.built(name)
+    path = help_.database_of(name)
     counts = Counter(
         dict(
             help_.rows(
@@ -125,7 +125,7 @@ def test_records_one_row_each(name: str) -> None:
 
 @pytest.mark.parametrize("name", HEALTHY)
 def test_journal_and_transactions(name: str) -> None:
-    path = help_.built(name)
+    path = help_.database_of(name)
     expected = truth(name)
     assert help_.rows(path, "select count(*) from journal_frames where after_damage = 0") == [
         (expected["journal"]["frames"],)
@@ -155,7 +155,7 @@ def test_journal_and_transactions(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HEALTHY)
 def test_producers_after_a_start(name: str) -> None:
-    path = help_.built(name)
+    path = help_.database_of(name)
     for topic, want in truth(name)["topics"].items():
         for part in want["partitions"]:
             found = {
@@ -175,7 +175,7 @@ def test_producers_after_a_start(name: str) -> None:
 @pytest.mark.parametrize("name", CAPTURES)
 def test_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:
     reference = help_.ROOT / name / "inventory.json"
-    connection = open_database(str(help_.built(name)))
+    connection = open_database(str(help_.database_of(name)))
     found = inventory.reference_inventory(connection)
     connection.close()
     if not reference.exists():
@@ -190,7 +190,7 @@ def test_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:
     [pytest.param(it, marks=[pytest.mark.full_size] * (it == HUGE)) for it in help_.FIXTURES],
 )
 def test_verdict_findings_and_inventory_are_those_of_the_directory(name: str) -> None:
-    path, plan = str(help_.built(name)), help_.judged(name)
+    path, plan = str(help_.database_of(name)), help_.plan_of_fixture(name)
     stored, judged = judgement.judge(path), judgement.Judgement.of(plan)
     with LogDirectory.at(str(help_.log_dir(name))) as evidence:
         judged = replace(judged, assessment=verdict.compute_assessment(evidence, plan, None))
@@ -207,7 +207,7 @@ def test_verdict_findings_and_inventory_are_those_of_the_directory(name: str) ->
 
 def test_every_object_and_column_has_a_comment() -> None:
     objects = schema_objects()
-    connection = open_database(str(help_.built("small-healthy")))
+    connection = open_database(str(help_.database_of("small-healthy")))
     names = [
         row[0]
         for row in connection.execute(
@@ -229,7 +229,7 @@ def test_every_object_and_column_has_a_comment() -> None:
 
 def test_values_at_the_edge_survive_and_sort() -> None:
     facts = help_.FIXTURES["values-at-the-edge"].case["inspector"]["facts"]
-    path = help_.built("values-at-the-edge")
+    path = help_.database_of("values-at-the-edge")
     edge = facts["groups"]["edge"]
     offsets = {
         str(row[0]): from_number(row[1])  # type: ignore[arg-type]
@@ -256,7 +256,7 @@ def test_values_at_the_edge_survive_and_sort() -> None:
 
 def test_hostile_names_survive() -> None:
     facts = help_.FIXTURES["group-names-hostile"].case["inspector"]["facts"]
-    path = help_.built("group-names-hostile")
+    path = help_.database_of("group-names-hostile")
     found = {
         from_name(row[0]): row[1]  # type: ignore[arg-type]
         for row in help_.rows(path, "select group_name, committed_offset from committed_offsets")
@@ -272,7 +272,7 @@ def test_hostile_names_survive() -> None:
 
 def test_dispositions_of_a_group_met_newest_first() -> None:
     facts = help_.FIXTURES["recreated-group-wrong-order"].case["inspector"]["facts"]
-    path = help_.built("recreated-group-wrong-order")
+    path = help_.database_of("recreated-group-wrong-order")
     for want in facts["dispositions"]:
         assert help_.rows(
             path,
@@ -286,6 +286,6 @@ def test_dispositions_of_a_group_met_newest_first() -> None:
 @pytest.mark.parametrize("command", ["verdict", "findings"])
 @pytest.mark.parametrize("flag", ["--as-of=2026-09-15T12:00:00Z", "--config=/dev/null"])
 def test_a_database_is_not_judged_anew(command: str, flag: str) -> None:
-    done = CliRunner().invoke(cli, [command, str(help_.built("small-healthy")), flag])
+    done = CliRunner().invoke(cli, [command, str(help_.database_of("small-healthy")), flag])
     assert done.exit_code == 2
     assert f"{flag.partition('=')[0]} needs a log directory" in done.stderr

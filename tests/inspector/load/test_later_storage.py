@@ -24,7 +24,7 @@ OWNER = {"transactional_id": "x", "producer_id": "p"}
 
 @pytest.fixture
 def logs(tmp_path):
-    return later.upgraded(tmp_path / "logs")
+    return later.write_upgraded_directory(tmp_path / "logs")
 
 
 def build_database(logs, *options):

@@ -113,7 +113,7 @@ def test_the_views_show_the_offsets_of_every_payload(seed: int, tmp_path: Path) 
 
 
 def test_offsets_at_finds_the_highest_revision_even_if_the_clock_went_back(tmp_path: Path) -> None:
-    registration, *commits = commit_histories.steady(8)
+    registration, *commits = commit_histories.steady_commits(8)
     # Revision 6 was written at second 2. All others were written at the second of their number.
     commits[5]["payload"] = commits[5]["payload"].replace("00:00:06", "00:00:02")
     commit_histories.append(tmp_path / "log", [registration, *commits])
@@ -146,7 +146,7 @@ def test_an_update_decodes_only_the_new_snapshots(
 
 
 def test_an_update_forgets_the_marks_of_a_segment_that_is_gone(tmp_path: Path) -> None:
-    records = commit_histories.steady(30)
+    records = commit_histories.steady_commits(30)
     forged = {**records[-1], "partition": (records[-1]["partition"] + 1) % 4, "offset": 0}
     forged["payload"] = forged["payload"].replace('"offset":300', '"offset":301')
     log_dir = tmp_path / "log"
@@ -169,7 +169,7 @@ def test_an_update_forgets_the_marks_of_a_segment_that_is_gone(tmp_path: Path) -
     ids=["cut", "huge", "longer than it says"],
 )
 def test_a_stored_run_that_was_changed_is_refused(change) -> None:
-    result = consumer_vectors.replay(commit_histories.steady(30), 4)
+    result = consumer_vectors.replay(commit_histories.steady_commits(30), 4)
     ((held,),) = result.snapshots.histories.values()
     assert [single.first for single in held.run.split_into_snapshots()] == [
         [10 * n] for n in range(1, 31)

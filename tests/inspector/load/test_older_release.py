@@ -36,7 +36,7 @@ def page(source):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", older_storage.NAMES)
 def test_the_verdict_and_the_lag_are_those_of_the_ground_truth(name, tmp_path):
-    logs, truth = older_storage.unpack_log_dir(name, tmp_path), older_storage.truth(name)
+    logs, truth = older_storage.unpack_log_dir(name, tmp_path), older_storage.read_truth(name)
     build = name.split("-up-to-")[1] if "-up-to-" in name else name.split("-")[0]
     inspect_db.build(logs, tmp_path / "a.db")
     text = page(logs)

@@ -36,7 +36,7 @@ COMMANDS = ("query", "digest", "shell", "verdict", "findings", "inventory")
 
 @pytest.fixture(params=NAMES)
 def database(request: pytest.FixtureRequest) -> Path:
-    return database_help.built(str(request.param))
+    return database_help.database_of(str(request.param))
 
 
 @pytest.fixture
@@ -140,7 +140,7 @@ def test_leftovers_of_an_older_database_go(tmp_path: Path) -> None:
 @pytest.fixture(params=[0, SCHEMA_VERSION + 1, 2**31 - 1])
 def other_version(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     target = tmp_path / "the old broker.db"
-    shutil.copyfile(database_help.built("small-healthy"), target)
+    shutil.copyfile(database_help.database_of("small-healthy"), target)
     connection = sqlite3.connect(target)
     connection.execute(f"pragma user_version = {request.param}")
     connection.commit()
@@ -179,7 +179,7 @@ def test_that_command_builds_it(other_version: Path) -> None:
 
 
 def test_numbers_at_the_edge_survive_and_sort() -> None:
-    database = database_help.built("values-at-the-edge")
+    database = database_help.database_of("values-at-the-edge")
     revisions = database_help.rows(
         database, "select revision from snapshots where group_name = 'edge' order by revision"
     )
@@ -199,7 +199,7 @@ def test_numbers_at_the_edge_survive_and_sort() -> None:
 
 @pytest.mark.parametrize("library", ["sqlite3", "apsw"])
 def test_a_number_at_the_edge_is_found_by_a_parameter(library: str) -> None:
-    database = database_help.built("values-at-the-edge")
+    database = database_help.database_of("values-at-the-edge")
     sql = "select partition from snapshot_offsets where committed_offset = ?"
     for value, partition in ((2**63 - 1, 0), (2**63, 1), (2**64 - 1, 0)):
         if library == "sqlite3":
@@ -280,7 +280,7 @@ def test_numbers_of_records_sort_over_64_bits(hostile: Path, column: str) -> Non
 
 
 def test_a_group_name_with_nul_survives() -> None:
-    database = database_help.built("group-names-hostile")
+    database = database_help.database_of("group-names-hostile")
     sql = "select committed_offset from committed_offsets where group_name = ?"
     assert database_help.rows(database, sql, b"a\0b") == [(5,)]
     names = database_help.rows(

@@ -28,11 +28,11 @@ def by_code(connection: apsw.Connection, table: str, *codes: str) -> set[tuple[o
     condition = f"state <> 'deleted' and code in ({listed})"
     if table == "snapshots":
         condition += f" and group_name not in {_PATTERN}"
-    return help_.places(connection, f"select file_id, position from {table} where {condition}")
+    return help_.row_set(connection, f"select file_id, position from {table} where {condition}")
 
 
 def by_check(connection: apsw.Connection, check: str, condition: str = "1") -> set[Any]:
-    return help_.places(
+    return help_.row_set(
         connection,
         f"select file_id, position from {check} where {condition} and grp not in {_PATTERN}",
     )
@@ -47,16 +47,16 @@ def assert_checks_match_findings(
     # Builds of August kept some registrations in a file, and the checks read only the log.
     migrated = any("older_release" in item.detail for item in told)
     unless_migrated = f"not ({migrated} and grp in (select group_name from consumer_groups))"
-    q1 = help_.places(
+    q1 = help_.row_set(
         connection, "select file_id, position from check_q1 where decided = 'conflict'"
     )
     assert q1 == by_code(connection, "lifecycle_records", "lifecycle_conflict")
-    q2 = help_.places(connection, "select file_id, position from check_q2")
-    assert q2 == help_.places(
+    q2 = help_.row_set(connection, "select file_id, position from check_q2")
+    assert q2 == help_.row_set(
         connection,
         "select file_id, position from snapshots where code = 'offset_snapshot_conflict'",
     )
-    assert help_.places(connection, "select file_id, position from check_q3") == help_.places(
+    assert help_.row_set(connection, "select file_id, position from check_q3") == help_.row_set(
         connection,
         "select file_id, position from lifecycle_records where disposition = 'lifecycle_current'",
     )
@@ -73,7 +73,7 @@ def assert_checks_match_findings(
         )
     }
     q4 = "select file_id, position, reason from check_q4"
-    assert help_.places(connection, f"{q4} where {unless_migrated}") == fenced
+    assert help_.row_set(connection, f"{q4} where {unless_migrated}") == fenced
     q5, q6 = by_check(connection, "check_q5"), by_check(connection, "check_q6")
     regression = by_code(connection, "snapshots", "snapshot_offset_regression")
     dropped = by_code(connection, "snapshots", "snapshot_dropped_partition")
@@ -111,8 +111,8 @@ def assert_checks_match_findings(
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", list(help_.FIXTURES))
 def test_on_every_fixture(name: str) -> None:
-    plan = help_.judged(name)
-    connection = open_database(str(help_.built(name)))
+    plan = help_.plan_of_fixture(name)
+    connection = open_database(str(help_.database_of(name)))
     assert_checks_match_findings(
         connection, plan.findings, declared=plan.manifest.definitions is not None
     )

@@ -16,7 +16,16 @@ from pathlib import Path
 
 import pytest
 from support import database_help
-from support.growing_logs import AS_OF, NAME, Bench, append, following, frames, roll, tear
+from support.growing_logs import (
+    AS_OF,
+    NAME,
+    GrowingDirectory,
+    append,
+    frames,
+    next_records,
+    roll,
+    tear,
+)
 
 from cursus import layout
 from cursus.evidence import confirm
@@ -39,7 +48,7 @@ TINY = "written-by-0.4.0"
 
 def complete_torn_tail(path: Path) -> None:
     """A torn tail grows to the whole frame."""
-    for record in following(path, 1):
+    for record in next_records(path, 1):
         with path.open("ab") as log:
             log.write(codec.encode_frame(record)[-5:])
 
@@ -131,7 +140,7 @@ CHANGES: tuple[Callable[[Path], None], ...] = (
 @pytest.mark.parametrize("which", [0, -1])
 @pytest.mark.parametrize("change", CHANGES)
 def test_after_one_change(change: Callable[[Path], None], which: int, tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     log = [path for path in bench.logs() if path.stat().st_size][which]
     change(log)
     result = bench.update()
@@ -142,7 +151,7 @@ def test_after_one_change(change: Callable[[Path], None], which: int, tmp_path: 
 
 @pytest.mark.slow
 def test_nothing_changed_nothing_is_read(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     result = bench.update()
     assert (result.scanned, result.full) == (0, "")
     bench.agrees()
@@ -151,7 +160,7 @@ def test_nothing_changed_nothing_is_read(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_copy_of_the_evidence_is_compared_not_scanned(tmp_path: Path) -> None:
     """Other inodes and times, the same bytes: a backup that was put back."""
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     moved = tmp_path / "moved"
     bench.log_dir.rename(moved)
     shutil.copytree(moved, bench.log_dir)
@@ -161,7 +170,7 @@ def test_a_copy_of_the_evidence_is_compared_not_scanned(tmp_path: Path) -> None:
 
 
 def append_large(path: Path, size: int) -> None:
-    record = following(path, 1)[0]
+    record = next_records(path, 1)[0]
     large = codec.Record(record.topic, record.partition, record.offset, payload=b"x" * size)
     with path.open("ab") as log:
         log.write(codec.encode_frame(large))
@@ -172,7 +181,7 @@ def append_large(path: Path, size: int) -> None:
 @pytest.mark.parametrize("size", [100, 1_200_000])
 def test_of_a_segment_that_grows_only_the_end_is_scanned(size: int, tmp_path: Path) -> None:
     """Again and again, over blocks of digests, with torn tails between, until it is closed."""
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     log = max(bench.logs("orders"), key=lambda path: path.name)
     append_large(log, 3 * size)
     bench.build()
@@ -196,7 +205,7 @@ def test_a_segment_that_grew_while_it_was_read_is_not_read_again(
     again: bool, tmp_path: Path
 ) -> None:
     """A broker at work: every look finds the active segment changed since its walk."""
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     log = max(bench.logs("orders"), key=lambda path: path.name)
     append_large(log, 100_000)
     sizes = [log.stat().st_size]
@@ -218,7 +227,7 @@ def test_a_segment_that_grew_while_it_was_read_is_not_read_again(
 
 @pytest.mark.slow
 def test_a_log_that_was_touched_while_it_was_read_is_compared(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     log = max(bench.logs("orders"), key=lambda path: path.name)
     append_large(log, 100_000)
     options = load.BuildOptions(AS_OF, update=True)
@@ -230,7 +239,7 @@ def test_a_log_that_was_touched_while_it_was_read_is_compared(tmp_path: Path) ->
 
 @pytest.mark.slow
 def test_a_segment_that_grew_behind_a_changed_record_is_scanned_whole(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     log = max(bench.logs("orders"), key=lambda path: path.name)
     edit(log)
     append(log)
@@ -240,7 +249,7 @@ def test_a_segment_that_grew_behind_a_changed_record_is_scanned_whole(tmp_path: 
 
 @pytest.mark.slow
 def test_a_segment_whose_index_was_rewritten_is_scanned_whole(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     log = max(bench.logs("orders"), key=lambda path: path.name)
     position, record = frames(log)[3]
     entry = record.offset.to_bytes(8, "big") + (position + 1).to_bytes(8, "big")
@@ -253,7 +262,7 @@ def test_a_segment_whose_index_was_rewritten_is_scanned_whole(tmp_path: Path) ->
 # -- many changes ----------------------------------------------------------------------------
 
 
-def add_topic(bench: Bench, rng: random.Random) -> None:
+def add_topic(bench: GrowingDirectory, rng: random.Random) -> None:
     name = f"new-{rng.randrange(5)}"
     (bench.log_dir / name).mkdir(exist_ok=True)
     record = codec.Record(name.encode(), 0, 0, b"app", 1, payload=rng.randbytes(40))
@@ -261,13 +270,13 @@ def add_topic(bench: Bench, rng: random.Random) -> None:
     path.write_bytes(codec.encode_frame(record) * rng.choice([1, 1, 2]))
 
 
-def remove_topic(bench: Bench, rng: random.Random) -> None:
+def remove_topic(bench: GrowingDirectory, rng: random.Random) -> None:
     topics = sorted(path for path in bench.log_dir.iterdir() if path.is_dir())
     if topics:
         shutil.rmtree(rng.choice(topics))
 
 
-def change_metadata_file(bench: Bench, rng: random.Random) -> None:
+def change_metadata_file(bench: GrowingDirectory, rng: random.Random) -> None:
     """Manifest, journal, checkpoints, locks: whatever is no log."""
     found = sorted(
         path for path in bench.log_dir.rglob("*") if path.is_file() and path.suffix != ".log"
@@ -277,17 +286,17 @@ def change_metadata_file(bench: Bench, rng: random.Random) -> None:
         rng.choice([truncate_by_half, replace, touch, edit, remove])(path)
 
 
-def add_foreign_file(bench: Bench, rng: random.Random) -> None:
+def add_foreign_file(bench: GrowingDirectory, rng: random.Random) -> None:
     (bench.log_dir / f"notes-{rng.randrange(3)}.txt").write_bytes(rng.randbytes(10))
 
 
-def change_log(bench: Bench, rng: random.Random) -> None:
+def change_log(bench: GrowingDirectory, rng: random.Random) -> None:
     logs = bench.logs()
     if logs:
         rng.choice(CHANGES)(rng.choice(logs))
 
 
-def change_internal_log(bench: Bench, rng: random.Random) -> None:
+def change_internal_log(bench: GrowingDirectory, rng: random.Random) -> None:
     logs = bench.logs(layout.INTERNAL_TOPIC)
     if logs:
         rng.choice(CHANGES)(rng.choice(logs))
@@ -315,7 +324,7 @@ def test_after_many_changes(name: str, seed: int, tmp_path: Path) -> None:
     options = rng.choice(
         [{}, {"records": "none"}, {"hashes": True, "payload_bytes": 7}, {"records": "internal"}]
     )
-    bench = Bench(tmp_path, name, **options)
+    bench = GrowingDirectory(tmp_path, name, **options)
     for _ in range(5):
         for _ in range(rng.choice([1, 1, 2, 4])):
             rng.choice(EVENTS)(bench, rng)
@@ -329,7 +338,7 @@ def test_after_many_changes(name: str, seed: int, tmp_path: Path) -> None:
 
 
 def test_without_a_database_it_is_a_full_build(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, TINY)
+    bench = GrowingDirectory(tmp_path, TINY)
     bench.database.unlink()
     assert bench.update().full == "there is no database yet"
     bench.agrees()
@@ -349,14 +358,14 @@ def test_without_a_database_it_is_a_full_build(tmp_path: Path) -> None:
 def test_other_options_are_a_full_build(
     changes: dict[str, object], why: str, tmp_path: Path
 ) -> None:
-    bench = Bench(tmp_path, TINY)
+    bench = GrowingDirectory(tmp_path, TINY)
     bench.options |= changes
     assert bench.update().full == f"the database was made with {why}"
     bench.agrees()
 
 
 def test_another_directory_is_a_full_build(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, TINY)
+    bench = GrowingDirectory(tmp_path, TINY)
     bench.log_dir = bench.log_dir.rename(tmp_path / "elsewhere")
     with pytest.raises(load.BuildError, match="--force"):
         bench.update()
@@ -365,7 +374,7 @@ def test_another_directory_is_a_full_build(tmp_path: Path) -> None:
 
 
 def test_another_version_is_a_full_build(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, TINY)
+    bench = GrowingDirectory(tmp_path, TINY)
     with closing(sqlite3.connect(bench.database)) as connection:
         connection.execute("pragma user_version = 1")
     assert bench.update().full == "the database is of another version"
@@ -374,7 +383,7 @@ def test_another_version_is_a_full_build(tmp_path: Path) -> None:
 
 def test_another_version_of_the_program_is_a_full_build(tmp_path: Path) -> None:
     """What its scans did not look for would be missing."""
-    bench = Bench(tmp_path, TINY)
+    bench = GrowingDirectory(tmp_path, TINY)
     with closing(sqlite3.connect(bench.database)) as connection:
         connection.execute("update build set tool_version = '0.0.9'")
         connection.commit()
@@ -383,7 +392,7 @@ def test_another_version_of_the_program_is_a_full_build(tmp_path: Path) -> None:
 
 
 def test_an_empty_file_is_no_database_yet(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, TINY)
+    bench = GrowingDirectory(tmp_path, TINY)
     bench.database.write_bytes(b"")
     assert bench.update().full == "there is no database yet"
     bench.agrees()
@@ -394,7 +403,7 @@ def test_a_kept_batch_that_unpacks_without_end_is_not_unpacked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cache, "_MAX_UNPACKED", 1 << 20)
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     bomb = b"\1" + zlib.compress(b" " * (4 << 20))
     with closing(sqlite3.connect(bench.database)) as connection:
         connection.execute("update _batches set data = ?", (bomb,))
@@ -424,7 +433,7 @@ def test_a_kept_batch_that_unpacks_without_end_is_not_unpacked(
 )
 def test_what_was_kept_is_not_believed_blindly(damage: str, tmp_path: Path) -> None:
     """A database that somebody spoiled costs time, and nothing else."""
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     with closing(sqlite3.connect(bench.database)) as connection:
         connection.execute(damage)
         connection.commit()
@@ -443,7 +452,7 @@ def test_what_was_kept_is_not_believed_blindly(damage: str, tmp_path: Path) -> N
 def test_a_kept_batch_of_numbers_that_lead_nowhere_is_not_believed(
     forge: Callable[[ProducerRuns], ProducerRuns], tmp_path: Path
 ) -> None:
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     with closing(sqlite3.connect(bench.database)) as connection:
         for *key, data in connection.execute(
             "select file_id, batch, data from _batches"
@@ -466,7 +475,7 @@ def test_a_kept_batch_of_numbers_that_lead_nowhere_is_not_believed(
 def test_a_digest_that_could_not_be_made_is_made_when_it_can(tmp_path: Path) -> None:
     """The build before was not allowed to read the file, this one is."""
     for hashes in (False, True):
-        bench = Bench(tmp_path / str(hashes), TINY, hashes=hashes)
+        bench = GrowingDirectory(tmp_path / str(hashes), TINY, hashes=hashes)
         with closing(sqlite3.connect(bench.database)) as connection:
             unread = "(select file_id from files where path like '%.hwm')"
             connection.execute(f"delete from _file_blocks where file_id in {unread}")
@@ -491,14 +500,14 @@ def test_a_file_of_the_future_does_not_hide_one_of_now(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_torn_copy_of_a_database_is_a_full_build(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, TINY)
+    bench = GrowingDirectory(tmp_path, TINY)
     os.truncate(bench.database, bench.database.stat().st_size // 2)
     assert bench.update().full
     bench.agrees()
 
 
 def test_an_interrupted_update_leaves_the_old_database(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, TINY)
+    bench = GrowingDirectory(tmp_path, TINY)
     before = bench.database.read_bytes()
     append(bench.logs()[-1])
 
@@ -526,10 +535,10 @@ def assessments(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 @pytest.fixture
-def damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bench:
+def damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> GrowingDirectory:
     """Its way out is a salvage into the current folder."""
     monkeypatch.chdir(tmp_path)
-    bench = Bench(tmp_path)
+    bench = GrowingDirectory(tmp_path)
     with max(bench.logs("[a-z]*"), key=lambda path: path.stat().st_size).open("r+b") as log:
         log.write(bytes(40))
     bench.build()

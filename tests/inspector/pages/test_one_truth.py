@@ -1,6 +1,6 @@
 """Every place that shows damage says the same, and it is true.
 
-The truth is what plain loops find in the files (``second_answers``), by the definitions in
+The truth is what plain loops find in the files (``reference_queries``), by the definitions in
 fixtures/questions. It is compared with the sentences of the verdict, its JSON, the database
 and the page of the partition, for every capture, case and fixture.
 """
@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 from support import database_help as help_
-from support import second_answers
+from support import reference_queries
 from support.browse_help import site
-from support.second_opinion import Directory
+from support.reference_parser import Directory
 
 from cursus import layout
 from cursus.findings import Finding
@@ -39,7 +39,7 @@ SAID = {
 def truth(log_dir: Path) -> dict[Partition, dict[str, list[Range]]]:
     """The offsets that readers do not get: by partition and kind, as the files show them."""
     found: dict[Partition, dict[str, list[Range]]] = defaultdict(lambda: defaultdict(list))
-    for topic, partition, kind, first, last, count in second_answers.damage(Directory(log_dir)):
+    for topic, partition, kind, first, last, count in reference_queries.damage(Directory(log_dir)):
         assert int(count) == int(last) - int(first) + 1
         found[topic, partition][kind].append((int(first), int(last)))
     return found
@@ -80,7 +80,7 @@ def test_every_place_says_the_same_about_damage(name: str) -> None:
     if name == "unreadable-segments" and os.geteuid() != 0:
         pytest.skip("only root can read the truth from files of mode 000")
     expected = truth(help_.log_dir(name))
-    judged = help_.judged(name)
+    judged = help_.plan_of_fixture(name)
     findings = defaultdict(list)
     for item in judged.findings:
         findings[partition_of(item)].append(item)
@@ -126,7 +126,7 @@ def compare_database(name: str, expected: dict[Partition, dict[str, list[Range]]
 def test_no_place_is_reported_twice(name: str) -> None:
     places = Counter(
         (item.path, item.position)
-        for item in help_.judged(name).findings
+        for item in help_.plan_of_fixture(name).findings
         if item.severity != "info" and item.position is not None
     )
     assert [place for place, count in places.items() if count > 1] == []

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from support.browse_help import Site
-from support.topic_lives import World, wander
+from support.topic_epochs import World, run_random_actions
 
 import inspect_db
 from inspect_db.pages import missed_records
@@ -71,7 +71,9 @@ def check_events(world, topic, rows, compacted):
 
 
 def check_endings(world, topic, rows, compacted):
-    ended = {(it.group, it.epoch): it for it in world.lives if it.topic == topic and it.ended}
+    ended = {
+        (it.group, it.epoch): it for it in world.group_epochs if it.topic == topic and it.ended
+    }
     found = {(row["group_name"], row["epoch"]): row for row in rows if row["epoch"]}
     assert found.keys() <= ended.keys() if compacted else found.keys() == ended.keys()
     for key, row in found.items():
@@ -80,7 +82,7 @@ def check_endings(world, topic, rows, compacted):
         stood = dict(map(int, pair.split(":")) for pair in (row["stood_at"] or "").split())
         again = [
             it.registered
-            for it in world.lives
+            for it in world.group_epochs
             if (it.group, it.topic) == (life.group, topic) and it.epoch > life.epoch
         ]
         back = [event.begin <= (row["came_back"] or "") <= event.end for event in again]
@@ -96,7 +98,7 @@ def check_endings(world, topic, rows, compacted):
 
 def check_missed(world, life, rows, lost):
     said, rows = {}, list(rows)
-    earlier = [it for it in world.lives if it.group == life.group and it.ended]
+    earlier = [it for it in world.group_epochs if it.group == life.group and it.ended]
     assert bool(earlier) == any(row["reason"] == "ended_epoch" for row in rows)
     for row in rows:
         offsets = range(row["first_offset"], row["last_offset"] + 1) if row["offsets"] else ()
@@ -118,7 +120,7 @@ def check_missed(world, life, rows, lost):
 def check_steps(world, group, rows, compacted):
     done = {
         (life.epoch, *step): life.topic
-        for life in world.lives
+        for life in world.group_epochs
         if life.group == group
         for step in life.steps
     }
@@ -162,7 +164,7 @@ def lose_segments(world, random):
 def test_no_answer_contradicts_the_ledger(seed, world):
     random, compacted = Random(seed), seed % 2
     for _ in range(2):
-        wander(world, random, 80)
+        run_random_actions(world, random, 80)
         if compacted:
             world.compact_offsets()
     world.runtime.close()
@@ -185,7 +187,7 @@ def test_no_answer_contradicts_the_ledger(seed, world):
             lag = database.query("unread", group=group)
             added = len(world.logs[life.topic]) - life.partitions
             assert bool(added) == any(f"does not read {added} part" in it for it in lag.notes)
-        for group in {life.group for life in world.lives}:
+        for group in {life.group for life in world.group_epochs}:
             steps = database.query("forward_steps", group=group, limit=1000)
             check_steps(world, group, list(steps.dicts()), compacted)
             if any(row["kind"] == "several_commits" for row in steps.dicts()):
@@ -199,7 +201,7 @@ def test_no_answer_contradicts_the_ledger(seed, world):
 @pytest.mark.parametrize("seed", range(30))
 def test_damaged_offsets_make_nothing_certain_that_is_wrong(seed, world):
     random = Random(seed)
-    wander(world, random, 120)
+    run_random_actions(world, random, 120)
     log_dir = world.close()
     logs = [it for it in sorted(log_dir.glob("__consumer_offsets/*.log")) if it.stat().st_size]
     for path in random.sample(logs, 3):

@@ -23,7 +23,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 from server.running import RunningBroker
 from support.directory_entries import entries
-from support.older_storage import NAMES, OLDER, truth
+from support.older_storage import NAMES, OLDER, read_truth
 from support.saved_records import value_of
 
 from cursus import layout
@@ -322,7 +322,7 @@ def test_storage_of_an_older_release(name, recover, out):
     counts = {item["topic"]: item["records"] for item in report["topics"]}
     assert status == 0
     with client_of(out / "new") as client:
-        for topic, items in truth(name)["written"].items():
+        for topic, items in read_truth(name)["written"].items():
             sent = Counter(map(value_of, items[expired.get(topic, 0) :]))
             assert counts[topic] == sent.total()
             if client.describe(topic).definition.policy.auth_policy in {"open", "deny_write"}:

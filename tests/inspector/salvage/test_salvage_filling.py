@@ -261,7 +261,7 @@ def read_last_prices(logs):
 @pytest.mark.sample(every=20)
 @pytest.mark.parametrize("seed", range(40))
 def test_nothing_expired_or_compacted_comes_back(tmp_path, seed):
-    lived, rng = history.live(seed, tmp_path / "live"), random.Random(seed)
+    lived, rng = history.run_workload(seed, tmp_path / "live"), random.Random(seed)
     copies = [tmp_path / f"copy{number}" for number in range(len(lived.copies) + 1)]
     for files, path in zip([*lived.copies, lived.files], copies, strict=True):
         history.put(files, path)

@@ -7,7 +7,7 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from support.older_storage import NAMES, truth, unpack_log_dir
+from support.older_storage import NAMES, read_truth, unpack_log_dir
 from support.saved_records import saved_lines, value_of
 
 from cursus import layout
@@ -24,7 +24,7 @@ FIRST = {("aug18-roll", "rolled"): 289, ("aug18-roll", "prices"): 361}
 
 def list_written_records(name):
     """The records that the files have, by topic, in the order in which they were sent."""
-    ledger = truth(name)
+    ledger = read_truth(name)
     found = {
         topic: items[FIRST.get((name, topic), 0) :] for topic, items in ledger["written"].items()
     }
@@ -39,7 +39,7 @@ def test_the_salvage_equals_the_ledger(name, tmp_path, capsys):
     output = tmp_path / "saved"
     status = run(["salvage", str(unpack_log_dir(name, tmp_path)), "-o", str(output)])
     said = capsys.readouterr().err
-    ledger, saved = truth(name), saved_lines(output)
+    ledger, saved = read_truth(name), saved_lines(output)
     report = salvage_report.decode((output / "salvage.json").read_bytes())
 
     assert any(it.startswith("an older release wrote this storage") for it in said.splitlines()[:2])

@@ -101,7 +101,7 @@ def compare_query_results(part, whole, row_filter=lambda row: True):
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", [it for it in CAPTURES if "legacy" not in it])
 def test_the_reports_of_a_capture_give_the_tables_of_its_directory(name):
-    part, whole = build_database(*reports(name)), help_.built(name)
+    part, whole = build_database(*reports(name)), help_.database_of(name)
     for subject, sql in REPORTED.items():
         assert select_sorted(part, sql) == select_sorted(whole, sql), subject
     assert {"offset_history", "orphan_directories"} <= compare_query_results(part, whole)
@@ -112,7 +112,7 @@ def test_the_reports_of_the_original_broker_are_read(capsys):
     folder = help_.ROOT / SMALL
     part = build_database(folder / "inventory.json", folder / "orphans.json")
     assert select_sorted(part, REPORTED["snapshots"]) == select_sorted(
-        help_.built(SMALL), REPORTED["snapshots"]
+        help_.database_of(SMALL), REPORTED["snapshots"]
     )
     with inspect_db.open(part) as database:
         (stored,) = database.sql("select inventory from build").rows[0]
@@ -223,7 +223,7 @@ def test_records_of_an_unknown_version_give_no_groups(tmp_path):
 def test_a_topic_folder_gives_the_records_and_the_damage_of_its_topic(name):
     case = json.loads((help_.ROOT / name / "expected.json").read_text())
     topic = (case.get("fault") or {"file": "orders"})["file"].partition("/")[0]
-    part, whole = build_database(help_.log_dir(name) / topic), help_.built(name)
+    part, whole = build_database(help_.log_dir(name) / topic), help_.database_of(name)
     sql = f"path, position, record_offset, state, key from records where topic = '{topic}'"
     assert select_sorted(part, sql) == select_sorted(whole, sql) != []
     answered = compare_query_results(
@@ -240,7 +240,7 @@ def test_a_topic_folder_gives_the_records_and_the_damage_of_its_topic(name):
 def test_the_offsets_topic_alone_gives_the_groups():
     part = build_database(help_.log_dir(SMALL) / "__consumer_offsets")
     sql = "group_name, topic, partition, committed_offset, committed_at from committed_offsets"
-    assert select_sorted(part, sql) == select_sorted(help_.built(SMALL), sql)
+    assert select_sorted(part, sql) == select_sorted(help_.database_of(SMALL), sql)
     assert select_sorted(part, "distinct place, unread from committed_offsets") == [(None, None)]
 
 

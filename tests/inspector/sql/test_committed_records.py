@@ -74,10 +74,10 @@ def test_a_payload_is_whole_text_or_bytes_or_null(tmp_path):
 def test_older_databases_have_the_view(schema):
     name = released_databases.DAMAGED
     sql = "select topic, partition, record_offset, key from committed_records order by 1, 2, 3"
-    with inspect_db.open(released_databases.stored(schema, name)) as database:
+    with inspect_db.open(released_databases.released_database(schema, name)) as database:
         found = database.sql(sql).rows
     assert found
-    assert found == help_.rows(help_.built(name), sql)
+    assert found == help_.rows(help_.database_of(name), sql)
 
 
 @pytest.mark.slow

@@ -39,7 +39,7 @@ class Response(NamedTuple):
 def database(kind):
     """In `small-healthy`, compaction has removed the first commits of the group `mailer`."""
     if kind == "compacted":
-        return help_.built("small-healthy")
+        return help_.database_of("small-healthy")
     target = help_.temporary_folder("cursus-front-ends-") / "a.db"
     if kind == "partial":
         inspect_db.build(help_.log_dir("small-healthy") / "orders", target)

@@ -60,6 +60,6 @@ def test_the_command_prints_the_note_on_stderr(hour, noted, capsys):
     """The group was registered at 08:00, and its first commit on disk is revision 8, at 10:28."""
     given = ("-p", "group=mailer", "-p", f"moment=2026-09-07T{hour}:00:00Z")
     code, out, err = run_inspector(
-        capsys, "query", help_.built("small-healthy"), "offsets_at", *given
+        capsys, "query", help_.database_of("small-healthy"), "offsets_at", *given
     )
     assert (code, "no longer on disk" in err, "no longer" in out) == (0, noted, False)

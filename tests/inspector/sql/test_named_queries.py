@@ -121,7 +121,7 @@ def make_faulty_log_dir(fault: Callable[[Path], object]) -> str:
 @cache
 def database_of(name: str) -> Path:
     if name not in MADE:
-        return help_.built(name)
+        return help_.database_of(name)
     folder = help_.temporary_folder("cursus-query-")
     directory = fixtures.materialise(help_.FIXTURES[SMALL], folder)
     waiting = [MADE[name]]

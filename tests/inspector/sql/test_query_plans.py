@@ -20,15 +20,15 @@ class _Nulls(dict[str, None]):
 
 def plan(sql: str) -> list[str]:
     """What SQLite says that it does. Parameters without a value are null."""
-    with closing(open_database(str(database_help.built("shop-healthy")))) as connection:
+    with closing(open_database(str(database_help.database_of("shop-healthy")))) as connection:
         return [str(row[3]) for row in connection.execute(f"explain query plan {sql}", _Nulls())]
 
 
 def list_opened_tables(sql: str) -> set[str]:
     """Tables of the database that the program of a statement opens."""
-    with closing(open_database(str(database_help.built("shop-healthy")))) as connection:
+    with closing(open_database(str(database_help.database_of("shop-healthy")))) as connection:
         if "backup." in sql:
-            session.attach(connection, "backup", str(database_help.built("shop-healthy")))
+            session.attach(connection, "backup", str(database_help.database_of("shop-healthy")))
         roots = {
             int(str(root)): str(table)
             for root, table in connection.execute("select rootpage, tbl_name from sqlite_schema")

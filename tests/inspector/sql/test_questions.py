@@ -13,8 +13,8 @@ from click.testing import CliRunner
 from support import question_help as help_
 from support.browse_help import Site
 from support.mutated import damage
-from support.second_answers import ANSWERS
-from support.second_opinion import Directory
+from support.reference_parser import Directory
+from support.reference_queries import ANSWERS
 
 from inspect_db import load
 from inspect_db.cli.program import cli
@@ -55,7 +55,7 @@ def test_plain_sqlite_gives_the_right_rows(name: str, where: str) -> None:
     connection.row_factory = sqlite3.Row
     if question.backup:
         connection.execute("attach ? as backup", (str(help_.database(question.backup)),))
-    given = dict.fromkeys(help_.named(query.sql)) | question.parameters
+    given = dict.fromkeys(help_.parameter_names(query.sql)) | question.parameters
     found = connection.execute(query.sql, given).fetchall()
     connection.close()
     rows = [[row[column] for column in question.columns] for row in found]
@@ -132,7 +132,7 @@ def test_damaged_directories_are_seen_alike_by_two(part: int, tmp_path: Path, py
             if question.backup:
                 continue
             sql = named_queries()[name].sql
-            given = dict.fromkeys(help_.named(sql)) | question.parameters
+            given = dict.fromkeys(help_.parameter_names(sql)) | question.parameters
             found = connection.execute(sql, given)
             rows = [[row[column] for column in question.columns] for row in found]
             wanted = ANSWERS[name](directory, *question.parameters.values())

@@ -18,7 +18,7 @@ SAVED = [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "
 
 
 def inspect(command, *words, stdin=None):
-    words = [command, str(database_help.built(SMALL)), *words]
+    words = [command, str(database_help.database_of(SMALL)), *words]
     return CliRunner().invoke(cli, words, input=stdin, standalone_mode=False)
 
 

@@ -10,8 +10,14 @@ from importlib.resources import files
 from random import Random
 
 import pytest
-from support.released_databases import OLDER, content, recorded, stored, unpack_release
-from support.topic_lives import SECOND, World, wander
+from support.released_databases import (
+    OLDER,
+    content,
+    recorded_json,
+    released_database,
+    unpack_release,
+)
+from support.topic_epochs import SECOND, World, run_random_actions
 
 import inspect_db
 from cursus import layout
@@ -121,15 +127,15 @@ def test_repeats_in_a_new_log_are_unknown(world):
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("seed", range(12))
 def test_the_losses_are_those_of_the_ledger(seed, world):
-    wander(world, Random(seed), 160)
-    last = {life.group: life.epoch for life in world.lives}
-    lives = {(life.group, life.epoch): life for life in world.lives}
+    run_random_actions(world, Random(seed), 160)
+    last = {life.group: life.epoch for life in world.group_epochs}
+    lives = {(life.group, life.epoch): life for life in world.group_epochs}
     with build(world.close()) as database:
         rows = list(database.query("offset_losses").dicts())
     names = ("group_name", "topic", "epoch_before", "partition", "offset_before")
     assert sorted(tuple(row[name] for name in names) for row in rows) == sorted(
         (life.group, life.topic, life.epoch, partition, offset)
-        for life in world.lives
+        for life in world.group_epochs
         if life.epoch < last[life.group]
         for partition, offset in life.offsets.items()
     )
@@ -307,7 +313,7 @@ def test_the_table_topics_has_every_setting_of_the_manifest(events, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("schema", [2, 4, 5, 6, 7, 8, 9])
 def test_an_older_database_says_what_it_lacks(schema):
-    with inspect_db.open(str(stored(schema, OLDER))) as database:
+    with inspect_db.open(str(released_database(schema, OLDER))) as database:
         losses = database.query("offset_losses")
         assert len(losses.rows) == (schema == 9)
         for answer in (losses, database.sql("select * from offset_losses")):
@@ -323,11 +329,14 @@ def test_an_older_database_says_what_it_lacks(schema):
 
 def test_the_losses_of_schema_8_can_be_asked_without_conversion():
     name = "offset-goes-backwards"
-    with read_connection(str(stored(8, name))) as connection, connect_as_stored(connection) as old:
+    with (
+        read_connection(str(released_database(8, name))) as connection,
+        connect_as_stored(connection) as old,
+    ):
         sql, empty = adapt_to_stored_schema(old, named_queries()["offset_losses"].sql)
         rows = [list(row[:10]) for row in old.execute(sql, {"group": None})]
     assert empty == ["began_again", "explanation", "repeated_at_most"]
-    assert rows == recorded(8, name)["queries"]["offset_losses"]["rows"]
+    assert rows == recorded_json(8, name)["queries"]["offset_losses"]["rows"]
 
 
 @pytest.mark.slow

@@ -12,7 +12,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from support.compactable_logs import SMALL, TOPIC, compactable, log_settings, open_log, value
+from support.compactable_logs import (
+    SMALL,
+    TOPIC,
+    log_settings,
+    open_log,
+    value,
+    write_compactable_log,
+)
 from support.storage_help import apply_startup_repairs, check_partition_log, tree
 
 from cursus import layout
@@ -358,7 +365,7 @@ def latest_of(store: BlockingLog) -> dict[bytes, bytes]:
 
 
 def test_compaction_keeps_the_latest_value_of_every_key(tmp_path: Path) -> None:
-    store, latest = compactable(tmp_path)
+    store, latest = write_compactable_log(tmp_path)
     with store:
         before = len(payloads(store))
         result = store.compact()
@@ -399,7 +406,7 @@ def test_truncation_drops_the_tail_and_appends_go_on(quick: Path) -> None:
 
 
 def test_nothing_above_a_compacted_segment_is_truncated_into_it(tmp_path: Path) -> None:
-    store, _ = compactable(tmp_path)
+    store, _ = write_compactable_log(tmp_path)
     with store:
         store.compact()
         before = tree(tmp_path)
@@ -630,7 +637,7 @@ def test_maintenance_that_is_cut_off_anywhere_leaves_a_log_that_opens(
 
 def test_a_directory_that_cannot_be_synced_after_a_rename_is_a_warning(tmp_path: Path) -> None:
     switch = Switch()
-    store, latest = compactable(tmp_path, switch)
+    store, latest = write_compactable_log(tmp_path, switch)
     seen: list[str] = []
 
     def observer(operation: Operation) -> None:

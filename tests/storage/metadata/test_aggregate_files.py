@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from support.checkpoint_vectors import EVENTS, batch_of, log_of
 from support.checkpoint_vectors import event as scanned
-from support.store_help import Tape, files
+from support.store_help import OperationRecorder, files
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -42,7 +42,12 @@ class Opened:
     """The files of one partition, and the table that its log gives."""
 
     def __init__(
-        self, place: Path, events: list[Event], tape: Tape | None = None, *, log_start: int = 0
+        self,
+        place: Path,
+        events: list[Event],
+        tape: OperationRecorder | None = None,
+        *,
+        log_start: int = 0,
     ) -> None:
         (place / "t").mkdir(exist_ok=True)
         self.files = AggregateFiles(files(tape), str(place), "t", 0)
@@ -216,7 +221,7 @@ def test_a_snapshot_that_failed_is_cut_off_before_the_next(tmp_path: Path) -> No
     for kind in ("write", "fsync"):
         place = tmp_path / kind
         place.mkdir()
-        tape = Tape()
+        tape = OperationRecorder()
         store = opened(place, LOG, tape)
         store.save(b"a", 1, b"one")
         tape.fail_at = len(tape.operations) + (kind == "fsync")
@@ -239,7 +244,7 @@ def test_every_crash_is_mended_by_the_next_first_use(tmp_path: Path) -> None:
         before = opened(place, LOG)
         before.save(b"a", 1, b"one")
         before.close()
-        tape = Tape(number, dead=True)
+        tape = OperationRecorder(number, dead=True)
         acknowledged = b"one"
         with suppress(StoreError):
             store = opened(place, LOG, tape)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from support.journal_vectors import GOLDEN, JOURNALS, OVERRIDES, VECTORS
-from support.store_help import NOW, Tape, append, files, plan_of, refusal_of, tree_of
+from support.store_help import NOW, OperationRecorder, append, files, plan_of, refusal_of, tree_of
 
 from cursus import layout
 from cursus.catalogue import look_up_error
@@ -25,7 +25,7 @@ from cursus.storage.metadata.journal_store import JournalStore, is_compaction_du
 WEEK = 604_800 * timestamps.SECOND
 
 
-def opened(directory: Path, tape: Tape | None = None, now: int = NOW) -> JournalStore:
+def opened(directory: Path, tape: OperationRecorder | None = None, now: int = NOW) -> JournalStore:
     """Open what stands there, as a start does."""
     plan = plan_of(directory, now)
     return JournalStore.open(
@@ -165,7 +165,7 @@ def test_a_refused_journal_is_not_touched(vector: dict[str, Any], tmp_path: Path
 
 
 def test_the_first_start_makes_an_empty_journal_and_syncs_its_name(tmp_path: Path) -> None:
-    tape = Tape()
+    tape = OperationRecorder()
     store = opened(tmp_path, tape)
     assert tape.kinds() == [f"create {layout.JOURNAL}", f"sync_directory {tmp_path.name}"]
     assert journal(tmp_path) == b""
@@ -201,7 +201,7 @@ def test_an_append_that_failed_is_cut_off_before_the_next(tmp_path: Path) -> Non
     for failing in ("write", "fsync"):
         place = tmp_path / failing
         place.mkdir()
-        tape = Tape()
+        tape = OperationRecorder()
         store = opened(place, tape)
         append(store, state("a"))
         tape.fail_at = len(tape.operations) + (0 if failing == "write" else 1)
@@ -217,7 +217,7 @@ def test_an_append_that_failed_is_cut_off_before_the_next(tmp_path: Path) -> Non
 
 
 def test_an_append_that_failed_may_be_there_after_a_crash(tmp_path: Path) -> None:
-    store = opened(tmp_path, tape := Tape())
+    store = opened(tmp_path, tape := OperationRecorder())
     append(store, state("a"))
     tape.fail_at = len(tape.operations) + 1
     with pytest.raises(StoreError):
@@ -226,7 +226,7 @@ def test_an_append_that_failed_may_be_there_after_a_crash(tmp_path: Path) -> Non
     assert refusal_of(tmp_path) is None
 
 
-def filled(directory: Path, tape: Tape | None = None) -> JournalStore:
+def filled(directory: Path, tape: OperationRecorder | None = None) -> JournalStore:
     """A journal that compacts at its next append."""
     store = opened(directory)
     for number in range(1, 257):
@@ -243,7 +243,7 @@ def test_every_failure_of_a_compaction(tmp_path: Path) -> None:
     while True:
         place = tmp_path / str(number)
         place.mkdir()
-        tape = Tape()
+        tape = OperationRecorder()
         store = filled(place, tape)
         tape.operations.clear()
         tape.fail_at = number
@@ -284,7 +284,7 @@ def test_every_crash_of_a_compaction(tmp_path: Path) -> None:
     while True:
         place = tmp_path / str(number)
         place.mkdir()
-        tape = Tape(dead=True)
+        tape = OperationRecorder(dead=True)
         store = filled(place, tape)
         tape.operations.clear()
         tape.fail_at = number
@@ -356,7 +356,7 @@ def test_expiry_is_tried_after_each_append_and_never_fails_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = NOW
-    tape = Tape()
+    tape = OperationRecorder()
     plan = plan_of(tmp_path)
     store = JournalStore.open(
         files(tape), str(tmp_path), JournalState.of(plan.journal), clock=lambda: now

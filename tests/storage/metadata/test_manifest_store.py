@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.manifest_vectors import GOLDEN, VECTORS, definition_of, plain
-from support.store_help import Tape, Topics, files, plan_of, refusal_of, tree_of
+from support.manifest_vectors import GOLDEN, VECTORS, definition_json, definition_of
+from support.store_help import OperationRecorder, Topics, files, plan_of, refusal_of, tree_of
 
 from cursus import layout
 from cursus.catalogue import look_up_error
@@ -24,7 +24,7 @@ from cursus.storage.metadata.manifest_store import TopicLimits
 LOG = layout.segment_log(0, 0)
 
 
-def fresh(directory: Path, tape: Tape | None = None) -> Topics:
+def fresh(directory: Path, tape: OperationRecorder | None = None) -> Topics:
     """A store as a start leaves it: with the internal topic and one topic that holds a record."""
     store = Topics(files(), str(directory))
     store.ensure_internal_topic()
@@ -86,8 +86,12 @@ def test_a_patch_on_disk(vector: dict[str, Any], tmp_path: Path) -> None:
         before = tree_of(tmp_path)
     if "result" in vector:
         change = store.create(name, vector["patch"])
-        assert plain(change.definition) == plain(definition_of(vector["result"]))
-        assert plain(manifest_of(tmp_path)[name]) == plain(definition_of(vector["result"]))
+        assert definition_json(change.definition) == definition_json(
+            definition_of(vector["result"])
+        )
+        assert definition_json(manifest_of(tmp_path)[name]) == definition_json(
+            definition_of(vector["result"])
+        )
         assert refusal_of(tmp_path) is None
     else:
         with pytest.raises(FormatError) as error:
@@ -100,7 +104,7 @@ def test_a_patch_on_disk(vector: dict[str, Any], tmp_path: Path) -> None:
 
 
 def test_the_order_of_the_steps(tmp_path: Path) -> None:
-    tape = Tape()
+    tape = OperationRecorder()
     store = Topics(files(tape), str(tmp_path))
     save = [
         "create __topic_metadata.json.tmp",
@@ -253,7 +257,7 @@ def every_failure(name: str, directory: Path, *, dead: bool) -> Any:
         place.mkdir()
         fresh(place)
         before = manifest_of(place)
-        tape = Tape(number, dead=dead)
+        tape = OperationRecorder(number, dead=dead)
         store = Topics.opened(place, tape)
         error = None
         try:
@@ -289,7 +293,7 @@ def test_an_error_leaves_memory_and_disk_agreed(name: str, tmp_path: Path) -> No
 
 def test_a_lost_sync_after_the_rename_is_a_warning(tmp_path: Path) -> None:
     fresh(tmp_path)
-    tape = Tape(4)
+    tape = OperationRecorder(4)
     store = Topics.opened(tmp_path, tape)
     changed = store.create("orders", {"retention_hours": 1})
     assert tape.operations[4].kind == "sync_directory"
@@ -305,7 +309,7 @@ def test_nothing_is_removed_on_the_strength_of_a_manifest_that_may_be_lost(
     tmp_path: Path,
 ) -> None:
     fresh(tmp_path)
-    tape = Tape(4)
+    tape = OperationRecorder(4)
     store = Topics.opened(tmp_path, tape)
     assert not store.delete("orders")
     assert (tmp_path / "orders" / LOG).stat().st_size
@@ -368,8 +372,8 @@ def test_a_resumed_truncation_that_crashes_is_resumed_again(tmp_path: Path) -> N
         place.mkdir()
         fresh(place)
         with pytest.raises(StoreError):
-            Topics.opened(place, Tape(9, dead=True)).truncate("orders", 1)
-        tape = Tape(number, dead=True)
+            Topics.opened(place, OperationRecorder(9, dead=True)).truncate("orders", 1)
+        tape = OperationRecorder(number, dead=True)
         store = Topics.opened(place, tape)
         assert store.truncating_topics == {"orders"}
         with suppress(StoreError):
@@ -416,7 +420,7 @@ def test_what_a_deletion_left_is_cleared_by_the_next_creation(tmp_path: Path) ->
     (directory / layout.LIFECYCLE_EPOCH).write_bytes(b"9\n")
     (directory / "partition_0").mkdir()
     (directory / "partition_0" / "partition_0_stream.idx").write_bytes(bytes(32))
-    crashed = Topics.opened(tmp_path, Tape(8, dead=True))  # behind the logs
+    crashed = Topics.opened(tmp_path, OperationRecorder(8, dead=True))  # behind the logs
     assert not crashed.delete("orders")
     assert refusal_of(tmp_path) is None
     assert directory.exists()

@@ -1,7 +1,7 @@
 """Compute the expected rows of each named query in fixtures/questions, without SQL.
 
 Each public function has the name of its query, and loops over a directory that
-:mod:`second_opinion` has parsed. The tests of queries and pages use the results as a reference.
+:mod:`reference_parser` has parsed. The tests of queries and pages use the results as a reference.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from fnmatch import fnmatchcase
 from itertools import pairwise
 from typing import Any
 
-from support.second_opinion import (
+from support.reference_parser import (
     INTERNAL,
     Directory,
     Entry,
     Replay,
     Rows,
     Segment,
-    moment,
+    format_time,
     number,
-    shown,
+    parse_time,
 )
 
 Answer = Callable[..., Rows]
@@ -32,7 +32,7 @@ def _live(directory: Directory) -> Iterable[tuple[tuple[str, int], list[Segment]
     return directory.logs().items()
 
 
-def _lives(directory: Directory) -> list[Entry]:
+def _lifecycle_entries(directory: Directory) -> list[Entry]:
     return [entry for entry in directory.entries if entry.kind != "offset_snapshot"]
 
 
@@ -55,9 +55,10 @@ def age_of_parts(directory: Directory) -> Rows:
     for entry in directory.entries:
         times[f"{INTERNAL}/{entry.log}"].append(entry.when)
     for frame in directory.journal:
-        times["__transaction_state.journal"].append(moment(frame.state["updated_at"]))
+        times["__transaction_state.journal"].append(parse_time(frame.state["updated_at"]))
     return [
-        [part, shown(min(found)), shown(max(found)), len(found)] for part, found in times.items()
+        [part, format_time(min(found)), format_time(max(found)), len(found)]
+        for part, found in times.items()
     ]
 
 
@@ -78,9 +79,9 @@ def timeline(directory: Directory, limit: int) -> Rows:
     for frame in directory.journal:
         state = frame.state
         event = [f"transaction_{state['state']}", state["id"], None, number(state["epoch"])]
-        found.append((moment(state["updated_at"]), [*event, number(state["revision"])]))
+        found.append((parse_time(state["updated_at"]), [*event, number(state["revision"])]))
     found.sort(key=lambda item: item[0], reverse=True)
-    return [[shown(when), *event] for when, event in found[:limit]]
+    return [[format_time(when), *event] for when, event in found[:limit]]
 
 
 def copies(directory: Directory) -> Rows:
@@ -178,7 +179,7 @@ def disputed_offsets(directory: Directory) -> Rows:
                     number(last.epoch),
                     number(last.revision),
                     number(offset),
-                    shown(last.when),
+                    format_time(last.when),
                 ]
                 for partition, offset in last.offsets
             ]
@@ -186,7 +187,7 @@ def disputed_offsets(directory: Directory) -> Rows:
 
 
 def group_lives(directory: Directory) -> Rows:
-    entries, lives = directory.entries, _lives(directory)
+    entries, lifecycle = directory.entries, _lifecycle_entries(directory)
     keys = {(e.group, e.epoch) for e in entries if e.kind != "group_tombstone"}
     keys |= {(e.group, e.epoch - 1) for e in entries if e.kind == "group_tombstone"}
     rows: Rows = []
@@ -195,13 +196,15 @@ def group_lives(directory: Directory) -> Rows:
         births = [e for e in own if e.kind == "group_registration"]
         commits = [e for e in own if e.kind == "offset_snapshot"]
         ends = [
-            e for e in lives if (e.group, e.kind, e.epoch) == (group, "group_tombstone", epoch + 1)
+            e
+            for e in lifecycle
+            if (e.group, e.kind, e.epoch) == (group, "group_tombstone", epoch + 1)
         ]
         contents: dict[object, set[object]] = defaultdict(set)
         for e in own:
             subject = (e.topic, e.revision) if e.kind == "offset_snapshot" else None
             contents[subject].add(e.content)
-        epochs = {e.epoch for e in lives if e.group == group}
+        epochs = {e.epoch for e in lifecycle if e.group == group}
         if any(len(found) > 1 for found in contents.values()):
             state = "conflict"
         elif any(other > epoch for other in epochs):
@@ -214,9 +217,9 @@ def group_lives(directory: Directory) -> Rows:
                 number(epoch),
                 births[0].topic if births else None,
                 state,
-                shown(min((e.when for e in births), default=None)),
-                shown(min((e.when for e in ends), default=None)),
-                shown(max((e.when for e in commits), default=None)),
+                format_time(min((e.when for e in births), default=None)),
+                format_time(min((e.when for e in ends), default=None)),
+                format_time(max((e.when for e in commits), default=None)),
                 len({(e.topic, e.revision) for e in commits}),
             ]
         )
@@ -227,7 +230,9 @@ def late_commits(directory: Directory) -> Rows:
     rows: Rows = []
     for entry in _snapshots(directory):
         later = [
-            e.when for e in _lives(directory) if e.group == entry.group and e.epoch > entry.epoch
+            e.when
+            for e in _lifecycle_entries(directory)
+            if e.group == entry.group and e.epoch > entry.epoch
         ]
         if later and entry.when > min(later):
             rows.append(
@@ -236,8 +241,8 @@ def late_commits(directory: Directory) -> Rows:
                     entry.topic,
                     number(entry.epoch),
                     number(entry.revision),
-                    shown(entry.when),
-                    shown(min(later)),
+                    format_time(entry.when),
+                    format_time(min(later)),
                 ]
             )
     return rows
@@ -249,7 +254,7 @@ def offset_history(directory: Directory, group: str, topic: str) -> Rows:
         [
             number(entry.epoch),
             number(entry.revision),
-            shown(entry.when),
+            format_time(entry.when),
             partition,
             number(offset),
             *list(replay.decided[id(entry)]),
@@ -273,33 +278,33 @@ def offset_losses(directory: Directory) -> Rows:
         history.sort(key=lambda commit: commit[:2])
         for (epoch, _, offset, when), (later, _, lower, then) in pairwise(history):
             if lower < offset or (later > epoch and offset > 0):
-                before = [number(epoch), number(offset), shown(when)]
-                rows.append([*key, *before, number(later), number(lower), shown(then)])
-        lives = [(e.epoch, e.kind) for e in _lives(directory) if e.group == key[0]]
+                before = [number(epoch), number(offset), format_time(when)]
+                rows.append([*key, *before, number(later), number(lower), format_time(then)])
+        lifecycle = [(e.epoch, e.kind) for e in _lifecycle_entries(directory) if e.group == key[0]]
         epoch, _, offset, when = history[-1]
-        highest, kind = max(lives, default=(0, ""))
+        highest, kind = max(lifecycle, default=(0, ""))
         deleted = kind == "group_tombstone"
         if highest - deleted > epoch and (offset > 0 or not deleted):
-            before = [number(epoch), number(offset), shown(when)]
+            before = [number(epoch), number(offset), format_time(when)]
             rows.append([*key, *before, number(highest - deleted), None, None])
     return rows
 
 
 def offsets_at(directory: Directory, when: str) -> Rows:
-    until = moment(when)
+    until = parse_time(when)
     assert until is not None
     known = [entry for entry in directory.entries if entry.when <= until]
     rows: Rows = []
     for group in {entry.group for entry in known}:
         epoch = max(entry.epoch for entry in known if entry.group == group)
-        life = [entry for entry in known if (entry.group, entry.epoch) == (group, epoch)]
-        if any(entry.kind == "group_tombstone" for entry in life):
+        epoch_entries = [entry for entry in known if (entry.group, entry.epoch) == (group, epoch)]
+        if any(entry.kind == "group_tombstone" for entry in epoch_entries):
             continue
-        for topic in {entry.topic for entry in life if entry.kind == "offset_snapshot"}:
-            commits = [e for e in life if e.kind == "offset_snapshot" and e.topic == topic]
+        for topic in {entry.topic for entry in epoch_entries if entry.kind == "offset_snapshot"}:
+            commits = [e for e in epoch_entries if e.kind == "offset_snapshot" and e.topic == topic]
             last = max(commits, key=lambda entry: entry.revision)
             rows += [
-                [group, topic, partition, number(epoch), number(offset), shown(last.when)]
+                [group, topic, partition, number(epoch), number(offset), format_time(last.when)]
                 for partition, offset in last.offsets
             ]
     return rows
@@ -320,7 +325,10 @@ def open_transactions(directory: Directory) -> Rows:
                 if (record.transaction, record.epoch) == (name.encode(), state["epoch"]):
                     touched[key][2].append(record.offset)
         head = [name, state["epoch"], state["state"]]
-        head += [shown(moment(state["created_at"])), shown(moment(state["updated_at"]))]
+        head += [
+            format_time(parse_time(state["created_at"])),
+            format_time(parse_time(state["updated_at"])),
+        ]
         head.append(int(frame.after_damage))
         for key, (records, offsets, written) in touched.items():
             ends = [min(written), max(written)] if written else [None, None]
@@ -414,7 +422,7 @@ def orphan_directories(directory: Directory) -> Rows:
                 sum(len(each.data) for each in own),
                 sum(len(each.records) for each in own),
                 int(any(not each.deleted for each in own)),
-                shown(max(commits, default=None)),
+                format_time(max(commits, default=None)),
             ]
         )
     return rows
@@ -464,7 +472,7 @@ def _found(directory: Directory, wanted: Callable[[Any], bool]) -> Rows:
 
 def _committed(directory: Directory) -> list[tuple[str, str, int, int, str | None]]:
     return [
-        (name, topic, partition, offset, shown(group.when.get(topic)))
+        (name, topic, partition, offset, format_time(group.when.get(topic)))
         for name, group in Replay(directory).groups.items()
         for topic, offsets in group.offsets.items()
         for partition, offset in offsets.items()

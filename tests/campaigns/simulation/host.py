@@ -45,7 +45,7 @@ class FaultSchedule:
     """What goes wrong, by the number of the disk operation: from 1, ``None`` for never.
 
     ``failures``: operations that fail with ``EIO``, counted from the moment at which the
-    universe is armed. Starts on failing disks are the crash harness's.
+    host is armed. Starts on failing disks are the crash harness's.
     """
 
     power: int | None = None
@@ -53,7 +53,7 @@ class FaultSchedule:
 
 
 @dataclass
-class Universe:
+class SimulatedHost:
     """One life of a machine, from power on to power off. ``time``: virtual seconds."""
 
     rng: random.Random

@@ -8,6 +8,7 @@ import shutil
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import partial
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -41,7 +42,7 @@ class Event:
 
 
 @dataclass
-class Life:
+class GroupEpoch:
     """One epoch of a group. ``steps`` has revision, partition, and the offsets before and after."""
 
     group: str
@@ -60,7 +61,7 @@ class World:
 
     def __init__(self, directory, pause=60):
         self.directory, self.pause, self.now = directory, pause, BEGIN
-        self.events, self.lives, self.live = [], [], {}
+        self.events, self.group_epochs, self.live = [], [], {}
         #: For each topic, the start and end of each partition.
         self.logs = {}
         machine = replace(this_machine(files(None)), now_ns=self._tick)
@@ -83,14 +84,14 @@ class World:
                 os.utime(entry, ns=(self.now, self.now))
         event = Event(topic, kind, begin, self._time(), list(ended))
         self.events.append(event)
-        for life in event.ended:
-            life.ended = event
-            del self.live[life.group]
+        for group_epoch in event.ended:
+            group_epoch.ended = event
+            del self.live[group_epoch.group]
         self.now += int(self.pause * SECOND)
         return event
 
     def _readers(self, topic):
-        return [life for life in self.live.values() if life.topic == topic]
+        return [group_epoch for group_epoch in self.live.values() if group_epoch.topic == topic]
 
     def create(self, topic, partitions=1):
         """Create a topic, or give it this many partitions."""
@@ -114,14 +115,16 @@ class World:
     def register(self, group, topic):
         count = len(self.logs[topic])
         event = self._do(topic, "joined", lambda: self.storage.register_group(group, topic, count))
-        epoch = 1 + 2 * sum(life.group == group for life in self.lives)
-        self.live[group] = Life(group, topic, epoch, count, event)
-        self.lives.append(self.live[group])
+        epoch = 1 + 2 * sum(group_epoch.group == group for group_epoch in self.group_epochs)
+        self.live[group] = GroupEpoch(group, topic, epoch, count, event)
+        self.group_epochs.append(self.live[group])
         return event
 
     def delete_group(self, group):
-        life = self.live[group]
-        return self._do(life.topic, "left", lambda: self.storage.delete_group(group), [life])
+        group_epoch = self.live[group]
+        return self._do(
+            group_epoch.topic, "left", lambda: self.storage.delete_group(group), [group_epoch]
+        )
 
     def send(self, topic, partition, count):
         self.logs[topic][partition][1] += count
@@ -144,17 +147,18 @@ class World:
 
     def read(self, group, partition, count, *, reset=False):
         """Receive records as a consumer does and commit, or commit without receiving them."""
-        life = self.live[group]
-        start, end = self.logs[life.topic][partition]
-        before = life.offsets.get(partition, 0)
+        group_epoch = self.live[group]
+        start, end = self.logs[group_epoch.topic][partition]
+        before = group_epoch.offsets.get(partition, 0)
         first = max(before, start)
         after = min(first + count, end)
         if after > first:
-            life.got[partition].update(() if reset else range(first, after))
-            life.offsets[partition] = after
-            life.steps.append((len(life.steps) + 1, partition, before, after))
-            commit = lambda: self.storage.commit_offsets(group, life.topic, {partition: after})  # noqa: E731
-            self._do(life.topic, "committed", commit)
+            group_epoch.got[partition].update(() if reset else range(first, after))
+            group_epoch.offsets[partition] = after
+            group_epoch.steps.append((len(group_epoch.steps) + 1, partition, before, after))
+            offsets = {partition: after}
+            commit = partial(self.storage.commit_offsets, group, group_epoch.topic, offsets)
+            self._do(group_epoch.topic, "committed", commit)
 
     def compact_offsets(self):
         for topic, partition in self.storage.partitions:
@@ -170,7 +174,7 @@ class World:
         return shutil.copytree(self.directory, target, copy_function=shutil.copy)
 
 
-def wander(world, random, steps):
+def run_random_actions(world, random, steps):
     """Do random things to two topics and five groups."""
     for _ in range(steps):
         topic = random.choice("ab")
@@ -178,7 +182,7 @@ def wander(world, random, steps):
             world.create(topic, random.randint(1, 2))
             continue
         group, count = f"g{random.randrange(5)}", len(world.logs[topic])
-        life, rng = world.live.get(group), random.random()
+        group_epoch, rng = world.live.get(group), random.random()
         if rng < 0.025:
             world.truncate(topic)
         elif rng < 0.05:
@@ -190,10 +194,10 @@ def wander(world, random, steps):
             world.send(topic, partition, random.randint(1, 24))
             if random.random() < 0.6:
                 world.retain(topic, partition)
-        elif life is None:
+        elif group_epoch is None:
             world.register(group, topic)
         elif rng < 0.34:
             world.delete_group(group)
         else:
-            partition = random.randrange(min(life.partitions, 2))
+            partition = random.randrange(min(group_epoch.partitions, 2))
             world.read(group, partition, 100 if rng < 0.4 else 3, reset=rng < 0.4)

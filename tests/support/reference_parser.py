@@ -1,6 +1,6 @@
 """An independent parser of log directories, which the SQL tests use as a reference.
 
-:class:`Directory` reads the files, and :mod:`second_answers` computes query results from it. The
+:class:`Directory` reads the files, and :mod:`reference_queries` computes query results from it. The
 code is written from docs/spec and from the definitions in fixtures/questions. It imports nothing
 from the product, so that a bug in a codec, the replay or the loader cannot affect both sides of a
 comparison.
@@ -137,7 +137,7 @@ class Segment:
             at += 4 + size
 
 
-def moment(text: str) -> tuple[int, int] | None:
+def parse_time(text: str) -> tuple[int, int] | None:
     """Seconds and nanoseconds of an RFC 3339 time."""
     found = re.fullmatch(
         r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d+))?(?:Z|([+-])(\d\d):(\d\d))", text
@@ -151,7 +151,7 @@ def moment(text: str) -> tuple[int, int] | None:
     return when.days * 86_400 + when.seconds, int((found[2] or "0")[:9].ljust(9, "0"))
 
 
-def shown(when: tuple[int, int] | None) -> str | None:
+def format_time(when: tuple[int, int] | None) -> str | None:
     """A time with nine digits of fraction."""
     if when is None:
         return None
@@ -283,7 +283,7 @@ def metadata(path: str, partition: int, record: Record) -> Entry | None:
                 return None
         else:
             return None
-        when = moment(value["timestamp"]) if value["timestamp"] else (0, 0)
+        when = parse_time(value["timestamp"]) if value["timestamp"] else (0, 0)
     except (ValueError, AttributeError, TypeError, RecursionError):
         return None
     if when is None:
@@ -439,7 +439,7 @@ class Replay:
 
     def __init__(self, directory: Directory) -> None:
         self.decided: dict[int, tuple[str, str | None]] = {}
-        self.lives: dict[str, Entry] = {}
+        self.lifecycle: dict[str, Entry] = {}
         held: dict[tuple[str, str, int, int], Entry] = {}
         last: dict[int, int] = {}
         known = {id(entry.record): entry for entry in directory.entries}
@@ -453,14 +453,14 @@ class Replay:
                 if entry is not None and entry.kind == "offset_snapshot":
                     self._snapshot(held, entry)
                 elif entry is not None:
-                    self._life(entry)
+                    self._apply_lifecycle(entry)
         self.groups = {
             name: Group(
                 entry,
                 {topic: dict(offsets) for topic, _, offsets in entry.initial},
                 {topic: revision for topic, revision, _ in entry.initial},
             )
-            for name, entry in self.lives.items()
+            for name, entry in self.lifecycle.items()
             if entry.kind == "group_registration"
         }
         current: dict[tuple[str, str], Entry] = {}
@@ -476,10 +476,10 @@ class Replay:
             self.decided[id(entry)] = (what, code)
         return False
 
-    def _life(self, entry: Entry) -> None:
-        held = self.lives.get(entry.group)
+    def _apply_lifecycle(self, entry: Entry) -> None:
+        held = self.lifecycle.get(entry.group)
         if held is None or entry.epoch > held.epoch:
-            self.lives[entry.group] = entry
+            self.lifecycle[entry.group] = entry
         elif entry.epoch == held.epoch and entry.content != held.content:
             self._decide(entry, "rejected", "lifecycle_conflict")
 
@@ -494,7 +494,7 @@ class Replay:
     def _apply(self, entry: Entry) -> bool:
         group = self.groups.get(entry.group)
         if group is None:
-            gone = entry.group in self.lives
+            gone = entry.group in self.lifecycle
             return self._decide(entry, f"snapshot_{'fenced_deleted' if gone else 'no_lifecycle'}")
         if entry.epoch != group.entry.epoch:
             return self._decide(entry, "snapshot_fenced_epoch")

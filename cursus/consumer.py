@@ -77,10 +77,11 @@ class Consumer:
                 raise to_official_error(error, refusal_is_connection_error=True) from error
         finally:
             self._active_loops -= 1
+            # close() may have left the client open for this loop, so the last loop closes it.
             if self._closed and not self._active_loops and self._consumer is not None:
                 # Log a warning if the last record stays uncommitted.
                 self._consumer.inner.cursor.commit_tracker.warn()
-                # A loop that exits early may not have processed its record.
+                # A loop that exits early may not have processed its record, so do not commit it.
                 self._consumer.inner.abandon()
                 self._disconnect()
 

@@ -180,6 +180,7 @@ def _wait_until_ready(child: PrivateChild, request: bytes) -> str | None:
     try:
         with suppress(ConnectionError):
             child.control_socket.sendall(request)
+            # feed() parses what the child reports: its ``ports`` once it serves, or a ``problem``.
             while child.ports is None and child.feed(child.control_socket.recv(1 << 16)):
                 pass
         if child.ports is None and child.problem is None:

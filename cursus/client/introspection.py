@@ -16,6 +16,20 @@ whoever waits for a future leaves a trace, which this module follows::
     await to_thread(f)    the same, starting at a callback of the job
     job.result()          the waiting thread has a stack frame of result() for this job
 
+For example, ``main`` runs ``await gather(a, b)``, and we look for the waiter of task ``a``. The
+done callback of ``a`` leads to the outer future that ``gather()`` has returned. The done callback
+of that future is a method of ``main``. The result is ``Wait(main)``, with the sibling ``b``.
+
+These are the main private attributes that the search reads::
+
+    future._callbacks         the done callbacks, as (function, contextvars context) pairs
+    job._done_callbacks       the done callbacks, as plain functions
+    task._fut_waiter          the future on which the task is suspended
+    outer._children           the futures that were passed to gather()
+    group._parent_task        the task that has entered a TaskGroup
+    group._on_completed_fut   set while that task waits at the end of the block
+    group._aborting           true once the group has begun to cancel its tasks
+
 No other module reads these internals. If this one does not recognise a way of waiting, it finds no
 waiter. That is the safe result: the consumer then does not commit the record. Under gevent, each
 greenlet counts as a thread, and only the frames of the running greenlet are visible.
@@ -50,13 +64,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeGuard, 
 if TYPE_CHECKING:
     from threading import Thread as Thread
 else:
-    # gevent replaces the class with a subclass, of which a greenlet is no instance.
+    # gevent replaces threading.Thread with a subclass, but the thread object of a greenlet is an
+    # instance only of the original class. That class is the last base before ``object``.
     Thread = threading.Thread.__mro__[-2]
 
 AnyFuture: TypeAlias = "asyncio.Future[Any] | Job[Any]"
 ExecutionContext: TypeAlias = "AnyFuture | threading.Thread"
 _Method = TypeVar("_Method", bound=Callable[..., Any])
-#: The code of the methods marked with :func:`read_method`. A set would rehash it at each look-up.
+#: The code objects of the methods marked with :func:`read_method`. This is a list, because a set
+#: would compute the hash of a code object again for each look-up.
 _read_methods: Final[list[CodeType]] = []
 #: Maps each internal asyncio callback to the closure variable with the future that it completes.
 _OUTER_FUTURE_VARIABLES: Final = {
@@ -68,7 +84,8 @@ _OUTER_FUTURE_VARIABLES: Final = {
 _POLL_SECONDS: Final = 0.00002
 #: The callback of ``run_until_complete()``, in asyncio and in uvloop.
 _LOOP_STOP_CALLBACKS: Final = ("_run_until_complete_cb", "run_until_complete.<locals>.done_cb")
-#: The callback of ``wait_for()`` in Python 3.11.
+#: In Python 3.11, ``wait_for()`` sleeps on a future of its own. It gives the awaited task the done
+#: callback ``partial(_release_waiter, that_future)``, so ``args[0]`` is the outer future.
 _WAIT_FOR_CALLBACK: Final = getattr(asyncio.tasks, "_release_waiter", None)
 #: Returns ``None`` outside a loop, where the public function raises an exception.
 running_loop: Final = asyncio._get_running_loop
@@ -94,7 +111,9 @@ class DetachableWait(NamedTuple):
 class Wait:
     """Describes how ``context`` waits for a future.
 
-    ``thread`` is the thread in which the context runs, or ``None`` if the context is a task.
+    ``thread`` is the thread in which the context runs, or ``None`` if the context is a task. For a
+    plain ``await``, the other attributes keep their defaults. Each of them describes a way in which
+    the context could miss the future's result, and so never see the records in it.
     """
 
     #: The other futures for which the context waits at the same time.
@@ -135,7 +154,10 @@ class Wait:
 
     @property
     def exceptions(self) -> list[BaseException]:
-        """The exceptions that the context is handling. For a task, those in variables count too."""
+        """The exceptions that the context may be handling.
+
+        For a task, these are all exceptions that its coroutines refer to, even in a local variable.
+        """
         if self.thread is not None:
             return find_active_exceptions(self.thread)
         referents = gc.get_referents(*_walk_coroutines(self.context))
@@ -154,7 +176,8 @@ def find_active_exceptions(context: ExecutionContext) -> list[BaseException]:
     errors = []
     item: Any = context.get_coro() if isinstance(context, asyncio.Task) else None
     while type(item) is CoroutineType:
-        # A coroutine shows the garbage collector its exception last.
+        # No attribute exposes the exception that a suspended coroutine is handling. But if there is
+        # one, it is the last object that gc.get_referents() lists for the coroutine.
         if isinstance(last := gc.get_referents(item)[-1], BaseException):
             errors.append(last)
         item = item.cr_await
@@ -176,7 +199,6 @@ def find_sole_waiting_task(context: ExecutionContext) -> asyncio.Task[Any] | Non
     callbacks = getattr(context, "_callbacks", None)
     if not callbacks or len(callbacks) > 1:
         return None
-    # asyncio stores each callback as a pair of the function and its contextvars context.
     callback, _context = callbacks[0]
     if type(callback) is partial and callback.func is _WAIT_FOR_CALLBACK:
         return find_sole_waiting_task(callback.args[0])
@@ -225,9 +247,11 @@ def find_sole_function_callback(task: asyncio.Task[Any]) -> object:
 
 
 def block_until_chained(job: Job[Any], seconds: float) -> bool:
-    """Block until an event loop has chained a future to the job, at most ``seconds``.
+    """Return whether an event loop will receive the job's result. Block at most ``seconds``.
 
-    Return whether one has. ``run_in_executor()`` does that just after it has submitted the job.
+    ``run_in_executor()`` first submits the job, and then *chains* it: it adds a done callback that
+    copies the result to an asyncio future. The job can start between these two steps. So code in
+    the job calls this function before it looks for the task that waits for it.
     """
     deadline = time.monotonic() + seconds
     while not (callbacks := getattr(job, "_done_callbacks", ())) and time.monotonic() < deadline:
@@ -238,20 +262,22 @@ def block_until_chained(job: Job[Any], seconds: float) -> bool:
 
 
 def is_running_without_loop(job: Job[Any]) -> bool:
-    """Is this thread's job still running, outside any event loop?
+    """Is ``job`` still running, and is the calling thread outside any event loop?
 
-    This reads the private state of the job, because ``Future.running()`` is slow.
+    If so, a job that was this thread's context still is. The producer checks that for each record,
+    so this reads the job's private state instead of calling the slower ``Future.running()``.
     """
     return job._state == "RUNNING" and running_loop() is None
 
 
 def waits_for_own_lock(task: asyncio.Task[Any]) -> bool:
-    """Does a suspended task wait for a lock inside an ``async with`` of the same lock?
+    """Is a suspended task deadlocked, because it waits for an ``asyncio.Lock`` that it holds?
 
-    The block may also be in a task that waits for this one.
+    This happens if a producer's subclass takes one lock in both ``close()`` and ``flush()``,
+    because ``close()`` calls ``flush()``. The producer then interrupts the inner call.
 
-    Such a task is deadlocked. The producer checks for this while it calls a subclass's ``flush()``
-    or ``close()``, and then interrupts that call.
+    A lock does not record who holds it. So this function counts the ``async with`` blocks of the
+    lock in the task, and in the task that awaits it.
     """
     calls = list(_walk_coroutines(task))
     # In such a wait, the innermost call is Lock.acquire(), and its caller is Lock.__aenter__().
@@ -267,7 +293,9 @@ def waits_for_own_lock(task: asyncio.Task[Any]) -> bool:
 
 def _count_lock_blocks(lock: asyncio.Lock, coroutines: list[object]) -> int:
     """Count the ``async with lock`` blocks that suspended coroutines are in, or are entering."""
-    # A block keeps its `__aexit__` on the stack: bound, or since Python 3.14 next to its object.
+    # ``async with`` keeps the lock's __aexit__ on the coroutine's value stack, which
+    # gc.get_referents() lists. Before Python 3.14, it is one bound method. Since then, it is two
+    # adjacent items: the plain function and the lock.
     count = 0
     for item, next_item in pairwise([*gc.get_referents(*coroutines), None]):
         if type(item) is MethodType:
@@ -280,7 +308,10 @@ def _count_lock_blocks(lock: asyncio.Lock, coroutines: list[object]) -> int:
 
 
 def read_method(method: _Method) -> _Method:
-    """Mark a coroutine function that only reads records and returns them to its caller."""
+    """Mark a coroutine function that only reads records and returns them to its caller.
+
+    A task that runs only such a function processes no record; see :func:`is_read_task`.
+    """
     _read_methods.append(method.__code__)
     return method
 
@@ -378,7 +409,11 @@ def _find_job_waits(job: Job[Any]) -> list[Wait]:
 def _find_waits_woken_by(
     callback: Any, future: AnyFuture, unawaited_jobs: list[Job[Any]]
 ) -> list[Wait]:
-    """Return the waits that end when ``future`` runs this done callback."""
+    """Return the waits that end when ``future`` runs this done callback.
+
+    The callback shows how the future is awaited. The cases are, in order: a plain ``await``,
+    ``wait_for()``, a task group, ``run_until_complete()``, and a wait through an outer future.
+    """
     bound_to = getattr(callback, "__self__", None)
     if isinstance(bound_to, asyncio.Task):
         return [Wait(bound_to)]
@@ -442,8 +477,8 @@ def _find_waits_in_wait_for(
 ) -> list[Wait]:
     """Return the waits in a ``wait_for()`` of Python 3.11, which sleeps on ``wakeup``.
 
-    ``wait_for()`` still returns a result that arrives between its timeout and the moment it
-    resumes.
+    The timeout completes ``wakeup``, which removes its callbacks. But until the waiting task
+    resumes, ``wait_for()`` still accepts a result. So that task is then looked up among all tasks.
     """
     if not wakeup.done():
         return _find_waits(wakeup, unawaited_jobs)
@@ -452,15 +487,18 @@ def _find_waits_in_wait_for(
 
 
 def _note_indirect_wait(wait: Wait, future: AnyFuture, outer: AnyFuture, callback: str) -> bool:
-    """Record in ``wait`` that it waits for ``future`` indirectly, through ``outer``.
+    """Turn ``wait``, which is a wait for ``outer``, into a wait for the inner ``future``.
 
-    Return False if the details of an ``asyncio.wait()`` call cannot be found.
+    ``callback`` is the name of the done callback that links the two futures. Return False if the
+    arguments of an ``asyncio.wait()`` call cannot be found; the caller then discards the wait.
     """
     if isinstance(future, Job) or isinstance(outer, Job):
         wait.bridge = outer
         return True
     siblings = getattr(outer, "_children", ())
     if callback.startswith("_wait."):
+        # The outer future of asyncio.wait() does not list the awaited futures. Read the arguments
+        # ``fs`` and ``return_when`` from the frame of the suspended call.
         calls = [item for item in _walk_coroutines(wait.context) if isinstance(item, CoroutineType)]
         frames = [item.cr_frame for item in calls if item.cr_code is asyncio.wait.__code__]
         if not frames or frames[0] is None:
@@ -480,7 +518,7 @@ def _walk_coroutines(context: ExecutionContext) -> Iterator[object]:
         if type(item) in _AWAITED_ATTRIBUTES:
             yield item
             item = getattr(item, _AWAITED_ATTRIBUTES[type(item)])
-        else:  # such as the step of an asynchronous generator
+        else:  # a wrapper, such as the result of anext(): find the coroutine or generator in it
             item = next(
                 (inner for inner in gc.get_referents(item) if type(inner) in _AWAITED_ATTRIBUTES),
                 None,
@@ -526,7 +564,7 @@ def is_interrupted(thread: threading.Thread) -> bool:
             arguments += values[varargs]
         if frame.f_back is not None and any(value is frame.f_back for value in arguments):
             return True
-    return not is_alive(thread)
+    return not is_alive(thread)  # the main thread counts as ended while atexit functions run
 
 
 def is_alive(thread: threading.Thread) -> bool:

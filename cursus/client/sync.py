@@ -146,7 +146,8 @@ class Client:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        # close() cannot see that a bare ``raise`` has ended the block.
+        # After an exception, consumers must not commit their last records. Tell them here, because
+        # close() would take an exception from a bare ``raise`` for one that predates those records.
         if exception and exception[0] is not None and not self.portal.inherited:
             for consumer in list(self.consumers):
                 consumer.let_go(failed=True)
@@ -159,7 +160,7 @@ class Client:
         self.portal.require_other_thread()
         for consumer in list(self.consumers):
             consumer.let_go(failed=consumer.inner.cursor.has_new_exception())
-        with self._closing, ExitStack() as stack:
+        with self._closing, ExitStack() as stack:  # the callbacks run in reverse order
             stack.callback(self.portal.close)
             stack.callback(lambda: self.portal.end(self.inner.close()))
             for producer in list(self.producers):
@@ -223,6 +224,7 @@ class Producer:
         if self.portal.inherited:
             return
         self.portal.require_other_thread()
+        # The same steps as in flush(), but the loop also shuts the producer down.
         flush = Flush()
         try:
             self.portal.end(
@@ -235,7 +237,8 @@ class Producer:
 
     def _current_caller(self) -> object:
         """Return the calling thread or task, so that its own flush reports its lost records."""
-        # The cached caller is valid while ``probe() is expected``.
+        # find_caller() is slow, so it caches its result with a cheap test, such as "is that task
+        # still running?". The cached caller is valid while ``probe()`` returns ``expected``.
         probe, expected, caller = getattr(self._thread_local, "cached_caller", NO_CACHED_CALLER)
         return caller if probe() is expected else self._find_caller()
 
@@ -287,6 +290,8 @@ class Producer:
         queue, portal = self._record_queue, self.portal
         if queue.closed or not (portal.is_open and SAME_PROCESS):
             self._require_open()
+        # Wait if the queued records already fill the buffer. A callback in the loop's own thread
+        # never waits, because only that thread can free space.
         wait_for = WAIT_NONE
         if (
             queue.queued_bytes >= self.inner._free_buffer_bytes
@@ -348,6 +353,8 @@ class Producer:
         Raises ``TimeoutError``, or :class:`RecordsLost` if one of them is lost, or an earlier one
         of this thread or task, or one that no call has reported.
         """
+        # The loop only waits, and collects the failures in ``flush``. This thread then identifies
+        # itself and raises them, so an interrupted flush leaves them to the next one.
         flush = Flush()
         self.portal.call(self.inner._wait_for_flush(flush, timeout))
         self.inner._losses.note_caller(flush, self._current_caller)
@@ -409,6 +416,8 @@ class Consumer:
         ``failed`` means that an exception has ended the work of this thread.
         """
         if self._cursor.has_unprocessed and not self.portal.inherited:
+            # A signal handler may have interrupted the work on a record. So its close is attributed
+            # to nobody (None), although it runs in the thread of the reader.
             interrupted = introspection.is_interrupted(threading.current_thread())
             self._cursor.resolve_at_close(
                 None if interrupted else introspection.current_context(), failed=failed
@@ -423,6 +432,7 @@ class Consumer:
         take = self._cursor.take
         current_thread = threading.current_thread
         self._last_reader_thread = None  # the cached thread may have begun to run tasks
+        # This means "while not in a forked child"; the first test is only a faster way to tell.
         while (portal.is_open and SAME_PROCESS) or not portal.inherited:
             thread = current_thread()
             with read_lock:
@@ -433,7 +443,7 @@ class Consumer:
                 yield record
             elif not self._wait_until_ready(None):
                 return
-        portal.require_running()
+        portal.require_running()  # raises the error for a forked child
 
     def get(self, timeout: float | None = None) -> Record:
         """Return the next record.

@@ -149,6 +149,8 @@ class Transaction:
         self._pending_responses: deque[_PendingStep] = deque()
         #: The reason why the transaction cannot commit.
         self._failure: CursusError | None = None
+        #: Refuses calls from another event loop or process while the transaction is open. At other
+        #: times, such a call moves the object there, with :meth:`_migrate`.
         self._affinity = LoopAffinity(
             "transaction", self._uses_loop, self._migrate, client=client._affinity, pinned=True
         )
@@ -427,7 +429,12 @@ class Transaction:
         await self._send_steps(attempts, max_pending=0)
 
     async def _send_commit(self, attempts: Attempts) -> None:
-        """Send the commit. If it fails, find out whether an earlier attempt has committed."""
+        """Send the commit with retries. If it fails, find out whether an attempt has committed.
+
+        An attempt without a response may have committed, so an abort is sent as a test. If the
+        broker answers "already committed", the commit has succeeded. If it accepts the abort, the
+        commit has failed. Otherwise the state remains ``unknown``.
+        """
         may_be_committed = self.state == "unknown"
         self.state = "unknown"  # also if this call is cancelled
         while True:
@@ -440,11 +447,11 @@ class Transaction:
             except CursusError as error:
                 refusal = error
             may_be_committed |= _may_be_decided(refusal)
-            # A commit that the broker refuses before its decision would be refused again.
+            # ``state=open`` means that the broker has checked the transaction and refused to commit
+            # it. A retry would be refused again.
             if refusal.fields.get("state") == "open" or not await attempts.wait_to_retry(refusal):
                 break
         if may_be_committed and refusal.code != "transaction_aborted":
-            # Only a successful abort proves that no earlier attempt has committed, or will commit.
             try:
                 await self._send_abort(attempts)
             except CursusError as error:
@@ -452,7 +459,7 @@ class Transaction:
                     return await self._end("committed")
                 text = f"transaction {self._id_name} may have been committed"
                 raise convert_error(refusal, OutcomeUnknown, text) from refusal
-        self.state = "open"
+        self.state = "open"  # certainly not committed, so commit() aborts it and cleans up
         self._failure = self._classify_error(refusal)
         raise self._failure from self._failure.__cause__
 
@@ -535,7 +542,7 @@ class Transaction:
         if self._lazy_connection is None:
             spare = self._client.spare
             self._lazy_connection = spare.pop() if spare else LazyConnection(self._client)
-            self._client.join(self)
+            self._client.join(self)  # so that closing the client closes this transaction too
         return self._lazy_connection
 
     def _make_payload(self, fields: Mapping[str, str]) -> CommandPayload:
@@ -578,7 +585,8 @@ class Transaction:
             )
             aborted.__cause__ = error
             return aborted
-        # A commit that is refused with ``state=open`` is treated like a change of the group.
+        # A fenced producer was handled above, so Fenced now refers to the group member. A commit
+        # that is refused with ``state=open`` is also treated like a change of the group.
         group_changed = isinstance(error, Fenced) or error.fields.get("state") == "open"
         if group_changed and self._consumer is not None:
             self._consumer.rejoin()

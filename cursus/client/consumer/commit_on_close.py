@@ -32,6 +32,15 @@ the owner (rule 2), and ``main`` then closes (rule 3). If a third task had close
 The tracker therefore works at two moments. At a read, :meth:`CommitTracker.set_reader` records the
 chain of waiters, which is visible only while they wait. At the close, :meth:`CommitTracker.decide`
 follows that chain to the present owner, and compares it with the closing context and its waiters.
+``introspection.find_waiter()`` supplies each link of a chain, as a ``Wait`` whose ``context`` is
+the waiter. It finds no waiter in two common cases, and the tracker has a fallback for each:
+
+- *The search.* A thread reads with ``run_coroutine_threadsafe(consumer.get(), loop).result()``,
+  and the read runs before the thread has reached ``result()``. The thread's future is then an
+  *unawaited job*. The tracker polls for a short time, until the thread is waiting for it.
+- *The watch.* With ``as_completed()``, no task waits directly for the reader. The tracker then
+  puts a ``FirstUseWatch`` on the records, which calls back when code first accesses them, as in
+  ``record.value``. The context that runs this code (the *result user*) becomes the owner.
 """
 
 from __future__ import annotations
@@ -88,7 +97,8 @@ def _is_idle(
 ) -> bool:
     """Is it certain that ``future`` is not processing a record, and has not failed?
 
-    A future that is still running counts as idle only if ``is_harmless`` returns True for it.
+    A running future counts as idle only if ``is_harmless`` accepts it. By default, that is a task
+    of this library, such as a heartbeat, which runs no application code.
     """
     return not introspection.has_failed(future) if future.done() else is_harmless(future)
 
@@ -106,6 +116,11 @@ class RecordOwner:
         siblings         it awaits other futures too, and one of them may wake it first
         combinator       the gather(), wait() or task group of these futures, which may raise
         in_group_body    it is still running the body of its TaskGroup block
+        bridge           the future that carries the result between threads, which can be cancelled
+
+    For example, ``main`` awaits ``asyncio.wait([read, stop], return_when=FIRST_COMPLETED)``. If
+    only ``read`` is done when ``main`` resumes, ``main`` becomes the owner. If the sibling ``stop``
+    is done too, ``main`` may exit without looking at the record, so ``read`` remains the owner.
     """
 
     waiter: RecordOwner | None = None
@@ -132,13 +147,15 @@ class RecordOwner:
                 introspection.call_when_done(self.context, self._note_other_tasks)
             return
         self._wait = wait
+        # A plain wait lasts until the context ends. A detachable one counts only if _note_wait()
+        # finds the waiter still waiting at that time.
         self._was_awaited = not wait.in_group_body and wait.detachable is None
         if wait.detachable is not None:
             self._siblings = wait.siblings if wait.resumes_on_first else ()
             introspection.call_when_done(wait.detachable.future, lambda _: self._note_wait(wait))
 
     def _note_other_tasks(self, task: asyncio.Task[Any]) -> None:
-        """If the task has returned ``None``, remember the tasks that may continue its work."""
+        """If the task has returned ``None``, list the active tasks for ``is_continued_only_by``."""
         if not introspection.has_failed(task) and task.result() is None:
             self._other_tasks = tuple(other for other in asyncio.all_tasks() if not _is_idle(other))
 
@@ -149,6 +166,7 @@ class RecordOwner:
             asyncio.get_running_loop().call_soon(self._drop_pending_siblings)
 
     def _drop_pending_siblings(self) -> None:
+        """Forget the siblings that are still running, because they have not woken the waiter."""
         self._siblings = tuple(sibling for sibling in self._siblings if sibling.done())
 
     def collect_waiter_exceptions(self) -> list[BaseException]:
@@ -211,10 +229,11 @@ class RecordOwner:
         self._siblings = ()
 
     def is_handed_over_by(self, wait: Wait) -> bool:
-        """Are the read and the close in the same ``gather()`` or task group?
+        """Will ``wait``, a wait for the close, also hand the records to its waiter?
 
-        ``wait`` is a wait for the close. In ``gather(consumer.get(), consumer.close())``, the
-        waiter receives the record only after the close, so it cannot have processed the record.
+        It will if the read and the close are in the same ``gather()`` or task group. In
+        ``gather(consumer.get(), consumer.close())``, the waiter receives the record only after the
+        close, so it cannot have processed the record.
         """
         if self.waiter is None or wait.combinator is None:
             return False
@@ -224,10 +243,12 @@ class RecordOwner:
     def is_continued_only_by(self, close_waiters: list[ExecutionContext]) -> bool:
         """May a close count as this owner's, although the owner has ended without a known waiter?
 
-        ``close_waiters`` are the closing context and the contexts that wait for it. The owner must
-        have returned ``None``, so that no record is left in its result. If it was a task, no other
-        task may have been active that could still work on the records. If it was a job, the close
-        must run in the same pool thread.
+        For example, a background task reads and handles records, and returns ``None``. Later,
+        ``main`` closes the consumer. The task's result holds no record, so the records are finished
+        unless it has passed them to another task. The close therefore counts if all tasks are idle,
+        apart from ``close_waiters``: the closing context and the contexts that wait for it.
+
+        If the owner was a job that returned ``None``, the close must run in the same pool thread.
         """
         if isinstance(self.context, Job) and self.waiter is None:
             return self.has_returned(None) and self._thread is threading.current_thread()
@@ -238,7 +259,12 @@ class RecordOwner:
 
 
 def _find_close_waiters(closer: ExecutionContext, unawaited_jobs: list[Job[Any]]) -> Iterator[Wait]:
-    """Yield the waits of the contexts that wait for nothing but this close, nearest first."""
+    """Yield the waits of the contexts that wait for nothing but this close, nearest first.
+
+    The chain ends before a waiter that may still be working on a record: one that is in the body of
+    its task group, that also awaits something other than a close, or whose thread was interrupted
+    by a signal handler. If it ends at an unawaited job, that job is appended to ``unawaited_jobs``.
+    """
     for _ in range(_MAX_CHAIN_LENGTH):
         wait = introspection.find_waiter(closer, unawaited_jobs)
         if wait is None or wait.in_group_body:
@@ -254,10 +280,8 @@ def _find_close_waiters(closer: ExecutionContext, unawaited_jobs: list[Job[Any]]
 class _WaiterSearch(NamedTuple):
     """A pending search for the thread that waits for ``job``.
 
-    A thread can read with ``run_coroutine_threadsafe(consumer.get(), loop).result()``. The reader
-    (``owner``) is then a task, ``job`` is the future that the thread has received, and the thread
-    is the waiter. But the task may run before the thread has reached ``result()``. So the tracker
-    keeps looking for a short time. ``depth`` is the position of ``owner`` in its chain of waiters.
+    That thread will become the waiter of ``owner``. ``depth`` is the position of ``owner`` in its
+    chain of waiters.
     """
 
     owner: RecordOwner
@@ -278,6 +302,7 @@ class CommitTracker:
     ) -> None:
         self.name = name
         self.commits_on_close = commits_on_close
+        #: The last reader, which begins the chain. Its ``find_current_owner()`` applies rule 2.
         self.owner: RecordOwner | None = None
         self._has_unprocessed = has_unprocessed
         #: Remaining seconds for finding a waiting thread. Failed searches reduce it, so they
@@ -288,6 +313,7 @@ class CommitTracker:
         self._searched_owner: RecordOwner | None = None
         #: Must the reader call :meth:`wait_for_search` first, because a search has just begun?
         self.is_search_pending = False
+        #: The exceptions that were already being handled at the read, which rule 3 ignores.
         self.earlier_exceptions = EarlierExceptions()
         self._warned = False
         #: Reports the first use of the records, if they may become a result that nobody retrieves.
@@ -296,6 +322,8 @@ class CommitTracker:
         self._result_user: RecordOwner | None = None
         self._previous_result_user: RecordOwner | None = None
 
+    # -- at a read: record the reader and its waiters --------------------------------------
+
     def get_or_create_owner(self, context: ExecutionContext, depth: int = 0) -> RecordOwner:
         """Return the :class:`RecordOwner` for a running context, with its chain of waiters.
 
@@ -303,6 +331,7 @@ class CommitTracker:
         thread may not be waiting yet for the job that it has submitted. In an event loop, the
         search for it continues in the background; elsewhere, this call blocks briefly.
         """
+        # Reuse the context's object if it is in the last reader's chain, or was just searched for.
         existing_owner = self.owner
         while existing_owner is not None and existing_owner.context is not context:
             existing_owner = existing_owner.waiter
@@ -313,10 +342,11 @@ class CommitTracker:
         owner = RecordOwner(context)
         if not self.commits_on_close or depth == _MAX_CHAIN_LENGTH:
             return owner
+        # The usual case: one task awaits the context directly, and is sure to get its result.
         if (task := introspection.find_sole_waiting_task(context)) is not None:
             owner.waiter = self.get_or_create_owner(task, depth + 1)
             return owner
-        unawaited_jobs: list[Job[Any]] = []
+        unawaited_jobs: list[Job[Any]] = []  # filled by find_waiter()
         wait = introspection.find_waiter(context, unawaited_jobs)
         if wait is None and unawaited_jobs and self._search_seconds_left > 0:
             if (loop := introspection.running_loop()) is not None:
@@ -403,8 +433,9 @@ class CommitTracker:
         if isinstance(reader, RecordOwner):
             owner = reader
         elif self._result_user is not None and introspection.is_read_task(reader):
-            # The application used the last result. Watching for the next use is faster and more
-            # exact than a search.
+            # The program makes a task for each read, and the watch has found the user of the last
+            # result. Leave the waiter unknown, so that this result is watched too. That is faster
+            # and more exact than looking for the waiter.
             owner = RecordOwner(reader)
         else:
             self.is_search_pending = False
@@ -412,6 +443,8 @@ class CommitTracker:
             if self.is_search_pending:
                 return False
         self.owner, self._previous_result_user, self._result_user = owner, self._result_user, None
+        # Note the exceptions of whoever will take over the records. Without a known waiter, that is
+        # probably the context that used the previous result.
         if owner.waiter is not None:
             if errors := owner.collect_waiter_exceptions():
                 self.earlier_exceptions.note_waiters(errors)
@@ -444,6 +477,8 @@ class CommitTracker:
         assert self.owner is not None
         owner = self.owner.find_current_owner()
         context = introspection.current_context()
+        # Either the records are still in the result of an ended task or job, and their user takes
+        # over. Or the user already owns them as a waiter, and is only noted for the next read.
         if owner.has_returned(result):
             previous_user = self._previous_result_user
             self._result_user = (
@@ -455,10 +490,14 @@ class CommitTracker:
         elif owner.context is context and owner is not self.owner:
             self._result_user = owner
 
-    def _trace_close(self, closer: ExecutionContext) -> tuple[list[Wait], list[Job[Any]]]:
-        """Return the chain of waits from ``closer`` towards the owner.
+    # -- at the close: compare the closing context with the owner --------------------------
 
-        The second result lists the jobs at which the chain ends because they have no waiter yet.
+    def _trace_close(self, closer: ExecutionContext) -> tuple[list[Wait], list[Job[Any]]]:
+        """Follow the waiters of ``closer`` to the owner, and return ``(waits, unawaited_jobs)``.
+
+        If the owner runs ``await shield(consumer.close())``, ``closer`` is a temporary task, and
+        ``waits`` has one item: the owner's wait for that task. If ``unawaited_jobs`` is not empty,
+        a thread may be about to extend the chain, so the caller waits briefly and traces again.
         """
         assert self.owner is not None
         context = self.owner.find_current_owner().context

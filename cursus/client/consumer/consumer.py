@@ -171,7 +171,8 @@ class Consumer:
         self.cursor = Cursor(
             f"group {group} of {topic}", commits_on_close=self._auto_commit_seconds is not None
         )
-        #: True if a wrapper, not this class, reports the closing thread to the cursor.
+        #: Set by the blocking consumer. It calls its own ``let_go()`` in the thread that closes, so
+        #: this class must not take the task that runs the close for the one that asked for it.
         self.wrapped = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._state_changed = asyncio.Event()
@@ -197,15 +198,19 @@ class Consumer:
         self._failed_commits: dict[int, int] = {}
         #: Has the application received uncommitted records of a partition that is now revoked?
         self._has_revoked_records = False
-        #: Refuses calls from another event loop or process while the consumer is running.
+        #: Its ``check_call()`` refuses calls from another event loop or process while the consumer
+        #: is running. Its ``check_close()`` is False in a forked child that must leave the consumer
+        #: to its parent.
         self._affinity = LoopAffinity(
             "consumer", self._uses_loop, self._migrate, client=client._affinity, pinned=True
         )
 
-    # -- lifecycle---------------------------------------------------------------------------
+    # -- lifecycle --------------------------------------------------------------------------
 
     def _uses_loop(self) -> bool:
-        # A forked child that completes a close would make its parent leave the group.
+        """Must calls from another event loop be refused?"""
+        # In a forked child, this holds even for a closed consumer. A read would complete the close
+        # there, and so remove the parent from its group.
         return self._started and (self._affinity.is_inherited or not self._closed)
 
     def _migrate(self, migration: Migration) -> None:
@@ -251,7 +256,7 @@ class Consumer:
             return
         self._started = True
         self._loop = asyncio.get_running_loop()
-        self.client.join(self)
+        self.client.join(self)  # so that closing the client closes this consumer too
         try:
             if self._membership is not None:
                 await self._membership.start()
@@ -286,14 +291,16 @@ class Consumer:
         try:
             return await self._shut_down(timeout)
         finally:
-            if self.client.closing:  # so the reader cannot commit later
+            # Once the client is closed, unprocessed records can never be committed. Warn of any.
+            if self.client.closing:
                 self.cursor.commit_tracker.warn()
 
     async def await_askers(self) -> None:
-        """Stop delivering records, as the first step of a close.
+        """Stop delivering records, and wait until it is known who has asked for the close.
 
-        If another thread has submitted the close to the event loop, give that thread time to begin
-        waiting for it. The last records are committed only if their reader waits for the close.
+        With ``run_coroutine_threadsafe(consumer.close(), loop).result()``, the close can begin
+        before the asking thread has reached ``result()``. Only then can :meth:`let_go` see that
+        thread, and check whether it is the reader of the last records.
         """
         if not self._affinity.check_close():
             return
@@ -489,6 +496,8 @@ class Consumer:
         """Return the offset at which a new group begins in a partition."""
         if self.has_start:
             return log_offsets.latest if self._start == "latest" else log_offsets.earliest
+        # For the cursus-client wrappers, a new group begins at offset 0. If that offset is gone,
+        # the reset policy applies. With "error", the first fetch raises the error.
         if log_offsets.earliest == 0 or self._reset_policy == "error":
             return 0
         return _start_offset(log_offsets, self._reset_policy)
@@ -533,8 +542,9 @@ class Consumer:
 
     @introspection.read_method
     async def __anext__(self) -> Record:
-        # Fast path: the same task reads the next record of the same page. Calling take() and
-        # current_task() for each record would make the loop a fifth slower.
+        # Fast path: an inlined cursor.take(). It applies if the last record came from the current
+        # partition, and the coroutine that read it is running, so the reader is the same task.
+        # Calling take() and current_task() for each record would make the loop a fifth slower.
         cursor = self.cursor
         state = cursor.unprocessed_partition
         iterating_coroutine = cursor.iterating_coroutine
@@ -544,6 +554,7 @@ class Consumer:
             and iterating_coroutine is not None
             and iterating_coroutine.cr_running
         ):
+            # An exception from before this record must not prevent its commit at the close.
             if exception() is not None:
                 cursor.commit_tracker.earlier_exceptions.note_reader()
             for next_record in state.undelivered:
@@ -593,6 +604,8 @@ class Consumer:
         self.cursor.request_more(reader := introspection.current_context())
         while await self.ready():
             page = Page(self.cursor, reader)
+            # Creating the page may start a search for the thread that has submitted this read. In
+            # that case, go round again, so that ready() waits for the search.
             if not self.cursor.commit_tracker.is_search_pending:
                 return page
         return None
@@ -720,6 +733,9 @@ class Consumer:
                 break
             except CommitFenced as error:
                 refusal = error
+            # ``owned`` has the group's committed offset of each partition that is still ours. If
+            # the rejoin fails, it stays empty: all offsets are lost, and the empty retry ends the
+            # loop.
             owned: dict[int, int] = {}
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):

@@ -82,7 +82,11 @@ class Cursor:
         return self.unprocessed_partition is not None
 
     def take(self, reader: ExecutionContext | RecordOwner) -> Record | None:
-        """Mark the previous records as processed, and return the next one of the page, if any."""
+        """Mark the previous records as processed, and return the next one of the page, if any.
+
+        A new reader is first reported to the commit tracker, and the method then calls itself to
+        take the record. A :class:`Page` passes its reader as a ready-made ``RecordOwner``.
+        """
         if reader is not self._reader:
             # wait_for() may create a task for each read. Count the task that awaits it as the
             # reader.
@@ -94,8 +98,8 @@ class Cursor:
                 if not self._change_reader(reader):
                     return None
                 record = self.take(reader)
-                # If the reader returns the record as its result, whoever uses it first becomes
-                # responsible for it.
+                # If the reader is a task that returns the record, some other task will process it.
+                # The tracker finds out which, by watching for the first access to the record.
                 return record and self.commit_tracker.watch_first_use(record)
         if exception() is not None:
             self.commit_tracker.earlier_exceptions.note_reader()
@@ -228,7 +232,12 @@ class Page:
         )
 
     def _resolve_owner(self) -> RecordOwner:
-        """Return the owner of the records. If a task returned this page, the caller takes over."""
+        """Return the reader on whose behalf this page takes records from the cursor.
+
+        After ``page = await create_task(consumer.page())``, that reader has ended, and the page is
+        its result. The task that now uses the page is then recorded as its successor, so that a
+        close by this task can commit the records.
+        """
         if (owner := self._reader.find_current_owner()).has_returned(self):
             owner.pass_to(
                 self._cursor.commit_tracker.get_or_create_owner(introspection.current_context())

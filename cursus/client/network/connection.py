@@ -8,7 +8,8 @@ A frame is passed to the transport only after all earlier frames were sent. So a
 incomplete when the connection is lost, and the broker ignores incomplete frames.
 
 A request that times out does not fail the others. Its late response is dropped, and the connection
-closes when no other request is waiting.
+closes when no other request is waiting. Fetches and transactions are the exception: their timeout
+closes the connection at once.
 
 Two kinds of request have several response frames. ``STREAM`` subscribes to a partition, and the
 broker then pushes frames of records. ``READ_STREAM`` reads the events of one aggregate, and gets a

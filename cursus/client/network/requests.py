@@ -5,8 +5,8 @@ reopens a connection, :class:`Attempts` retries one call until its deadline, and
 :func:`encode_command` turns Python values into the payload of a command.
 
 An application may name a topic or group with an enum member. Earlier releases sent such a member as
-``Kind.OPENED`` instead of its value, so the client asks the broker which name is in use
-(:mod:`cursus.client.network.enum_names`).
+``Kind.OPENED`` (its *old name*) instead of its value, so the client asks the broker which name is
+in use (:mod:`cursus.client.network.enum_names`). For a plain string, ``old_name()`` is ``None``.
 """
 
 from __future__ import annotations
@@ -124,6 +124,7 @@ class LazyConnection:
             host = str(self._client.address)
             raise ConnectionFailed("no connection in time", code="no_answer", host=host) from error
         except asyncio.CancelledError:
+            # If only the connection attempt was cancelled, and not the caller, close() has done it.
             current = asyncio.current_task()
             if task.cancelled() and not (current and current.cancelling()):
                 raise client_closed_error() from None
@@ -229,7 +230,11 @@ async def resolve_name(client: ClientProtocol, field: str, name: str, timeout: f
 
 
 async def resolve_publish_topic(client: ClientProtocol, topic: str, timeout: float | None) -> str:
-    """Return the name under which a producer sends to a topic."""
+    """Return the name under which a producer sends to a topic.
+
+    Producers have always sent the value of an enum member. So the value is used if that topic
+    exists, and the old name is considered only otherwise.
+    """
     if old_name(topic) is None:
         return topic
     value = enum_text(topic)

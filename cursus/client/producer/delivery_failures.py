@@ -17,7 +17,15 @@ interrupts leaves them to the next one. That needs no lock, because no record is
 For example, tasks A and B each put a record, and both records fail. A flushes first and gets an
 error for both (rule 3). B must still not believe that its record is stored, so its next flush
 raises that one record again (rule 2). For this, each context has a counter of its own records in
-each loss.
+each loss::
+
+                       unreported    A's counter    B's counter
+    both records fail  loss          {loss: 1}      {loss: 1}
+    A's flush raises   -             {}             {loss: 1}
+    B's flush raises   -             {}             {}
+
+The *caller* of a ``put()`` can consist of several contexts. In ``await shield(producer.put(...))``,
+these are the temporary task and the task that awaits it. The record is counted for both.
 """
 
 from __future__ import annotations
@@ -99,9 +107,10 @@ class LossTracker:
         #: The losses that no flush has raised, as an ordered set.
         self._unreported: dict[Loss, bool] = {}
         self._counters: WeakKeyDictionary[object, LossCounter] = WeakKeyDictionary()
-        #: The other counters that have the records of a context, such as that of a task's thread.
+        #: For the first context of a caller, the counters of its other contexts.
         self._linked_counters: WeakKeyDictionary[object, CallerCounters] = WeakKeyDictionary()
-        #: For each context, the losses raised by a flush of which it was only maybe notified.
+        #: For each context, the losses already raised by a flush that had it in ``maybe_notified``.
+        #: Further flushes of that kind skip them, but a flush of the context itself raises them.
         self._raised_for: WeakKeyDictionary[object, WeakSet[Loss]] = WeakKeyDictionary()
         self._warning_timer: asyncio.TimerHandle | None = None
         self._next_warning_time = 0.0
@@ -268,8 +277,9 @@ class LossTracker:
     def raise_losses(self, flush: Flush) -> None:
         """Raise an error for the losses of a flush that has ended, if there are any.
 
-        A mistake of the program, such as a ``TypeError``, is raised as it is, and the next report
-        has the other losses.
+        Normally, one :class:`RecordsLost` sums up all of them. But if the first record that failed
+        before batching had a programming error, such as a ``TypeError``, that error is raised
+        unchanged. The losses with a :class:`CursusError` then remain for the next call.
         """
         if not (counts := self._collect_losses(flush)):
             return

@@ -242,7 +242,8 @@ class Producer:
         delivery = await self.put(topic, value, key=key, partition=partition, extras=extras)
         if type(delivery) is not Delivery:  # from the put() of a subclass
             return await delivery
-        batch = delivery._batch  # this saves a second check of the event loop
+        # This is ``await delivery``, without a second check of the event loop.
+        batch = delivery._batch
         return await batch.sender.wait_for_receipt(batch, delivery._number - 1)
 
     async def put(
@@ -277,8 +278,9 @@ class Producer:
             batch is not None
             and (free_bytes := batch.free_bytes - size) >= 0
             and not self._record_queue.queued_bytes
-            and batch.coroutine.cr_running  # quicker than asyncio.current_task()
-            # This is true only in the thread that added the last record.
+            # The next two tests are quicker than asyncio.current_task(). ``coroutine`` belongs to
+            # the task that added the last record, and ``thread`` is an RLock that its thread holds.
+            and batch.coroutine.cr_running
             and batch.thread._is_owned()
             and SAME_PROCESS  # false after a fork
         ):
@@ -300,6 +302,8 @@ class Producer:
 
         Bypassing the queue keeps :meth:`send` fast.
         """
+        # If this thread is already filling the batch and is in a task of the batch's loop, the
+        # check for a call from another loop or process can be skipped.
         task = None
         if batch is not None and batch.is_open and batch.thread._is_owned() and SAME_PROCESS:
             task = asyncio.current_task(batch.sender.loop)
@@ -326,7 +330,11 @@ class Producer:
         return batch
 
     async def _enqueue(self, entry: Entry) -> Delivery:
-        """Append a record to the queue, and wait until it is in a batch."""
+        """Append a record to the queue, and wait until it is in a batch.
+
+        A cancelled ``put()`` must send nothing. So ``_add_to_batch`` increments ``pending_puts`` of
+        the batch, and the sender holds the batch back until this call has decremented it again.
+        """
         queue = self._record_queue
         if queue.closed:
             raise producer_closed_error()
@@ -371,7 +379,7 @@ class Producer:
             batch = self._reserve_space(topic, partition, size)
         if entry.caller is not batch.caller:
             batch.caller = entry.caller
-            batch.coroutine = UNKNOWN_TASK
+            batch.coroutine = UNKNOWN_TASK  # the next put() must identify its task again
             batch.caller_starts.append((len(batch.values), entry.caller))
         if entry.generation < batch.generation:  # noqa: PLR1730 - min() is slower
             batch.generation = entry.generation
@@ -475,7 +483,7 @@ class Producer:
             )
         return sender
 
-    # -- calls from senders-----------------------------------------------------------------
+    # -- calls from senders ----------------------------------------------------------------
 
     def _on_batch_done(self, batch: Batch) -> None:
         """Release the buffer space of a batch that was acknowledged or has failed."""
@@ -513,7 +521,8 @@ class Producer:
                 while (
                     progress := self._record_queue.get_progress_future(flush.generation)
                 ) is not None:
-                    # Later records may occupy the buffer space.
+                    # Records of this flush are still queued, and batches of later records may hold
+                    # the buffer space that they need. So send all batches now.
                     self._expedite_batches(self._losses.generation)
                     await asyncio.wait([progress])
                 last_batches = self._expedite_batches(flush.generation)
@@ -542,13 +551,18 @@ class Producer:
         await self._shut_down_producer(partial(_BASE_FLUSH, self))
 
     async def _call_override(self, method: Callable[[], Awaitable[object]], base: object) -> bool:
-        """Call a method of a subclass, if there is one. If it fails, send the rest and close."""
+        """Call ``method`` if a subclass has overridden ``base``. Return whether the call completed.
+
+        If the override raises, send the remaining records and close, and then raise its error.
+        """
         was_closed = self._record_queue.closed
         try:
             return await call_override(method, base)
         except BaseException as error:
             if was_closed and isinstance(error, ClientClosed):
-                return False  # the first close has sent the records that the method puts
+                # On a second close, an override that puts final records is refused. That is no
+                # failure, because the first close has sent them.
+                return False
             if self._affinity.check_close():
                 try:  # after a cancellation, the program wants to wait no longer
                     await self._shut_down_producer(
@@ -586,7 +600,8 @@ class Producer:
             try:
                 losses.raise_losses(flush)
             finally:
-                # After a `TypeError`, this is the last chance to raise the rest.
+                # If there are invalid records, the first call raises only their error, such as a
+                # TypeError. No flush follows, so raise the other losses now.
                 losses.raise_losses(flush)
             return
         try:
@@ -651,7 +666,7 @@ def _note_task(batch: Batch, task: asyncio.Task[Any] | None, resolver: CallerRes
 def _attach_losses(error: BaseException, lost: RecordsLost) -> None:
     """Attach lost records as a note to the exception that is already being raised."""
     error.add_note(str(lost))
-    if not isinstance(error, Exception):  # nobody sees the note of an exit
+    if not isinstance(error, Exception):  # SystemExit, for example, prints no notes
         log.warning("%s", lost)
 
 
@@ -665,7 +680,9 @@ def _register_worker_exit() -> None:
 @cache
 def _register_with_multiprocessing(util: ModuleType, _owner_pid: int, is_worker: bool) -> None:
     """Register the exit hook with ``multiprocessing``. The cache makes it once per process."""
-    if not is_worker:  # a worker imports the program before it knows that it is one
+    # A new worker imports the program before parent_process() is set, so check again when it
+    # starts. A worker of the "spawn" method needs no hook, because it runs atexit functions.
+    if not is_worker:
         util.register_after_fork(_producers, lambda _: _register_worker_exit())
     elif sys.modules["multiprocessing"].get_start_method(allow_none=True) != "spawn":
         util.Finalize(None, _at_exit, exitpriority=-sys.maxsize)  # after those of the program

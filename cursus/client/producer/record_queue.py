@@ -264,7 +264,7 @@ class RecordQueue:
                     return
                 elif entry.wait_for != WAIT_NONE:
                     self._mark_done(entry)
-                else:
+                else:  # it is in a batch, and there is no caller to wake
                     self.queued_bytes -= entry.size
             except Exception as error:  # for example, from the application's partitioner
                 self._fail(entry, error)
@@ -362,13 +362,14 @@ class RecordQueue:
     async def _run_look_up(self, topic: str, side_queue: _SideQueue) -> None:
         """Look up a topic until that succeeds or no record waits for it.
 
-        A response fails only the records that were queued before its request, because the topic or
-        the partition may have been created since.
+        Suppose that A1 starts a look-up, A2 is queued during the request, and the look-up fails.
+        Only A1 fails with it, because the topic or partition may have been created before A2 was
+        queued. A2 gets a second look-up. If its deadline passes during that one, ``expiry_task``
+        fails it with the error of the first.
         """
         failure: Exception | None = None
         while side_queue:
             entries = list(side_queue)
-            # After a failed look-up, the records time out with its error during the next one.
             expiry_task = None
             if failure:
                 expiry_task = asyncio.ensure_future(self._expire_entries(entries, failure))

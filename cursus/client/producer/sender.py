@@ -230,7 +230,8 @@ class SenderContext(msgspec.Struct):
     losses: LossTracker
     affinity: LoopAffinity
     on_batch_done: Callable[[Batch], None]
-    #: The name at the broker of each topic, which differs for some enum members.
+    #: The name to send for each topic. It can differ if the program names a topic by an enum
+    #: member.
     names: dict[str, str] = {}
 
 
@@ -240,7 +241,8 @@ class PartitionSender:
     def __init__(self, context: SenderContext, topic: str, partition: int) -> None:
         self.topic = topic
         name = context.names.get(topic, topic)
-        #: The name at the broker. An enum member stays one if that is its value.
+        #: The name for requests and receipts. If it equals ``topic``, the program's own object is
+        #: kept, so that an enum member also appears in its receipts.
         self._name = topic if name == topic else name
         self.partition = partition
         self.affinity = context.affinity
@@ -362,7 +364,8 @@ class PartitionSender:
                 was_awaited = bool(batch.waiters)
                 self._finish(self._batches.popleft())
             if was_awaited and not self._batches and not batch.skip_linger:
-                # The callers run first. If they send again, this task is cheaper than a new one.
+                # Let the callers that awaited this batch run before this task ends. If they send
+                # again, reusing the task is cheaper than starting a new one.
                 await asyncio.sleep(0)
         self._task = None
 
@@ -396,10 +399,19 @@ class PartitionSender:
         return None
 
     async def _deliver(self, batch: Batch) -> int | None:
-        """Send a batch, and resend it if necessary. Returns its first offset."""
+        """Send a batch, and retry until its deadline. Return its first offset.
+
+        A transient refusal is retried, and any other refusal is raised. If the broker does not
+        accept the epoch or the sequence numbers, the batch is renumbered in a new epoch.
+
+        After an attempt that may have stored the batch, only an idempotent producer retries. If it
+        never succeeds, it raises ``unknown_outcome``, because a later refusal does not prove that
+        the records are absent from the log.
+        """
         context, client = self._sender_context, self._sender_context.client
         count = len(batch.values)
-        # A blocked event loop can keep a batch open for too long. That extends its deadline.
+        # The timeout runs from the creation of the batch. If a blocked event loop has kept the
+        # batch open beyond _OPEN_FRACTION of the timeout, the excess is added.
         deadline = (
             max(batch.created_at, batch.closed_at - context.timeout * _OPEN_FRACTION)
             + context.timeout

@@ -87,8 +87,8 @@ def encode_simple_batch(
     routing = encode_string(head.topic) + _PARTITION_OFFSET.pack(head.partition, 0)
     producer_field = encode_string(producer)
     sequence = head.first_sequence
-    # A record's length excludes its own 4-byte field, which offsets the 4 bytes of the value's
-    # length.
+    # _RECORD_HEAD includes the 4-byte length field, which a record does not count in its length.
+    # Here, these 4 bytes stand in for the length field of the value.
     fixed_bytes = _RECORD_HEAD.size + len(routing) + len(producer_field) + _SEQUENCE_EPOCH.size
     for value, key in zip_longest(values, keys, fillvalue=b""):
         key_field = encode_string(key) if key else b""

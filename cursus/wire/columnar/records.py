@@ -202,7 +202,11 @@ class _Reader(Cursor):
 
 
 def _read_presence_bits(heads: bytes, routing: bytes, count: int) -> UInt64s:
-    """Check the first fields of all records, and return the presence bits."""
+    """Check the version and the routing of all records, and return their presence bits.
+
+    ``heads`` is the ``head`` field (see :func:`_head_dtype`) of all records, joined. If they are
+    all equal, only the first is parsed.
+    """
     size = _VERSION_AND_BITS_BYTES + len(routing)
     first = heads[:size]
     if heads == first * count:

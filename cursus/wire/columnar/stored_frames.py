@@ -27,6 +27,10 @@ where ``2+n`` is a 2-byte length followed by the value::
 A frame always has all fields. A record in a batch omits the empty ones, and has a *presence bit*
 for each field that it contains. So the conversion to frames fills in zeros for absent fields.
 
+``RecordFrames`` holds the bytes of consecutive frames (``data``) and their boundaries (``start``).
+``RecordColumns`` has a NumPy array for each numeric field, and a ``TextColumn`` for each text
+field: a buffer with the start and length of each record's value.
+
 Source: docs/spec/wire-v2.md, section 6; docs/spec/segments.md, sections 3 and 4.
 """
 
@@ -213,6 +217,10 @@ def _write_frames(
     """Encode columns as frames. Returns ``None`` if a value may be too large for its field.
 
     ``presence_bits`` contains the presence bit of each field that at least one record has.
+
+    ``parts`` collects the encoded fields in frame order, and ``join_rows`` interleaves them into
+    one frame per record. A number that is equal in all records, which ``size`` may also be, stays a
+    single ``int`` instead of an array.
     """
     count = len(columns)
     size: Numbers = MIN_RECORD_BYTES + len(topic)
@@ -261,9 +269,9 @@ _PRESENCE_BITS: Final = {
 
 @lru_cache(256)
 def _plan_frame_layout(presence_bits: int) -> Sequence[tuple[str, str] | bytes]:
-    """Return the name and type of each field after the offset.
+    """Return the name and type of each field after the offset, or zeros if no record has it.
 
-    For a field that no record has, the result contains bytes with the value 0 instead.
+    For records with only a payload, the result is ``[bytes(18), ("payload", ">u4"), bytes(40)]``.
     """
     layout: list[tuple[str, str] | bytes] = []
     for name, type_code in _STORED_FIELDS:
@@ -353,6 +361,7 @@ def _read_simple_frames(frames: RecordFrames, prefix: bytes) -> RecordColumns:
     Most records have neither. Raises :class:`UnsupportedRecordError` if any record has such fields.
     """
     count = len(frames)
+    # Each read returns the next fields of all frames at once, and advances past them.
     cursor = Cursor(frames.data, frames.start)
     head = cursor.read_fixed(_simple_head_dtype(len(prefix)))
     producer = cursor.read_variable(head["producer_length"])

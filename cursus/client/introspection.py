@@ -42,6 +42,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import operator
 import sys
 import threading
 import time
@@ -70,6 +71,7 @@ else:
 
 AnyFuture: TypeAlias = "asyncio.Future[Any] | Job[Any]"
 ExecutionContext: TypeAlias = "AnyFuture | threading.Thread"
+_Value = TypeVar("_Value")
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 #: The code objects of the methods marked with :func:`read_method`. This is a list, because a set
 #: would compute the hash of a code object again for each look-up.
@@ -169,7 +171,7 @@ def find_active_exceptions(context: ExecutionContext) -> list[BaseException]:
     if isinstance(context, Thread):
         error: object = sys.exception()
         if context is not threading.current_thread():
-            error = sys._current_exceptions().get(context.ident or 0)
+            error = _call_without_gc(sys._current_exceptions).get(context.ident or 0)
         # Before Python 3.12, sys._current_exceptions() gives (type, value, traceback).
         error = error[1] if isinstance(error, tuple) else error
         return [error] if isinstance(error, BaseException) else []
@@ -400,8 +402,8 @@ def _find_job_waits(job: Job[Any]) -> list[Wait]:
     if waits:
         return waits
     for thread in threading.enumerate():
-        for frame in _walk_stack(_top_frame(thread)):
-            if frame.f_code is Job.result.__code__ and frame.f_locals.get("self") is job:
+        for frame in _walk_stack(thread, _top_frame(thread)):
+            if frame.f_code is Job.result.__code__ and _read_locals(frame).get("self") is job:
                 waits.append(Wait(_context_of_thread(thread, frame), thread))
     return waits
 
@@ -467,9 +469,11 @@ def _is_running_loop(
     if hasattr(loop, "_thread_id"):
         return top_frame is not None and loop._thread_id == thread.ident
     runners = (
-        frame for frame in _walk_stack(top_frame) if frame.f_code is asyncio.Runner.run.__code__
+        frame
+        for frame in _walk_stack(thread, top_frame)
+        if frame.f_code is asyncio.Runner.run.__code__
     )
-    return any(getattr(frame.f_locals["self"], "_loop", None) is loop for frame in runners)
+    return any(getattr(_read_locals(frame)["self"], "_loop", None) is loop for frame in runners)
 
 
 def _find_waits_in_wait_for(
@@ -500,11 +504,16 @@ def _note_indirect_wait(wait: Wait, future: AnyFuture, outer: AnyFuture, callbac
         # The outer future of asyncio.wait() does not list the awaited futures. Read the arguments
         # ``fs`` and ``return_when`` from the frame of the suspended call.
         calls = [item for item in _walk_coroutines(wait.context) if isinstance(item, CoroutineType)]
-        frames = [item.cr_frame for item in calls if item.cr_code is asyncio.wait.__code__]
+        frames = [
+            _getattr_without_gc(item, "cr_frame")
+            for item in calls
+            if item.cr_code is asyncio.wait.__code__
+        ]
         if not frames or frames[0] is None:
             return False
-        siblings = frames[0].f_locals["fs"]
-        wait.resumes_on_first |= frames[0].f_locals["return_when"] == asyncio.FIRST_COMPLETED
+        arguments = _read_locals(frames[0])
+        siblings = arguments["fs"]
+        wait.resumes_on_first |= arguments["return_when"] == asyncio.FIRST_COMPLETED
     wait.siblings += tuple(other for other in siblings if other is not future)
     wait.combinator = wait.combinator or outer
     wait.detachable = DetachableWait(future, getattr(wait.context, "_fut_waiter", None))
@@ -525,23 +534,53 @@ def _walk_coroutines(context: ExecutionContext) -> Iterator[object]:
             )
 
 
+def _call_without_gc(function: Callable[[], _Value]) -> _Value:
+    """Call a built-in function that reads another thread's frames, with garbage collection off.
+
+    Python 3.11 can start a collection in the middle of such a call. A finalizer then lets the other
+    thread run and free the frame that is being read, which crashes the interpreter. Later versions
+    collect only between bytecode instructions.
+    """
+    if sys.version_info >= (3, 12) or not gc.isenabled():
+        return function()
+    try:
+        # map() makes the three calls without running bytecode between them. So no other thread or
+        # signal handler finds the collector off, or turns it on early, and no lock is needed.
+        _, value, _ = map(operator.call, (gc.disable, function, gc.enable))
+    except BaseException:
+        gc.enable()
+        raise
+    return cast("_Value", value)
+
+
+def _getattr_without_gc(frame_or_coroutine: object, name: str) -> Any:
+    """Return an attribute of an object that another thread may be running, or ``None``."""
+    return _call_without_gc(partial(getattr, frame_or_coroutine, name, None))
+
+
+def _read_locals(frame: FrameType) -> Any:
+    return _getattr_without_gc(frame, "f_locals")
+
+
 def _top_frame(thread: threading.Thread) -> FrameType | None:
     if thread is threading.current_thread():
         return sys._getframe(1)
-    return sys._current_frames().get(thread.ident or 0)
+    return _call_without_gc(sys._current_frames).get(thread.ident or 0)
 
 
-def _walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
+def _walk_stack(thread: threading.Thread, frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame of ``thread``, and then the frames of its callers."""
+    is_own_stack = thread is threading.current_thread()
     while frame is not None:
         yield frame
-        frame = frame.f_back
+        frame = frame.f_back if is_own_stack else _getattr_without_gc(frame, "f_back")
 
 
 def _context_of_thread(thread: threading.Thread, top_frame: FrameType | None) -> ExecutionContext:
     """Return the job that a pool thread is running, or else the thread itself."""
-    for frame in _walk_stack(top_frame):
+    for frame in _walk_stack(thread, top_frame):
         if frame.f_globals.get("__name__") == "concurrent.futures.thread":
-            work_item = frame.f_locals.get("self")
+            work_item = _read_locals(frame).get("self")
             if isinstance(job := getattr(work_item, "future", None), Job):
                 return job
     return thread
@@ -557,12 +596,13 @@ def is_interrupted(thread: threading.Thread) -> bool:
     # Without gevent (the two classes are then the same), only the main thread runs handlers.
     if thread is not threading.main_thread() and threading.Thread is Thread:
         return False
-    for frame in _walk_stack(_top_frame(thread)):
-        names, varargs, _, values = inspect.getargvalues(frame)
+    for frame, caller in pairwise(_walk_stack(thread, _top_frame(thread))):
+        names, varargs, _ = inspect.getargs(frame.f_code)
+        values = _read_locals(frame)
         arguments = [values.get(name) for name in names]
         if varargs is not None and isinstance(values.get(varargs), tuple):
             arguments += values[varargs]
-        if frame.f_back is not None and any(value is frame.f_back for value in arguments):
+        if any(value is caller for value in arguments):
             return True
     return not is_alive(thread)  # the main thread counts as ended while atexit functions run
 
@@ -585,7 +625,7 @@ def has_failed(future: AnyFuture) -> bool:
 
 def is_library_task(future: AnyFuture) -> bool:
     """Is this a task that runs only code of this package, and so processes no record?"""
-    frame = getattr(next(_walk_coroutines(future), None), "cr_frame", None)
+    frame = _getattr_without_gc(next(_walk_coroutines(future), None), "cr_frame")
     return frame is not None and frame.f_globals.get("__name__", "").startswith("cursus.")
 
 

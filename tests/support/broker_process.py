@@ -64,7 +64,7 @@ class BrokerProcess:
         return Client(self.port, transport=self.transport, **options)
 
     def start(self, wait: bool = True) -> None:
-        """Start it; return when it takes connections."""
+        """Start the broker, and wait until it accepts connections."""
         env = os.environ | self._environment
         with open(os.devnull, "r+b") as nothing:
             null = nothing.fileno()
@@ -84,14 +84,14 @@ class BrokerProcess:
             time.sleep(0.02)
 
     def kill(self, how: signal.Signals = signal.SIGKILL) -> None:
-        """End it; return when it has ended."""
+        """Send a signal, and wait until the broker has exited."""
         if self.process is not None:
             self.process.send_signal(how)
             self.process.wait(30)
             self.process = None
 
     def freeze(self) -> None:
-        """It keeps its connections and does nothing."""
+        """Suspend the broker, which leaves its connections open."""
         assert self.process is not None
         self.process.send_signal(signal.SIGSTOP)
 

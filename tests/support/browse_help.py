@@ -64,27 +64,27 @@ class Site:
         return self._loop.run_until_complete(task)
 
     def get(self, path: str, **options: Any) -> httpx.Response:
-        """What the instance answers."""
+        """Return the response to a GET request."""
         return self.run(self.datasette.client.get(path, **options))
 
     def page(self, path: str) -> str:
-        """The text of a page that is there."""
+        """Return the text of a page, which must exist."""
         response = self.get(path)
         assert response.status_code == 200, (path, response.status_code, response.text[-2000:])
         return response.text
 
     def json(self, path: str) -> Any:
-        """The value of a document that is there."""
+        """Return a decoded JSON document, which must exist."""
         return json.loads(self.page(path))
 
     def rows(self, database: str, sql: str) -> list[list[Any]]:
-        """The answer to SQL that a client asks."""
+        """Run SQL through the HTTP API, and return its rows."""
         response = self.get(f"/{database}.json", params={"sql": sql})
         assert response.status_code == 200, response.text
         return json.loads(response.text)["rows"]
 
     def refusal(self, database: str, sql: str) -> str:
-        """Why SQL that a client asks is refused."""
+        """Return the error with which the HTTP API refuses this SQL."""
         response = self.get(f"/{database}.json", params={"sql": sql})
         assert response.status_code == 400, response.text
         return json.loads(response.text)["error"]

@@ -32,7 +32,7 @@ SETTINGS = Settings(
 
 @dataclass
 class Event:
-    """``begin`` and ``end`` enclose the call. ``ended`` has the lives that it ended."""
+    """``begin`` and ``end`` enclose the call. ``ended`` has the group epochs that it ended."""
 
     topic: str
     kind: str

@@ -60,7 +60,7 @@ class ManualMachine:
         self.operations.append(operation)
 
     def wait(self, seconds: float) -> None:
-        """Time goes by when nothing is left to do."""
+        """Advance the clock when the event loop is idle."""
         self.now += max(round(seconds * 1e9), 1)
 
     @property
@@ -81,7 +81,7 @@ class Store:
         self.world = world
 
     def after(self, nanoseconds: int) -> None:
-        """Let time go by; what is due by then is done when this returns."""
+        """Advance the clock, and wait for the upkeep that becomes due."""
 
         async def go_by() -> None:
             await asyncio.sleep(nanoseconds / 1e9)

@@ -38,10 +38,10 @@ CONFIG: Final = {"log_index_size_bytes": 1 << 20}
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """What came of a start. ``verdict``: the JSON of the startup check that it acted upon.
+    """The result of a startup. ``verdict`` is the JSON of the startup check that it followed.
 
-    ``files``: what stands there afterwards, before anything is shut down.
-    ``failure``: code of the diagnostics in which it ended, or the exception.
+    ``files`` is the directory after the startup and before the shutdown. ``failure`` is the code
+    with which the broker entered diagnostics mode, or the exception.
     """
 
     verdict: Mapping[str, Any]
@@ -57,7 +57,7 @@ def _tree(files: Files) -> Tree:
 
 
 def judge(files: Files) -> Mapping[str, Any]:
-    """The verdict on a directory, as ``inspect-db verdict --json`` prints it."""
+    """Return the verdict on a directory, as ``inspect-db verdict --json`` prints it."""
     system = MemoryFileSystem(clock=NOW)
     moment = machine(system).moment()
     return verdict.verdict_json(plan(MemoryEvidence(_tree(files)), SETTINGS.startup, moment))
@@ -95,7 +95,7 @@ def _started(
 
 
 def read(log_dir: Path) -> Files:
-    """Everything below a directory; what is neither file nor directory, by its mode."""
+    """Read a directory tree. Special files are represented by their mode."""
     found: Files = {}
     for path in log_dir.rglob("*"):
         plain = path.is_file() and not path.is_symlink()

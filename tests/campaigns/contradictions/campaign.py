@@ -4,7 +4,7 @@
 
     cd tests && python -m campaigns.contradictions.campaign 2000
     cd tests && python -m campaigns.contradictions.campaign 100000 --jobs 2
-    cd tests && python -m campaigns.contradictions.campaign 5000 --invariant told
+    cd tests && python -m campaigns.contradictions.campaign 5000 --invariant reported
     cd tests && python -m campaigns.contradictions.campaign --seed 3-17
 
 One seed is one directory, on any machine and with any number of processes.
@@ -28,12 +28,12 @@ CHUNK = 250
 
 
 def normalise_violation(complaint: invariants.Violation) -> str:
-    """A complaint without its numbers and names."""
+    """Remove the numbers and names from a violation, so that similar ones can be grouped."""
     return re.sub(r"b?'[^']*'|b?\"[^\"]*\"|\d+|(?<= at ).*", "#", str(complaint))[:110]
 
 
 def chunk(number: int, only: frozenset[str]) -> tuple[Counter[str], Counter[str], dict[str, str]]:
-    """Examine :data:`CHUNK` directories: verdicts, kinds of complaints, a seed of each kind."""
+    """Check :data:`CHUNK` directories. Count verdicts and violations, with a seed for each kind."""
     verdicts: Counter[str] = Counter()
     kinds: Counter[str] = Counter()
     seeds: dict[str, str] = {}

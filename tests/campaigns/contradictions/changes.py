@@ -58,7 +58,7 @@ def find_unexplained_changes(
 
 
 def _difference(before: bytes | None, now: object, changes: Sequence[Change]) -> str | None:
-    """Follow the changes of one file backwards, from what stands there now."""
+    """Follow the announced changes of one file backwards from its present content."""
     last = changes[-1]
     if last["size"] is None or not isinstance(now, bytes):
         gone = now is _ABSENT and last["size"] is None

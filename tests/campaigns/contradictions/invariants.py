@@ -9,7 +9,7 @@ it, and shrinks it if it fails.
 3. *finished*: what the journal holds for a transaction that is decided is in the
    logs and groups afterwards.
 4. *settled*: the next verdict is not worse, and leaves nothing to do.
-5. *told*: what is certainly lost (``proofs``) is in the verdict, before the start.
+5. *reported*: what is certainly lost (``proofs``) is in the verdict, before the start.
 6. *retried*: a producer can send again what is certainly lost, and it is appended.
 7. *explained*: what changed on the disk is what the actions said (``changes``).
 """
@@ -77,7 +77,9 @@ def _examine(before: Files) -> tuple[str, list[Violation]]:
     ]
     again = adapter.judge(started.files)
     wrong += [Violation("settled", text) for text in unsettled(started.verdict, again)]
-    wrong += [Violation("told", text) for text in find_unreported_losses(before, started.verdict)]
+    wrong += [
+        Violation("reported", text) for text in find_unreported_losses(before, started.verdict)
+    ]
     wrong += [Violation("retried", text) for text in unsent]
     reported = changes.find_unexplained_changes(before, started.files, started.verdict["actions"])
     return found, wrong + [Violation("explained", text) for text in reported]

@@ -48,7 +48,7 @@ _REAL_PLAN_APPEND: Final = commit.CommitPlanner._plan_append
 
 
 def _trust_checkpoint(planner: Any, state: Any, key: Any, staged: Sequence[Any]) -> Any:
-    """Whatever the checkpoint of the producers names is taken for written."""
+    """Treat every sequence number in the producer checkpoint as written."""
     log = planner._storage.logs.get(key)
     producers = {} if log is None else log.producers
     names = {record.producer_id.decode() for record in staged}
@@ -71,7 +71,7 @@ _REAL_STORAGE_APPEND: Final = storage_state.StorageState.append
 
 
 def _marker_by_producer(planner: Any, state: Any, key: Any, staged: Sequence[Any]) -> Any:
-    """A marker is taken for written when any record has its producer."""
+    """Treat a marker as written if any record has its producer ID."""
     written = planner._log_contents.get(key)
     if written is None or control_record.marker_producer_id(state.id) not in written.producers:
         return _REAL_PLAN_APPEND(planner, state, key, staged)
@@ -90,7 +90,7 @@ def _increment_without_error(counter: int, _what: str) -> int:
 
 @contextmanager
 def _no_last_offset() -> Iterator[None]:
-    """The log is taken to have room for whatever comes."""
+    """Ignore the maximum offset of a log."""
     endless = SimpleNamespace(**{**vars(layout), "MAX_OFFSET": 2**70})
     with patch.object(storage_state, "layout", endless):
         yield
@@ -103,12 +103,12 @@ _REAL_PREDICT_OUTCOMES: Final = openings._predict_outcomes
 
 
 def _skip_last_change(repairer: StartupRepairer, planned: Iterable[Opening]) -> None:
-    """The last thing that was announced is not done."""
+    """Skip the last change that the verdict has announced."""
     _REAL_APPLY_CHANGES(repairer, list(planned)[:-1])
 
 
 def _truncate_one_more_byte(repairer: StartupRepairer, planned: Iterable[Opening]) -> None:
-    """Cutting a file, it takes one more byte."""
+    """Truncate a file by one byte too many."""
 
     def truncate_further(change: Any) -> Any:
         is_truncation = (

@@ -31,7 +31,7 @@ _TIMES: Final = (
 
 
 def logs(files: Files) -> dict[Key, list[int]]:
-    """Bases of the segments of each partition, ascending."""
+    """Return the base offsets of each partition's segments, in ascending order."""
     found: dict[Key, list[int]] = {}
     for path in sorted(files):
         matched = _LOG.fullmatch(path)
@@ -44,8 +44,10 @@ def _content(files: Files, path: str) -> bytes:
     return files.get(path) or b""
 
 
-def _a_log(files: Files, rng: Random, *, internal: float = 0.15) -> tuple[Key, list[int]] | None:
-    """A partition with records, mostly of an application topic."""
+def _choose_log(
+    files: Files, rng: Random, *, internal: float = 0.15
+) -> tuple[Key, list[int]] | None:
+    """Choose a partition with records, usually of an application topic."""
     found = logs(files)
     wanted = [
         (key, bases)
@@ -60,8 +62,8 @@ def _a_log(files: Files, rng: Random, *, internal: float = 0.15) -> tuple[Key, l
 
 
 def older_log(scene: Scene, files: Files, rng: Random) -> str | None:
-    """The last records of a partition are gone, at the border of a frame."""
-    found = _a_log(files, rng)
+    """Remove the last records of a partition, at a frame boundary."""
+    found = _choose_log(files, rng)
     if found is None:
         return None
     key, bases = found
@@ -90,7 +92,7 @@ def segment_gone(scene: Scene, files: Files, rng: Random) -> str | None:
 
 
 def torn_log(scene: Scene, files: Files, rng: Random) -> str | None:
-    found = _a_log(files, rng, internal=0.05)
+    found = _choose_log(files, rng, internal=0.05)
     if found is None:
         return None
     path = segment(found[0], found[1][-1])
@@ -103,8 +105,8 @@ def torn_log(scene: Scene, files: Files, rng: Random) -> str | None:
 
 
 def last_offsets(scene: Scene, files: Files, rng: Random) -> str | None:
-    """A partition ends just below the last offset that there is."""
-    found = _a_log(files, rng)
+    """Move the end of a partition to just below the maximum offset."""
+    found = _choose_log(files, rng)
     if found is None:
         return None
     key, bases = found
@@ -122,7 +124,7 @@ def last_offsets(scene: Scene, files: Files, rng: Random) -> str | None:
 
 def foreign_record(scene: Scene, files: Files, rng: Random) -> str | None:
     """A client has published in the name of a commit marker, or of a transaction."""
-    found = _a_log(files, rng, internal=0)
+    found = _choose_log(files, rng, internal=0)
     if found is None:
         return None
     key, bases = found
@@ -140,8 +142,8 @@ def foreign_record(scene: Scene, files: Files, rng: Random) -> str | None:
 
 
 def odd_names(scene: Scene, files: Files, rng: Random) -> str | None:
-    """Compaction markers with odd numbers, and what unfinished work leaves."""
-    found = _a_log(files, rng, internal=0.1)
+    """Add compaction markers with unusual numbers, or leftovers of interrupted operations."""
+    found = _choose_log(files, rng, internal=0.1)
     if found is None:
         return None
     key, bases = found
@@ -169,7 +171,7 @@ def odd_names(scene: Scene, files: Files, rng: Random) -> str | None:
 
 
 def producers_moved(scene: Scene, files: Files, rng: Random) -> str | None:
-    """A producer checkpoint is ahead of its log, behind it, or of somebody else."""
+    """Make a producer checkpoint newer or older than its log, or name another producer in it."""
     key = rng.choice(sorted(logs(files)) or [("", 0)])
     path = f"{key[0]}/partition_{key[1]}.producers"
     if path not in files:
@@ -233,7 +235,7 @@ def aggregates_moved(scene: Scene, files: Files, rng: Random) -> str | None:
 
 
 def file_gone(scene: Scene, files: Files, rng: Random) -> str | None:
-    """A file that is no log is missing."""
+    """Remove a file that is not a log."""
     paths = [path for path, data in files.items() if data is not None and ".log" not in path]
     path = rng.choice([*sorted(paths), JOURNAL, JOURNAL])
     return None if files.pop(path, None) is None else f"{path} is gone"
@@ -273,10 +275,10 @@ def torn_journal(scene: Scene, files: Files, rng: Random) -> str | None:
     return f"the journal is cut to {size} bytes"
 
 
-def _a_state(
+def _choose_transaction(
     files: Files, rng: Random, wanted: Callable[[Mapping[str, Any]], Any] = bool
 ) -> dict[str, Any]:
-    """The last state of a transactional id, one that is being committed where there is one."""
+    """Choose the last state of a transactional ID, preferably one that is committing."""
     found = encoding.transactions(files.get(JOURNAL) or b"")
     fitting = [state for state in found.values() if wanted(state)]
     decided = [state for state in fitting if state["state"] == "committing"]
@@ -285,24 +287,24 @@ def _a_state(
 
 def another_time(scene: Scene, files: Files, rng: Random) -> str | None:
     """An id was last used long ago, in the future, or outside the calendar."""
-    state = _a_state(files, rng)
+    state = _choose_transaction(files, rng)
     if not state:
         return None
     time = rng.choice(_TIMES)
-    _note(files, state, created_at=time, updated_at=time)
+    _append_state(files, state, created_at=time, updated_at=time)
     return f"transaction {state['id']} is of {time}"
 
 
-def _note(files: Files, state: Mapping[str, Any], /, **changes: Any) -> None:
-    """One more frame of an id."""
+def _append_state(files: Files, state: Mapping[str, Any], /, **changes: Any) -> None:
+    """Append one frame for a transactional ID to the journal."""
     revision = min(LAST, state["revision"] + 1)
     later = {**state, "revision": revision, **changes}
     files[JOURNAL] = (files[JOURNAL] or b"") + encoding.journal([later])
 
 
 def another_state(scene: Scene, files: Files, rng: Random) -> str | None:
-    """The last frame of an id says something else."""
-    state = _a_state(files, rng)
+    """Change the last state of a transactional ID."""
+    state = _choose_transaction(files, rng)
     if not state:
         return None
     epoch = state["epoch"]
@@ -312,13 +314,13 @@ def another_state(scene: Scene, files: Files, rng: Random) -> str | None:
         {"state": "committed"}, {"state": "open"}, {"state": "aborted"},
         {"expired": True, "state": "aborted", "messages": [], "offsets": []},
     ])  # fmt: skip
-    _note(files, state, **changes)
+    _append_state(files, state, **changes)
     return f"transaction {state['id']} now has {dict(changes)}"
 
 
 def another_message(scene: Scene, files: Files, rng: Random) -> str | None:
-    """A staged record leads elsewhere, or its numbers do not follow."""
-    state = _a_state(files, rng, lambda state: state["messages"])
+    """Give a staged record another destination, or numbers that are not consecutive."""
+    state = _choose_transaction(files, rng, lambda state: state["messages"])
     if not state:
         return None
     at = rng.randrange(len(state["messages"]))
@@ -335,13 +337,15 @@ def another_message(scene: Scene, files: Files, rng: Random) -> str | None:
         item = replace(item, **{what: rng.choice([0, getattr(item, what) + 1, 2**63 - 1])})
     messages = [encoding.unstaged(message) for message in state["messages"]]
     messages[at] = (topic, partition, item)
-    _note(files, state, messages=_numbered(messages) if what == "topic" else _staged(messages))
+    _append_state(
+        files, state, messages=_assign_sequences(messages) if what == "topic" else _staged(messages)
+    )
     return f"message {at} of {state['id']}: another {what}, {topic}/{partition} {item}"
 
 
 def event_skipped(scene: Scene, files: Files, rng: Random) -> str | None:
     """Staged events leave out a version of their aggregate."""
-    state = _a_state(files, rng, _are_events)
+    state = _choose_transaction(files, rng, _are_events)
     if not state:
         return None
     messages = []
@@ -349,7 +353,7 @@ def event_skipped(scene: Scene, files: Files, rng: Random) -> str | None:
         kind, schema, version, metadata = item.event
         event = (kind, schema, version + bool(version), metadata)
         messages.append((topic, partition, replace(item, event=event)))
-    _note(files, state, messages=_staged(messages))
+    _append_state(files, state, messages=_staged(messages))
     return f"{state['id']} stages events whose versions are one too high"
 
 
@@ -361,8 +365,8 @@ def _staged(messages: Iterable[tuple[str, int, Record]]) -> list[dict[str, Any]]
     return [encoding.staged(*message) for message in messages]
 
 
-def _numbered(messages: Iterable[tuple[str, int, Record]]) -> list[dict[str, Any]]:
-    """Staged messages whose sequences run on in each partition."""
+def _assign_sequences(messages: Iterable[tuple[str, int, Record]]) -> list[dict[str, Any]]:
+    """Give staged messages consecutive sequence numbers in each partition."""
     last: Counter[Key] = Counter()
     found = []
     for topic, partition, item in messages:
@@ -372,7 +376,7 @@ def _numbered(messages: Iterable[tuple[str, int, Record]]) -> list[dict[str, Any
 
 
 def another_offset(scene: Scene, files: Files, rng: Random) -> str | None:
-    state = _a_state(files, rng, lambda state: state["offsets"])
+    state = _choose_transaction(files, rng, lambda state: state["offsets"])
     if not state:
         return None
     changes = rng.choice([
@@ -380,7 +384,7 @@ def another_offset(scene: Scene, files: Files, rng: Random) -> str | None:
         {"registration_epoch": 2}, {"Topic": INTERNAL},
     ])  # fmt: skip
     offsets = [state["offsets"][0] | changes, *state["offsets"][1:]]
-    _note(files, state, offsets=offsets)
+    _append_state(files, state, offsets=offsets)
     return f"transaction {state['id']} stages offsets with {changes}"
 
 
@@ -388,7 +392,7 @@ def another_offset(scene: Scene, files: Files, rng: Random) -> str | None:
 
 
 def another_group(scene: Scene, files: Files, rng: Random) -> str | None:
-    """One more record of a group: the last revision, another life, an offset at its edge."""
+    """Add a group record with the maximum revision, another epoch or an extreme offset."""
     if not scene.groups:
         return None
     name = rng.choice(sorted(scene.groups))
@@ -420,7 +424,7 @@ def another_group(scene: Scene, files: Files, rng: Random) -> str | None:
 
 
 def another_manifest(scene: Scene, files: Files, rng: Random) -> str | None:
-    """The manifest is of another day: a topic more or less, other modes, another life."""
+    """Add or remove a topic in the manifest, or change its modes or its epoch."""
     names = [name for name in scene.topics if name != INTERNAL]
     if not names or MANIFEST not in files:
         return None
@@ -453,7 +457,7 @@ def truncation_begun(scene: Scene, files: Files, rng: Random) -> str | None:
 
 
 def younger_groups(scene: Scene, files: Files, rng: Random) -> str | None:
-    """The offsets topic has two partitions yet, or nobody has made it."""
+    """Reduce the offsets topic to two partitions, or remove it."""
     count = rng.choice([0, 0, 2])
     kept = {name: topic for name, topic in scene.topics.items() if count or name != INTERNAL}
     if count:

@@ -24,7 +24,7 @@ Log = list[tuple[int, Record]]
 
 @dataclass(frozen=True)
 class Directory:
-    """What stands in a directory, read by the readers of this package."""
+    """The contents of a log directory, decoded independently of the product."""
 
     files: Files
 
@@ -62,9 +62,9 @@ class Directory:
         return found
 
     def whole(self, key: Key) -> Log | None:
-        """Records of a log from which nothing was ever taken; ``None`` for any other.
+        """Return the records of a log, or ``None`` if any were ever removed from it.
 
-        In a gap, records may have gone without those before them: it proves nothing.
+        A log with gaps proves nothing, because a record can be gone while earlier ones remain.
         """
         base, found = self.logs.get(key, (1, []))
         if [offset for offset, _ in found] != list(range(len(found))):
@@ -100,7 +100,7 @@ Proof = Callable[[Directory], Iterator[tuple[str, str]]]
 
 
 def lost_producers(found: Directory) -> Iterator[tuple[Key, str, tuple[int, int]]]:
-    """Producers that a checkpoint knows ahead of the log, and where the log has them."""
+    """Find producers whose checkpoint is ahead of the log, with their state in the log."""
     for key in found.logs:
         log, path = found.whole(key), f"{key[0]}/partition_{key[1]}.producers"
         try:
@@ -117,13 +117,13 @@ def lost_producers(found: Directory) -> Iterator[tuple[Key, str, tuple[int, int]
 
 
 def producers_ahead(found: Directory) -> Iterator[tuple[str, str]]:
-    """docs/spec/README.md, decision 42."""
+    """Find producer checkpoints that are ahead of their logs (decision 42)."""
     for key in sorted({key for key, _, _ in lost_producers(found)}):
         yield "producer_checkpoint_ahead_of_log", f"{key[0]}/partition_{key[1]}.producers"
 
 
 def journal_lost(found: Directory) -> Iterator[tuple[str, str]]:
-    """docs/spec/README.md, decision 41."""
+    """Find commit markers that the journal lacks or contradicts (decision 41)."""
     if JOURNAL not in found.files and found.commits:
         yield "journal_missing_with_markers", JOURNAL
     for name, epoch in found.commits.items():
@@ -140,7 +140,7 @@ def journal_lost(found: Directory) -> Iterator[tuple[str, str]]:
 
 
 def head_missing(found: Directory) -> Iterator[tuple[str, str]]:
-    """docs/spec/README.md, decision 61."""
+    """Find logs whose first segments are missing (decision 61)."""
     for key, (base, _) in found.logs.items():
         topic = found.topics[key[0]]
         compacted = topic["policy"]["cleanup_policy"] == "compact" and topic["revision"] == 1
@@ -149,7 +149,7 @@ def head_missing(found: Directory) -> Iterator[tuple[str, str]]:
 
 
 def aggregate_snapshots_ahead(found: Directory) -> Iterator[tuple[str, str]]:
-    """docs/spec/README.md, decision 62."""
+    """Find aggregate snapshots that are ahead of their logs (decision 62)."""
     coming = {
         encoding.unstaged(item)[2].key
         for state in found.transactions.values()
@@ -169,7 +169,7 @@ def aggregate_snapshots_ahead(found: Directory) -> Iterator[tuple[str, str]]:
 
 
 def committed_missing(found: Directory) -> Iterator[tuple[str, str]]:
-    """docs/spec/README.md, decision 65."""
+    """Find committed transactions whose effects are missing (decision 65)."""
     for name, state in found.transactions.items():
         if state["state"] != "committed" or state["expired"]:
             continue
@@ -213,7 +213,7 @@ def _of(item: Record, name: str, epoch: int, kind: bytes) -> bool:
 
 
 def registration_missing(found: Directory) -> Iterator[tuple[str, str]]:
-    """A group that only its offsets remember does not exist after a start."""
+    """Find groups with offsets but no registration, which do not exist after a startup."""
     for types, epochs in groups(found).values():
         if epochs == {1} and types == {"offset_snapshot"}:
             yield "offsets_without_registration", INTERNAL

@@ -35,10 +35,10 @@ def segment(key: Key, base: int, ending: str = ".log") -> str:
 
 @dataclass(slots=True)
 class Scene:
-    """What has happened so far. ``bases``: where further segments of a log begin.
+    """The history generated so far. ``bases`` has the base offsets of additional segments.
 
-    ``retained``: where a log begins since retention took its head; ``compacted``: offsets
-    that compaction took. ``states``: every state that the journal ever held, in order.
+    ``retained`` has the log start offsets after retention, and ``compacted`` the offsets that
+    compaction has removed. ``states`` lists every state in the journal, in order.
     """
 
     topics: dict[str, dict[str, Any]] = field(default_factory=dict)
@@ -60,7 +60,7 @@ class Scene:
         return len(self.logs[key])
 
     def event(self, key: Key, name: bytes) -> tuple[bytes, int, int, bytes]:
-        """The next event of an aggregate, which now is taken to have happened."""
+        """Create the next event of an aggregate, and advance the aggregate's version."""
         version = self.versions.get((*key, name), 0) + 1
         self.versions[*key, name] = version
         return b"changed", 1, version, b""
@@ -80,7 +80,7 @@ class Scene:
 
 
 def compose(seed: str, without: Iterable[str] = ()) -> Scene:
-    """Play a history. ``without``: names of :data:`PARTS` that are left out."""
+    """Generate a history. ``without`` names the :data:`PARTS` to omit."""
     scene = Scene()
     scene.create(INTERNAL, 4, cleanup="compact")
     for name, play in PARTS.items():
@@ -187,7 +187,7 @@ def _add_producer_epoch(
 def _staged(
     scene: Scene, rng: Random, name: str, producer: str, epoch: int
 ) -> list[tuple[Key, Record]]:
-    """What a transaction wants to publish; sequences run on by partition."""
+    """Generate the records of a transaction, with consecutive sequences in each partition."""
     found: list[tuple[Key, Record]] = []
     places = [key for key in scene.logs if key[0] != INTERNAL]
     for number in range(rng.choice([0, 1, 1, 2, 3]) if places else 0):
@@ -223,7 +223,7 @@ def _segments(scene: Scene, rng: Random) -> None:
 
 
 def _upkeep(scene: Scene, rng: Random) -> None:
-    """Retention and compaction, as they leave the closed segments of a log."""
+    """Apply retention and compaction to the closed segments."""
     under_way = {state["id"]: state["state"] for state in scene.states}
     waiting = {name.encode() for name, state in under_way.items() if state == "committing"}
     for key, bases in scene.bases.items():
@@ -244,7 +244,7 @@ def _upkeep(scene: Scene, rng: Random) -> None:
 
 
 def _superseded(closed: list[Record]) -> set[int]:
-    """What compaction takes (docs/spec/segments.md, section 13)."""
+    """Find the records that compaction removes (docs/spec/segments.md, section 13)."""
     latest = {item.key: n for n, item in enumerate(closed) if not item.transaction[0]}
     producers = {item.producer: n for n, item in enumerate(closed)}
     return {

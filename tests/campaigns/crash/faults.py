@@ -79,10 +79,10 @@ RAISED = (StoreError, FormatError, OSError)
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """The ``at``-th durable effect of a workload, from 1 on, fails with ``code`` (errno).
+    """Fails disk operation number ``at`` of a workload (from 1) with the errno ``code``.
 
-    ``part``: of 256, how much of a write arrives before. ``lasting``: nothing works
-    from there on, until the restart. ``again``: what raised is asked for once more.
+    ``part`` is the fraction of a write, in 256ths, that succeeds first. With ``lasting``, all later
+    operations fail too, until the restart. With ``again``, the failed request is retried.
     """
 
     at: int
@@ -126,9 +126,10 @@ class FailingDisk:
 
 @dataclass(slots=True)
 class Expected:
-    """What may be there. ``lost``: the same without changes of an unsynced manifest.
+    """The worlds that a restart may recover.
 
-    ``left``: codes with which a start may refuse, by the topic that left the reason.
+    ``lost`` has the same worlds without the changes of an unsynced manifest. ``left`` has, by
+    topic, the codes with which a startup may refuse.
     """
 
     worlds: list[World]
@@ -140,7 +141,7 @@ class Expected:
         return [*self.worlds, *self.lost]
 
     def acknowledged(self, operation: Operation, note: object, storage: BlockingStorage) -> None:
-        """``operation`` returned ``note``: it is there, in every world in which that can be."""
+        """Apply an operation that returned ``note`` to each world in which that is possible."""
         before = self.worlds
         found = [_acknowledged(operation, world, note, storage) for world in before]
         self.worlds = _distinct([world for worlds in found for world in worlds])
@@ -242,7 +243,7 @@ def _revision(operation: Truncate, world: World) -> int:
 
 
 def _retained(operation: Operation, world: World, note: RetentionResult) -> list[World]:
-    """A pass that failed has removed what it says; the last of it may come back."""
+    """Apply a failed retention pass. The last segment that it removed may reappear."""
     assert isinstance(operation, Retain)
     if (operation.topic, operation.partition) not in world.logs:
         return []
@@ -260,7 +261,7 @@ def _retained(operation: Operation, world: World, note: RetentionResult) -> list
 
 
 def _was_sent(operation: Publish, world: World) -> bool:
-    """Every record is a duplicate: its producer was not forgotten, since that failed."""
+    """Is every record a duplicate, because the expiry of its producer has failed?"""
     known = world.producers.get((operation.topic, operation.partition), {})
     return all(
         known.get(record.producer_id.decode(), (0, 0)) >= (record.epoch, record.sequence)
@@ -295,14 +296,14 @@ def _distinct(worlds: Sequence[World]) -> list[World]:
 
 @dataclass(frozen=True, slots=True)
 class VisibleData:
-    """What could be read before the end; ``epochs``: epochs of the topics and groups it is of."""
+    """The data that was readable before the shutdown, and the epochs of its topics and groups."""
 
     epochs: dict[str, int]
     logs: dict[tuple[str, int], dict[int, Fact]]
     offsets: dict[tuple[str, str, int], int]
 
     def taken_back(self, seen: RecoveredWorld) -> str | None:
-        """The first thing that somebody has read and that is not there after a start."""
+        """Describe the first value that a client has read and the restart has lost."""
         for (topic, partition), records in self.logs.items():
             if topic in seen.topics and seen.topics[topic].epoch == self.epochs[topic]:
                 # A partition that was added may be gone again, but not if it had records.
@@ -357,10 +358,10 @@ class _Examination(Examination):
 
 @dataclass(slots=True)
 class FaultedRun:
-    """A workload on a failing disk.
+    """A workload that has run on a failing disk.
 
-    ``moments``: before it was closed, and behind that. ``inside``: those between the
-    fault and the end of the operation that met it.
+    ``moments`` are the crash points before and after the shutdown. ``inside`` are those between the
+    fault and the end of the operation that it hit.
     """
 
     recording: Recording
@@ -378,7 +379,7 @@ def run(
     fault: Fault | None,
     wrap: Wrap = lambda system: system,
 ) -> FaultedRun:
-    """Run a workload to its end, whatever fails, and close it. ``base``: see ``prepared``."""
+    """Run a workload to its end despite errors, and shut down. For ``base``, see ``run_setup``."""
     disk = FailingDisk(fault)
     begun = begin(*base, wrap, disk)
     disk.armed, disk.trace = True, begun.system.trace
@@ -412,7 +413,7 @@ def run(
 def _step(
     begun: StartedEngine, operation: Operation, expected: Expected
 ) -> tuple[str | None, bool]:
-    """One operation, and what is expected behind it: in words what cannot be; is it done?"""
+    """Run one operation. Return the violation, if any, and whether the operation is done."""
     system, storage = begun.system, begun.runtime.storage
     assert storage is not None
     before = expected.outcome
@@ -439,10 +440,10 @@ def _step(
 
 
 def faults(effects: Sequence[Effect], *, every: int = 1, first: int = 0) -> Iterator[Fault]:
-    """Errors at each effect of a workload that ran without one; every so many, from ``first`` on.
+    """Yield faults for the disk operations of a successful run, or for a sample from ``first`` on.
 
-    Every kind of error at each place: one that passes, one that lasts, a full disk, and
-    in a write three lengths of what arrives before.
+    Each operation gets a transient error, a permanent error and a full disk. A write also gets
+    three lengths of a short write.
     """
     rng = random.Random(len(effects))
     count = 0
@@ -486,7 +487,7 @@ class FaultExamination:
         self._settled: set[bytes] = set()
 
     def examine(self, fault: Fault) -> None:
-        """One run, and the states that it leaves."""
+        """Run the workload with one fault, and check the states that it leaves."""
         failed = run(self.workload, self.base, fault, self._wrap)
         self.runs += 1
         for violation in failed.broken:
@@ -503,7 +504,7 @@ class FaultExamination:
         return examination
 
     def _states(self, failed: FaultedRun) -> list[State]:
-        """Shut down in order; and power lost before that, and behind it."""
+        """Yield the states after a clean shutdown, and after a power loss before or after it."""
         rng = random.Random(failed.moments[0])
         end, closed = failed.moments
         disk, trace = failed.recording.disk(), failed.recording.trace
@@ -524,7 +525,7 @@ class FaultExamination:
     # -- starts ------------------------------------------------------------------------
 
     def examine_starts(self, seed: int, count: int, every: int = 1) -> None:
-        """Crash at ``count`` moments, and let every so-manieth effect of the starts fail."""
+        """Crash at ``count`` points, and inject disk errors into the startups that follow."""
         rng = random.Random(seed)
         recording = record(self.workload, self._wrap)
         states = crash_states(recording.trace, seed=seed, disk=recording.disk())
@@ -535,7 +536,7 @@ class FaultExamination:
                     self._start(recording, state, Fault(at, lasting=lasting))
 
     def _start(self, recording: Recording, state: State, fault: Fault | None) -> list[Effect]:
-        """A start on a failing disk, and another one, on what is there or a crash leaves."""
+        """Start on a failing disk. Then restart on the result, with and without a crash."""
         disk = FailingDisk(fault)
         disk.armed = True
         system = MemoryFileSystem(state.tree, disk, clock=NOON + 3600 * 10**9)

@@ -21,7 +21,7 @@ _PAYLOAD = b"after the start"
 
 @dataclass
 class AcknowledgedWrites:
-    """``records``: where the new one of each partition stands; the rest by name."""
+    """The acknowledged writes. ``records`` has the offset of each partition's new record."""
 
     records: dict[tuple[str, int], int] = field(default_factory=dict)
     offsets: dict[str, dict[str, dict[int, int]]] = field(default_factory=dict)
@@ -30,7 +30,7 @@ class AcknowledgedWrites:
     transaction: tuple[str, int] = ("", 0)
 
     def broken_in(self, storage: BlockingStorage, before: RecoveredWorld) -> str | None:
-        """The first promise that storage does not keep, in words."""
+        """Describe the first acknowledged write that the storage does not have."""
         for (topic, partition), offset in self.records.items():
             log = storage.partition(topic, partition)
             found = log.read(offset, max_records=1)
@@ -90,7 +90,7 @@ def _groups(
     deleted: Iterable[str],
     done: AcknowledgedWrites,
 ) -> None:
-    """Everybody commits once more; who is deleted comes back, in a life of its own."""
+    """Commit once for each group. A deleted group is registered again, in a new epoch."""
     for name, group in before.groups.items():
         held = {topic: dict(items) for topic, items in group.offsets.items()}
         mine = held.setdefault(group.topic, {})

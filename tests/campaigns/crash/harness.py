@@ -204,13 +204,13 @@ class Examination:
             self._explain(state, verdict, base, after)
         self._again(state, after)
         if report.states % CONTINUED == 0:
-            self._go_on(state, after, seen)
+            self._check_further_operations(state, after, seen)
         if self._nested and not nested and verdict.actions:
             self._nested -= 1
-            self._inside(state, trace, {item.kind for item in verdict.actions})
+            self._crash_during_startup(state, trace, {item.kind for item in verdict.actions})
 
     def _inspect(self, state: State, tree: Tree, started: Plan, moment: int) -> None:
-        """The inspector judges by the same function, but by itself: it must say the same."""
+        """Check that the inspector, run separately, reaches the same verdict as the startup."""
         verdict = plan(MemoryEvidence(tree), SETTINGS.startup, moment)
         if (verdict.verdict, verdict.actions, verdict.findings) != (
             started.verdict,
@@ -220,7 +220,7 @@ class Examination:
             self.report.violate("foreseen", f"{self._where(state)}: two judgements of one tree")
 
     def _phases(self, state: State) -> list[int]:
-        """One moment of each phase (inside an operation, or behind it) that leaves this state."""
+        """Pick one crash point of this state for each phase (during or after an operation)."""
         phases = {self.recording.phase(moment): moment for moment in state.moments}
         return list(phases.values())
 
@@ -266,8 +266,8 @@ class Examination:
             elif system.tree() != tree:
                 self.report.violate("settled", f"{self._where(state)}: the second start wrote")
 
-    def _go_on(self, state: State, tree: Tree, before: RecoveredWorld) -> None:
-        """Invariant 6. Begins where the start ended, since a shutdown would tidy up."""
+    def _check_further_operations(self, state: State, tree: Tree, before: RecoveredWorld) -> None:
+        """Check invariant 6 directly after the startup, because a shutdown could hide a fault."""
         system = MemoryFileSystem(tree, clock=NOON + 3600 * 10**9)
         files = machine(system, self._wrap(system))
         gone = sorted(self.recording.groups - before.groups.keys())
@@ -288,17 +288,17 @@ class Examination:
             self.report.violate("continues", f"{self._where(state)}: {mismatch}")
 
     def inside(self, actions: set[str]) -> None:
-        """What is examined next was left by a start with these actions that did not end."""
+        """Label the following checks as crashes during a startup with these actions."""
         self._also_refuses = frozenset[str]()
         if "create_internal_topic" in actions:
             self._also_refuses |= {NO_MANIFEST, UNDECLARED}
         if actions & {"finish_transaction", "resume_truncation"}:
             self._also_refuses |= {INTERNAL_TAIL}  # a start that writes to groups
 
-    def _inside(
+    def _crash_during_startup(
         self, state: State, trace: list[Event], actions: set[str], disk: Disk | None = None
     ) -> None:
-        """Crash inside this start: its states answer to the same promises."""
+        """Crash during this startup, and check the same invariants on the resulting states."""
         self.inside(actions)
         if disk is None:
             disk = Disk(MemoryFileSystem(state.tree).root)
@@ -310,10 +310,10 @@ class Examination:
         self._also_refuses = frozenset()
 
     def killed(self, moments: Iterable[int]) -> Report:
-        """Kill the process after so many events, start, and lose power inside or behind the start.
+        """Kill the process, restart it, and lose power during or after that startup.
 
-        The start reads what the kernel still holds and no disk does: what it builds
-        upon must not be able to go away any more.
+        The startup sees data that is only in the page cache. It must make this data durable before
+        it relies on it.
         """
         recording = self.recording
         for moment in moments:
@@ -324,7 +324,7 @@ class Examination:
             for event in trace:
                 disk.take(event)
             actions = {item.kind for item in runtime.plan.actions}
-            self._inside(State({}, [moment]), system.trace, actions, disk)
+            self._crash_during_startup(State({}, [moment]), system.trace, actions, disk)
             with suppress(StoreError, OSError):
                 runtime.close()
         return self.report

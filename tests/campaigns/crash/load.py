@@ -87,7 +87,7 @@ class Load:
         self.number = number
 
     async def orders(self, rng: random.Random) -> None:
-        """An idempotent producer of its own for each partition; sequences go on after a start."""
+        """Publish with one idempotent producer per partition, whose sequence survives restarts."""
         partition = rng.randrange(2)
         name = f"desk-{partition}"
         if rng.random() < 0.02:  # whoever is forgotten begins anew, after a kill too
@@ -115,7 +115,7 @@ class Load:
         await self._publish("logs", 0, records)
 
     async def queue(self, rng: random.Random) -> None:
-        """Batches one behind the other, whose answers are waited for at the end."""
+        """Pipeline several batches, and then wait for their acknowledgements."""
         accepted = []
         for _ in range(rng.randint(1, 5)):
             first = self._next("queue", 0, "till")
@@ -184,7 +184,7 @@ class Load:
         print_event("did", "commit", name, group.epoch, partition, offset)
 
     async def transactions(self, rng: random.Random) -> None:
-        """Stage a record, decide, carry out: what is decided has to be there after a kill."""
+        """Stage a record and commit it. A decided commit must survive a kill."""
         name, transactions = f"pay-{rng.randrange(3)}", self.storage.transactions
         known = transactions.journal.latest(name)
         epoch = known.epoch + 1 if known is not None else 0
@@ -233,7 +233,7 @@ class Load:
             await lifecycle.delete_topic(name)
 
     async def maintenance(self, rng: random.Random) -> None:
-        """What no clock does: the journal. And what the clock does, told."""
+        """Compact the journal, which no timer does, and report failures of the timed upkeep."""
         await asyncio.sleep(0.02 + 0.2 * rng.random())
         await self.storage.transactions.journal.compact()
         for failure in self.upkeep.failures.values():
@@ -241,7 +241,7 @@ class Load:
         print_event("did", "upkeep", {f"{a} {b}": n for (a, b), n in self.upkeep.counts.items()})
 
     def clients(self, pace: str) -> list[Act]:
-        """One of each, and several of what shares an fsync."""
+        """Return one client of each kind, and several of the kinds that can share an fsync."""
         acts = [self.orders, self.logs, self.prices, self.carts, self.commits, self.queue]
         acts += [self.logs, self.prices]
         if pace != "appending":

@@ -139,7 +139,7 @@ class MemoryFileSystem:
             self.trace.append(Event("mark", mark=mark))
 
     def tree(self) -> dict[str, Leaf | None]:
-        """What stands here now, below :data:`ROOT`."""
+        """Return the present tree below :data:`ROOT`."""
         with self._lock:
             return dict(_walk(self.root, ""))
 
@@ -296,7 +296,7 @@ class MemoryFileSystem:
         self.trace.append(Event(kind, inode, name, position, data, target, child))
 
     def _add_entry(self, path: str, leaf: Leaf | None) -> None:
-        """Put something there that stood before the trace begins."""
+        """Add an entry that existed before the trace began."""
         directory, name = self._parent(f"{ROOT}/{path}")
         if leaf is None:
             directory.entries.setdefault(name, Directory(self._number()))

@@ -55,7 +55,7 @@ ALL_SUBSETS: Final = 4
 
 @dataclass(slots=True)
 class _File:
-    """A file: what is durable, and what is pending behind it."""
+    """The durable content of a file, and its pending operations."""
 
     durable: Leaf = field(default_factory=lambda: Leaf(b""))
     pending: list[Event] = field(default_factory=list)
@@ -194,7 +194,7 @@ class Disk:
                     )
 
     def take(self, event: Event) -> None:
-        """Let one event happen."""
+        """Apply one event of the trace."""
         kind = event.kind
         if kind in {"write", "truncate", "chmod", "utime"}:
             self.files[event.inode].add(event)

@@ -121,7 +121,7 @@ def _acknowledge_early(queue: LogQueue[Any], _end: int, callback: Any) -> None:
 
 
 def _write_later(queue: LogQueue[Any]) -> None:
-    """A single caller's write waits for the next one."""
+    """Delay a single caller's write until the next write."""
     waiting = queue._entries[0] if queue._entries else None
     is_single_write = len(queue._entries) == 1 and len(getattr(waiting, "items", ())) == 1
     if not is_single_write:
@@ -129,7 +129,7 @@ def _write_later(queue: LogQueue[Any]) -> None:
 
 
 def _put(queue: LogQueue[Any], entry: Any) -> None:
-    """Whatever comes next takes the waiting write along."""
+    """Flush the delayed write together with this one."""
     queue._entries.append(entry)
     queue._loop.call_soon(queue._start_next_job)
 

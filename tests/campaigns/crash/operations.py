@@ -39,7 +39,7 @@ class Operation(ABC):
 
     @abstractmethod
     def run(self, storage: BlockingStorage) -> Any:
-        """Ask the storage for it."""
+        """Run the operation on the engine."""
 
     def stages(self, world: World) -> list[World]:
         """The worlds that a crash may leave; ``world`` is the one before and is not changed."""
@@ -359,7 +359,7 @@ class PublishUnderCheckpoint(Publish):
 
 @dataclass(frozen=True)
 class FlushQueued(Publish):
-    """Queued records, written in two goes; nothing is promised before the flush returns."""
+    """Queue records in two writes. None is acknowledged before the flush returns."""
 
     def run(self, storage: BlockingStorage) -> Any:
         log = storage.partition(self.topic, self.partition)
@@ -373,7 +373,7 @@ class FlushQueued(Publish):
 
 @dataclass(frozen=True)
 class AppendBehindQueue(Publish):
-    """Queued records and one that is not: when that one is acknowledged, all of them are."""
+    """Queue records, and then append one whose acknowledgement makes all of them durable."""
 
     def run(self, storage: BlockingStorage) -> Any:
         storage.enqueue(self.topic, self.partition, self.records[:-1])

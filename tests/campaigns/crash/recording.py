@@ -64,10 +64,10 @@ def machine(system: MemoryFileSystem, files: FileSystem | None = None) -> Machin
 
 @dataclass(slots=True)
 class Step:
-    """One operation of a recording: its stages and the moments that bound it.
+    """One recorded operation, with its stages and its range of crash points.
 
-    ``outcome``: worlds that are possible behind it, the last stage if not given; more
-    than one where an error left it unknown. ``left``: refusals that it may cause later.
+    ``outcome`` has the worlds that are possible afterwards: by default the last stage, and several
+    if an error has left the outcome unknown. ``left`` has the refusals that it may cause later.
     """
 
     operation: Operation
@@ -99,7 +99,7 @@ class Recording:
         return {name for step in self.steps for world in step.stages for name in world.epochs}
 
     def phase(self, moment: int) -> int:
-        """Equal for moments of which the same is promised."""
+        """Return a key that is equal for crash points with the same guarantees."""
         bounds = [bound for step in self.steps for bound in (step.begun, step.acknowledged)]
         return bisect_right(bounds, moment)
 
@@ -117,7 +117,7 @@ class Recording:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """Operations on an empty directory; those of ``before`` are not crashed into."""
+    """Operations on an empty directory. ``before`` is the setup, during which nothing crashes."""
 
     name: str
     operations: Sequence[Operation]
@@ -136,7 +136,7 @@ class StartedEngine:
     steps: list[Step]
 
     def next(self, operation: Operation) -> int:
-        """Let time go by before an operation; the moment at which it begins."""
+        """Advance the clock before an operation, and return the operation's first crash point."""
         self.system.clock += 10**9
         if isinstance(operation, Retain):
             self.system.clock = max(self.system.clock, operation.now_ns)
@@ -202,7 +202,7 @@ class _Start(Operation):
     refuses = frozenset({NO_MANIFEST, UNDECLARED})
 
     def run(self, storage: BlockingStorage) -> None:
-        """Nothing: that storage is open says that it has happened."""
+        """Do nothing, because the storage has already started."""
 
     def after(self, world: World) -> Stages:
         yield _fresh_world()

@@ -99,7 +99,7 @@ def checkpoints() -> Workload:
 
 
 def groups() -> Workload:
-    """A group's life: registered, commits, deleted, registered again under a higher epoch."""
+    """A group is registered, commits, is deleted, and is registered again in a higher epoch."""
     return Workload(
         "groups",
         (
@@ -479,7 +479,7 @@ def compacted_retention() -> Workload:
 
 
 def expiry() -> Workload:
-    """Transactions past their expiration become tombstones, behind an append and at a start."""
+    """Expired transactions become tombstones, after an append and at startup."""
     long_ago = timestamps.from_unix_ns(NOON - 8 * 24 * HOUR)
     old = {"created_at": long_ago, "updated_at": long_ago}
     return Workload(
@@ -497,7 +497,7 @@ def expiry() -> Workload:
 
 
 def silent_producers() -> Workload:
-    """Producers that are forgotten and begin anew, under the sequences that they had."""
+    """Idle producers expire, and then reuse their sequence numbers."""
     return Workload(
         "silent-producers",
         (

@@ -123,13 +123,14 @@ class Group:
 
 @dataclass(slots=True)
 class World:
-    """Everything. ``epochs``: the last lifecycle epoch of every group that ever was.
+    """The state that clients may expect. ``epochs`` has the last lifecycle epoch of each group.
 
-    ``transactions``: (state, epoch) of each id. ``snapshots``: version
-    and payload of each key's aggregate snapshot, by (topic, partition). ``due``: what
-    is left to do of each commit that is decided, step by step; a start does it. ``forgotten``:
-    the producers that the broker forgot, and whether their partition was compacted since. A start
-    may then leave them forgotten, but it never knows them by an earlier sequence.
+    ``transactions`` has the state and epoch of each transactional ID. ``snapshots`` has the version
+    and payload of each aggregate snapshot, by topic and partition. ``due`` has the remaining steps
+    of each decided commit, which a startup performs.
+
+    ``forgotten`` has the expired producers, and whether their partition was compacted since. If so,
+    a startup need not restore the producer, but it must never restore an earlier sequence number.
     """
 
     topics: dict[str, Topic] = field(default_factory=dict)
@@ -147,7 +148,7 @@ class World:
         return copy.deepcopy(self)
 
     def started(self) -> World:
-        """What a start makes of it: commits that are decided are carried out, by their ids."""
+        """Return the world after a startup, which completes decided commits in the order of IDs."""
         if not self.due:
             return self
         world = self.copy()

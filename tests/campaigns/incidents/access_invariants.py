@@ -61,7 +61,7 @@ def _to_be_named(scenario, result):
 
 
 def _topics_in(text):
-    """Paths are no warnings."""
+    """Return the topics that a text names. A name inside a path does not count as a warning."""
     return {*TOPICS, "trial"} & set(re.findall(r"\w+", re.sub(r"\S*/\S*", "", text)))
 
 

@@ -189,7 +189,7 @@ def _check(scenario, operator, counts, story):
             accepted = _outcome(scenario, operator.logs) if changing else outcome
             found += copy_invariants.nothing_in_a_copy_is_lost(scenario, accepted, gains)
             found += copy_invariants.offers_cost_nothing(scenario, outcome, accepted)
-            found += copy_invariants.the_way_out_takes_what_is_lost(scenario, outcome, verdict)
+            found += copy_invariants.recovery_steps_restore_what_is_lost(scenario, outcome, verdict)
             found += step_invariants.the_steps_are_the_best_route(
                 scenario, outcome, accepted, offers
             )

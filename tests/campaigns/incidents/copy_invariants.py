@@ -46,7 +46,7 @@ def a_salvage_knows_what_it_lacks(scenario, operator):
 
 
 def the_machine_is_corrected_first(scenario, verdict, operator):
-    """Also does what is advised, so that the way out can follow."""
+    """Also apply the advice about the machine, so that the recovery steps can follow."""
     for kind, due in (("space", scenario.full), ("permissions", bool(scenario.forbidden))):
         offers = [offer for offer in verdict["offers"] if offer["kind"] == kind]
         if len(offers) != due:
@@ -122,7 +122,7 @@ def offers_cost_nothing(scenario, unasked, accepted):
             yield f"after the offers, groups skip records: {dict(after - before)}"
 
 
-def the_way_out_takes_what_is_lost(scenario, unasked, verdict):
+def recovery_steps_restore_what_is_lost(scenario, unasked, verdict):
     """After a single accident nothing is in doubt, so an offer is not enough."""
     if len(scenario.accidents) > 1:
         return

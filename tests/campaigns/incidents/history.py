@@ -30,7 +30,7 @@ Files = dict[str, tuple[bytes, int]]
 
 @dataclass
 class History:
-    """``ledger`` maps topic, partition, key, value and version to the offset, if it was told.
+    """``ledger`` maps topic, partition, key, value and version to the offset, if it is known.
 
     ``copies`` are backups from earlier moments, and ``files`` is the directory at the end.
     """

@@ -50,7 +50,7 @@ def the_steps_are_the_best_route(scenario, unasked, accepted, offers):
 
 
 def recover_instead(scenario, verdict, operator):
-    """The outcome of ``recover`` and its steps, if the way out keeps a doubtful directory."""
+    """Return the outcome of ``recover``, if the printed steps keep a doubtful directory."""
     commands = [step["command"] or "" for step in verdict["way_out"]]
     replaces = any("cursus replace" in command for command in commands)
     # Until conflict copies have left the directory, ``cursus replace`` refuses it.

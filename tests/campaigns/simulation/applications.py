@@ -59,7 +59,7 @@ class Broker:
         is_alive = self._is_alive = [True]
 
         def executor(job: Job, done: DoneCallback) -> None:
-            """What a dead process has begun has no effect any more."""
+            """Run a file job, unless its process has been killed."""
             if is_alive[0]:
                 self.host.executor(
                     lambda: job() if is_alive[0] else None,
@@ -110,7 +110,7 @@ class ClientEndpoint(asyncio.Transport):
         self._over = False
 
     def receive(self, data: bytes) -> None:
-        """Bytes of the broker; none at the end."""
+        """Receive bytes from the broker. An empty value means that the connection has ended."""
         if self._over:
             return
         if not data:
@@ -128,7 +128,7 @@ class ClientEndpoint(asyncio.Transport):
             self.link.send(bytes(data))
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Everything leaves at once."""
+        """Ignore the limits, because this transport has no write buffer."""
 
     def pause_reading(self) -> None:
         """The client keeps the frames of a stream that arrive early."""
@@ -136,7 +136,7 @@ class ClientEndpoint(asyncio.Transport):
     resume_reading = pause_reading
 
     def is_closing(self) -> bool:
-        """Is it over?"""
+        """Has the connection ended?"""
         return self._over
 
     def abort(self) -> None:
@@ -154,7 +154,7 @@ class ClientEndpoint(asyncio.Transport):
 
 
 class Applications:
-    """Producers and a group, and what they were told."""
+    """Producers and a consumer group, with the results that they have received."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -231,7 +231,7 @@ class Applications:
         await client.close()
 
     async def _member(self) -> None:
-        """A consumer that lives through everything, or leaves and comes back."""
+        """Run a consumer that either stays in the group throughout, or leaves and rejoins."""
         client = self.client()
         while not self.over:
             consumer = Consumer(client, "once", group="g", heartbeat=0.05, commit=0.05)

@@ -98,7 +98,7 @@ class Machine:
         self._dark = self.failed = False
 
     def count(self, what: str) -> None:
-        """Note an accident."""
+        """Count an injected fault."""
         self.report.counts[what] += 1
         self.report.history.append(f"{self.host.time:.4f} {what}")
 
@@ -158,7 +158,7 @@ class Machine:
         incarnation = self._incarnation = object()
 
         def executor(job: Job, done: DoneCallback) -> None:
-            """What a dead broker has begun has no effect any more."""
+            """Run a file job, unless its broker has died."""
 
             def run() -> object:
                 with suppress(PowerLossError):
@@ -289,7 +289,7 @@ class Bank:
     # -- accidents -------------------------------------------------------------------------
 
     async def _accidents(self) -> None:
-        """Let one life of the broker after the other end, until the work is done or time is up."""
+        """Crash and restart the broker repeatedly, until the work is done or the time is up."""
         rng, machine = self.rng, self.machine
         while not self._calm and self.host.time < STORMY_SECONDS:
             machine.power = rng.randrange(1, 250) if rng.random() < 0.7 else -1

@@ -92,7 +92,7 @@ async def read_committed_data(client: Client) -> CommittedData:
 
 @dataclass
 class BankLedger:
-    """What the applications were told. Outcomes are ``yes``, ``no`` and ``unknown``."""
+    """The outcomes that the applications have seen: ``yes``, ``no`` or ``unknown``."""
 
     orders: dict[tuple[str, ...], str] = field(default_factory=dict)
     events: defaultdict[tuple[str, int, str], set[str]] = field(
@@ -125,7 +125,7 @@ class BankLedger:
                 raise AssertionError(f"unknown note {kind} {values}")
 
     def check(self, found: CommittedData) -> None:
-        """Raise ``BrokenLawError`` if the broker contradicts the notes."""
+        """Raise ``InvariantError`` if the broker's data contradicts the recorded outcomes."""
         self._check_orders(found)
         self._check_ledger(found)
         self._check_aggregates(found)

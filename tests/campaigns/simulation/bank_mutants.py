@@ -52,7 +52,7 @@ def _without_the_first_partition(partition: Any, staged: Any, due: Sequence[Any]
 
 
 def _durable_version(self: PartitionAggregates, key: bytes, version: int) -> None:
-    """Let a writer pass that has not seen the events on their way to the disk."""
+    """Check a writer's expected version against durable events only, ignoring pending ones."""
     if version != self.version(key) + 1:
         _check(self, key, version)
 
@@ -65,8 +65,8 @@ async def _nothing(*_: Any) -> int:
     return 0
 
 
-async def _go_on(self: Transaction, _attempts: Any) -> None:
-    """Take the steps without an answer for executed."""
+async def _assume_executed(self: Transaction, _attempts: Any) -> None:
+    """Treat the steps without a response as executed."""
     self._discard_responses()
 
 
@@ -102,6 +102,11 @@ MUTANTS: Final = (
     _mutant_case("appends before the disk", events, "AfterDisk", _event_at_once, 0, "answer"),
     _mutant_case("client skips aborted records", Consumer, "rewind", _nothing, 2, "offsets"),
     _mutant_case(
-        "client trusts lost steps", Transaction, "_restart_in_new_epoch", _go_on, 20, "whole"
+        "client trusts lost steps",
+        Transaction,
+        "_restart_in_new_epoch",
+        _assume_executed,
+        20,
+        "whole",
     ),
 )

@@ -92,11 +92,11 @@ class Clients:
         self.closing = self.over = False
 
     async def end(self, runtime: Runtime) -> None:
-        """Close the storage in order."""
+        """Shut the storage down cleanly."""
         await runtime.close()
 
     async def ask(self, name: str, work: Coroutine[Any, Any, T]) -> T:
-        """One request: its answer, :class:`Refused` or :class:`Unknown`."""
+        """Return the result of one request, or raise :class:`Refused` or :class:`Unknown`."""
         self.counts[name] += 1
         self.history.append(name)
         task = asyncio.get_running_loop().create_task(work)
@@ -117,7 +117,7 @@ class Clients:
             raise Unknown(error.code) from error
 
     async def keep(self, act: Callable[[], Awaitable[None]], pause: float) -> None:
-        """Do one kind of work until this life is over."""
+        """Repeat one kind of work until the engine stops."""
         while not self.over:
             await asyncio.sleep(self.rng.expovariate(1 / pause))
             if self.over:
@@ -146,7 +146,7 @@ class Clients:
         key = self.rng.choice([b"k1", b"k2"]) if tracked.name == "keyed" else b""
         records = [Record(key=key, payload=self._payload(number)) for number in numbers]
         tracked.sent.update(dict.fromkeys(numbers, (partition, sender)))
-        if tracked.ending:  # they may reach the next life, if that has begun
+        if tracked.ending:  # they may reach the next epoch, if that has begun
             tracked.late.update(dict.fromkeys(numbers, (partition, sender)))
 
         async def published() -> range:
@@ -161,7 +161,7 @@ class Clients:
         return b"%d" % number + b"." * self.rng.choice([0, 5, 60, 200])
 
     async def produce_once(self, sender: str, known: dict[int, int]) -> None:
-        """An idempotent producer, who now and then sends the same thing again at once."""
+        """Run an idempotent producer that sometimes retries a batch immediately."""
         tracked = self.ledger.topics["once"]
         partition = self.rng.randrange(tracked.partitions)
         state = known.setdefault(partition, 0)
@@ -193,11 +193,11 @@ class Clients:
             known[partition] = state + 1
 
     def there_now(self, tracked: TopicEpoch, partition: int, number: int) -> None:
-        """Who is told that something was sent before can rely on it from now on."""
+        """Note a response of "duplicate", which guarantees that the record is stored."""
         tracked.promised.add((partition, number))
 
     async def read(self) -> None:
-        """Read a partition from its beginning: what is there stays there."""
+        """Read a partition from its start. Records that were read must never disappear."""
         tracked = self._topic(*TOPICS, *CHURN)
         if tracked is None or tracked.name == "carts":
             return
@@ -207,7 +207,7 @@ class Clients:
             tracked.look(partition, found, held)
 
     async def look(self, topic: str, partition: int, tail: int = 0) -> tuple[range, dict[int, int]]:
-        """What consumers see of a partition: its offsets, and the number at each of them."""
+        """Read a partition as a consumer would: its offsets, and the payload number at each."""
         log = self.storage.topics.partition(topic, partition).log
         await log.sync_existing_records()
         start, end, found = log.log_start, log.hwm, dict[int, int]()
@@ -242,7 +242,7 @@ class Clients:
                 group.acknowledge(partition, offset)
 
     async def fetch_offsets(self) -> None:
-        """Look at what is committed."""
+        """Fetch the committed offsets, and check them against the ledger."""
         group = self.ledger.groups.get(self.rng.choice(GROUPS))
         if group is None or group.ending:
             return
@@ -252,7 +252,7 @@ class Clients:
         assert state is not None
         group.look(state.offsets.get("plain", {}))
 
-    async def lives_of_groups(self) -> None:
+    async def churn_groups(self) -> None:
         """Register groups, and delete them now and then."""
         name, lifecycle = self.rng.choice(GROUPS), self.storage.lifecycle
         group = self.ledger.groups.get(name)
@@ -280,7 +280,7 @@ class Clients:
 
     # -- topics ----------------------------------------------------------------------------
 
-    async def lives_of_topics(self) -> None:
+    async def churn_topics(self) -> None:
         """Create, grow, truncate and delete topics that others write to."""
         name, lifecycle = self.rng.choice(CHURN), self.storage.lifecycle
         tracked = self.ledger.topics.get(name)
@@ -326,7 +326,7 @@ class Clients:
     # -- transactions ----------------------------------------------------------------------
 
     async def deal(self, name: str) -> None:
-        """Stage records for two partitions and an offset, decide, carry it out; or give up."""
+        """Stage records for two partitions and an offset, and then commit or abort."""
         transactions = self.storage.transactions
         known = transactions.journal.latest(name)
         epoch = known.epoch + 1 if known is not None else 0
@@ -421,7 +421,7 @@ class Clients:
     # -- upkeep ----------------------------------------------------------------------------
 
     async def housekeeping(self) -> None:
-        """What an administrator asks for, beside what the clock does."""
+        """Request maintenance as an administrator would, in addition to the timers."""
         journal = self.storage.transactions.journal
         if self.rng.random() < 0.5:
             await self.ask("compact journal", journal.compact())
@@ -438,15 +438,15 @@ class Clients:
             *(self.keep(self.read, 0.05) for _ in range(2)),
             *(self.keep(self.commit, 0.02) for _ in range(4)),
             self.keep(self.fetch_offsets, 0.01),
-            self.keep(self.lives_of_groups, 0.05),
-            self.keep(self.lives_of_topics, 0.04),
+            self.keep(self.churn_groups, 0.05),
+            self.keep(self.churn_topics, 0.04),
             *(self.keep(lambda n=n: self.deal(f"pay-{n}"), 0.04) for n in range(3)),
             *(self.keep(lambda k=k: self.events(k), 0.04) for k in (b"cart-1", b"cart-2")),
             self.keep(self.housekeeping, 0.2),
         ]
 
     def _sequences(self, sender: str) -> dict[int, int]:
-        """Where a producer goes on after a restart: behind what the broker knows of him."""
+        """Return the sequence numbers at which a producer continues after a restart."""
         found = {}
         for partition in range(2):
             state = self.storage.topics.partition("once", partition).producers.state

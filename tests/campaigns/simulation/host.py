@@ -30,7 +30,7 @@ from cursus.storage.disk.executor import DoneCallback, Job
 
 
 class PowerLossError(BaseException):
-    """The power is gone. No handler of an ``Exception`` may go on."""
+    """The power has failed. ``except Exception`` must not catch this."""
 
 
 class _Unlocked:
@@ -54,7 +54,7 @@ class FaultSchedule:
 
 @dataclass
 class SimulatedHost:
-    """One life of a machine, from power on to power off. ``time``: virtual seconds."""
+    """One boot of a machine, from power on to power off. ``time`` is in virtual seconds."""
 
     rng: random.Random
     tree: Tree
@@ -130,7 +130,7 @@ class SimulatedHost:
             return None, error
 
     def machine(self) -> Machine:
-        """What the engine is given."""
+        """Return the ``Machine`` through which the engine uses this host."""
         return Machine(
             files=self.disk,
             make_log_dir=lambda _: None,
@@ -144,7 +144,7 @@ class SimulatedHost:
     # -- the end ---------------------------------------------------------------------------
 
     def end(self) -> None:
-        """Nothing of this life does anything any more."""
+        """Power off, so that no code of this boot has any further effect."""
         self.dead = True
         self.loop.close()
         # The garbage collector later runs the ``finally`` blocks of unfinished tasks. A closed loop

@@ -32,12 +32,12 @@ def check_invariant(name: str, holds: bool, text: str) -> None:
 
 @dataclass
 class TopicEpoch:
-    """One life of a topic. ``sent``: partition and sender of each number that was sent to it.
+    """One epoch of a topic. ``sent`` has the partition and sender of each payload number.
 
-    ``acknowledged``: numbers by their offset, where that was acknowledged; ``seen``: where it was
-    read. ``ending``: somebody has asked to delete or truncate it, and has no answer yet.
-    ``thins``: retention or compaction may take records. ``late``: what was sent while it was
-    ending. ``promised``: partition and number of what somebody was told to be there.
+    ``acknowledged`` and ``seen`` map offsets to the numbers that were acknowledged or read there.
+    ``ending`` is set while a deletion or truncation is in flight, and ``late`` has the numbers sent
+    meanwhile. ``thins`` is set if retention or compaction may remove records. ``promised`` has the
+    partition and number of each record that the broker has confirmed as stored.
     """
 
     name: str
@@ -54,7 +54,7 @@ class TopicEpoch:
     shown: set[int] = field(default_factory=set)
 
     def next(self) -> TopicEpoch:
-        """The life after a truncation; what was sent in between may be in it."""
+        """Return the epoch after a truncation, which may contain the records sent during it."""
         return TopicEpoch(
             self.name,
             self.partitions,
@@ -64,7 +64,7 @@ class TopicEpoch:
         )
 
     def in_order(self, partition: int, offsets: range) -> None:
-        """Answers come in the order of the log."""
+        """Check that acknowledgements arrive in the order of the log."""
         last = self.answered.get(partition, -1)
         text = f"{self.name} {partition} answers {offsets} behind {last}"
         check_invariant("order", offsets.start > last, text)
@@ -78,7 +78,7 @@ class TopicEpoch:
             check_invariant("there", held == number, text)
 
     def look(self, partition: int, found: Mapping[int, int], offsets: range) -> None:
-        """Somebody read these numbers, by offset, in a log that held these offsets."""
+        """Check the payload numbers that a client has read, given the log's range of offsets."""
         where, last = f"{self.name} {partition}", dict[str, int]()
         self.shown.update(found.values())
         check_invariant(
@@ -113,7 +113,7 @@ class TopicEpoch:
 
 @dataclass
 class GroupEpoch:
-    """One life of a group: offsets that were acknowledged, asked for and seen, by partition."""
+    """One epoch of a group, with the acknowledged, requested and fetched offsets by partition."""
 
     name: str
     epoch: int
@@ -123,20 +123,20 @@ class GroupEpoch:
     ending: bool = False
 
     def ask(self, partition: int, offset: int) -> None:
-        """Somebody is about to commit this offset."""
+        """Record that a client is about to commit this offset."""
         self.asked.setdefault(partition, set()).add(offset)
 
     def acknowledge(self, partition: int, offset: int) -> None:
-        """It was acknowledged."""
+        """Record that a commit was acknowledged."""
         self.acknowledged[partition] = max(offset, self.acknowledged.get(partition, 0))
 
     def look(self, found: Mapping[int, int]) -> None:
-        """Somebody read the committed offsets."""
+        """Check the committed offsets that a client has fetched."""
         for partition, offset in found.items():
             where = f"group {self.name} partition {partition}"
             known = offset in self.asked.get(partition, set())
             check_invariant(
-                "dead", known, f"{where} is at {offset}, which nobody committed in this life"
+                "dead", known, f"{where} is at {offset}, which nobody committed in this epoch"
             )
             text = f"{where} is at {offset} and was seen at {self.seen.get(partition)}"
             check_invariant("back", offset >= self.seen.get(partition, 0), text)
@@ -157,7 +157,7 @@ class TrackedTransaction:
     decided: bool = False
 
     def look(self, topics: Mapping[str, TopicEpoch]) -> None:
-        """After a start: it is there as a whole, or not at all. Topics that are gone are not."""
+        """Check after a restart that the transaction is atomic, ignoring deleted topics."""
         there = [
             number in tracked.shown
             for (topic, _), (number, tracked) in self.staged.items()
@@ -173,7 +173,7 @@ class TrackedTransaction:
 
 @dataclass
 class Ledger:
-    """Everything that clients know, over all lives of the machine.
+    """Everything that the clients know, across all restarts.
 
     ``leftover``: deleted topics whose directory is still there, as the answer said. If the new
     manifest could not be synced either, a loss of power brings them back. ``late``: records that
@@ -199,7 +199,7 @@ class Ledger:
         return next(self.numbers)
 
     def deleted(self, topic: str, *, gone: bool) -> None:
-        """Somebody was told that a topic is deleted, and whether its directory is gone."""
+        """Record an acknowledged topic deletion, and whether its directory was removed."""
         tracked = self.topics.pop(topic)
         if not gone:
             self.leftover[topic] = tracked

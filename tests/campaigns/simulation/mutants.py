@@ -84,8 +84,8 @@ def _sync_the_index(segment: ActiveSegment) -> None:
     segment.index.fsync()
 
 
-def _go_on_after_failure(queue: LogQueue[Any], error: BaseException) -> None:
-    """Only those who wait are told; the queue goes on."""
+def _continue_after_failure(queue: LogQueue[Any], error: BaseException) -> None:
+    """Pass the error to the waiters, but keep accepting writes."""
     queue._after_job()
     waiting, queue._waiting = queue._waiting, deque()
     for _, callback in waiting:
@@ -102,7 +102,7 @@ def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
 
 
 async def _close_at_once(queue: LogQueue[Any], job: Any) -> None:
-    """What was added and is not written is thrown away."""
+    """Discard the queued records at a close."""
     if not queue.closed:
         queue.closed = True
         queue._entries.clear()
@@ -148,8 +148,10 @@ async def _live_at_once(groups: Groups, record: Any) -> None:
         await _WRITE_LIFE(groups, record)
 
 
-def _judge_by_durable(producers: Producers, records: Any, first: int, *, idempotent: bool) -> None:
-    """The next request is judged by what is durable, not by what was accepted."""
+def _validate_against_durable(
+    producers: Producers, records: Any, first: int, *, idempotent: bool
+) -> None:
+    """Validate the next request against the durable state instead of the accepted state."""
     before = dict(producers.state)
     _ADDED(producers, records, first, idempotent=idempotent)
     producers.state = before
@@ -161,7 +163,7 @@ def _first_partition_only(transactions: Transactions, state: Any) -> Any:
 
 
 def _not_marked(topics: Topics, topic: str, refusal: Any) -> None:
-    """Others go on to use a topic while it is deleted."""
+    """Let other requests use a topic while it is being deleted."""
 
 
 def _unsynced_snapshot(files: AggregateFiles, snapshots: Any) -> Any:
@@ -206,7 +208,7 @@ MUTANTS: Final = {
         "an fsync of the wrong file", ActiveSegment, "sync_log", _sync_the_index
     ),
     "queue-goes-on": _bug(
-        "a queued job that runs after a failure", LogQueue, "_fail", _go_on_after_failure
+        "a queued job that runs after a failure", LogQueue, "_fail", _continue_after_failure
     ),
     "topic-gone-under-commit": Mutant(
         "a topic deleted under a waiting commit",
@@ -229,7 +231,7 @@ MUTANTS: Final = {
         "a request judged by what is durable, not by what was accepted",
         Producers,
         "track_records",
-        _judge_by_durable,
+        _validate_against_durable,
     ),
     "group-before-registration": _bug(
         "a group that takes commits before its registration is durable",

@@ -80,7 +80,7 @@ class SimulatedConnection(asyncio.Transport):
             self._up.send(data)
 
     def cut(self) -> None:
-        """The connection breaks: what is on its way is lost."""
+        """Break the connection, and drop the data in flight."""
         self._end(ConnectionResetError("cut"))
 
     def _at_client(self, piece: bytes) -> None:
@@ -128,14 +128,14 @@ class SimulatedConnection(asyncio.Transport):
         return max(self._down.held - _TAKEN, 0)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Every byte counts."""
+        """Ignore the limits, because any buffered byte pauses the broker."""
 
     def pause_reading(self) -> None:
-        """Nothing more is given to the broker."""
+        """Stop delivering data to the broker."""
         self._reading = False
 
     def resume_reading(self) -> None:
-        """It wants more."""
+        """Resume delivering data to the broker."""
         self._reading = True
         self._loop.call_soon(self._feed)
 

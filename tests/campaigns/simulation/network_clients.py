@@ -2,7 +2,7 @@
 
 Half of them behave like the clients that people have: a connection for nearly every request,
 a member that joins under its bare name, a fetch without limits. The others keep their
-connection, wait for records, and read streams. What they are told goes into the ledger.
+connection, wait for records, and read streams. Their responses go into the ledger.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ LONG_ENOUGH = 10.0
 TEAMS = ("team-0", "team-1")
 #: Groups without members. They make the internal topic grow, and end with their topics.
 IDLE_GROUPS = ("default-group", *(f"idle-{number}" for number in range(8)))
-#: Milliseconds of a session, and between two checks. A session ends within one life of the broker.
+#: Milliseconds of a session, and between two checks. A session ends before the next restart.
 SESSION_MS, CHECK_MS = 30, 5
 #: Answers after which it is not known whether the request was carried out.
 _UNKNOWN = frozenset(
@@ -64,8 +64,8 @@ SETTINGS = {
 }
 
 
-def _word(text: bytes, name: str) -> str:
-    """A value of an answer."""
+def _parse_field(text: bytes, name: str) -> str:
+    """Return one field of a response."""
     return dict(w.split("=", 1) for w in text.decode().split()[1:])[name]
 
 
@@ -118,7 +118,7 @@ class Caller:
         return self._events.popleft()
 
     async def begin(self) -> None:
-        """Agree with the broker, which lets nobody in any more when it ends."""
+        """Perform the handshake, which fails if the broker is shutting down."""
         if self.clients.closing:
             raise Unknown("nobody listens")
         assert isinstance(await self.event("negotiation"), Negotiated)
@@ -149,12 +149,12 @@ class Caller:
         raise Refused(error.code)
 
     def close(self) -> None:
-        """Go away."""
+        """Close the connection."""
         self._link.cut()
 
 
 class NetworkClients(Clients):
-    """All clients of one life of the broker; some of the engine's own work beside them."""
+    """All network clients between one startup and the next, plus some direct engine clients."""
 
     def __init__(
         self,
@@ -185,9 +185,9 @@ class NetworkClients(Clients):
         self._left_by_a_crash = set(filter(storage.lifecycle.is_partly_deleted, CHURN))
 
     async def end(self, runtime: Runtime) -> None:
-        """First the clients, then the storage, as the process does it.
+        """Shut down the connections and then the storage, as the broker process does.
 
-        Now and then everybody gets an answer before, so that none is forgotten.
+        Sometimes wait for all responses first, to check that no request is left unanswered.
         """
         if self.rng.random() < 0.5 and not self.broken():
             self.over = True
@@ -207,8 +207,8 @@ class NetworkClients(Clients):
 
     # -- asking ----------------------------------------------------------------------------
 
-    async def once(self, command: str, **fields: object) -> bytes:
-        """One request on a connection of its own, as existing clients send it."""
+    async def request_on_new_connection(self, command: str, **fields: object) -> bytes:
+        """Send one request on a new connection, as existing clients do."""
         caller = Caller(self)
         try:
             await caller.begin()
@@ -217,12 +217,14 @@ class NetworkClients(Clients):
             caller.close()
 
     async def asked(self, caller: Caller, command: str, **fields: object) -> bytes:
-        """One request on a connection that stays."""
+        """Send one request on a persistent connection."""
         texts = {name: str(value) for name, value in fields.items()}
         caller.send(Command[command], CommandPayload(texts))
         return await caller.reply(command)
 
-    async def lasting(self, work: Callable[[Caller], Awaitable[None]], pause: float) -> None:
+    async def run_with_reconnect(
+        self, work: Callable[[Caller], Awaitable[None]], pause: float
+    ) -> None:
         """Do some work on one connection, and connect again whenever it breaks."""
         while not self.over:
             caller = Caller(self)
@@ -265,14 +267,14 @@ class NetworkClients(Clients):
         records = [WireRecord(key=key, payload=self._payload(number)) for number in numbers]
         on_its_way = dict.fromkeys(numbers, (partition, sender))
         tracked.sent.update(on_its_way)
-        tracked.late.update(on_its_way)  # it may arrive in the next life of the topic
+        tracked.late.update(on_its_way)  # it may arrive in the next epoch of the topic
         self.ledger.late[tracked.name].update(on_its_way)
         head = BatchHead(tracked.name.encode(), partition, "1")
         caller.send(Command.PUBLISH, encode_batch(Batch(head, records)))
         return tracked, partition, numbers
 
     async def publish_once(self, sender: str) -> None:
-        """An idempotent producer: each record is sent until somebody says that it is there."""
+        """Run an idempotent producer, which retries each record until it is acknowledged."""
         tracked, sequences = self.ledger.topics["once"], self._sequences(sender)
         while not self.over:
             partition = self.rng.randrange(tracked.partitions)
@@ -307,8 +309,10 @@ class NetworkClients(Clients):
             return True
         return False
 
-    def _found(self, tracked: TopicEpoch, partition: int, start: int, payload: bytes) -> int:
-        """Hold the records of an answer against what is known; where the next one begins."""
+    def _check_fetched(
+        self, tracked: TopicEpoch, partition: int, start: int, payload: bytes
+    ) -> int:
+        """Check fetched records against the ledger, and return the next offset to fetch."""
         records = decode_batch(payload).records
         if not records:
             return start
@@ -355,7 +359,7 @@ class NetworkClients(Clients):
                 wait_ms=self.rng.choice([1, 20]),
                 isolation=self.rng.choice(["read_committed", "read_uncommitted"]),
             )
-            at = self._found(tracked, partition, at, payload)
+            at = self._check_fetched(tracked, partition, at, payload)
 
     async def stream(self, caller: Caller) -> None:
         """Read a stream for a while; then the connection is gone."""
@@ -378,15 +382,15 @@ class NetworkClients(Clients):
                 check_invariant(
                     "there", not lost, f"a stream of {tracked.name} {partition} skips {lost}"
                 )
-                at = self._found(tracked, partition, at, payload)
+                at = self._check_fetched(tracked, partition, at, payload)
             elif payload:
                 break
         raise Unknown("the connection belonged to the stream")
 
     # -- groups ----------------------------------------------------------------------------
 
-    def _own(self, group: str, words: dict[str, str]) -> tuple[str, int, list[int]]:
-        """Note who owns what in a generation: one partition never has two owners."""
+    def _record_assignment(self, group: str, words: dict[str, str]) -> tuple[str, int, list[int]]:
+        """Record an assignment, and check that no partition has two owners in one generation."""
         member, generation = words["member"], int(words["generation"])
         partitions = [int(n) for n in words["assignments"].strip("[]").split()]
         for partition in partitions:
@@ -396,14 +400,16 @@ class NetworkClients(Clients):
         return member, generation, partitions
 
     async def _ask_group(self, command: str, group: str, **fields: object) -> dict[str, str]:
-        text = (await self.once(command, topic="plain", group=group, **fields)).decode()
+        text = (
+            await self.request_on_new_connection(command, topic="plain", group=group, **fields)
+        ).decode()
         before, _, rest = text.partition("assignments=[")
         inside, _, after = rest.partition("]")
         words = dict(word.split("=", 1) for word in (before + after).split() if "=" in word)
         return words | {"assignments": inside}
 
     async def member(self, group: str, name: str) -> None:
-        """A consumer as people have it: joins, fetches, commits, and joins again when fenced."""
+        """Run a typical group member: join, fetch, commit, and rejoin when fenced."""
         known = name
         while not self.over:
             try:
@@ -413,7 +419,7 @@ class NetworkClients(Clients):
                     epoch = state.epoch if state is not None else 0
                     self.ledger.groups[group] = GroupEpoch(group, epoch)
                     self.ledger.epochs[group] = epoch
-                known, generation, partitions = self._own(group, joined)
+                known, generation, partitions = self._record_assignment(group, joined)
                 await self._read_as_member(group, known, generation, partitions)
             except Refused as error:
                 if str(error) == "member_not_found":
@@ -429,13 +435,15 @@ class NetworkClients(Clients):
         positions = {}
         me = {"member": member, "generation": generation}
         for partition in partitions:
-            text = await self.once("FETCH_OFFSET", topic="plain", partition=partition, group=group)
+            text = await self.request_on_new_connection(
+                "FETCH_OFFSET", topic="plain", partition=partition, group=group
+            )
             positions[partition] = int(text.split(b"=")[1])
         heard = None
         while not self.over:
             heard = await self._heartbeat(group, me, heard)
             for partition, at in positions.items():
-                payload = await self.once(
+                payload = await self.request_on_new_connection(
                     "CONSUME",
                     topic="plain",
                     partition=partition,
@@ -445,7 +453,7 @@ class NetworkClients(Clients):
                     generation=generation,
                 )
                 topic = self.ledger.topics["plain"]
-                positions[partition] = self._found(topic, partition, at, payload)
+                positions[partition] = self._check_fetched(topic, partition, at, payload)
                 if positions[partition] > at or self.rng.random() < 0.5:  # clients repeat commits
                     tracked.ask(partition, positions[partition])
                     offset = positions[partition]
@@ -461,7 +469,7 @@ class NetworkClients(Clients):
                 await self._ask_group("LEAVE_GROUP", group, **me)
                 return
             if chance < 0.2:
-                await self._intrude(group, member, generation, partitions)
+                await self._commit_without_ownership(group, member, generation, partitions)
             elif chance < 0.3:
                 await asyncio.sleep((SESSION_MS + 2 * CHECK_MS) / 1000)
                 await self._ask_group("HEARTBEAT", group, **me)
@@ -488,17 +496,19 @@ class NetworkClients(Clients):
         ending = [name for name, tracked in self.ledger.topics.items() if tracked.ending]
         topic = self.rng.choice(ending or CHURN)
         with suppress(Refused):
-            await self.once("REGISTER_GROUP", topic=topic, group=self.rng.choice(IDLE_GROUPS))
+            await self.request_on_new_connection(
+                "REGISTER_GROUP", topic=topic, group=self.rng.choice(IDLE_GROUPS)
+            )
         with suppress(StoreError):
             self.storage.topics.refuse_if_marked(topic)  # the deletion may still be running
             left = self.storage.lifecycle.is_partly_deleted(topic)
             excused = self.broken() or topic in self._left_by_a_crash
             check_invariant("dead", not left or excused, f"a group has outlived the topic {topic}")
 
-    async def _intrude(
+    async def _commit_without_ownership(
         self, group: str, member: str, generation: int, partitions: Sequence[int]
     ) -> None:
-        """Commit for a partition of somebody else, or in an earlier generation: nobody may."""
+        """Check that a commit for another member's partition or an old generation is refused."""
         others = [partition for partition in range(2) if partition not in partitions]
         partition = self.rng.choice(others or [0])
         fields = {"member": member, "generation": generation if others else generation - 1}
@@ -544,8 +554,8 @@ class NetworkClients(Clients):
                     if self.storage.groups.find_groups_using(
                         name
                     ):  # a crash interrupted the deletion
-                        await self.once("DELETE", topic=name, if_exists="true")
-                    await self.once("CREATE", topic=name, partitions=1)
+                        await self.request_on_new_connection("DELETE", topic=name, if_exists="true")
+                    await self.request_on_new_connection("CREATE", topic=name, partitions=1)
                 except Refused:
                     self.ledger.creating.discard(name)
                     raise
@@ -555,17 +565,21 @@ class NetworkClients(Clients):
             tracked.ending = self.rng.choice(["delete", "truncate"])
             try:
                 if tracked.ending == "delete":
-                    gone = b"cleanup_pending=true" not in await self.once("DELETE", topic=name)
+                    gone = b"cleanup_pending=true" not in await self.request_on_new_connection(
+                        "DELETE", topic=name
+                    )
                     check_invariant(
                         "answer", gone or self.broken(), f"the directory of {name} is still there"
                     )
                     self.ledger.deleted(name, gone=gone)
                 else:
                     revision = self.storage.topics.definitions[name].revision
-                    text = await self.once("TRUNCATE", topic=name, expected_revision=revision)
+                    text = await self.request_on_new_connection(
+                        "TRUNCATE", topic=name, expected_revision=revision
+                    )
                     emptied = self.ledger.topics[name] = tracked.next()
                     emptied.sent.update(self.ledger.late[name])
-                    emptied.epoch = int(_word(text, "lifecycle_epoch"))
+                    emptied.epoch = int(_parse_field(text, "lifecycle_epoch"))
             except Refused:
                 tracked.ending = ""
                 raise
@@ -573,12 +587,15 @@ class NetworkClients(Clients):
     def all(self) -> list[Coroutine[Any, Any, None]]:
         """Thirty clients on the network, and transactions of the engine beside them."""
         return [
-            *(self.lasting(lambda c, n=n: self.publish(c, f"p{n}"), 0.02) for n in range(6)),
+            *(
+                self.run_with_reconnect(lambda c, n=n: self.publish(c, f"p{n}"), 0.02)
+                for n in range(6)
+            ),
             *(self.publish_once(f"once-{n}") for n in range(4)),
-            *(self.lasting(self.consume, 0.02) for _ in range(4)),
-            *(self.lasting(self.stream, 0.03) for _ in range(3)),
+            *(self.run_with_reconnect(self.consume, 0.02) for _ in range(4)),
+            *(self.run_with_reconnect(self.stream, 0.03) for _ in range(3)),
             *(self.member(TEAMS[n % 2], f"m{n % 3}") for n in range(6)),
-            *(self.lasting(self.watch_offsets, 0.02) for _ in range(2)),
+            *(self.run_with_reconnect(self.watch_offsets, 0.02) for _ in range(2)),
             *(self.keep(self.administer, 0.05) for _ in range(2)),
             *(self.keep(lambda n=n: self.deal(f"pay-{n}"), 0.05) for n in range(2)),
             *(self.keep(self.register, 0.01) for _ in range(2)),

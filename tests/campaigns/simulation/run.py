@@ -1,9 +1,9 @@
 """Simulate clients of the storage engine through injected faults and restarts.
 
-``campaign.py --engine`` and ``test_simulation.py`` call :func:`simulate` for each seed. A *life* of
+``campaign.py --engine`` and ``test_simulation.py`` call :func:`simulate` for each seed. A *boot* of
 the machine lasts from one startup to the next.
 
-A life of the machine ends in one of three ways. The power goes at some operation of the disk;
+A boot of the machine ends in one of three ways. The power goes at some operation of the disk;
 the process is killed, and the kernel keeps what it has; or storage is closed in order while
 everybody still asks. The project's own start then judges what is left, and the ledger is held
 against what it recovers. Besides the four invariants of ``ledger``, these must hold:
@@ -53,7 +53,7 @@ BUSY = replace(
     ),
     upkeep=UpkeepSettings(log_retention_check_interval_ms=90, log_compaction_check_interval_ms=70),
 )
-#: Requests of one seed, at least, and virtual seconds of one life of the machine, at most.
+#: Requests of one seed, at least, and virtual seconds of one boot of the machine, at most.
 REQUESTS = 600
 LONGEST = 0.6
 
@@ -84,7 +84,7 @@ class Simulation:
         self._digest = hashlib.blake2b(digest_size=16)
 
     def run(self) -> Report:
-        """Lives of the machine until there were enough requests, and a loss of power."""
+        """Restart the machine until there have been enough requests and one power loss."""
         report = self.report
         trees: Iterable[Tree] = [{}]
         try:
@@ -98,7 +98,7 @@ class Simulation:
         return report
 
     def _run_until_stopped(self, trees: Iterable[Tree]) -> Iterable[Tree]:
-        """Start on the first of these disks that a start accepts; the disks that are left."""
+        """Run on the first disk state that can start, and return the states that it may leave."""
         trees = iter(trees)
         for tree in trees:
             host = SimulatedHost(self.rng, tree, self.time, self._accidents())
@@ -115,7 +115,7 @@ class Simulation:
             self._digest.update(repr((host.disk.trace, host.history[-50:])).encode())
             check_invariant("answer", not host.errors, "; ".join(host.errors))
             if refused is not None:
-                remedied = self._remedied(tree, refused)
+                remedied = self._apply_remedy(tree, refused)
                 if remedied is None:
                     continue
                 return chain([remedied], trees)  # a second fault may need another disk, too
@@ -130,10 +130,10 @@ class Simulation:
         failures = frozenset(rng.randrange(1, 900) for _ in range(rng.choice([0, 1, 2])))
         return FaultSchedule(power, failures)
 
-    # -- one life --------------------------------------------------------------------------
+    # -- one boot --------------------------------------------------------------------------
 
     def _clients(self, host: SimulatedHost, storage: Storage) -> Clients:
-        """Who uses the storage."""
+        """Create the clients of the storage."""
         report = self.report
         return Clients(
             storage, self.ledger, self.rng, report.counts, report.history, lambda: host.failed
@@ -172,7 +172,7 @@ class Simulation:
     async def _close(
         self, runtime: Runtime, clients: Clients, tasks: list[asyncio.Future[None]]
     ) -> None:
-        """Shut down while everybody still asks; all of them get an answer."""
+        """Shut down with requests in flight, and check that each gets a response."""
         self.report.counts["closed"] += 1
         clients.closing = True
         closing = asyncio.ensure_future(clients.end(runtime))
@@ -200,8 +200,8 @@ class Simulation:
     # -- after a start ---------------------------------------------------------------------
 
     async def _check(self, storage: Storage, clients: Clients) -> None:
-        """Hold what was recovered against what clients were told."""
-        self._settle_topics(storage)
+        """Check the recovered data against the responses that the clients have received."""
+        self._resolve_uncertain_topics(storage)
         for name, tracked in self.ledger.topics.items():
             check_invariant("there", name in storage.topics.definitions, f"topic {name} is gone")
             tracked.partitions = storage.topics.definitions[name].partitions
@@ -214,8 +214,8 @@ class Simulation:
         self._settle_groups(storage)
         await self._check_events(storage)
 
-    def _settle_topics(self, storage: Storage) -> None:
-        """Topics of which nobody knew whether they are still there, or there already."""
+    def _resolve_uncertain_topics(self, storage: Storage) -> None:
+        """Update the ledger for topics whose creation or deletion had an unknown outcome."""
         ledger, declared = self.ledger, storage.topics.definitions
         for name, tracked in ledger.leftover.items():
             if name in declared and name not in ledger.topics:
@@ -288,8 +288,8 @@ class Simulation:
             assert saved is not None
             check_invariant("there", saved[1] == b"%d" % saved[0], text)
 
-    def _remedied(self, tree: Tree, refused: Diagnostics) -> Tree | None:
-        """What the catalogue says for this refusal; ``None``: look at another disk."""
+    def _apply_remedy(self, tree: Tree, refused: Diagnostics) -> Tree | None:
+        """Apply the documented remedy for a refusal, or return ``None`` to try another disk."""
         code, path = refused.code, refused.path.split("/")[0]
         self.report.counts[f"refused start: {code}"] += 1
         if code == INTERNAL_TAIL:

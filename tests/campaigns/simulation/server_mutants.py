@@ -32,14 +32,14 @@ _snapshot = Groups._add_snapshot
 _register_group = Lifecycle.register_group
 
 
-def _at_once(self: Connection, slot: Any, outcome: AfterDisk) -> None:
+def _acknowledge_before_fsync(self: Connection, slot: Any, outcome: AfterDisk) -> None:
     """Do not wait for the disk."""
     slot.awaits_disk = True
     slot.response = outcome.response
     self._loop.call_soon(self._flush)
 
 
-def _any_order(self: Connection) -> None:
+def _respond_out_of_order(self: Connection) -> None:
     """Send whatever is ready."""
     for slot in [slot for slot in self._pending_requests if slot.response is not None]:
         self._pending_requests.remove(slot)
@@ -47,7 +47,7 @@ def _any_order(self: Connection) -> None:
     self._process_input()
 
 
-def _one_further(batch: Any, accepted: Accepted) -> bytes:
+def _report_next_offset(batch: Any, accepted: Accepted) -> bytes:
     """Name the end of the log instead of the last record."""
     assert accepted.last is not None
     more = Accepted(accepted.log, accepted.offsets, accepted.end, last=accepted.last + 1)
@@ -55,23 +55,25 @@ def _one_further(batch: Any, accepted: Accepted) -> bytes:
 
 
 def _same_generation(self: Members, moment: int) -> None:
-    """Deal the partitions out, and keep the generation."""
+    """Reassign the partitions without increasing the generation."""
     _deal(self, moment)
     self.generation = max(self.generation - 1, 1)
 
 
-def _everybody(partitions: int, members: int) -> list[range]:
-    """Give every partition to everybody."""
+def _assign_all_partitions(partitions: int, members: int) -> list[range]:
+    """Assign every partition to every member."""
     return [range(partitions)] * members
 
 
-def _anybody(self: Membership, group: str, member: str, generation: int, partitions: Any) -> None:
-    """Look at the member, and not at what it owns or in which generation."""
+def _skip_ownership_check(
+    self: Membership, group: str, member: str, generation: int, partitions: Any
+) -> None:
+    """Check that the member exists, but not its partitions or its generation."""
     self.require_member(group, member, None)
 
 
 def _never_released(self: Admission) -> None:
-    """A judged request keeps its place."""
+    """Never release the capacity that an admitted request has reserved."""
 
 
 def _any_group(self: Groups, group: str) -> Any:
@@ -80,7 +82,7 @@ def _any_group(self: Groups, group: str) -> Any:
     return self._groups[names[0]].state if group in self._groups else None
 
 
-async def _once_more(services: Any, partition: Partition, offset: int, *rest: Any) -> Any:
+async def _repeat_last_record(services: Any, partition: Partition, offset: int, *rest: Any) -> Any:
     """Read from the record before the next one."""
     return await _fetch_page(services, partition, max(offset - 1, 0), *rest)
 
@@ -99,10 +101,10 @@ def _first_partition(
     return _commit(self, group, topic, [(0, max(offset for _, offset in offsets))])
 
 
-def _shown_at_once(
+def _expose_undurable_offsets(
     self: Groups, group: str, topic: str, offsets: Iterable[tuple[int, int]]
 ) -> Accepted:
-    """Show offsets to others that are not on the disk."""
+    """Let other clients fetch offsets that are not yet durable."""
     pairs = list(offsets)
     accepted = _commit(self, group, topic, pairs)
     self._groups[group].state.offsets.setdefault(topic, {}).update(pairs)
@@ -110,13 +112,13 @@ def _shown_at_once(
 
 
 def _not_idempotent(self: Partition, records: Sequence[Any], **__: Any) -> Accepted:
-    """Forget that a repetition is one."""
+    """Treat a retry as a new record."""
     self.producers = Producers(self.key[0], self.producers._clock)
     return _accept(self, records)
 
 
-def _forgotten(self: Connection) -> None:
-    """Send one answer, and forget what waits behind it."""
+def _drop_queued_responses(self: Connection) -> None:
+    """Send one response, and drop those that are queued after it."""
     if self._pending_requests and self._pending_requests[0].response is not None:
         self._finish(self._pending_requests.popleft())
 
@@ -132,7 +134,7 @@ def _first_of_topic(services: Any, session: Any, wanted: Any, **more: Any) -> li
     return [services.storage.topics.partition(partition.key[0], 0) for partition in found]
 
 
-async def _one_less(services: Any, partition: Partition, offset: int, *rest: Any) -> Any:
+async def _skip_one_record(services: Any, partition: Partition, offset: int, *rest: Any) -> Any:
     """Skip the next record."""
     return await _fetch_page(services, partition, offset + 1, *rest)
 
@@ -154,23 +156,26 @@ async def _counted_early(self: Lifecycle, group: str, topic: str) -> bool:
 
 
 MUTANTS: Final = (
-    Mutant("answers before the disk", ((Connection, "_wait_for_disk", _at_once),)),
-    Mutant("answers in any order", ((Connection, "_flush", _any_order),)),
-    Mutant("forgets who waits behind an answer", ((Connection, "_flush", _forgotten),)),
-    Mutant("names the wrong offset", ((publish, "_format_acknowledgement", _one_further),)),
+    Mutant("answers before the disk", ((Connection, "_wait_for_disk", _acknowledge_before_fsync),)),
+    Mutant("answers in any order", ((Connection, "_flush", _respond_out_of_order),)),
+    Mutant("forgets who waits behind an answer", ((Connection, "_flush", _drop_queued_responses),)),
+    Mutant("names the wrong offset", ((publish, "_format_acknowledgement", _report_next_offset),)),
     Mutant("appends repetitions", ((Partition, "accept", _not_idempotent),)),
     Mutant("keeps the generation", ((Members, "rebalance", _same_generation),)),
-    Mutant("gives a partition to everybody", ((group_membership, "assign_ranges", _everybody),)),
+    Mutant(
+        "gives a partition to everybody",
+        ((group_membership, "assign_ranges", _assign_all_partitions),),
+    ),
     Mutant("gives a border to two", ((group_membership, "assign_ranges", _overlapping),)),
-    Mutant("lets anybody commit", ((Membership, "require_owner", _anybody),)),
+    Mutant("lets anybody commit", ((Membership, "require_owner", _skip_ownership_check),)),
     Mutant("never makes room", ((Admission, "end_handling", _never_released),)),
     Mutant("mixes groups up", ((Groups, "get", _any_group),)),
-    Mutant("streams a record twice", ((stream, "fetch_page", _once_more),)),
+    Mutant("streams a record twice", ((stream, "fetch_page", _repeat_last_record),)),
     Mutant("streams another partition", ((stream, "find_partitions", _first_of_topic),)),
     Mutant("does not write commits", ((Groups, "commit", _not_written),)),
     Mutant("mixes partitions up", ((Groups, "commit", _first_partition),)),
-    Mutant("shows commits too early", ((Groups, "commit", _shown_at_once),)),
-    Mutant("skips a record in a stream", ((stream, "fetch_page", _one_less),)),
+    Mutant("shows commits too early", ((Groups, "commit", _expose_undurable_offsets),)),
+    Mutant("skips a record in a stream", ((stream, "fetch_page", _skip_one_record),)),
     Mutant("keeps ended streams", ((stream.Stream, "release", _nothing),)),
     Mutant("keeps silent members", ((Membership, "expire", _nothing),)),
     Mutant("ignores heartbeats", ((Membership, "heartbeat", Membership.require_member),)),

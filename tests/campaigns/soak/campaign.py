@@ -4,7 +4,7 @@
     python -m campaigns.soak.campaign --minutes 5 --restarts 0 --mutant leak
 
 In the first third, the broker is restarted with SIGTERM and ``kill -9`` in turn. A restart would
-hide a leak, so the rest is one long life, in which memory, descriptors and threads must stay flat.
+hide a leak, so the rest is a steady phase, in which memory, descriptors and threads must stay flat.
 A last ``kill -9`` ends it. After every restart, all records that retention has kept are read again.
 """
 
@@ -52,9 +52,9 @@ SETTINGS = {
     "producer_state_ttl_ms": 120_000,
     "client_request_timeout_ms": 10_000,
 }
-#: Each life of the broker lasts until all of these have happened in it.
+#: Each broker process runs until all of these have happened in it.
 IN_EVERY_LIFE = ("records acknowledged", "records read in the group", "transfers committed")
-#: The last life lasts until all of these have happened in the run.
+#: The last process runs until all of these have happened in the run.
 IN_EVERY_RUN = (
     "rebalances",
     "records removed by retention",
@@ -70,7 +70,7 @@ _ALARM = re.compile(r"^.*(?:\[ERROR\]|\[FATAL\]|Traceback).*$", re.MULTILINE)
 
 @dataclass
 class Result:
-    """What happened in a run that broke no invariant, and the samples of the long life."""
+    """The counts of a successful run, and the resource samples of its steady phase."""
 
     counts: Counter[str]
     samples: list[usage.Usage]
@@ -145,18 +145,18 @@ class Run:
                 await step()
             await self.load.pause(min(pause, self._seconds / 20))
 
-    # -- the lives of the broker -----------------------------------------------------------
+    # -- the restarts of the broker --------------------------------------------------------
 
     async def _lives(self) -> None:
         counts, rng = self.load.counts, self.load.rng
         for number in range(self._restarts):
-            await self._live(self._seconds / 3 / self._restarts * rng.uniform(0.5, 1.3))
+            await self._monitor_progress(self._seconds / 3 / self._restarts * rng.uniform(0.5, 1.3))
             await self._restart(signal.SIGKILL if number % 2 else signal.SIGTERM)
-        await self._live(self._seconds * 2 / 3 if self._restarts else self._seconds)
+        await self._monitor_progress(self._seconds * 2 / 3 if self._restarts else self._seconds)
         await until(lambda: all(counts[name] for name in IN_EVERY_RUN), f"{IN_EVERY_RUN} happened")
         await self._restart(signal.SIGKILL)
 
-    async def _live(self, seconds: float) -> None:
+    async def _monitor_progress(self, seconds: float) -> None:
         """Take a sample each second, and make sure each minute that the work goes on."""
         counts, steps = self.load.counts, math.ceil(seconds)
         self.samples = []
@@ -230,7 +230,7 @@ def _report(result: Result, seconds: float) -> None:
     for name, count in sorted(result.counts.items(), key=lambda item: item[0].lower()):
         print(f"{count:>12,}  {name}")
     samples = result.samples
-    print(f"\nThe long life of the broker, in medians of {len(samples)} samples:\n")
+    print(f"\nThe steady phase of the broker, in medians of {len(samples)} samples:\n")
     print(f"{'second':>12}{'memory, KiB':>14}{'descriptors':>14}{'threads':>14}")
     step = max(1, len(samples) // 10)
     for first in range(0, len(samples) - step + 1, step):
@@ -246,7 +246,7 @@ def main() -> int:
     """Run the campaign. Keep the files of a run that fails."""
     parser = argparse.ArgumentParser(description=__doc__.partition(".")[0])
     parser.add_argument("--minutes", type=float, default=15, help="default: 15")
-    parser.add_argument("--restarts", type=int, default=10, help="before the long life")
+    parser.add_argument("--restarts", type=int, default=10, help="before the steady phase")
     parser.add_argument("--seed", type=int, default=1, help="for the choices of the clients")
     parser.add_argument("--mutant", choices=mutants.FAULTS, help="a fault that must be noticed")
     options = parser.parse_args()
@@ -270,9 +270,7 @@ def main() -> int:
     if has_enough_samples:
         print("Memory, descriptors and threads stayed flat.")
     else:
-        print(
-            f"Leaks were not checked, because the long life had less than {usage.FEWEST} seconds."
-        )
+        print(f"Leaks were not checked, because the steady phase was under {usage.FEWEST} seconds.")
     return 0
 
 

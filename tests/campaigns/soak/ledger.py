@@ -29,7 +29,7 @@ _OVERHEAD = 200
 
 @dataclass
 class Marks:
-    """The highest log start, log end and committed offset that a client was told."""
+    """The highest log start, log end and committed offset that any client has seen."""
 
     start: int = 0
     end: int = 0

@@ -14,7 +14,7 @@ from typing import NamedTuple
 #: Samples, one a second, in which memory may still grow. Under this load, the broker collects
 #: reference cycles about every two minutes, and its heap grows until it has done so once.
 WARM_UP = 180
-#: A life with fewer samples cannot be judged.
+#: A process with fewer samples cannot be judged.
 FEWEST = 300
 
 
@@ -45,14 +45,14 @@ def medians(samples: Sequence[Usage]) -> Usage:
 
 
 def early_and_late(samples: Sequence[Usage]) -> tuple[Usage, Usage]:
-    """Return the medians of the first and the last fifth of one life, after its warm-up."""
+    """Return the medians of the first and the last fifth of the samples, after the warm-up."""
     warm = samples[WARM_UP:]
     fifth = len(warm) // 5
     return medians(warm[:fifth]), medians(warm[-fifth:])
 
 
 def leaks(samples: Sequence[Usage]) -> list[str]:
-    """Describe everything that has grown by more than the tolerance during one life."""
+    """Describe each resource that has grown by more than its tolerance."""
     return [
         f"{name} grew from {early:,.0f} to {late:,.0f}{' KiB' if name == 'memory' else ''}"
         for name, early, late, allowed in zip(

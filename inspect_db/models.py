@@ -13,11 +13,13 @@ The tables are generated from the scripts that create a database. Example::
 
 Columns that refer to other tables are foreign keys, so ``findings.join(files)`` needs no condition.
 
-:func:`engine` converts the parameters of a query to the form in which the database stores them, as
-``Database.sql()`` does. If it has to interpret a parameter, it issues a warning. A ``datetime``
-that is compared with a column needs a time zone; SQLite's functions assume UTC without one.
+The database stores a time as text, such as ``2026-09-15T12:00:00.000000000Z``. A number above
+2^63-1 is text too, and a name that is not UTF-8 is a blob. A parameter matches only if it has the
+same *stored form*, so :func:`engine` converts parameters. It warns if it has to guess, as when it
+removes the quotes from a pasted topic name. A ``datetime`` that is compared with a column needs a
+time zone; SQLite's functions assume UTC without one.
 
-Results are not converted. :mod:`inspect_db.values` turns them into numbers and names.
+Results stay in their stored form. :mod:`inspect_db.values` converts them back.
 """
 
 from __future__ import annotations
@@ -102,9 +104,10 @@ def _reflect_tables(connection: apsw.Connection) -> tuple[sa.MetaData, dict[str,
     """Describe each documented table and view, and the deprecated views that scripts may use."""
     metadata = sa.MetaData()
     by_name = {}
-    deprecated = (SchemaObject("view", name, "Deprecated.", {}) for name in hidden_tables())
-    visible_deprecated = (item for item in deprecated if not item.hidden)
-    for item in (*schema_objects().values(), *visible_deprecated):
+    # An undocumented object is either an internal table (``item.hidden``) or a deprecated view.
+    undocumented = (SchemaObject("view", name, "Deprecated.", {}) for name in hidden_tables())
+    deprecated = (item for item in undocumented if not item.hidden)
+    for item in (*schema_objects().values(), *deprecated):
         columns = _reflect_columns(connection, item)
         by_name[item.name] = sa.Table(item.name, metadata, *columns, comment=item.comment)
     return metadata, by_name
@@ -194,13 +197,17 @@ def _prepare_statement(
     else:
         named_sql = _name_placeholders(sql)
         values = {str(number): item for number, item in enumerate(bound, 1)}
+    # First, spell each time like the value with which it is compared.
     if times := {key: item for key, item in values.items() if _is_time(item)}:
         kinds_by_parameter = parameters.find_compared_kinds(named_sql, values)
         values |= {
             key: _time_for_comparison(item, kinds_by_parameter.get(key, set()))
             for key, item in times.items()
         }
+    # Then convert Python and NumPy objects to types that SQLite can bind.
     values = {key: convert_for_statement(key, value) for key, value in values.items()}
+    # Last, look up pasted names in the database, and rewrite the comparisons that would miss a
+    # value in its stored form. These values come from a program, and not from a form or a shell.
     statement, values = parameters.resolve_and_adapt(
         cursor.connection, named_sql, values, entered_as_text=False
     )
@@ -233,10 +240,10 @@ def _time_for_comparison(
     if operand_kinds == {"datetime"}:  # SQLite's functions work in UTC
         return (value if naive else value.astimezone(UTC)).replace(tzinfo=None).isoformat(" ")
     if not naive or "time" in operand_kinds:
-        return value
+        return value  # the caller rejects it if it has no time zone
     if "word" in operand_kinds:
-        return value.replace(tzinfo=UTC)
-    if operand_kinds:
+        return value.replace(tzinfo=UTC)  # any time in such a column is in UTC
+    if operand_kinds:  # some other expression, whose spelling of times is unknown
         warnings.warn(_NO_ZONE, stacklevel=2)
     return value.isoformat(" ", "microseconds")  # as SQLAlchemy writes it
 

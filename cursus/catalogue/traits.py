@@ -4,7 +4,13 @@ A *finding* is a problem or a fact that the startup check reports about a log di
 in ``findings.txt`` can have a line ``traits``, which ``cursus.catalogue`` passes to
 :func:`parse_traits`. Each word on that line is a :class:`Trait`, ``incident=KIND`` for the probable
 cause of the finding, or ``action=KIND`` for what a broker does about it at startup. Rules that need
-the details of a finding stay with their command.
+the details of a finding stay with their command. For example::
+
+    torn_record_body
+        The active segment ends inside a record.
+        traits action=cut_log, torn_write
+
+A command then asks for ``codes_with(Trait.TORN_WRITE)``, instead of keeping its own list of codes.
 
 The *salvage* below is ``inspect-db salvage``, which extracts the readable records from a damaged
 directory.
@@ -35,60 +41,76 @@ ACTION_KINDS: Final = frozenset(
 class Trait(StrEnum):
     """A fact about all findings with one code."""
 
-    #: A broker starts, because a crash or a deliberate change can cause it. A loss can cause it
-    #: too, so no command may say "clean", "ready" or "complete".
+    # What the finding means for the data. The verdict uses these to name and locate the cause.
+
+    #: The finding may be harmless, or may mean data loss. A gap between two segments is an example.
+    #: A broker starts, but no command may call the directory "clean", "ready" or "complete".
     LOSS_SIGN = auto()
-    #: The same, unless a broker is running, whose unfinished writes look the same.
+    #: Like ``LOSS_SIGN``, but only if no broker is running. A write in progress looks the same.
     LOSS_SIGN_IF_STOPPED = auto()
-    #: The log may be intact, but another file refers to an offset beyond its end.
-    LOG_TOO_SHORT = auto()
-    #: It is damage in a file of snapshots, and says nothing about the log of its partition.
-    SNAPSHOTS_ONLY = auto()
-    #: A checksum proves damage, in every release.
-    CHECKSUM_FAILURE = auto()
-    #: It is expected in storage of an older release.
-    OLDER_FORMAT = auto()
-    #: It follows from a missing manifest, which is normal for releases that wrote none.
-    NEEDS_MANIFEST = auto()
-    #: A file ends inside a write. That is a crash, unless another file shows that it was longer.
+    #: A file ends inside a write. A crash is assumed, unless another file shows that it was longer.
     TORN_WRITE = auto()
-    #: A checkpoint or an index is ahead of its log.
+    #: A checkpoint or an index is ahead of its log, which shows that the log was once longer.
     AHEAD_OF_LOG = auto()
+    #: The log ends too early, but its bytes may be intact. So it is not listed as damaged.
+    LOG_TOO_SHORT = auto()
+    #: The damage is in a file of event-sourcing snapshots, so the partition's log is not suspected.
+    SNAPSHOTS_ONLY = auto()
+    #: The start of a log is gone, and retention cannot have removed it.
+    HEAD_MISSING = auto()
+    #: A broker refuses to start, but all data was read. So SQL results need no warning of gaps.
+    ALL_DATA_READ = auto()
+
+    # These distinguish damage from healthy storage that another release has written.
+
+    #: A checksum fails. This is damage, whichever release wrote the file.
+    CHECKSUM_FAILURE = auto()
+    #: The finding is expected in storage of an older release.
+    OLDER_FORMAT = auto()
+    #: The finding follows from a missing topic manifest, and early releases wrote none.
+    NEEDS_MANIFEST = auto()
+
+    # These decide which recovery steps the verdict prints.
+
     #: A broker starts, but consumers stop, fail, or get an offset twice.
     BREAKS_CONSUMERS = auto()
-    #: No recovery procedure works until somebody has corrected it by hand.
+    #: No recovery procedure works until the operator has corrected the problem by hand.
     FIX_BY_HAND = auto()
     #: With ``FIX_BY_HAND``: all records can be counted even before the correction.
     HIDES_NO_RECORDS = auto()
+
+    # These tell the salvage which metadata it can trust.
+
     #: The manifest is older than a topic, so it may also declare topics that were deleted since.
     STALE_MANIFEST = auto()
-    #: It compares an intact journal with other files.
+    #: The transaction journal contradicts another file, but is not itself damaged.
     JOURNAL_INTACT = auto()
-    #: Records of one group contradict each other.
+    #: The stored records of one consumer group contradict each other.
     GROUP_CONFLICT = auto()
-    #: There are offsets outside the versioned consumer metadata.
+    #: Some committed offsets are stored in an old format, which has no version field.
     UNVERSIONED_OFFSETS = auto()
-    #: The start of a log is gone, and retention cannot have removed it.
-    HEAD_MISSING = auto()
-    #: A broker refuses to start, but all data was read.
-    ALL_DATA_READ = auto()
 
-    #: The salvage accounts for it in another way, so a backup can make the salvage complete. It
-    #: counts a gap, compares the end of the log, or marks records or groups as unverified.
+    # The salvage lists findings as problems, and calls itself complete only if there are none.
+    # Each sign of loss must choose one of these three, so that none gets the default by accident.
+
+    #: Do not list the finding. The salvage measures this loss itself, for example by counting the
+    #: offsets in a gap, so a backup that fills the gap makes the salvage complete.
     SALVAGE_COUNTS = auto()
-    #: It follows from a gap, so the salvage reports it until backups have filled the gap.
+    #: The finding follows from a gap. List it until backups have filled the gap.
     SALVAGE_UNTIL_FILLED = auto()
-    #: The salvage reports it as a problem. A finding without one of these three is reported too.
+    #: Always list the finding. This is the default.
     SALVAGE_REPORTS = auto()
 
-    #: It describes the inspection, and not the stored data. Its advice fits every release.
+    # These mark the findings to ignore when two inspections are compared.
+
+    #: The finding may be gone in the next inspection, as with a write in progress.
     TRANSIENT = auto()
-    #: It appears when time passes, although no file has changed.
+    #: The finding appears when time passes, although no file has changed.
     BY_CLOCK = auto()
-    #: It describes the reader's access or an ignored file, so comparisons of directories skip it.
+    #: The finding is about the reader's permissions or an ignored file, so ``diff`` skips it.
     NOT_COMPARED = auto()
-    #: The digest of a database omits it. Users have written digests down, so a released code must
-    #: neither gain nor lose this trait.
+    #: The content hash of the inspector's SQLite database omits the finding. Users keep these
+    #: hashes, so a released code must neither gain nor lose this trait.
     NOT_IN_DIGEST = auto()
 
 
@@ -106,6 +128,9 @@ class Treatment:
 
 def parse_traits(code: str, effect: str, words: Sequence[str]) -> Treatment:
     """Parse the ``traits`` line of the finding ``code``.
+
+    ``effect`` is what a starting broker does about the finding. With ``repairs`` (it fixes a file)
+    and ``recovers`` (it finishes an interrupted operation), the line must name the action.
 
     Raises ``ValueError`` for an unknown word, or if a trait is missing that a command needs.
     """

@@ -1,11 +1,11 @@
-"""Create the JSON document for the overview, the first page of a database.
+"""Create the JSON document for the overview, the first page that the Datasette plugin shows.
 
-It has the verdict (whether a broker would start), its cause, and a summary of the log directory. A
-section is null if the database was built from reports or from one topic directory, and so has no
-data for it.
+The data comes from the SQLite database that ``inspect-db build`` makes of a log directory. The page
+has the verdict (whether a broker would start), its cause, and a summary of the directory.
 
-For such a partial database, ``coverage_of`` lists the available tables, and ``read_if_available``
-returns ``None`` if a query reads another one. A complete database has no coverage.
+A *partial* database was built from less than a whole log directory, such as one topic, so some of
+its tables have no data. ``coverage_of`` lists the usable tables, or returns ``None`` if all are
+usable. ``read_if_available`` turns a section that needs another table into null.
 """
 
 from __future__ import annotations
@@ -48,7 +48,17 @@ _UNUSED_DEFAULT_GROUP: Final = (
 
 
 def build_overview(connection: SqlConnection) -> JsonObject:
-    """The JSON document for the first page.
+    """Return the JSON document for the overview. Its main keys are::
+
+        word, sentence    the verdict's headline, and one sentence that explains it
+        release           a notice if another release of the broker has written the directory
+        incidents         what has probably happened, such as a crash or a lost file
+        impact, way_out   the affected records, and the recovery steps for the operator
+        steps, actions    the phases of a broker's startup, and the files that it would change
+        findings          the individual problems; ``first_cause`` is the one that stops a broker
+        topics, groups    the first rows of each list, with the full count in ``*_total``
+
+    The build has stored the incidents, the impact and the recovery steps as one *assessment*.
 
     Raises ``LookupError`` if the database contains a value that a build never writes.
     """
@@ -133,7 +143,7 @@ def list_queries(connection: SqlConnection) -> list[JsonObject]:
             "name": query.name,
             "title": query.title,
             "question": query.question,
-            "occasion": query.occasion,
+            "occasion": query.occasion,  # the heading under which it is listed
         }
         for query in named_queries().values()
         if not query.databases  # these queries need two databases, but Datasette serves one
@@ -152,6 +162,7 @@ def _read_top_rows(connection: SqlConnection, listing: Listing) -> JsonObject:
 
 
 def _count_totals(connection: SqlConnection) -> JsonObject:
+    """Count the files and the readable records. ``data_records`` omits transaction markers."""
     return {
         "records": fetch_int(connection, "select coalesce(sum(live_records), 0) from partitions"),
         "data_records": fetch_int(
@@ -190,6 +201,10 @@ def _list_topics(connection: SqlConnection) -> JsonObject:
 
 
 def _list_groups(connection: SqlConnection) -> JsonObject:
+    """List the groups, and whether a broker would restore them (``recovered``).
+
+    A group is ``disputed`` if the directory has two different histories of its offsets.
+    """
     return {
         "groups": fetch_all(
             connection,

@@ -17,7 +17,7 @@ All arrays have one element for each record, in file order, and native byte orde
     aggregate_version           uint64
     control_version             int16
     control_coordinator_epoch   int64
-    twelve values               TextColumn: start int64, length int64, into data
+    topic, key, payload, ...    TextColumn: start int64, length int64, into data
 
 Numbers that are unsigned on disk stay unsigned. Do not mix them with signed numbers: NumPy would
 convert both to floating-point numbers, which have a precision of only 53 bits.

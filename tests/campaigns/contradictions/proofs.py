@@ -117,13 +117,19 @@ def lost_producers(found: Directory) -> Iterator[tuple[Key, str, tuple[int, int]
 
 
 def producers_ahead(found: Directory) -> Iterator[tuple[str, str]]:
-    """Find producer checkpoints that are ahead of their logs (decision 42)."""
+    """Find producer checkpoints that are ahead of their logs.
+
+    Source: docs/spec/README.md, decision 42.
+    """
     for key in sorted({key for key, _, _ in lost_producers(found)}):
         yield "producer_checkpoint_ahead_of_log", f"{key[0]}/partition_{key[1]}.producers"
 
 
 def journal_lost(found: Directory) -> Iterator[tuple[str, str]]:
-    """Find commit markers that the journal lacks or contradicts (decision 41)."""
+    """Find commit markers that the journal lacks or contradicts.
+
+    Source: docs/spec/README.md, decision 41.
+    """
     if JOURNAL not in found.files and found.commits:
         yield "journal_missing_with_markers", JOURNAL
     for name, epoch in found.commits.items():
@@ -140,7 +146,10 @@ def journal_lost(found: Directory) -> Iterator[tuple[str, str]]:
 
 
 def head_missing(found: Directory) -> Iterator[tuple[str, str]]:
-    """Find logs whose first segments are missing (decision 61)."""
+    """Find logs whose first segments are missing.
+
+    Source: docs/spec/README.md, decision 61.
+    """
     for key, (base, _) in found.logs.items():
         topic = found.topics[key[0]]
         compacted = topic["policy"]["cleanup_policy"] == "compact" and topic["revision"] == 1
@@ -149,7 +158,10 @@ def head_missing(found: Directory) -> Iterator[tuple[str, str]]:
 
 
 def aggregate_snapshots_ahead(found: Directory) -> Iterator[tuple[str, str]]:
-    """Find aggregate snapshots that are ahead of their logs (decision 62)."""
+    """Find aggregate snapshots that are ahead of their logs.
+
+    Source: docs/spec/README.md, decision 62.
+    """
     coming = {
         encoding.unstaged(item)[2].key
         for state in found.transactions.values()
@@ -169,7 +181,10 @@ def aggregate_snapshots_ahead(found: Directory) -> Iterator[tuple[str, str]]:
 
 
 def committed_missing(found: Directory) -> Iterator[tuple[str, str]]:
-    """Find committed transactions whose effects are missing (decision 65)."""
+    """Find committed transactions whose effects are missing.
+
+    Source: docs/spec/README.md, decision 65.
+    """
     for name, state in found.transactions.items():
         if state["state"] != "committed" or state["expired"]:
             continue

@@ -28,14 +28,20 @@ def _under_way(found: Directory, *states: str) -> Iterator[tuple[str, dict[str, 
 
 
 def internal_topic(found: Directory) -> Iterator[tuple[str, str]]:
-    """Find commits that have staged a record for the offsets topic (decision 58)."""
+    """Find commits that have staged a record for the offsets topic.
+
+    Source: docs/spec/README.md, decision 58.
+    """
     for name, state in _under_way(found, "committing"):
         if any(item["Topic"] == INTERNAL for item in state["messages"]):
             yield "txn_internal_topic_reference", f"{name} stages a record for {INTERNAL}"
 
 
 def counters(found: Directory) -> Iterator[tuple[str, str]]:
-    """Find counters that have reached their maximum (decision 59)."""
+    """Find counters that have reached their maximum.
+
+    Source: docs/spec/README.md, decision 59.
+    """
     committed = encoding.committed(found.group_logs)
     last = {
         (value["group"], value["topic"])
@@ -55,7 +61,10 @@ def counters(found: Directory) -> Iterator[tuple[str, str]]:
 
 
 def times(found: Directory) -> Iterator[tuple[str, str]]:
-    """Find timestamps that are out of range (decision 64). None of ours is in the year 0."""
+    """Find timestamps that are out of range. None of ours is in the year 0.
+
+    Source: docs/spec/README.md, decision 64.
+    """
     for name, state in found.transactions.items():
         try:
             datetime.fromisoformat(state["updated_at"]).astimezone(UTC)
@@ -64,7 +73,10 @@ def times(found: Directory) -> Iterator[tuple[str, str]]:
 
 
 def marker_names(found: Directory) -> Iterator[tuple[str, str]]:
-    """Check the names of compaction markers (decision 66)."""
+    """Check the names of compaction markers.
+
+    Source: docs/spec/README.md, decision 66.
+    """
     for path in found.files:
         matched = re.fullmatch(r"(.+\.log)\.compacted-([+ ]\d+|0\d+)", path)
         topic = path.partition("/")[0]
@@ -73,7 +85,10 @@ def marker_names(found: Directory) -> Iterator[tuple[str, str]]:
 
 
 def truncations(found: Directory) -> Iterator[tuple[str, str]]:
-    """Check pending topic truncations (decision 68)."""
+    """Check pending topic truncations.
+
+    Source: docs/spec/README.md, decision 68.
+    """
     declared = json.loads(found.files.get(MANIFEST) or b'{"topics":[]}')["topics"]
     for topic in declared:
         name, epoch = topic["name"], b"%d" % topic["lifecycle_epoch"]

@@ -183,6 +183,7 @@ def _is_ours(
     if entry.type == "file":
         if entry.path in numbered_segments:
             return True
+        # A marker whose name cannot be parsed has no base offset, but may still be one of ours.
         if entry.kind is FileKind.COMPACTION_MARKER and entry.base is None:
             return layout.is_misspelt_marker(entry.path)
         return entry.kind not in _AMBIGUOUS_KINDS and entry.kind not in _TOPIC_DIRECTORY_KINDS

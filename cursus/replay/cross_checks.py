@@ -52,6 +52,7 @@ def check_log_start(log: CheckedLog, definition: TopicDefinition | None) -> Find
         "log_head_missing",
         log.topic,
         message=f"the log of partition {log.partition} begins at offset {log.log_start}, not at 0",
+        # What a starting broker does about it. ``None`` selects the default of this code.
         effect="ignores" if log.internal else None,
         step=startup_step_of_log(log.internal),
         lost=Lost(records=log.log_start, first_offset=0, last_offset=log.log_start - 1),
@@ -213,7 +214,7 @@ def report_lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> It
     :class:`CommittedTransactionCheck` sees only the latest transaction of each ID, and only
     existing groups. This check also covers earlier transactions, and groups that have vanished. Its
     finding means possible data loss. But it is only a note, so that it does not change the verdicts
-    that users have stored in regression cases.
+    that users' stored tests expect.
     """
     epochs = consumers.highest_epochs if journal.commits else {}
     for name in sorted(journal.commits, key=layout.name_sort_key):
@@ -252,10 +253,11 @@ def report_future_times(
     """Report transactions and segments with times in the future. They will expire too late.
 
     The expiration of a transaction depends on its time in the journal. The expiration of a segment
-    depends on the modification time of its file.
+    depends on the modification time of its file. ``as_of`` is the present time, or 0 if unknown.
     """
     limit = as_of + _TOLERANCE
     times = (transaction.updated_at for transaction in journal.transactions.values())
+    # A time outside the years 0 to 9999 is invalid, and has a finding of its own.
     transaction_times = [timestamp for timestamp in times if timestamps.is_writable(timestamp)]
     segment_times = [
         timestamps.from_unix_ns(entry.mtime_ns)

@@ -1,8 +1,9 @@
 """Report unreadable, temporary and unknown entries while a log directory is listed.
 
-A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
-startup. Its ``step`` is the startup step that meets it. *Later* releases are newer releases of
-upstream Cursus.
+Each report is a ``Finding``. Its ``step`` is the phase of a broker's startup that meets the entry.
+Its ``effect`` says what the broker then does: it ``refuses`` to start, ``ignores`` the entry, or
+``recovers`` by itself. Some files belong to other releases of upstream Cursus, the original broker
+in Go. They are reported as older or newer storage.
 
 Source: docs/spec/README.md, decision 24; docs/spec/journal.md, section 8.
 """
@@ -93,6 +94,7 @@ def report_unreadable(path: str, error: OSError, kind: FileKind | None = None) -
     Source: docs/spec/README.md, decision 24.
     """
     parts = tuple(path.split("/"))
+    # The type of an unreadable entry can be unknown. Assume a directory, such as that of a topic.
     if kind is None or (kind is FileKind.UNKNOWN and len(parts) == 1):
         kind = layout.classify(parts, directory=True).kind
     file_class = layout.file_class(kind)
@@ -100,9 +102,9 @@ def report_unreadable(path: str, error: OSError, kind: FileKind | None = None) -
     if kind is not FileKind.RAFT_DIRECTORY and file_class in _NOT_READ:
         effect = "ignores"
     elif error.errno in _NOT_PERMITTED:
-        effect = "unknown"
+        effect = "unknown"  # the broker's account may have the permission that we lack
     elif file_class in {FileClass.DERIVED, FileClass.CLIENT_DATA}:
-        effect = "recovers"
+        effect = "recovers"  # a broker can start without such a file
     is_in_offsets_topic = parts[0] == layout.INTERNAL_TOPIC and len(parts) > 1
     return finding(
         "file_unreadable",
@@ -149,6 +151,7 @@ class _EntryFindings:
                 _LATER_FILE_PURPOSES[entry.kind],
                 later_format=format_name,
             )
+        # The contents of an unknown directory are not reported one by one.
         elif entry.kind is FileKind.UNKNOWN and parent is not FileKind.UNKNOWN:
             if entry.type == "symlink" and layout.is_topic_name(entry.path):
                 return  # another check reports links whose name is a topic name

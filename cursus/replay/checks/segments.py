@@ -87,7 +87,8 @@ class CheckedLog:
     def has_versioned_records(self) -> bool:
         """Does a segment have a valid record of this release or of a later one?"""
         return any(
-            # ``unreachable`` lists valid records after damage, and ``layouts`` older formats.
+            # Valid records after damage (``unreachable``) count too, unless the segment has records
+            # in an older format (``layouts``).
             scan.record_count > scan.older_records or (scan.unreachable and not scan.layouts)
             for scan in (*self.segments, *self.deleted)
         )
@@ -137,7 +138,8 @@ def check_partition(surveyed: SurveyedPartition, reports: Sequence[SegmentReport
 def _report_indexes_without_log(surveyed: SurveyedPartition, step: Step) -> Iterable[Finding]:
     """Report each index whose log is missing, and whether a crash explains that."""
     log_bases = {entry.base for entry in surveyed.listing.logs}
-    # A crash can interrupt retention, or the first start before it writes the manifest.
+    # Two crashes leave such an index: one while retention deletes a segment, and one while the very
+    # first startup creates ``__consumer_offsets``, before the manifest declares it.
     deleted_bases = {entry.base for entry in surveyed.listing.deleted}
     broker_opens_partition = surveyed.live
     never_created = surveyed.internal and not broker_opens_partition

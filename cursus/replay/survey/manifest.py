@@ -101,6 +101,7 @@ def replay_manifest(evidence: Evidence) -> ManifestReplay:
 
 
 def _decode(data: bytes) -> ManifestReplay:
+    # Check the rules about whole definitions below, so that one bad topic does not hide the others.
     try:
         manifest = topic_manifest.decode(data, whole_definition_rules=False)
     except FormatError as error:

@@ -7,6 +7,8 @@ The *verdict* says whether a broker would start, a *finding* is one observation 
 *action* is a change that a broker makes at startup. A *plan* is the full result for a directory; a
 :class:`Judgement` is the part that a database also stores. *JSON reports* are saved output of
 ``cursus-storage``, which can stand in for the files.
+
+The database stores names and messages that are not UTF-8 as blobs, which ``from_name`` decodes.
 """
 
 from __future__ import annotations
@@ -235,6 +237,8 @@ def read_assessment(connection: SqlConnection) -> Assessment | None:
         "select topic, partition, group_name, aggregate, measure, records, precision "
         "from impact order by number"
     ).fetchall()
+    # The table ``way_out`` has the steps for the operator, whereas ``recovery_steps`` has the
+    # phases of a broker's startup.
     recovery_steps = connection.execute(
         "select text, command, owner, without_it from way_out order by step"
     )

@@ -1,7 +1,7 @@
-"""``inspect-db queries``: list the named queries, or describe one.
+"""``inspect-db queries``: list the named queries by subject, or describe one.
 
-A named query is SQL that comes with the program (:mod:`inspect_db.sql.catalogue`). The shell uses
-the same functions for ``.queries``.
+A named query is SQL that comes with the program (:mod:`inspect_db.sql.catalogue`). The interactive
+SQL prompt uses the same functions for ``.queries``.
 """
 
 from __future__ import annotations
@@ -71,6 +71,7 @@ def list_queries() -> None:
 
 def describe_query(query: NamedQuery) -> None:
     """Print the question, explanation and parameters of a query."""
+    # Only deprecated queries have no question.
     about = query.question or "Deprecated. It remains for programs that use it."
     requirements = {
         "records": "It needs a database that was built with --records all.",

@@ -1,12 +1,14 @@
 """Compare the state that a broker would have after startup, for ``inspect-db diff``.
 
-This covers topics, partitions, groups, committed offsets, transactions, the verdict and the
-findings. Most of it is done by reading the same table from both databases and comparing the rows by
-key. Lists of columns are written as strings with spaces between the names.
+Each of the two inputs (the *sides* A and B of a ``Pair``) has been loaded into an SQLite database.
+This module reads the same table from both, and yields a ``Change`` for each row that differs, such
+as "group billing goes back from 90 to 40 on orders/0". It covers topics, partitions, groups,
+offsets, transactions, and the result of the startup check: its verdict, and the problems that it
+found (*findings*). Lists of columns are strings with spaces between the names.
 
-A *side* is one input, A or B, and a *note* records what could not be compared. ``side.reports`` is
-set if the side is saved JSON output of ``cursus-storage``. ``side.coverage`` is ``None`` for a
-whole log directory.
+A side can be less than a whole log directory: one topic, or saved JSON output of ``cursus-storage``
+(``side.reports``). Its ``coverage`` then lists the tables that have data. What one side lacks or
+cannot read is noted as "not compared", so that it does not look deleted.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ _ACCESS_LISTS: Final = ("read_acl", "write_acl")
 _TRANSACTION_COLUMNS: Final = "state producer producer_epoch revision staged_records staged_offsets"
 #: These findings depend on when a copy was read, or concern an ignored file.
 _IGNORED_CODES: Final = codes_with(Trait.TRANSIENT, Trait.BY_CLOCK, Trait.NOT_COMPARED)
+#: What a starting broker does about a finding. Findings are listed in this order.
 _EFFECTS_WORST_FIRST: Final = (
     "refuses",
     "data_missing",
@@ -217,6 +220,7 @@ def _compare_topics(pair: Pair) -> Iterator[Change]:
     columns = _TOPIC_COLUMNS if has_settings else ""
     digest_sql = f"select content from files where path = '{layout.MANIFEST}'"
     if has_settings and list(pair.a.query(digest_sql)) != list(pair.b.query(digest_sql)):
+        # Access lists are stored since schema 9. They can differ only if the manifests do.
         if older := [side.label for side in pair.sides if side.schema_version < 9]:
             pair.note_not_compared(
                 f"the access lists of topics: an earlier release built {older[0]}"
@@ -234,6 +238,7 @@ def _describe_topic(key: Values, a: Values | None, b: Values | None) -> str:
     name = f"topic {key['topic']}"
     if a and b and a["state"] != b["state"] and "undeclared" in (a["state"], b["state"]):
         return f"{name}: state changes from {a['state']} to {b['state']}"
+    # Each truncation of a topic increases its lifecycle epoch.
     before, after = ((values or {}).get("lifecycle_epoch") for values in (a, b))
     if before and after and before != after:
         meaning = "a truncation is undone" if after < before else "the topic was truncated"

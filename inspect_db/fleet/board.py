@@ -1,12 +1,13 @@
 """Check one source for ``inspect-db fleet``, and produce its line of the status table.
 
-A *source* is one broker's evidence or database. ``processes`` and ``cluster`` call :func:`examine`
-with a :class:`Task` for each. A line has the status ``starts_clean`` only if a broker would start
-without repairs, nothing points to a loss, and the evidence is complete and recent. A clean verdict
-with doubts has the status ``unconfirmed``.
+That command checks the storage of many brokers, and can export it as Parquet. A *source* is one
+broker's log directory, an archive of it, or an SQLite database that was built from it. The modules
+``processes`` and ``cluster`` call :func:`examine` with a :class:`Task` for each source.
 
-A ``Judgement`` is the result of the startup check, and its *first cause* is the first finding that
-leads to the verdict.
+A line's status is normally the *verdict* of the startup check: whether a broker would start. But
+``starts_clean`` becomes ``unconfirmed`` if anything points to a loss, or if the source is
+incomplete or old. A ``Judgement`` holds the verdict and the problems that were found. Its
+``first_cause`` is the first problem that leads to the verdict.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ class Task:
     """A request to check the absolute path ``source``, and to export it if ``folder`` is set.
 
     ``force`` lets an empty or partly unreadable source replace an earlier export.
+
+    ``build_only_options`` names the user's options that have no effect on an existing database.
     """
 
     source: str
@@ -97,6 +100,7 @@ def examine(task: Task) -> StatusLine:
             built_at = judgement.built_at if source.kind == "database" else None
             return _build_line(task, judgement, built_at, exported)
     except NotReplaced as error:
+        # The export has refused to replace an earlier one, and the message says why.
         return StatusLine(task.source, "unreadable", str(error))
     except Failure as error:
         return make_unreadable_line(task, str(error))
@@ -143,6 +147,7 @@ def _list_doubts(
     has_cause = judgement.first_cause is not None
     backup_change = find_backup_change(judgement.findings)
     loss_findings = find_signs_of_loss(judgement.findings)
+    # A backup that fails its own checksums is a sign of loss too, but gets its own text below.
     if not has_cause and judgement.data_may_be_missing and loss_findings != [backup_change]:
         loss = next((finding for finding in loss_findings if finding is not backup_change), None)
         detail = f": {loss.code} in {loss.path}".removesuffix(" in ") if loss else ""

@@ -80,6 +80,7 @@ def compare_copies(evidence: Evidence, renamed: Collection[str]) -> list[Conflic
     conflicts = []
     for original, paths in copies.items():
         kind, longest = _classify(original).kind, original
+        # A broker can rebuild other files, such as indexes, so their copies are always spare.
         is_irreplaceable = layout.file_class(kind) in {
             FileClass.AUTHORITATIVE,
             FileClass.CLIENT_DATA,

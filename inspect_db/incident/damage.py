@@ -71,6 +71,7 @@ class Damage:
         self.orphan_topics = [
             name for name in plan.topics.undeclared if name not in self.topic_copies
         ]
+        # The findings by their probable cause, such as "crash" or "different_times".
         self.findings_by_kind = causes.classify_findings(plan)
         self.faults = causes.select_data_faults(plan)
         self.is_offsets_topic_suspect = layout.INTERNAL_TOPIC in self.name_suspects(self.faults)
@@ -99,9 +100,11 @@ class Damage:
             for item in self.faults
             if item.effect == "unknown" or item.code in codes_with(Trait.FIX_BY_HAND)
         ]
+        # Files of an undefined topic block the count only if they are the first reason for a
+        # refusal. After another reason, they are just a consequence of a lost manifest.
         cause = self.plan.first_cause
         if cause and cause.code == "topic_storage_without_definition":
-            faults.append(cause)  # after another cause, it only follows from a lost manifest
+            faults.append(cause)
         return faults
 
     @cached_property
@@ -133,6 +136,7 @@ class Damage:
             *self._find_topics_without_epoch_marker(),
         }
         scrub = self.salvage.scrub  # compares each record with the backups
+        # A ``StoragePart`` is a whole topic, or one of its partitions.
         affected = find_involved_parts(self.faults, self.plan) | set(map(StoragePart, stale_topics))
         affected.update(StoragePart(*key) for key in self.salvage.logs_with_lost_start)
         affected.update(StoragePart(*key) for key in scrub.repaired)
@@ -155,7 +159,8 @@ class Damage:
     @cached_property
     def _stale_topics(self) -> set[str]:
         """The topics that are older than other files. People restore a topic as a whole."""
-        # The codes in ``OLDER_PART`` blame the manifest, the journal or the consumer offsets.
+        # Skip the findings in which the manifest, the journal or ``__consumer_offsets`` is the
+        # older file, and not a topic.
         findings = [
             item
             for item in self.findings_by_kind.get("different_times", ())
@@ -179,9 +184,10 @@ class Damage:
         return (it.name for it in topics if it.directory and it.state == "reset_pending")
 
     def _find_unchecked_partitions(self) -> Iterator[StoragePart]:
-        """Yield the logs that are absent or begin late, if only the salvage has their settings.
+        """Yield the logs that are absent or begin above offset 0, if the manifest is unreadable.
 
-        Without a readable manifest, the startup check could not tell whether that is a loss.
+        Without a topic's settings, the startup check could not tell a loss from retention. The
+        salvage can, if it has found the settings elsewhere, such as in a backup.
         """
         if self.plan.manifest.definitions or self.plan.release.age != "current":
             return

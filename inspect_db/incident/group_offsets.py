@@ -12,6 +12,8 @@ A group's offsets can come from three sources:
   *backfilled* from backups. They are exact, unless the group has a ``doubt``.
 * *Fallback* offsets serve the groups with a doubt. They are from an earlier commit, so they
   redeliver records but skip none.
+
+No offset is exact if the directory mixes files from different times (``has_mixed_ages``).
 """
 
 from __future__ import annotations
@@ -79,6 +81,8 @@ class GroupOffsets:
     @cached_property
     def replayed_positions(self) -> dict[str, GroupPosition]:
         """The groups as a broker would start with them."""
+        # The replayed offsets are exact, unless commits may be missing. In that case, a group is
+        # exact only if the salvage has reached the same offsets.
         exact_offsets = self._replayed_offsets
         if self.is_replay_behind():
             exact_offsets = _index_offsets(
@@ -99,7 +103,7 @@ class GroupOffsets:
         resets: OffsetsByGroup = {}
         for name, offsets in self._proven_offsets.items():
             if name not in self.replayed_positions and len({topic for topic, _ in offsets}) > 1:
-                continue  # it cannot be registered again, because its topic pattern is unknown
+                continue  # it would need a new registration, but its topic pattern is unknown
             # Move a group that had read beyond a log to its end, as a recovery would. That is
             # unsafe while a broker runs, because the last records may be new and unread.
             recovered = {} if self._plan.in_use else self._recovered_offsets.get(name, {})
@@ -186,12 +190,14 @@ class GroupOffsets:
         """The highest offsets that a recovery would restore, or that the journal has."""
         proven = {name: dict(offsets) for name, offsets in self._recovered_offsets.items()}
         for name, commits in self._plan.journal.commits.items():
+            # Use a transaction's offsets only if they belong to the group's current registration.
             if commits.are_valid_for(name, self._plan.consumers):
                 offsets = proven.setdefault(name, {})
                 for key, offset in commits.offsets.items():
                     if offset > offsets.get(key, 0):
                         offsets[key] = offset
-        # Above its limit, a log may have other records than those that the groups have read.
+        # If a log was rolled back and written again, its records above the limit are new. An old
+        # commit above the limit would skip them.
         for key, limit in self._salvage.positions.limits.items():
             for offsets in proven.values():
                 if key in offsets:

@@ -1,9 +1,11 @@
 """Check the machine for what would stop a broker although its files are fine.
 
-The checks cover permissions, free space and an interrupted ``cursus replace``; ``verdict`` calls
-them. The results depend on this account and this machine, and an investigator's read-only copy is
-normal. So they are optional steps (``Offer``), which change no verdict and are never stored. The
-checks write nothing.
+The command ``inspect-db verdict`` calls :func:`check_host`. It checks permissions and free space,
+and looks for an interrupted ``cursus replace``, the command that swaps a recovered directory into
+place. Each result is an optional step, with a text and a shell command.
+
+The steps are optional because they depend on this account and this machine: an investigator's
+read-only copy is normal. For the same reason, they are never stored. The checks write nothing.
 
 ``evidence`` reads the directory's files, and ``plan`` is the result of the startup check on them.
 ``WRITE`` is the access that is needed to change a file, and ``WRITE_IN_DIRECTORY`` that to create
@@ -45,8 +47,8 @@ _OPENED_FOR_WRITING: Final = frozenset(
     }
 )
 _SEGMENTS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.SEGMENT_INDEX})
-#: With less, even a broker without a minimum of free space cannot write the checkpoints of its
-#: startup.
+#: A broker needs this much to write its checkpoints at startup, even if it is set to keep no
+#: reserve.
 _LEAST_BYTES: Final = 1 << 16
 _LEAST_FILES: Final = 16
 #: The command lists up to this many files. For more, it is recursive.
@@ -86,7 +88,7 @@ def check_host(
 
 
 def announce_shortage(host_offers: Sequence[Offer]) -> Iterator[str]:
-    """Yield the lines about a full disk. They precede the headline, which ignores the disk."""
+    """Yield the warning about a full disk, which is printed above the verdict on the files."""
     for item in host_offers:
         if item.kind == "space":
             severity, _, _ = item.text.partition(":")
@@ -138,6 +140,7 @@ def explain_denial(
 def _list_unreadable(root: str, plan: Plan) -> Iterator[tuple[str, int]]:
     """Yield the paths that this process cannot read, each with the access it needs."""
     for item in plan.findings:
+        # The effect "unknown" means a denied permission, as opposed to an I/O error.
         if item.code == "file_unreadable" and item.effect == "unknown":
             yield (
                 item.path or ".",
@@ -252,6 +255,7 @@ def _offer_permissions(
     ]
     if not denied:
         return
+    # Only the directory itself is not writable. There is a more specific warning for that.
     if denied == ["."] and (warning := access.directory_warning(root, account)):
         text, command = warning
         yield Offer("permissions", f"{text} If that is the broker's account, run as root:", command)

@@ -141,6 +141,7 @@ def count_loss(
         loss.holes.append((loss.end, implied_log_end.offset))
         loss.end = implied_log_end.offset
 
+    # Records that retention had already removed are no loss.
     first_unexpired = _find_first_unexpired(directory, log)
     loss.holes = [
         (max(start, first_unexpired), stop) for start, stop in loss.holes if stop > first_unexpired
@@ -152,7 +153,8 @@ def count_loss(
     loss.markers = _count_markers(log, loss, salvaged, commits)
     loss.beyond_end = _count_beyond_end(log, loss, stale=stale)
 
-    # A longer index or backup gives a lower bound for the records after the end.
+    # An index or a backup that reaches beyond the end gives a lower bound for the records there.
+    # The records of unfinished commits do not count, because the journal restores them.
     offsets_in_journal = _count_offsets_in_journal(log, salvaged)
     certain_end = max([indexed_end, *log.longer_backup_ends.values()])
     was_longer = max(certain_end, implied_log_end.offset) > loss.end + offsets_in_journal
@@ -161,11 +163,13 @@ def count_loss(
         has_markers = salvaged.markers or commits.get(key)
         least = max(0, certain_end - max(loss.end, first_unexpired) - offsets_in_journal)
         loss.beyond_end = UNKNOWN if has_markers else Count.at_least(least)
+    # If nothing else shows what an older copy of a log lacks, the journal's commits may.
     partition = directory.plan.partitions.get(key)
     has_known_loss = loss.beyond_end.low or loss.holes or loss.backup_records
     if stale and partition and not has_known_loss:
         loss.beyond_end = Count.at_least(count_unwritten(partition, commits))
-    # This lowers the minimum of the lost records, and leaves the maximum.
+    # The offsets that only a group's commit shows may never have had records. Counting them like
+    # markers lowers the minimum of the lost records, and leaves the maximum.
     loss.markers += Count.at_most(offsets_only_in_commits)
     return loss
 
@@ -202,6 +206,7 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.salvaged_records = salvaged.records
     loss.backup_records = sum(item.records for item in salvaged.filled)
     loss.fill_refusals = salvaged.unfilled
+    # Of the records from backups, a restore does not send the blocked events.
     loss.restored_backup_records = loss.backup_records - sum(
         bisect_right(loss.blocked_events, item.last) - bisect_left(loss.blocked_events, item.first)
         for item in salvaged.filled
@@ -314,6 +319,8 @@ def _count_beyond_end(log: Log, loss: Loss, *, stale: bool) -> Count:
     is_checkpoint_ahead = any(
         it.code == "producer_checkpoint_ahead_of_log" for it in partition.producers.findings
     )
+    # Find where the directory's own readable records end, without those from backups. An extent is
+    # a range of consecutive intact records.
     own_extents = log.trusted_extents[log.trusted_extents["segment"] < len(log.own_segments)]
     last_own_extent = own_extents[-1:]  # the salvage may have repaired it
     # ``unreachable`` has the runs of readable records after damage, which no broker reads.

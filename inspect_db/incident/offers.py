@@ -78,6 +78,9 @@ def list_offers(
 
     ``rebuilds`` means that the recovery steps build a new directory. ``installed`` is the backup
     that they install as it is, if any.
+
+    ``directory`` has the damaged directory and its backups. A rebuild fills gaps from the backups,
+    so fewer leftovers remain ``after_filling``.
     """
     if installed:  # the other backups matter only for what this one lacks
         others = [backup for backup in directory.backups if backup is not installed]
@@ -116,7 +119,11 @@ def list_offers(
 def _offer_unproven_positions(
     directory: DirectorySalvage, context: CommandContext
 ) -> Iterator[Offer]:
-    """Offer to move groups to commits that may be from before a truncation of their topic."""
+    """Offer to move groups to their last readable commits, which may not fit today's logs.
+
+    After damage to ``__consumer_offsets``, a group's last readable commit may be from before a
+    truncation of its topic. Using it saves redeliveries, but could skip records.
+    """
     if not (groups := directory.fallback_offsets.unproven):
         return
     group_positions = [GroupPosition.from_saved(item, exact=False) for item in groups]
@@ -147,7 +154,10 @@ def _offer_unproven_positions(
 def _count_recoverable(
     directory: DirectorySalvage, backup: Backup, leftovers: Sequence[Leftover]
 ) -> dict[str, int]:
-    """Count the records of each topic that a recovery would take from the backup."""
+    """Count the records of each topic that a recovery would take from the backup.
+
+    These are the backup's additional records, minus those that would still be left over afterwards.
+    """
     recoverable = {
         item.topic: item.records or 0 for item in leftovers if item.kind == "more_records"
     }

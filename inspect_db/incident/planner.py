@@ -109,17 +109,18 @@ class RecoveryPlanner:
         return RecoveryPlan(rows, way_out.add_hints(hints, steps), rebuilds)
 
     def _needs_rebuild(self) -> bool:
+        """Is a new directory the only way to start, or does it bring back more than this one?"""
         damage = self._damage
         if self._plan.release.age == "older":
-            return True
+            return True  # this broker cannot read the format
         if any(loss.backup_records for loss in damage.losses.values()):
-            return True
+            return True  # backups have lost records, which cannot be inserted into a log
         if self._salvage.scrub.repaired:
             return True  # backups replace corrupt records, perhaps those of consumer offsets
         if self._groups_skip_records:
             return True  # only a rebuild lowers an offset
         if damage.is_offsets_topic_suspect and self._salvage.groups_from_backups:
-            return True
+            return True  # backups have lost groups
         if self._offsets.are_corrected_by_backups():
             return True
         if damage.orphan_topics and causes.is_manifest_outdated(damage.findings_by_kind):
@@ -152,7 +153,8 @@ class RecoveryPlanner:
         )
         losses = self._find_remaining_losses(rebuilds=rebuilds)
         yield from self._count_renamed_records()
-        # The salvage compares each copy with the log that a rebuild would produce.
+        # Stray copies of topics, such as ``orders.bak``, may have records that the result lacks.
+        # The salvage has compared them with the rebuilt logs, and ``damage`` with the present ones.
         topic_copies = (
             self._salvage.topic_copies if rebuilds else self._damage.topic_copies.values()
         )
@@ -165,6 +167,7 @@ class RecoveryPlanner:
         yield from self._list_uncountable_losses()
 
     def _find_remaining_losses(self, *, rebuilds: bool) -> dict[PartitionKey, Loss]:
+        """Return each partition's loss. ``beyond_end`` holds the records that only may be lost."""
         losses = dict(self._damage.losses)
         if not rebuilds:  # the steps move the orphans away
             for topic in self._damage.orphan_topics:
@@ -174,7 +177,8 @@ class RecoveryPlanner:
             causes.find_live_archive(self._plan)
             and "damaged_bytes" not in self._damage.findings_by_kind
         ):
-            # The archive was made of a running broker, which may still have these records.
+            # The input is a tar file of a running broker, which may still have the absent records.
+            # So report the certain losses as possible ones.
             for key, loss in self._damage.losses.items():
                 possibly_lost = Count.at_least(loss.count_destroyed().low) + loss.beyond_end
                 losses[key] = replace(loss, holes=[], markers=Count(), beyond_end=possibly_lost)
@@ -219,6 +223,7 @@ class RecoveryPlanner:
         may_lack_groups = (
             self._salvage.positions.missing if rebuilds else self._offsets.is_replay_behind()
         )
+        # Nothing is known about a lost group, so it may reread everything.
         if may_lack_groups:
             total = sum(
                 impact.count_unread(plan, key, start=0, loss=losses.get(key)) for key in keys
@@ -239,6 +244,7 @@ class RecoveryPlanner:
                 yield from impact.make_aggregate_rows(losses[key], highest_versions)
 
     def _list_uncountable_losses(self) -> Iterator[Impact]:
+        """Yield rows of unknown size, for topics or log ends that may be lost without a trace."""
         plan = self._plan
         may_lack_partitions = False
         declared_topics = definitions.read_declared_topics(self._evidence, plan)
@@ -302,6 +308,7 @@ class RecoveryPlanner:
         return self._list_steps_to_rebuild()
 
     def _list_steps_to_keep(self) -> Iterator[Step]:
+        """Yield the steps that repair the directory in place, start a broker and correct groups."""
         repairs = list(self._list_repairs())
         if repairs:
             yield from (STOP, *repairs)
@@ -342,6 +349,7 @@ class RecoveryPlanner:
                 yield from way_out.build_orphan_steps(context, topic, records, size)
 
     def _list_steps_to_rebuild(self) -> Iterator[Step]:
+        """Return the steps of a rebuild, or those that first remove an obstacle to it."""
         context, salvage = self._context, self._salvage
         obstacles = bootstrap.list_obstacles(
             self._evidence_on_disk, self._plan_on_disk, salvage, context.settings
@@ -352,12 +360,14 @@ class RecoveryPlanner:
             return way_out.build_start_empty_steps(
                 context, output_folder.sum_file_sizes(self._evidence_on_disk)
             )
+        # Count the redeliveries that restoring the offsets avoids. A group whose last commit is
+        # lost falls back on an earlier one.
         fallback = salvage.fallback_offsets.safe
         fallback_groups = fallback.groups if fallback else ()
         spared_by_exact = self._sum_new_offsets(salvage.positions.groups)
         spared_by_fallback = self._sum_new_offsets(fallback_groups)
-        # ``get_filled_ranges`` knows only the logs that were read. The losses and the new offsets
-        # have read each one that a backup can add to.
+        # Warn if backups restore records that a group has already passed. ``get_filled_ranges``
+        # knows only the logs that were read, but by now these include all that a backup can add to.
         warning = warn_of_passed_records(
             (*salvage.positions.groups, *fallback_groups), salvage.get_filled_ranges
         )

@@ -104,6 +104,7 @@ def assess_empty_directory(
         "Whatever was written after that backup is gone. "
         "If a volume is just not mounted, mount it instead of following the recovery steps."
     )
+    # The expected result, as the verdict prints it: one row for each measure of loss or redelivery.
     rows: list[Impact] = []
     for item in leftovers:
         count = item.records or 0

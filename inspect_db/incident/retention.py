@@ -44,8 +44,10 @@ def warn_of_overdue_segments(
     """
     if plan.after is None:
         return  # no broker starts here, and a recovery writes new segments
+    # ``as_of`` is the time of the check. Convert it to Unix time, which file times use.
     now_ns = plan.as_of - timestamps.from_unix_ns(0)
     logs = _read_active_logs(evidence, plan, settings)
+    # The revisions count each group's commits, whose history a compaction would remove.
     revisions = (group.revisions for group in plan.after.groups.values())
     for topic, text in describe_overdue(logs, revisions, now_ns):
         yield Offer(KIND, text, command=None, topic=topic)
@@ -54,6 +56,7 @@ def warn_of_overdue_segments(
 def _read_active_logs(
     evidence: Evidence, plan: Plan, settings: Mapping[str, Any]
 ) -> Iterator[ActiveLog]:
+    """Yield the active segment and the retention settings of each partition that a broker opens."""
     defaults = LogSettings.from_settings({key: settings[key] for key in _KEYS if key in settings})
     for (topic, _), partition in plan.partitions.items():
         active = partition.log.active
@@ -66,11 +69,11 @@ def _read_active_logs(
             yield ActiveLog(topic, topic_settings(defaults, definition), segment)
 
 
-def offer_backup(plan: Plan, *, has_config: bool, has_backups: bool) -> Iterator[Offer]:
-    """Yield one offer for all groups whose next records are gone from the start of a log.
+def warn_of_overtaken_groups(plan: Plan, *, has_config: bool, has_backups: bool) -> Iterator[Offer]:
+    """Advise checking with a backup, if groups have committed offsets below the start of a log.
 
-    Retention leaves the same files as a person who deletes old segments, and only a backup tells
-    them apart. So this is an offer, which changes no verdict and is never stored.
+    These groups will miss records. Retention leaves the same files as a person who deletes old
+    segments, and only a backup tells them apart. So this is one optional step, for all groups.
     """
     if not plan.after:
         return

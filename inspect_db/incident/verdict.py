@@ -117,9 +117,10 @@ def check_and_assess(
         result, offers, behind_backup, scrub = _assess_safely(
             evidence, plan, config, settings or {}, fill_from, config_file
         )
-        if not (result.impact or offers):  # which would say more about the same records
+        # Warn of groups that retention has overtaken, unless other advice covers lost records.
+        if not (result.impact or offers):
             offers = tuple(
-                retention.offer_backup(
+                retention.warn_of_overtaken_groups(
                     plan, has_config=bool(config_file), has_backups=bool(fill_from)
                 )
             )

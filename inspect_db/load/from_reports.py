@@ -1,11 +1,14 @@
-"""Fill a database from the JSON reports of ``cursus-storage``, instead of a log directory.
+"""Fill an SQLite database from saved output of ``cursus-storage``, instead of a log directory.
 
-:mod:`inspect_db.load.build` calls this module. Required columns that the reports do not include get
-placeholders here, which :mod:`inspect_db.schema.partial` later sets to null.
+An operator who cannot send the log directory can send the JSON *reports* of that tool: an
+*inventory* of topics and segments, and the records of ``__consumer_offsets``.
+:mod:`inspect_db.load.build` then calls this module. It replays those records as if they came from a
+log, and writes the same tables as for a directory. The ``Judgement`` holds the problems that the
+replay found.
 
-A *report* is saved output of that tool, such as its *inventory* of topics and segments. The
-consumer records in the reports are replayed as if they came from a log. A ``Judgement`` is the
-result of the startup check.
+Required columns that the reports do not include get placeholders here, which
+:mod:`inspect_db.schema.partial` later sets to null. In a row, ``file_id`` is a path, which the
+``Writer`` replaces with the file's number.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ def fill_from_reports(
         load_build(
             writer, stored_options, judgement, reports.inventory, inventory_error, changed_count=0
         )
+        # Fill the deprecated columns, and then the totals that are computed from other tables.
         connection.execute(read_sql_script("compat", "columns.sql"))
         connection.execute(read_sql_script("load", "totals.sql"))
         connection.execute("commit")
@@ -147,12 +151,15 @@ def _segment_rows(reports: Reports) -> Iterator[Row]:
 
 
 def _load_consumers(writer: Writer, reports: Reports, replayed: Replayed) -> None:
+    """Write the groups and offset commits, with the log ends that their lag is computed from."""
     if replayed.consumers is None:
         return
     snapshots = SnapshotLoader(writer.connection)
     logs = LogOffsets()
     for batch in replayed.batches:
-        # Reported records have negative positions, so an empty readable prefix includes them.
+        # The loader counts a record as readable if its byte position is before the end of the
+        # segment's readable prefix. Reports have no positions, so their records were given negative
+        # ones. A prefix that ends at 0 therefore includes them all.
         logs.readable_prefixes[batch.segment.path] = ReadablePrefix(bytes=0, records=0, run_count=0)
         if batch.consumers is not None:
             snapshots.insert(

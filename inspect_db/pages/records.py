@@ -107,7 +107,11 @@ def describe_record(
 def _describe_consumer_record(
     connection: SqlConnection, file_id: int, position: int
 ) -> JsonObject | None:
-    """The effect of the record on consumer metadata, or ``None`` if it has none."""
+    """Describe a record of ``__consumer_offsets``, or return ``None`` for any other record.
+
+    It either registers or deletes a group (a lifecycle record), or commits offsets (a snapshot).
+    Its ``disposition`` says whether a starting broker applies it.
+    """
     location = (file_id, position)
     row = fetch_one(
         connection,
@@ -168,7 +172,10 @@ def _nearest_in_table(
 def _nearest_in_file(
     connection: SqlConnection, file_id: int, position: int, *, back: bool
 ) -> JsonObject | None:
-    """The nearest record before or after a position in a file."""
+    """The nearest record before or after a position in a file.
+
+    A database that was built without application records still has those of ``__consumer_offsets``.
+    """
     return _nearest_in_table(
         connection, "_record_rows", file_id, position, back=back
     ) or read_if_available(
@@ -245,6 +252,7 @@ def _describe_bytes(
 
 def _describe_partial_fields(raw: Excerpt) -> list[JsonObject]:
     """The fields of an incomplete record. Empty if the bytes are not the start of a record."""
+    # The four bytes after the length prefix must be the magic of a known record format.
     if not raw.file.segment or raw.data[4:8] not in {codec.MAGIC, *LAYOUTS}:
         return []
     fields = [_describe_field(item, raw.data) for item in fields_of(raw.data)]

@@ -162,6 +162,7 @@ def _list_differences(startup_plan: Plan, restore_plan: restore.Plan) -> Iterato
         # The broker itself registers the default group for its first topic.
         if name not in planned and group.topic not in names:
             yield f"the group {name} is left over"
+        # Restoring the offsets is a separate step, which the operator runs later.
         if any(any(offsets.values()) for offsets in group.offsets.values()):
             yield f"the group {name} has offsets"
 

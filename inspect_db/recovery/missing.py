@@ -68,6 +68,7 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
             "have lower offsets"
         )
         yield Missing("lost", count, text, tuple(ranges))
+    # Besides exact gaps, there can be signs of a loss whose size is unknown.
     all_signs = (text for item in partitions for text in _list_loss_signs(item, report))
     if signs := tuple(dict.fromkeys(all_signs)):
         text = f"{'More records' if gaps else 'Records'} may be missing"

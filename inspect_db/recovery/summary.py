@@ -84,6 +84,7 @@ def _choose_headline(result: RecoveryReport) -> str:
         return "RECOVERED, BUT RECORDS MAY BE WRONG"
     if all(item.kind in _OFFSET_KINDS for item in result.missing):
         return "RECOVERED, BUT CHECK THE CONSUMER OFFSETS"
+    # A loss without a count is only suspected.
     if any(item.count is not None for item in result.missing):
         return "RECOVERED, BUT SOMETHING IS MISSING"
     return "RECOVERED, BUT SOMETHING MAY BE MISSING"

@@ -55,6 +55,7 @@ def find_newer_definitions(
     """
     if not comparisons:
         return
+    # The highest partition of each topic comes last, and gives the count.
     partition_counts = {
         topic: partition + 1 for topic, partition in sorted({*plan.partitions, *journal_partitions})
     }
@@ -95,7 +96,8 @@ def _pick_substitute(candidates: Sequence[Comparison], topic: str) -> Backup | N
     """
     if not candidates:
         return None
-    # The history comes before the times of the files, because ``cp -r`` resets them.
+    # Prefer a backup of the same history to one that only seems newer: ``cp -r`` resets file times.
+    # Then take a higher revision from any backup that has the same log as that one.
     same_history_first = sorted(candidates, key=partial(_has_other_history, topic=topic))
     best, *others = (comparison.backup for comparison in same_history_first)
     for backup in others:
@@ -126,7 +128,8 @@ def _is_same_log(comparison: Comparison, topic: str) -> bool:
     has_records = any(
         partitions[key].log.record_count for key in comparison.backup_partitions.get(topic, ())
     )
-    # An empty topic in an earlier state of the broker may have been deleted since.
+    # Without records, nothing shows that it is the same topic. If the backup is older than the
+    # directory, the topic may have been deleted and created again since.
     return has_records or not comparison.is_earlier_state
 
 
@@ -150,6 +153,7 @@ def find_backup_only_groups(
             reads_a_topic = any(topic_matches(group.topic, topic) for topic in topics)
             if group.group not in seen_names and is_alive and reads_a_topic:
                 yield comparison.backup, group
+        # The newest backup that knows a group decides, even if it has deleted the group.
         seen_names.update(backup_consumers.groups, backup_consumers.deleted)
 
 
@@ -164,7 +168,8 @@ def find_backup_offsets(
         return None
     latest_epochs = plan.consumers.highest_epochs
     for comparison in sort_newest_first(comparisons):
-        # Its groups have read on after the histories diverged, even in topics that are still equal.
+        # After a divergence, the backup's groups have made progress that ours never made. That is
+        # true even for topics whose records are still equal.
         if comparison.has_diverged:
             continue
         backup_plan = comparison.backup.plan

@@ -58,6 +58,10 @@ def find_fallback_offsets(
     The result starts with a backup's offsets, which the directory's own readable commits then
     raise. ``evidence`` reads the directory's files, and ``plan`` holds what the broker's startup
     check has found in them.
+
+    ``positions`` has what could be read from the damaged ``__consumer_offsets``: the groups, each
+    with a ``doubt`` if its offsets may not be the latest, and the last readable epoch of each
+    group.
     """
     doubted = {item.group for item in positions.groups if item.doubt}
     if not doubted:
@@ -75,6 +79,8 @@ def find_fallback_offsets(
     safe_groups, unproven_groups = _apply_limits(safe, unproven, positions.limits)
     if not safe_groups:
         return FallbackOffsets(unproven=unproven_groups)
+    # Label the result for the operator: with the backup and its date if one was used, and otherwise
+    # with this directory. ``last_readable`` names the groups that use a commit of this directory.
     day = _format_day(max(it.last_seen for it in proven_epochs)) if proven_epochs else _UNDATED
     origin = from_backup or DatedPositions(plan.log_dir, day, groups=())
     names = tuple(item.group for item in safe_groups if item.group in groups_with_own_commit)
@@ -208,6 +214,7 @@ class _EpochProof:
 
     def has_later_epoch(self, group_epoch: GroupEpoch) -> bool:
         """Does a backup of the same history have the deletion that the directory has lost?"""
+        # These relations mean that the backup has other records at the same offsets.
         foreign = {"other", "diverged"}
         matching_backups = (
             it for it in self._backups if it.find_relation(layout.INTERNAL_TOPIC) not in foreign
@@ -215,7 +222,11 @@ class _EpochProof:
         return any(_shows_epoch_ended(comparison, group_epoch) for comparison in matching_backups)
 
     def is_in_present_epoch(self, group_epoch: GroupEpoch, topic: str) -> bool:
-        """Is it certain that the topic was not truncated or created again after the commit?"""
+        """Is it certain that the topic was not truncated or created again after the commit?
+
+        ``last_seen`` is the time of the group's last readable record. ``is_current`` means that the
+        group provably was not deleted since.
+        """
         last_seen = group_epoch.last_seen
         has_older_live_group = self._oldest_registration.get(topic, last_seen) < last_seen
         return (

@@ -29,10 +29,10 @@ _CLUSTER: Final = frozenset({FileKind.RAFT_FILE, FileKind.RAFT_FORMAT})
 def is_decoded(item: Finding, plan: Plan) -> bool:
     """Is this finding only about a format that this broker rejects, but a salvage can read?"""
     if release.later_format(item) is None:
-        # The finding may instead be about the format of an older release.
+        # Not a later format. An older format is readable too, unless it is marked "undecoded".
         return release.is_only_about_format(item) and item.detail.get("older_name") != "undecoded"
     if item.path == layout.MANIFEST:
-        return plan.manifest.later is not None
+        return plan.manifest.later is not None  # set if the newer manifest could be parsed
     if item.path == layout.JOURNAL:
         return item.detail["later_format"] in {"journal version 2", "journal version 3"}
     return not release.is_unknown_record(item)
@@ -44,6 +44,7 @@ def list_unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | N
     is_cluster = False
     for entry in evidence.entries:
         is_cluster |= entry.kind in _CLUSTER
+        # Later releases call the replacement of a replica its "bootstrap".
         if entry.kind is FileKind.BOOTSTRAP_PENDING:
             text = f"{entry.path}: the replacement of this replica is unfinished"
             yield text, entry.topic, entry.partition
@@ -69,7 +70,10 @@ def list_unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | N
 
 
 def describe_reservations(plan: Plan) -> Iterator[str]:
-    """A note about the groups whose offsets an undecided transaction may still raise."""
+    """Yield a note about the groups whose offsets an undecided transaction may still raise.
+
+    Later releases *reserve* such offsets with a record in ``__consumer_offsets``.
+    """
     rows = plan.consumers.later if isinstance(plan.consumers, LaterResult) else ()
     records = (row.record for row in rows if row.current and row.record is not None)
     if groups := [it.group for it in records if it.type == RESERVATIONS and it.reservations]:

@@ -9,8 +9,9 @@ lowers committed offsets to it.
 A truncation also reuses offsets. If either the topic's directory or ``__consumer_offsets`` was
 restored from before a truncation, the commits refer to entirely different records.
 
-:func:`find_limits` is cautious, and includes cases that are only possible. :func:`find_skips` and
-:func:`find_ended_groups` describe the proven cases for the operator.
+:func:`find_limits` is cautious, and includes cases that are only possible.
+:func:`find_reused_offsets` and :func:`find_revived_groups` describe the proven cases for the
+operator.
 
 ``plan`` holds the topics, logs and groups that the broker's startup check has read from the
 directory. Each ``Comparison`` relates them to one backup: a topic is the ``same`` log in both, has
@@ -75,7 +76,7 @@ def explain_excess(group: SavedGroup, limits: Limits) -> str | None:
     return next((limit.reason for limit in passed), None)
 
 
-def find_unsure_epochs(plan: Plan, comparisons: Sequence[Comparison]) -> Iterator[str]:
+def find_possibly_truncated_topics(plan: Plan, comparisons: Sequence[Comparison]) -> Iterator[str]:
     """The topics whose directory may be from before a truncation.
 
     Each truncation raises the topic's *lifecycle epoch*, in the manifest and in a marker file in
@@ -104,7 +105,7 @@ def _find_truncation_limits(
     plan: Plan, comparisons: Sequence[Comparison]
 ) -> Iterator[tuple[PartitionKey, OffsetLimit]]:
     """Limit the offsets to 0 in each topic that may be from before a truncation."""
-    for topic in find_unsure_epochs(plan, comparisons):
+    for topic in find_possibly_truncated_topics(plan, comparisons):
         reason = f'the directory of "{topic}" may be from an earlier epoch, before a truncation'
         # A backup with these records has them under another epoch, which proves the suspicion.
         limit = OffsetLimit(0, reason, proven=bool(_epochs_in_backups(topic, comparisons)))
@@ -201,7 +202,7 @@ def _find_deleted_groups(earlier: Plan, later: Plan) -> set[str]:
     }
 
 
-def find_skips(plan: Plan, comparisons: Sequence[Comparison]) -> dict[PartitionKey, str]:
+def find_reused_offsets(plan: Plan, comparisons: Sequence[Comparison]) -> dict[PartitionKey, str]:
     """Return a warning for each partition in which a backup proves that a group skips records.
 
     In the backup, the group had already read past the first differing offset. In the directory, the
@@ -228,7 +229,7 @@ def find_skips(plan: Plan, comparisons: Sequence[Comparison]) -> dict[PartitionK
     return messages
 
 
-def find_ended_groups(plan: Plan, comparisons: Sequence[Comparison]) -> dict[str, str]:
+def find_revived_groups(plan: Plan, comparisons: Sequence[Comparison]) -> dict[str, str]:
     """Return a warning for each group that skips records because its deletion was undone.
 
     A truncation deletes the groups of its topic. Restoring an older ``__consumer_offsets`` brings

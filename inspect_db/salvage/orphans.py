@@ -54,22 +54,22 @@ _LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG})
 
 @dataclass(frozen=True, slots=True)
 class Orphan:
-    """An undeclared directory whose records name ``topic``. ``records`` does not count markers.
-
-    ``unshared`` has, for each partition, the records that the live log lacks. ``markers``, the
-    ``unread_bytes`` outside sound records, and ``other_files`` than logs also count only what the
-    live directory lacks. ``caveat`` says why no live log can be relied on for the records.
-    ``unshared_ranges`` has the first ranges of offsets with records that the live log lacks.
-    """
+    """The result of comparing the undeclared directory ``folder`` with the live ``topic``."""
 
     folder: str
+    #: The topic that its records name, such as ``orders`` for the folder ``orders.bak``.
     topic: str
+    #: All its records, without transaction markers.
     records: int
+    #: For each partition, the number of records that the live log lacks.
     unshared: Mapping[int, int]
+    #: What else only the orphan has: transaction markers, undecodable bytes, and other files.
     markers: int
     unread_bytes: int
     other_files: int
+    #: Why the live log cannot be relied on, even for the records that it shares.
     caveat: str | None
+    #: The first few ranges of offsets that the live log lacks.
     unshared_ranges: tuple[OffsetRange, ...]
 
     @property

@@ -205,8 +205,6 @@ class PartitionSalvage:
         These records are not yielded. They are read only to collect producer sequences, which can
         reveal a loss. If a loss is already known, they need not be read at all.
         """
-        # Such records are needed only for :meth:`_find_producers_ahead`, which a loss makes
-        # pointless.
         for extents, long_extent in blocks.group_extents(self._log.trusted_extents):
             if (
                 long_extent
@@ -336,6 +334,7 @@ class PartitionSalvage:
             if not record.is_control:
                 self._from_journal += 1
                 yield _MAIN, record, record.offset
+        # If retention or compaction explains all gaps, absent records are no loss.
         if has_lost_records or (self._trusted and not self._log.gaps):
             # Their place in the log is unknown. At its end, they could replace newer values.
             for record in (*skipped_records, *self._decisions.list_lost_records()):
@@ -352,6 +351,7 @@ class PartitionSalvage:
         if checked is None:
             return
         aggregates = checked.aggregates
+        # The startup check has not read the snapshots of a partition that no broker opens.
         if not checked.live:
             aggregates = AggregateIndex(*key).finish(self._evidence, checked.log, openable=False)
         path = layout.aggregate_path(*key, FileKind.AGGREGATE_SNAPSHOTS)

@@ -204,7 +204,9 @@ def _find_doubt(
             return "the transaction journal confirms the directory's record"
         if not run.anchors:
             return "no equal record follows, so the log may also have continued differently"
-    # A slight change is one byte or a range of zeros. A foreign one has another size or sender.
+    # Ours is probably the same record if only one byte or a zeroed range differs (``is_slight``),
+    # if it has the same producer, or if many equal records follow. It is probably not if any record
+    # of the run has another size or sender (``is_foreign``).
     is_same_record = change.is_slight or change.same_producer or run.anchors >= ENOUGH_ANCHORS
     if not is_same_record or any(item.is_foreign for item in run.changes):
         return "it may be another record, and not a damaged one"

@@ -229,6 +229,8 @@ def why_no_staged_records(connection: SqlConnection, schema: str = "main") -> st
     """Why the table ``staged_records`` cannot be read, or ``None`` if it can."""
     if coverage := coverage_of(connection, schema):
         return coverage.explain_missing("the records of the transaction journal")
+    # The table exists since schema 7. An older database lacks nothing if its journal had no
+    # transactions; a ``watermark`` frame is not one.
     older = connection.execute(
         f'select 1 from "{schema}".build, "{schema}".journal_frames '
         "where schema_version < 7 and kind <> 'watermark' limit 1"

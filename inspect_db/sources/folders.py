@@ -14,6 +14,9 @@ A directory on disk is used as it is, because a broker would do the same. In an 
 directories above the log directory only show where somebody ran ``tar``, so they are skipped. There
 a location has two paths: the unpacked ``path`` to read, and the ``name`` to show, such as
 ``logs.tar.gz/var/lib/cursus``.
+
+A ``Candidate`` is a path that still has to be examined, and a ``Source`` is the result. The caller
+repeats :func:`find_source` for as long as it gets another candidate.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ def find_source(directory: Candidate) -> Source | Candidate:
             "topic",
             location,
             directory.archive,
+            # Commands that need a whole log directory fail with this message.
             topic_only_error=str(detected.mistake),
             enclosing_log_dir=enclosing_log_dir,
         )
@@ -104,6 +108,7 @@ def _descend(directory: Candidate, detected: detect.Folder) -> Candidate | None:
                 f"directory {detected.log_dirs[0]}, name it"
             )
         return _locate(directory, detected.log_dirs[0])
+    # Is this directory itself an entry of the archive, or only the parent of some?
     has_own_member = (
         directory.unpacked is not None and directory.location.path in directory.unpacked.folders
     )
@@ -137,7 +142,8 @@ def _find_reports_or_archive(directory: Candidate) -> Candidate | None:
         return None  # the only reports are in this directory, so there is no need to descend
     if len(candidates) > 1:
         names = [item.location.name for item in candidates]
-        if directory in reports:  # its own name would lead here again
+        # The user has already named this directory, so suggest one of its files instead.
+        if directory in reports:
             first_report = _list_reports(directory, names_in(directory.location.path))[0]
             names[candidates.index(directory)] = first_report.name
         more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""

@@ -106,7 +106,12 @@ class Gap:
         return "transactions" if self.tables == _JOURNAL_TABLES else "data"
 
     def affects(self, tables: Tables, topic: str | None) -> bool:
-        """Return whether this gap affects one of ``tables``, for ``topic`` or for any topic."""
+        """Return whether a query that reads ``tables`` may miss data because of this gap.
+
+        ``topic`` is the only topic that the query asks about, or ``None``. For example, a torn
+        record in ``orders`` affects ``records`` for ``orders``. It does not affect ``records`` for
+        ``payments``, or ``segments``, which correctly describes the torn file.
+        """
         affected = tables & self.tables
         if self.topic is None:
             return bool(affected)
@@ -197,6 +202,7 @@ def _unreadable_gaps(
 def _finding_gaps(findings: Sequence[Finding]) -> Iterator[Gap]:
     """Yield the gaps from findings that show damage or possible data loss."""
     loss_ids = {id(finding) for finding in find_signs_of_loss(findings)}
+    # A backup that fails its own checksums can be wrong in any table.
     if backup_change := find_backup_change(findings):
         yield Gap(_ALL_TABLES, f"{backup_change.code} in {_describe_path(backup_change.path)}")
     for finding in findings:
@@ -206,7 +212,7 @@ def _finding_gaps(findings: Sequence[Finding]) -> Iterator[Gap]:
             or finding.code in codes_with(Trait.ALL_DATA_READ)
             or finding.code == "file_unreadable"
         ):
-            continue
+            continue  # no data is missing, or _unreadable_gaps() reports it
         if finding is backup_change:
             continue
         if finding.code in _TABLES_BY_CODE:
@@ -217,6 +223,7 @@ def _finding_gaps(findings: Sequence[Finding]) -> Iterator[Gap]:
                 if finding.step == _TRANSACTION_RECOVERY_STEP
                 else _tables_filled_from(finding.path)
             )
+        # A ``reported_problem`` comes from saved output of ``cursus-storage``.
         elif id(finding) in loss_ids or finding.code == "reported_problem":
             tables = _tables_filled_from(finding.path)
         else:

@@ -130,6 +130,7 @@ def _gap_rows(with_gaps: Iterable[PartitionGaps]) -> Iterator[Row]:
             "topic": item.topic,
             "partition": item.partition,
             "key": gap.key,
+            # The version that should have come next, and the one that follows the gap.
             "expected": gap.first,
             "found": min(gap.last + 1, layout.MAX_OFFSET),
             "file_id": gap.path,

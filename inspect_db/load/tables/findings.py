@@ -1,10 +1,11 @@
-"""Write the tables of findings, startup steps and actions, and the description of the build.
+"""Write the results of the startup check to the SQLite database, and describe the build itself.
 
-:mod:`inspect_db.load.pipeline` calls this module with the plan, the result of the startup check.
+:mod:`inspect_db.load.pipeline` calls this module with ``plan``, the result of that check. A
+*finding* is one problem or fact that it reports, and the *catalogue* describes every finding code.
+The tables ``recovery_steps`` and ``recovery_actions`` are about a starting broker: the phases of
+its startup, and the files that it changes. The steps for the operator are in ``way_out``.
 
-A *finding* is one observation of that check, and the *catalogue* describes every finding code. An
-*action* is a change that a broker makes at startup. The *inventory* is the output of
-``cursus-storage manifest inspect``.
+In a row, ``file_id`` is a path, which the ``Writer`` replaces with the file's number.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def load_assessment(writer: Writer, assessment: Assessment) -> None:
     # The fields whose columns have other names, because SQL reserves these words.
     columns = {"group": "group_name", "without": "without_it"}
     for table, items in assessment_json(assessment).items():
-        # The table ``way_out`` has the recovery steps.
+        # The assessment's JSON has one list for each table.
         order_column = "step" if table == "way_out" else "number"
         writer.insert(
             table,
@@ -117,7 +118,10 @@ def load_build(
     inventory_error: str | None,
     changed_count: int,
 ) -> None:
-    """Write how and when the database was built."""
+    """Write how and when the database was built.
+
+    ``inventory`` is the output of ``cursus-storage manifest inspect`` for the directory.
+    """
     cause = plan.first_cause
     row = {
         "schema_version": SCHEMA_VERSION,

@@ -6,6 +6,8 @@ record is *reachable* if a broker can read it, because no error precedes it in i
 A segment is *live* unless it is marked as deleted, and a partition is live if a broker opens it at
 startup. ``gaps_allowed`` marks a compacted segment. The column ``seam`` says how the offsets of a
 segment follow those of the previous one. ``hwm`` is the high watermark.
+
+In a row, ``file_id`` is a path, which the ``Writer`` replaces with the file's number.
 """
 
 from __future__ import annotations
@@ -86,6 +88,7 @@ def _topic_row(
         "missing_partitions": declared - declared_on_disk if has_manifest else None,
         "undeclared_partitions": len(on_disk) - declared_on_disk if has_manifest else None,
         "segments": sum(len(files.logs) + len(files.deleted) for files in partitions.values()),
+        # The topic's last completed truncation, according to the marker file in its directory.
         "marker_epoch": storage.marker_epoch if storage is not None else None,
     }
     if definition is not None:
@@ -142,6 +145,9 @@ def compute_log_offsets(
     """Find the missing, unreachable and damaged offsets of each partition.
 
     ``summaries`` maps the path of each segment to its summary.
+
+    An offset is *missing* if no file has it, *unreachable* if its record follows damage, and
+    *damaged* if its own bytes cannot be decoded.
     """
     logs = LogOffsets()
     for key, partition in plan.partitions.items():
@@ -162,7 +168,7 @@ def compute_log_offsets(
 
 def _starts_at_zero(log: CheckedLog, definition: TopicDefinition | None) -> bool:
     """Return whether the log must start at offset 0, because retention does not apply to it."""
-    # Releases with numbered segments had no retention.
+    # The oldest releases named segments by a counter instead of an offset, and had no retention.
     numbered = bool(log.segments) and log.segments[0].segment.number is not None
     return numbered or never_loses_log_start(definition, internal=log.internal)
 
@@ -225,7 +231,7 @@ def _partition_row(
         "missing_offsets": offsets.count("missing"),
         "damaged_offsets": offsets.count("damaged"),
         # The byte at which a starting broker truncates a torn tail.
-        "cut_position": log.torn_tail[1] if log.torn_tail else None,
+        "cut_position": log.torn_tail.position if log.torn_tail else None,
         "readable": log.readable,
         # Counted from offset 0, and without control records.
         "data_records": offsets.count_unread(0),
@@ -303,8 +309,8 @@ def _classify_boundary(
         return "empty"
     if previous is None or previous.last_offset is None:
         return "unknown" if previous_unknown else "first"
-    # The records of older releases are not in order, so only a finding shows a gap.
-    # ``layouts`` lists the record formats of older releases in the segment.
+    # An older release (``layouts`` is set) stored records out of order. Its first and last offsets
+    # need not meet, so without a finding or a compaction, the boundary counts as contiguous.
     unordered = scan.layouts and previous.end == "clean" and not previous.segment.gaps_allowed
     continues = scan.first_offset == previous.last_offset + 1
     if continues or (unordered and not scan.segment.gaps_allowed):

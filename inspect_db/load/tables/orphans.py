@@ -85,7 +85,7 @@ def _disk_bytes(evidence: LogDirectory, folder: str) -> int | None:
     A file with a hard link outside the directory frees nothing.
     """
     if evidence.location.is_copy:
-        return None
+        return None  # the files were unpacked from an archive
     try:
         stats = [
             os.lstat(os.path.join(evidence.location.path, path))

@@ -64,8 +64,10 @@ def test_damage_explains_a_difference_only_in_its_own_partition():
 def test_an_older_journal_explains_an_unfinished_commit_but_not_a_torn_record():
     older = [finding("transactional_id_epoch_behind_log", layout.JOURNAL)]
     marks = [TORN, PENDING, finding("hwm_checkpoint_behind_log", HWM)]
-    assert apply_pass(causes.drop_old_crash_marks, plan(), crash=marks)["crash"] == marks
-    found = apply_pass(causes.drop_old_crash_marks, plan(), crash=marks, different_times=older)
+    assert apply_pass(causes.drop_explained_crash_signs, plan(), crash=marks)["crash"] == marks
+    found = apply_pass(
+        causes.drop_explained_crash_signs, plan(), crash=marks, different_times=older
+    )
     assert found["crash"] == [TORN]
 
 

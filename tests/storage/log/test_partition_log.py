@@ -1,4 +1,4 @@
-"""The partition log: what it promises, with threads, restarts, and faults at the durable door."""
+"""The partition log: what it promises, with threads, restarts, and injected disk errors."""
 
 from __future__ import annotations
 

@@ -375,6 +375,17 @@ class Lifecycle:
         if record is None:
             return False
         await self._groups.write_lifecycle_record(record)
+        # This is no error, because a program may add the missing partitions later.
+        definition = self._topics.definitions.get(topic)
+        if definition is not None and definition.partitions != partition_count:
+            log.warning(
+                "group %r is registered with a partition count of %d, but topic %r has %d; "
+                "to correct this, delete the group and register it again",
+                group,
+                partition_count,
+                topic,
+                definition.partitions,
+            )
         await self._grow_internal_topic_if_needed()
         return True
 

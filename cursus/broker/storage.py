@@ -38,7 +38,7 @@ from cursus.broker.settings import Settings
 from cursus.broker.startup_repairs import StartupRepairer
 from cursus.broker.topics import Topics
 from cursus.findings import Step
-from cursus.formats.record import Record
+from cursus.formats.record import Record, require_bytes_fields
 from cursus.replay.changes.storage_state import PartitionKey, StorageState
 from cursus.replay.plan import Plan
 from cursus.replay.retention_rules import ActiveLog
@@ -295,7 +295,11 @@ class Storage:
             raise StoreError("internal_topic_write_forbidden", text)
         if isinstance(records, PublishedBatch):
             return target.accept_frames(records, idempotent=idempotent, prefetched_digests=fetched)
-        return target.accept(records, idempotent=idempotent, prefetched_digests=fetched)
+        try:
+            return target.accept(records, idempotent=idempotent, prefetched_digests=fetched)
+        except TypeError:
+            require_bytes_fields(records)
+            raise
 
     def enqueue(self, topic: str, partition: int, records: Sequence[Record]) -> range:
         """Add records without waiting for the disk (``acks=0``). Return their offsets.

@@ -131,6 +131,22 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 _EMPTY_RECORD: Final = Record()
 
 
+def require_bytes_fields(records: Iterable[Record]) -> None:
+    """Raise a ``TypeError`` that names the first field that should be bytes, but is not.
+
+    This is too slow for every append, so callers use it to explain an append that has failed.
+    """
+    names = [it.name for it in msgspec.structs.fields(Record) if it.type is bytes]
+    names.remove("topic")  # an append ignores it
+    for record in records:
+        for name in names:
+            value = getattr(record, name, b"")
+            if not isinstance(value, bytes | bytearray | memoryview):
+                raise TypeError(
+                    f"Record.{name} must be bytes, not {type(value).__name__}"
+                ) from None
+
+
 def encode(record: Record) -> bytes:
     """Encode a record without its length field.
 

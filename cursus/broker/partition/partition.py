@@ -39,7 +39,7 @@ from cursus.broker.partition.producer_state import Producers
 from cursus.broker.partition.visibility import Visibility
 from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.metadata.manifest import TopicDefinition
-from cursus.formats.record import Record
+from cursus.formats.record import Record, require_bytes_fields
 from cursus.formats.segment import control_record
 from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.changes.storage_state import LogState
@@ -281,7 +281,11 @@ class Partition:
         if record.aggregate_version == self.events.next_version(record.key):
             await self.events.withdraw_snapshots([record.key])
             await self.events.ensure_loaded()
-        return self.accept_event(record)
+        try:
+            return self.accept_event(record)
+        except TypeError:
+            require_bytes_fields([record])
+            raise
 
     def accept_event(self, record: Record) -> Accepted:
         """Like :meth:`append_event`, for a caller that has already made those preparations."""

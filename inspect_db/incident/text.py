@@ -59,6 +59,10 @@ NO_IMPACT: Final = "No lost or redelivered records detected."
 _DAMAGE_WITHOUT_IMPACT: Final = (
     "Either the missing data is not an application record, or the recovery steps restore it."
 )
+#: Reconciles ``NO_IMPACT`` with the report of the recovery, which is complete only on proof.
+_JOURNAL_DOUBT: Final = (
+    "`recover` will warn that records may be missing, because the journal may have lost a commit."
+)
 #: For records that only a file other than the log implies, such as an index. That file may belong
 #: to an earlier log, so the records may never have existed in this one.
 _PER_OTHER_FILES: Final = "missing according to other files"
@@ -164,15 +168,19 @@ def format_assessment(
     host_fixes: Sequence[Offer] = (),
     before_steps: Iterable[str] = (),
     damaged: bool = False,
+    is_journal_in_doubt: bool = False,
 ) -> Iterator[str]:
     """Yield the sections of an assessment, each after an empty line.
 
     ``host_fixes`` are problems of the machine that must be fixed before the recovery steps.
     ``before_steps`` are further lines that the reader must see before a step starts a broker.
-    ``damaged`` means that the headline reports missing data.
+    ``damaged`` means that the headline reports missing data. ``is_journal_in_doubt`` means that the
+    transaction journal may be incomplete.
     """
     yield from _format_incidents(assessment, everything=everything)
-    yield from _format_impact(assessment, everything=everything, damaged=damaged)
+    yield from _format_impact(
+        assessment, everything=everything, damaged=damaged, is_journal_in_doubt=is_journal_in_doubt
+    )
     if host_fixes:
         yield from ("", "Before you start a broker here", *_format_each_offer(host_fixes))
     yield from before_steps
@@ -195,7 +203,9 @@ def _format_incidents(assessment: Assessment, *, everything: bool) -> Iterator[s
             yield "  " + safe_text(f"{first_sentence}." if brief else item.text)
 
 
-def _format_impact(assessment: Assessment, *, everything: bool, damaged: bool) -> Iterator[str]:
+def _format_impact(
+    assessment: Assessment, *, everything: bool, damaged: bool, is_journal_in_doubt: bool
+) -> Iterator[str]:
     result_heading = (
         "Expected result of the steps below" if assessment.way_out else "Expected result"
     )
@@ -215,6 +225,8 @@ def _format_impact(assessment: Assessment, *, everything: bool, damaged: bool) -
     recovers = any(
         str(step.command).startswith("inspect-db recover ") for step in assessment.way_out
     )
+    if recovers and is_journal_in_doubt and is_harmless(assessment):
+        yield f"  {_JOURNAL_DOUBT}"
     if recovers and (assessment.impact or is_harmless(assessment)):
         yield f"  {_RENUMBERED}"
 

@@ -54,6 +54,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.replay import verdict_text
+from cursus.replay.losses import may_hide_loss
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
@@ -362,6 +363,9 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
         host_fixes=host_fixes,
         before_steps=before_steps,
         damaged=judgement.verdict == "starts_with_damage",
+        is_journal_in_doubt=any(
+            item.path == layout.JOURNAL and may_hide_loss(item) for item in judgement.findings
+        ),
     )
     if not judgement.scrub.has_findings and (everything or not result.incidents):
         yield from comparison_lines

@@ -144,9 +144,9 @@ def _list_details(item: Missing, limit: int) -> Iterator[str]:
         return  # other lines list these topics and groups, and the reasons change no step
     shown = item.details[:limit]
     hidden_count = len(item.details[limit:])
+    more = f" (the report has {format_quantity(hidden_count, 'more detail')})"
     for number, text in enumerate(shown, 1):
-        more = f" (and {hidden_count:,} more)" if hidden_count and number == len(shown) else ""
-        yield f"  {safe_text(text)}{more}"
+        yield f"  {safe_text(text)}{more if hidden_count and number == len(shown) else ''}"
 
 
 def _format_steps(steps: Sequence[Step]) -> Iterator[str]:

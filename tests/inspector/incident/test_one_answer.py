@@ -173,3 +173,19 @@ def test_recover_counts_the_records_whose_marker_is_destroyed(logs, tmp_path, ca
     run(["recover", str(logs), "-o", str(tmp_path / "new")])
     assert "such as 1 whose transaction is undecided" in capsys.readouterr().out
     assert b'"pay-0"' in (tmp_path / "new-salvage/undecided/payments-0.jsonl").read_bytes()
+
+
+def test_the_verdict_announces_the_doubt_of_a_recovery_with_a_damaged_journal(logs, capsys):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        start = (logs / layout.JOURNAL).stat().st_size
+        for _ in range(3):
+            begin(runtime.storage, "open", "aborted")
+    with (logs / layout.JOURNAL).open("r+b") as journal:
+        journal.seek(start + 20)
+        journal.write(bytes(8))
+    run(["verdict", str(logs)])
+    verdict = " ".join(capsys.readouterr().out.split())
+    assert "No lost or redelivered records detected." in verdict
+    assert "`recover` will warn that records may be missing" in verdict
+    assert run(["recover", str(logs), "-o", str(logs.with_name("new"))]) == 3
+    assert "Records may be missing." in capsys.readouterr().out

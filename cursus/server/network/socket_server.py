@@ -108,7 +108,7 @@ def build_storage_settings(config: Config) -> Settings:
     defaults = {"replication_factor": config.default_replication_factor, **settings.topic_defaults}
     # The file descriptors are divided between client connections and open partition logs.
     max_open_logs = descriptors.shares(descriptors.limit(), config.max_client_connections).logs
-    return Settings(settings.log, settings.startup, defaults, settings.upkeep, max_open_logs)
+    return replace(settings, topic_defaults=defaults, open_logs=max_open_logs)
 
 
 def fit_to_descriptor_limit(config: Config) -> Config:

@@ -21,6 +21,9 @@ until 10 MiB are free. It then allocates a buffer, and counts the bytes as they 
 request waits until there is memory to decode it too. It is then *admitted*, and goes on at step 2.
 Its memory is released when its response is sent.
 
+``admission`` keeps these totals for all connections. It also limits how many large requests may be
+admitted, but not yet passed to their handlers.
+
 A response counts against the other limit, ``services.responses``, until the transport has sent it.
 While a client does not read its responses, the connection handles no new requests. A slow client is
 disconnected if others are waiting for the memory that it occupies.
@@ -68,6 +71,8 @@ from cursus.wire.frame_receiver import SMALL_BUFFER_BYTES
 MAX_PIPELINED: Final = 64
 #: Seconds after which a connection is closed if a frame is still incomplete.
 FRAME_TIMEOUT_SECONDS: Final = 60.0
+#: Commands that change nothing if they are cancelled. The handler of PUBLISH awaits only before it
+#: appends its records.
 #: Commands that change nothing if they are cancelled.
 _SAFE_TO_CANCEL: Final = frozenset({Command.CONSUME, Command.PUBLISH})
 #: Commands that can be handled while earlier requests wait for the disk.
@@ -208,9 +213,8 @@ class Connection(asyncio.BufferedProtocol):
         if exc is not None and self._unsent_bytes:
             self._clients.counters.write_failures["error"] += 1
         self._release_response_memory()
-        if self._large_request is not None and not self._decompressing:
-            self._large_request.abandon()
-            self._large_request = None
+        if not self._decompressing:  # otherwise, ``_decompress_request`` does this when it ends
+            self._abandon_large_request()
         for pending in self._pending_requests:
             if pending.task is None or pending.awaits_disk:
                 continue
@@ -221,6 +225,12 @@ class Connection(asyncio.BufferedProtocol):
         if self._drained is not None and not self._drained.done():
             self._drained.set_exception(ConnectionResetError("the client is gone"))
         self._clients.on_disconnect(self)
+
+    def _abandon_large_request(self) -> None:
+        """Release the memory of a large request whose client has disconnected."""
+        if self._large_request is not None:
+            self._large_request.abandon()
+            self._large_request = None
 
     def pause_writing(self) -> None:
         """Called when the transport cannot send everything immediately."""
@@ -287,9 +297,8 @@ class Connection(asyncio.BufferedProtocol):
         event = await self._clients.services.run_in_thread(self._wire.next_event)
         self._decompressing = False
         self._handle_event(event)
-        if self._transport is None and self._large_request is not None:
-            self._large_request.abandon()
-            self._large_request = None
+        if self._transport is None:
+            self._abandon_large_request()
         self._process_input()
 
     def _handle_event(self, event: ServerEvent | None) -> bool:
@@ -389,6 +398,7 @@ class Connection(asyncio.BufferedProtocol):
         pending = _PendingRequest(request, self._loop.time(), admitted_bytes)
         outcome = handle(self._clients.services, self.session, request)
         if large_request is not None:
+            # Another request may be admitted now. The bytes of this one count until ``_finish``.
             self._clients.admission.end_handling()
         if isinstance(outcome, AfterDisk):
             self._pending_requests.append(pending)
@@ -517,10 +527,16 @@ class Connection(asyncio.BufferedProtocol):
             transport.write(payload)
         self._bytes_out += len(header) + len(payload)
         if self._unsent_bytes or self._write_paused_since is not None:
-            # From now on, only the bytes that the transport still holds count against the limit.
-            previously_unsent = self._unsent_bytes
-            self._unsent_bytes = transport.get_write_buffer_size()
-            self._clients.services.responses.release(previously_unsent - self._unsent_bytes)
+            self._recount_response_memory(transport.get_write_buffer_size())
+
+    def _recount_response_memory(self, buffered_bytes: int) -> None:
+        """After a write, count exactly the bytes that the transport still holds.
+
+        That is usually less than was reserved. It is more if a response without a reservation, such
+        as an error, could not be sent. Releasing the negative difference then adds to the total.
+        """
+        reserved_bytes, self._unsent_bytes = self._unsent_bytes, buffered_bytes
+        self._clients.services.responses.release(reserved_bytes - buffered_bytes)
 
     # -- streams ---------------------------------------------------------------------------
 
@@ -579,6 +595,7 @@ class Connection(asyncio.BufferedProtocol):
         has_work = self._pending_requests or self._decompressing or self._stream_task is not None
         if has_work or self._transport is None:
             return
+        # After EOF, the input buffer can still hold complete requests that have to wait.
         waits_to_continue = self._write_paused_since is not None or (
             self._large_request and self._large_request.is_waiting
         )

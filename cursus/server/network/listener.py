@@ -123,8 +123,9 @@ class Listener:
                 client, _ = self._socket.accept()
                 client.setblocking(False)
                 return client
-            # Without a free descriptor, ``accept`` fails even if no client is waiting. A broker
-            # that is not ready may never get the next client, so it must not wait for one.
+            # Without a free descriptor, ``accept`` fails even if no client is waiting. So "would
+            # block" proves that descriptors are free again. Report that now, because a load
+            # balancer sends no client to a broker that is not ready.
             self._clear_failure()
             arrived = asyncio.Event()
             self._loop.add_reader(self._socket, arrived.set)

@@ -129,6 +129,7 @@ class LoopAffinity:
                 return False
         if loop is not None:  # otherwise the garbage collector is ending a coroutine
             self._bind(loop, pinned=False)
+        # Without a loop, only the process that has last used the object may close it.
         return loop is not None or self._parent_pid is None
 
     @property
@@ -237,10 +238,7 @@ _last_pid = os.getpid()
 def _after_fork() -> None:
     global _last_pid
     # getppid() is wrong if the parent has ended already.
-    parent_pid, _last_pid = (
-        _last_pid,
-        os.getpid(),
-    )
+    parent_pid, _last_pid = _last_pid, os.getpid()
     for affinity in list(_affinities):
         affinity._after_fork(parent_pid)
 

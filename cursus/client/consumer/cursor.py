@@ -161,11 +161,8 @@ class Cursor:
 
     def mark_processed(self) -> None:
         """Mark the records of the last read as processed."""
-        state, self.unprocessed_partition, self.commit_tracker.watch = (
-            self.unprocessed_partition,
-            None,
-            None,
-        )
+        state, self.unprocessed_partition = self.unprocessed_partition, None
+        self.commit_tracker.watch = None  # it no longer matters who uses those records
         if state is not None:
             state.processed = state.position
 

@@ -106,6 +106,7 @@ class PollSource:
         position_fields = self._continuation_fields if continues else {"offset": offset}
         fields = {**self._fields, **position_fields}
         try:
+            # The topic may be an enum member, which must be replaced by its name at the broker.
             payload = await self._client.shared.resolve_names(
                 encode_command(Command.CONSUME, fields), deadline
             )
@@ -329,6 +330,7 @@ class Fetcher:
         try:
             page, scanned = await self._request_page(source, state, offset)
         except Conflict as error:
+            # The topic is being deleted or truncated. The check raises if the log is a new one.
             if error.code == LIFECYCLE_PENDING:
                 await self.truncation_check.check_topic()
             elif error.code != "OFFSET_OUT_OF_RANGE":

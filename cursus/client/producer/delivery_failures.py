@@ -1,18 +1,15 @@
 """Track the records that a producer has failed to deliver, and raise them from ``flush()``.
 
-The producer's queue and senders add each failure to its :class:`LossTracker`. ``send()`` waits for
-its record and raises the error itself. ``put()`` only queues the record and returns a *delivery*,
-which the program need not await. A failed record whose error nobody has received in these ways is a
-*loss*. Several tasks and threads (*contexts*) may share a producer, and each must learn about its
-own losses. So a flush raises:
+``put()`` only queues a record and returns a *delivery*, which the program need not await. If such a
+record fails, the producer adds it to its :class:`LossTracker`, so that a flush can raise the error.
+Records that fail in the same way are counted together, as one :class:`Loss`.
+
+Several tasks and threads (*contexts*) may share a producer, and each must learn about its own
+records. So a flush raises:
 
 1. the losses among the records for which it has waited,
 2. earlier losses of its own context, unless a flush has already raised them there,
 3. losses that no flush has raised.
-
-The event loop adds losses, and the thread that flushes removes them. So a flush that a signal
-interrupts leaves them to the next one. That needs no lock, because no record is added to a
-:class:`Loss` once a flush has ended.
 
 For example, tasks A and B each put a record, and both records fail. A flushes first and gets an
 error for both (rule 3). B must still not believe that its record is stored, so its next flush
@@ -26,6 +23,15 @@ each loss::
 
 The *caller* of a ``put()`` can consist of several contexts. In ``await shield(producer.put(...))``,
 these are the temporary task and the task that awaits it. The record is counted for both.
+
+A flush calls the tracker in this order::
+
+    in the event loop      begin_flush, then it waits for the broker, then end_flush
+    in the calling thread  note_caller, raise_losses
+
+With the blocking client, these are two threads. They need no lock: ``end_flush`` marks all losses
+as complete, the loop adds no records to a complete loss, and the caller removes only complete ones.
+If a signal interrupts the wait, nothing is removed, and the next flush raises the losses.
 """
 
 from __future__ import annotations
@@ -84,8 +90,11 @@ class Flush:
 
     Records are stamped with the current *flush generation*, a counter that each flush increments. A
     flush waits for the records up to its ``generation``. Its error reaches the ``notified``
-    contexts. The ``maybe_notified`` contexts await it together with other work, as in
-    ``gather()``, and may never see the error.
+    contexts.
+
+    The ``maybe_notified`` contexts may never see the error. If task A awaits
+    ``gather(producer.flush(), other())``, it may get the error of ``other()`` instead. So that
+    flush raises A's losses, but leaves them in A's counter for a direct flush by A.
     """
 
     def __init__(self) -> None:
@@ -109,9 +118,9 @@ class LossTracker:
         self._counters: WeakKeyDictionary[object, LossCounter] = WeakKeyDictionary()
         #: For the first context of a caller, the counters of its other contexts.
         self._linked_counters: WeakKeyDictionary[object, CallerCounters] = WeakKeyDictionary()
-        #: For each context, the losses already raised by a flush that had it in ``maybe_notified``.
-        #: Further flushes of that kind skip them, but a flush of the context itself raises them.
-        self._raised_for: WeakKeyDictionary[object, WeakSet[Loss]] = WeakKeyDictionary()
+        #: For each ``maybe_notified`` context, the losses that were raised on its behalf. Without
+        #: this, every later flush inside ``gather()`` would raise the same losses again.
+        self._raised_indirectly: WeakKeyDictionary[object, WeakSet[Loss]] = WeakKeyDictionary()
         self._warning_timer: asyncio.TimerHandle | None = None
         self._next_warning_time = 0.0
 
@@ -241,7 +250,7 @@ class LossTracker:
         counts: dict[Loss, int] = {}
         # Rule 2: only the caller's own records of each loss.
         for context in (*flush.notified, *flush.maybe_notified):
-            raised = () if context in flush.notified else self._raised_for.get(context, ())
+            raised = () if context in flush.notified else self._raised_indirectly.get(context, ())
             for loss, records in self._counters.get(context, {}).copy().items():
                 if loss not in raised:  # a record can be in several of these counters
                     counts[loss] = max(counts.get(loss, 0), records)
@@ -262,7 +271,7 @@ class LossTracker:
                 for loss in counts:
                     counter.pop(loss, None)
         for context in flush.maybe_notified:
-            self._raised_for.setdefault(context, WeakSet()).update(counts)
+            self._raised_indirectly.setdefault(context, WeakSet()).update(counts)
         repeated = 0
         for loss, records in counts.items():
             is_first_report = self._unreported.pop(loss, False)

@@ -84,7 +84,7 @@ class Archive:
         #: The entries that are not in the archive yet.
         self.missing = entries
         #: An unfinished copy of an earlier run. A broker may have changed the originals since.
-        self.outdated: Listing = {}
+        self.outdated_copies: Listing = {}
 
     def examine(self, *, exact: bool) -> None:
         """Find out what an earlier run has already archived. This changes no file.
@@ -105,7 +105,7 @@ class Archive:
                 self._origin,
             ):
                 raise ArchiveTakenError(f"{self.path} is the unfinished archive of another run")
-            self.outdated = archived
+            self.outdated_copies = archived
             return
         # An empty directory counts as a finished archive only if ``fill`` has made it read-only.
         is_read_only = stat.S_IMODE(os.lstat(self.path).st_mode) == _READ_ONLY_FOLDER
@@ -166,7 +166,7 @@ class Archive:
         if self._resumed and self._guard.is_armed:
             self._guard.sync()
             return
-        for name in self.outdated:
+        for name in self.outdated_copies:
             trees.discard(self._disk, os.path.join(self.path, name))
         trees.sync_folders(self._disk, self.path)
         # "copy" tells a later run that all originals still exist, so it may discard this archive.
@@ -281,7 +281,7 @@ def move_by_copy(
     )
     archive.examine(exact=False)
     needed = trees.space_for_copies(origin, archive.missing)
-    freed = trees.disk_usage(archive.outdated.values())
+    freed = trees.disk_usage(archive.outdated_copies.values())
     trees.require_space(os.path.dirname(target), needed, "the archive", freed)
     if dry_run:
         return []

@@ -41,13 +41,13 @@ _CREDENTIALS: Final = struct.Struct("iII")
 class CutStarted(msgspec.Struct, tag="Begun"):
     """The broker has made the cut. Its files have ``size`` bytes in total.
 
-    ``others`` is the number of entries that are not files. The broker rejects writes if less than
-    ``reserve`` bytes are free. Release 0.3.0 does not send this field.
+    The broker rejects writes if less than ``min_free_bytes`` bytes are free. Release 0.3.0 does not
+    send this field.
     """
 
     size: int
-    others: int
-    reserve: int | None = None
+    non_file_count: int = msgspec.field(name="others")
+    min_free_bytes: int | None = msgspec.field(default=None, name="reserve")
 
 
 class CutEntry(msgspec.Struct, tag="Listed"):
@@ -70,10 +70,10 @@ class CutIntact(msgspec.Struct, tag="Intact"):
 
 
 class CutFailed(msgspec.Struct, tag="Refused"):
-    """The cut has failed or is no longer valid. ``again`` is true if a new cut may succeed."""
+    """The cut has failed or is no longer valid. ``can_retry`` is true if a new cut may succeed."""
 
-    why: bytes
-    again: bool = False
+    reason: bytes = msgspec.field(name="why")
+    can_retry: bool = msgspec.field(default=False, name="again")
 
 
 Message = CutStarted | CutEntry | CutRequest | CutIntact | CutFailed

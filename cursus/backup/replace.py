@@ -25,8 +25,8 @@ Outside the guard, only step 4 deletes anything.
 
 Before step 1, the command runs the broker's startup check on both directories, without changing
 them. The result is a ``Plan``, whose ``verdict`` says whether a broker would start. Only the
-broker's own files are moved, so ``ownership`` sorts all paths into ``ours`` (the broker's),
-``ignored`` (such as ``lost+found``) and ``foreign`` (all others, each with a reason).
+broker's own files are moved, so ``ownership`` sorts all paths into ``broker_paths``, ``ignored``
+(such as ``lost+found``) and ``foreign`` (all others, each with a reason).
 """
 
 from __future__ import annotations
@@ -222,7 +222,7 @@ class Replacement:
         """Check that a broker would start on the source, and list the files to copy."""
         if os.path.isfile(source):
             raise ReplaceError(f"{source} is a file. If it is an archive, unpack it first")
-        if not_a_log_dir := recognise(source).mistake:
+        if not_a_log_dir := recognise(source).wrong_path_message:
             raise ReplaceError(not_a_log_dir)
         self._lock_directory(source, shared=True)
         with LogDirectory.at(source, holds_lock=True) as directory:
@@ -252,7 +252,7 @@ class Replacement:
                 if entry.type == "symlink" or path in plan.manifest.by_name:
                     raise ReplaceError(f"{source}/{path} {classified.foreign[path]}")
                 self.left_out.append(path)
-            elif path in classified.ours and _should_install(path):
+            elif path in classified.broker_paths and _should_install(path):
                 self.source_entries[path] = status = os.lstat(os.path.join(source, path))
                 if entry.type == "file" and status.st_mtime_ns != entry.mtime_ns:
                     raise ReplaceError(f"{source}/{path} has changed meanwhile")
@@ -279,11 +279,11 @@ class Replacement:
             raise ReplaceError(f"{log_dir} cannot be replaced safely: {'; '.join(dangers)}")
         self.ignored_files = classified.ignored
         try:
-            self._examine_archive(classified.ours)
+            self._examine_archive(classified.broker_paths)
         except ArchiveTakenError as error:
             # After a finished run, the archive differs from the log directory, which has the new
             # files. Repeating that command is not an error.
-            if self.archive_only or not self._equals_source(classified.ours):
+            if self.archive_only or not self._equals_source(classified.broker_paths):
                 raise ReplaceError(
                     f"{error}. If an earlier run has finished, nothing is left to do. "
                     "Otherwise, choose a new name for the archive"
@@ -403,7 +403,7 @@ class Replacement:
             )
         to_copy = archive.entries_to_copy(rename=self._archives_by_rename)
         needed_bytes = trees.space_for_copies(log_dir, to_copy)
-        earlier_copy_bytes = trees.disk_usage(archive.outdated.values())
+        earlier_copy_bytes = trees.disk_usage(archive.outdated_copies.values())
         trees.require_space(archive_parent, needed_bytes, "the archive", earlier_copy_bytes)
         to_rename = archive.missing.keys() - to_copy.keys()
         freed_bytes = trees.disk_usage(

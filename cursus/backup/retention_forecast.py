@@ -44,10 +44,10 @@ def count_expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> C
     }
     counts: Counter[str] = Counter()
     for key, partition in plan.partitions.items():
-        # A scan describes one segment; ``live`` means that the broker opens the partition.
+        # A scan describes one segment.
         topic, _ = key
         scans = partition.log.segments
-        if not (partition.live and scans and topic in plan.manifest.by_name):
+        if not (partition.is_opened_by_broker and scans and topic in plan.manifest.by_name):
             continue
         settings = topic_settings(defaults, plan.manifest.by_name[topic])
         segments = [

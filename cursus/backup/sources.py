@@ -216,8 +216,8 @@ class _RunningBrokerSource:
         self._failure: Exception | None = None
         # The broker begins unasked: with ``CutStarted``, and then the entries that are not files.
         started = self._receive(CutStarted)
-        self.size, self.min_free_bytes = started.size, started.reserve
-        entries = (self._receive(CutEntry) for _ in range(started.others))
+        self.size, self.min_free_bytes = started.size, started.min_free_bytes
+        entries = (self._receive(CutEntry) for _ in range(started.non_file_count))
         self.non_files: Mapping[str, FileStatus] = {
             _decode_safe_path(item): item.status for item in entries
         }
@@ -254,9 +254,9 @@ class _RunningBrokerSource:
                     response, file = channel.receive(self._connection)
                     if not isinstance(response, CutFailed):
                         return response, file
-                    why = os.fsdecode(response.why)
+                    why = os.fsdecode(response.reason)
                     refusal = BackupError(f"the broker cannot provide a backup: {why}")
-                    self._failure = CutLostError(why) if response.again else refusal
+                    self._failure = CutLostError(why) if response.can_retry else refusal
                 except TimeoutError:
                     self._failure = BackupError("the broker does not respond")
                 except ConnectionError:

@@ -99,11 +99,10 @@ def _check_paths(log_dir: str, target: str) -> tuple[str, str]:
         raise BackupError("the name of a directory is empty")
     log_dir = os.path.realpath(log_dir)
     os.listdir(log_dir)  # raises the reason why it cannot be read
-    # ``mistake`` is the message for a path that is not a log directory.
     recognised = recognise(log_dir)
-    if recognised.mistake is not None or recognised.kind == "empty":
+    if recognised.wrong_path_message is not None or recognised.kind == "empty":
         raise BackupError(
-            recognised.mistake or f"{log_dir} is empty, so there is nothing to back up"
+            recognised.wrong_path_message or f"{log_dir} is empty, so there is nothing to back up"
         )
     guard_files = (
         os.path.join(log_dir, layout.GUARD, name)

@@ -277,7 +277,7 @@ class Runtime:
             deleted={},
             next_epochs={},
             unversioned_offsets={},
-            others=(),
+            non_snapshot_rows=(),
             snapshots=Snapshots(),
         )
         journal = replace(plan.journal, frames=(), salvage=(), transactions={}, positions={})

@@ -245,8 +245,7 @@ class Storage:
             return
         changed = {_partition_of(change.path) for item in plan.openings for change in item.changes}
         for key, partition in plan.partitions.items():
-            # ``live`` means that the broker opens this partition.
-            if partition.live and key in changed:
+            if partition.is_opened_by_broker and key in changed:
                 take_lock(self.machine.lock_partition, self.log_dir, *key).close()
 
     # -- records and offsets ---------------------------------------------------------------

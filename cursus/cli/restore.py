@@ -124,7 +124,7 @@ def restore(
                 print_message(f"error: {reason}")
             print_message("nothing was changed")
             return EXIT_REFUSED
-        if plan.positions or plan.dated_positions or plan.unproven_positions:
+        if plan.positions or plan.fallback_positions or plan.unproven_positions:
             _require_writable(offsets_file)
         for text in access_risks.format_risk_warnings(plan.risks):
             print_message(text)
@@ -190,11 +190,13 @@ async def _try_execute(client: Client, plan: Plan) -> bool:
     from cursus.restore import RestoreError, execute
 
     partitions = [item for topic in plan.topics for item in topic.partitions]
-    # ``log`` is the saved log, and ``end`` the number of its records that the broker already has.
+    # ``log`` is the saved log. The broker already has its records up to ``broker_end_offset``.
     totals = {
-        "sending": sum(item.log.record_count - item.end for item in partitions),
+        "sending": sum(item.log.record_count - item.broker_end_offset for item in partitions),
         "comparing": sum(
-            item.log.record_count for item in partitions if item.end < item.log.record_count
+            item.log.record_count
+            for item in partitions
+            if item.broker_end_offset < item.log.record_count
         ),
         "snapshots": sum(item.snapshots.count for item in partitions),
     }
@@ -219,14 +221,14 @@ def _build_topic_rows(plan: Plan) -> list[dict[str, Any]]:
 
     return [
         {
-            "topic": topic.planned.name,
-            "partitions": topic.planned.partitions,
+            "topic": topic.definition.name,
+            "partitions": topic.definition.partitions,
             "records": sum(item.log.record_count for item in topic.partitions),
-            "on_broker": sum(item.end for item in topic.partitions),
+            "on_broker": sum(item.broker_end_offset for item in topic.partitions),
             "snapshots": sum(item.snapshots.count for item in topic.partitions),
-            "groups": sum(topic_matches(item.topic, topic.planned.name) for item in plan.groups),
+            "groups": sum(topic_matches(item.topic, topic.definition.name) for item in plan.groups),
         }
-        for topic in sorted(plan.topics, key=lambda topic: topic.planned.name)
+        for topic in sorted(plan.topics, key=lambda topic: topic.definition.name)
     ]
 
 
@@ -272,7 +274,7 @@ def _write_positions(
     """Replace an offsets file atomically. It keeps the offsets of topics that this run skipped."""
     from cursus.formats.recovery.positions import Positions, decode, encode
 
-    names = {topic.planned.name for topic in plan.topics}
+    names = {topic.definition.name for topic in plan.topics}
     earlier = (
         read_file(str(offsets_file), decode)
         if offsets_file.exists()
@@ -316,17 +318,18 @@ def _write_offset_files(plan: Plan, offsets_file: Path) -> None:
         print_message(
             "no positions.json was written, because no reliable consumer offsets were salvaged"
         )
-    if plan.dated_positions:
+    if plan.fallback_positions:
         dated_file = offsets_file.with_name(plan.dated_file_name)
-        _write_positions(plan, dated_file, plan.dated_positions, groups_without_offsets={})
+        _write_positions(plan, dated_file, plan.fallback_positions, groups_without_offsets={})
         print_message(
             f"{dated_file} has older offsets for the groups whose exact offsets are unknown; "
             "it does not show whether such a group was deleted later; to restore them, run: "
             f"cursus offset reset --from {quote(str(dated_file))}"
         )
-    topics_with_offsets = {item.topic for item in (*(plan.positions or ()), *plan.dated_positions)}
-    # In ``outrun_topics``, a committed offset was beyond the end of the old log.
-    if beyond_end := sorted(topics_with_offsets.intersection(plan.outrun_topics)):
+    topics_with_offsets = {
+        item.topic for item in (*(plan.positions or ()), *plan.fallback_positions)
+    }
+    if beyond_end := sorted(topics_with_offsets.intersection(plan.topics_committed_past_end)):
         print_message(f"warning: {format_new_records_warning(beyond_end)}")
     if plan.unproven_positions:
         unproven_file = offsets_file.with_name(UNPROVEN_NAME)

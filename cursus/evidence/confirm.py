@@ -207,8 +207,8 @@ def _adjust_for_archive(startup_plan: Plan, archived: Archived) -> Plan:
     if archived.omitted:
         startup_plan = partial.restrict_to_incremental(startup_plan, archived.omitted)
     warnings = []
-    if archived.proven:  # the times in the archive prove that a broker was writing
-        warnings.append(finding("archived_while_written", "", message=archived.written))
+    if archived.is_write_proven:  # the times in the archive prove that a broker was writing
+        warnings.append(finding("archived_while_written", "", message=archived.write_evidence))
     return replace(startup_plan, in_use=None, findings=(*startup_plan.findings, *warnings))
 
 

@@ -50,7 +50,7 @@ class Folder:
     searched_all: bool = True
 
     @property
-    def mistake(self) -> str | None:
+    def wrong_path_message(self) -> str | None:
         """Why this is the wrong directory and what to do, or ``None`` if it can be checked."""
         if self.kind in {"log_directory", "empty", "unreadable"}:
             return None  # the startup check reports what it cannot read
@@ -89,7 +89,7 @@ class Folder:
 
 def require_log_directory(path: str) -> None:
     """Raise :class:`LogDirectoryError` if ``path`` is a directory, but the wrong one."""
-    mistake = recognise(path).mistake
+    mistake = recognise(path).wrong_path_message
     if mistake is not None:
         raise LogDirectoryError("log_dir_wrong_folder", mistake)
 

@@ -60,12 +60,12 @@ _UNRECOGNISED: Final = "is not recognised as Cursus storage"
 class Ownership:
     """The paths in a directory, by owner. Paths below ignored and foreign directories are omitted.
 
-    ``later`` is the part of ``ours`` that only later upstream releases write. ``foreign`` maps each
-    foreign path to the reason.
+    ``later_release_paths`` is the part of ``broker_paths`` that only later upstream releases write.
+    ``foreign`` maps each foreign path to the reason.
     """
 
-    ours: set[str] = field(default_factory=set)
-    later: list[str] = field(default_factory=list)
+    broker_paths: set[str] = field(default_factory=set)
+    later_release_paths: list[str] = field(default_factory=list)
     ignored: list[str] = field(default_factory=list)
     foreign: dict[str, str] = field(default_factory=dict)
 
@@ -107,9 +107,9 @@ def classify_ownership(evidence: Evidence, plan: Plan) -> Ownership:
         elif is_directory and entry.dev != device:
             owners.foreign[entry.path] = "is on another file system"
         else:
-            owners.ours.add(entry.path)
+            owners.broker_paths.add(entry.path)
             if is_of_later_release:
-                owners.later.append(entry.path)
+                owners.later_release_paths.append(entry.path)
             for child in evidence.children(entry.path):
                 # Any valid name, such as "topic", will do in place of the topic's real one.
                 if renamed:
@@ -274,7 +274,7 @@ def explain_protected_path(path: str) -> str | None:
 
 def later_formats(plan: Plan, owners: Ownership) -> Sequence[str]:
     """Return the formats or paths that show that a later upstream release wrote the directory."""
-    return plan.release.formats if plan.release.age == "later" else owners.later
+    return plan.release.formats if plan.release.age == "later" else owners.later_release_paths
 
 
 def explain_later_release(formats: Sequence[str]) -> str:
@@ -293,10 +293,10 @@ def list_reasons_not_to_empty(evidence: Evidence, owners: Ownership) -> Iterator
         yield guard.format_refusal(unfinished)
         return
     folder = detect.recognise(evidence.log_dir)
-    # ``mistake`` is set if the user seems to have named the wrong directory. That alone is not
-    # enough: an empty volume with snapshots also looks like the parent of a log directory.
-    if folder.mistake and (owners.foreign or folder.kind in {"inside", "topic"}):
-        yield folder.mistake
+    # ``wrong_path_message`` is set if the user seems to have named the wrong directory. That alone
+    # is not enough: an empty volume with snapshots also looks like the parent of a log directory.
+    if folder.wrong_path_message and (owners.foreign or folder.kind in {"inside", "topic"}):
+        yield folder.wrong_path_message
     obstacles = owners.foreign | dict(find_unreadable(evidence, owners))
     obstacles |= dict.fromkeys(
         _read_only_directories(evidence, owners), "is not writable, so it would remain"
@@ -304,7 +304,7 @@ def list_reasons_not_to_empty(evidence: Evidence, owners: Ownership) -> Iterator
     for path, reason in islice(obstacles.items(), _MAX_LISTED_PATHS):
         # Do not advise moving a link or a mount, which may lead to the broker's data, or moving
         # anything out of a directory that was named by mistake.
-        if reason == _UNRECOGNISED and not folder.mistake:
+        if reason == _UNRECOGNISED and not folder.wrong_path_message:
             reason += ", and must be moved out of the log directory"
         yield f"{path} {reason}"
     if len(obstacles) > _MAX_LISTED_PATHS:
@@ -321,7 +321,7 @@ def find_unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str
         if is_unreadable and item.path.partition("/")[0] not in owners.ignored:
             yield item.path, item.message
     for entry in evidence.entries:
-        if entry.type == "file" and entry.path in owners.ours:
+        if entry.type == "file" and entry.path in owners.broker_paths:
             try:
                 with evidence.open(entry.path):
                     pass
@@ -334,6 +334,6 @@ def _read_only_directories(evidence: Evidence, owners: Ownership) -> list[str]:
 
     If all directories are read-only, as in a snapshot, the result is empty.
     """
-    directories = [".", *(path for path in sorted(owners.ours) if evidence.children(path))]
+    directories = [".", *(path for path in sorted(owners.broker_paths) if evidence.children(path))]
     read_only = [path for path in directories if not can_write_in(f"{evidence.log_dir}/{path}")]
     return read_only if read_only != directories else []

@@ -134,10 +134,10 @@ def judge(
 class _PartitionData:
     """The data that is collected from the segments of one partition.
 
-    ``surveyed.live`` means that the broker tries to open the partition, and ``openable`` that its
-    log also has no problem that stops the broker. Only then is the end of the log known, so that
-    other files can be compared with it. ``aggregates`` collects the events of an event-sourcing
-    topic. ``markers`` counts the transaction markers in each segment.
+    ``openable`` means that the broker tries to open the partition, and that its log has no problem
+    that stops the broker. Only then is the end of the log known, so that other files can be
+    compared with it. ``aggregates`` collects the events of an event-sourcing topic. ``markers``
+    counts the transaction markers in each segment.
     """
 
     surveyed: SurveyedPartition
@@ -263,14 +263,16 @@ class _StartupCheck:
             reports.append(scanned.report)
             for batch in scanned.rows:
                 markers[batch.segment.path] += batch.markers
-                if surveyed.live:
+                if surveyed.is_opened_by_broker:
                     for visit in visits:
                         visit(batch)
         log = self._check_log(surveyed, reports)
         openable = (
-            surveyed.live and bool(log.segments) and not any(map(may_stop_startup, log.findings))
+            surveyed.is_opened_by_broker
+            and bool(log.segments)
+            and not any(map(may_stop_startup, log.findings))
         )
-        if surveyed.live:
+        if surveyed.is_opened_by_broker:
             state = producers.finish(self.evidence, log, openable=openable)
             hwm = check_hwm(self.evidence, log, openable=openable)
         else:
@@ -291,7 +293,7 @@ class _StartupCheck:
         missing_head = check_log_start(log, topic.definition)
         if missing_head is not None:
             log = replace(log, findings=(*log.findings, missing_head))
-        if surveyed.live:
+        if surveyed.is_opened_by_broker:
             return log
         # The broker does not open this partition, so its problems have less effect on startup.
         return replace(log, findings=tuple(downgrade(item, topic.state) for item in log.findings))
@@ -401,7 +403,9 @@ class _StartupCheck:
         self._add_findings(commits, JOURNAL_STEP)
         self._add_findings(expiry_findings, JOURNAL_STEP)
         live_partitions = [
-            collected for collected in self.partition_data.values() if collected.surveyed.live
+            collected
+            for collected in self.partition_data.values()
+            if collected.surveyed.is_opened_by_broker
         ]
         # A difference proves a loss only if the whole journal was read, and nobody is writing.
         if journal.complete and not journal.broker_running and not journal.later_versions:
@@ -504,7 +508,7 @@ class _StartupCheck:
             self._extend_message(
                 log.gap, f"the last records of producers: {format_names(producers.in_gap)}"
             )
-        if collected.surveyed.live:
+        if collected.surveyed.is_opened_by_broker:
             aggregates = collected.aggregates.finish(
                 self.evidence, log, openable=collected.openable
             )
@@ -513,7 +517,7 @@ class _StartupCheck:
         self._add_findings(aggregates.findings, CHECKPOINTS_STEP)
         return Partition(
             log,
-            collected.surveyed.live,
+            collected.surveyed.is_opened_by_broker,
             collected.transactions,
             producers,
             aggregates,
@@ -566,7 +570,7 @@ class _StartupCheck:
             manifest,
             logs.values(),
             findings,
-            versioned_groups=any(row.decoded for row in consumers.others),
+            versioned_groups=any(row.decoded for row in consumers.non_snapshot_rows),
         ):
             self._add_findings(
                 older_generations.report_lost_logs(

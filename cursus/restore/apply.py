@@ -43,8 +43,8 @@ async def execute(client: Client, plan: Plan, progress: Progress = no_progress) 
         for connection in connections:
             stack.push_async_callback(connection.close)
         for topic in plan.topics:
-            async with temporary_access(client, topic.planned):
-                for group in [item for item in plan.groups if item.topic == topic.planned.name]:
+            async with temporary_access(client, topic.definition):
+                for group in [item for item in plan.groups if item.topic == topic.definition.name]:
                     await _register_group(client, plan, group)
                 await _restore_topic(client, connections, plan, topic, progress)
     for group in [item for item in plan.groups if is_pattern(item.topic)]:
@@ -77,7 +77,9 @@ async def _register_group(client: Client, plan: Plan, group: SavedGroup) -> None
         plan.groups.remove(group)
         plan.is_complete = False
         # Drop the group from all three lists of committed offsets.
-        plan.dated_positions = [item for item in plan.dated_positions if item.group != group.group]
+        plan.fallback_positions = [
+            item for item in plan.fallback_positions if item.group != group.group
+        ]
         plan.unproven_positions = [
             item for item in plan.unproven_positions if item.group != group.group
         ]
@@ -93,7 +95,7 @@ async def _restore_topic(
     progress: Progress,
 ) -> None:
     """Send and verify the records and snapshots of one topic."""
-    were_empty = not any(partition.end for partition in topic.partitions)
+    were_empty = not any(partition.broker_end_offset for partition in topic.partitions)
 
     async def send_records(connection: LazyConnection, partition: PartitionPlan) -> None:
         log, on_broker = partition.log, partition.on_broker
@@ -106,9 +108,9 @@ async def _restore_topic(
                 # The hashes also differ if retention or compaction has removed records. Comparing
                 # record by record tolerates that, and raises an error for a real difference.
                 on_broker = partition.on_broker = await records.compare(
-                    client, log, topic.planned, no_progress
+                    client, log, topic.definition, no_progress
                 )
-        partition.end = on_broker.end
+        partition.broker_end_offset = on_broker.end
 
     async def send_snapshots(connection: LazyConnection, partition: PartitionPlan) -> None:
         await partition.snapshots.send(client, connection, progress, first_time=were_empty)
@@ -120,14 +122,14 @@ async def _restore_topic(
         [partition for partition in topic.partitions if partition.snapshots.count],
     )
     removed = sum(
-        partition.end - partition.on_broker.verified_count
+        partition.broker_end_offset - partition.on_broker.verified_count
         for partition in topic.partitions
         if partition.on_broker
     )
     if removed:
         plan.is_complete = False
         plan.notes.append(
-            f"{topic.planned.name}: retention or compaction has already removed "
+            f"{topic.definition.name}: retention or compaction has already removed "
             f"{format_quantity(removed, 'restored record')}"
         )
 
@@ -149,9 +151,9 @@ async def _for_each_partition(
 
 async def _verify_topic(client: Client, topic: TopicPlan) -> None:
     """Compare the settings and the counts once more, after all changes."""
-    name = topic.planned.name
+    name = topic.definition.name
     description = await client.describe(name)
-    if settings_of(description.definition) != settings_of(topic.planned):
+    if settings_of(description.definition) != settings_of(topic.definition):
         raise RestoreError(f"{name} does not have the planned settings on the broker")
     counts = {partition.log.partition: partition.log.record_count for partition in topic.partitions}
     for partition in description.partitions:

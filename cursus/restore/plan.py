@@ -58,13 +58,13 @@ _Committed = dict[tuple[str, int], dict[str, int]]
 class PartitionPlan:
     """The saved records and snapshots of a partition, and how much of them the broker has.
 
-    ``end`` is the end offset on the broker. ``on_broker`` is ``None`` while the broker's log has
-    records that the client has not been allowed to compare yet.
+    ``on_broker`` is ``None`` while the broker's log has records that the client has not been
+    allowed to compare yet.
     """
 
     log: SavedLog
     snapshots: Snapshots
-    end: int
+    broker_end_offset: int
     on_broker: BrokerProgress | None
 
 
@@ -72,7 +72,7 @@ class PartitionPlan:
 class TopicPlan:
     """The definition that a topic should get, and the one that it has on the broker now."""
 
-    planned: TopicDefinition
+    definition: TopicDefinition
     existing: TopicDefinition | None
     partitions: list[PartitionPlan] = field(default_factory=list)
 
@@ -92,12 +92,12 @@ class Plan:
     positions: list[Position] | None = None
     unreliable_groups: dict[str, str] = field(default_factory=dict)
     #: Offsets of the ``unreliable_groups`` from a backup, and the name of the file for them.
-    dated_positions: list[Position] = field(default_factory=list)
+    fallback_positions: list[Position] = field(default_factory=list)
     dated_file_name: str = ""
     #: The last readable offsets of the ``unreliable_groups``. They may skip records.
     unproven_positions: list[Position] = field(default_factory=list)
     #: Topics with a committed offset beyond the log end. It may skip records written after a loss.
-    outrun_topics: tuple[str, ...] = ()
+    topics_committed_past_end: tuple[str, ...] = ()
     notes: list[str] = field(default_factory=list)
     #: The ``notes`` about records or settings that are missing from the salvage.
     missing_data_notes: set[str] = field(default_factory=set)
@@ -175,7 +175,7 @@ def _salvage_notes(salvage: Salvage) -> Iterator[str]:
         )
     yield from (f"never stored: {text}" for text in report.never_stored)
     # These are matters that the old release kept no record of.
-    yield from report.unknown
+    yield from report.old_format_limits
     if deleted := sum(item.from_deleted for item in report.partitions):
         yield (
             f"the salvage includes {format_quantity(deleted, 'record')} that retention had removed"
@@ -236,17 +236,16 @@ class _Planner:
 
     def _load_committed_offsets(self, report: Report | None) -> None:
         """Take the three kinds of old offsets from the report, and index them by partition."""
-        # The offsets of all groups, or at least of some, are exact. ``doubt`` says why those of a
-        # group are not.
+        # The offsets of all groups, or at least of some, are exact.
         if report and (report.offsets_replayed or report.exact_groups):
             # ``add_groups`` fills this list. It stays ``None`` if no offsets are exact.
             self.result.positions = []
             self.result.unreliable_groups = {
-                item.group: item.doubt for item in report.groups if item.doubt
+                item.group: item.inexact_reason for item in report.groups if item.inexact_reason
             }
-        dated = report.dated_positions if report else None
+        dated = report.fallback_positions if report else None
         self.result.dated_file_name = format_dated_file_name(dated.date) if dated else ""
-        self.result.outrun_topics = report.outrun_topics if report else ()
+        self.result.topics_committed_past_end = report.topics_committed_past_end if report else ()
         self._exact_offsets = _offsets_by_partition(
             report.groups_with_exact_offsets if report else ()
         )
@@ -359,7 +358,7 @@ class _Planner:
 
     def _note_settings(self, topic: TopicPlan) -> None:
         """Add notes about changes to an existing topic, and about temporary access to it."""
-        wanted, principal = topic.planned, self._client.address.principal
+        wanted, principal = topic.definition, self._client.address.principal
         if topic.existing and (
             changes := _describe_changes(settings_of(topic.existing), settings_of(wanted))
         ):
@@ -435,12 +434,13 @@ class _Planner:
             An open topic does not count, because an interrupted restore may have created it.
             """
             keeps_broker_settings = (
-                item.planned == item.existing and not self._saved_definitions.get(item.planned.name)
+                item.definition == item.existing
+                and not self._saved_definitions.get(item.definition.name)
             )
-            return keeps_broker_settings and item.planned.policy.auth_policy != "open"
+            return keeps_broker_settings and item.definition.policy.auth_policy != "open"
 
         wanted = access_risks.policies_by_topic(
-            item.planned for item in topics if not was_protected_by_hand(item)
+            item.definition for item in topics if not was_protected_by_hand(item)
         )
         other_sources = {
             "the broker": access_risks.policies_by_topic(
@@ -459,7 +459,7 @@ class _Planner:
     async def add_groups(self, *, all_topics: bool) -> None:
         """Plan the groups and their new offsets. ``all_topics`` means that no topic is excluded."""
         result = self.result
-        counts = {topic.planned.name: topic.planned.partitions for topic in result.topics}
+        counts = {topic.definition.name: topic.definition.partitions for topic in result.topics}
         existing = set(await self._client.groups())
         for name, group in self._groups.items():
             partition_counts = [
@@ -477,7 +477,7 @@ class _Planner:
                 result.left_out.append(f"group {name} on {group.topic}, because {reason}")
             else:
                 self._add_group(group, on_broker, partition_counts)
-        result.dated_positions = self._translate_offsets(self._dated_offsets)
+        result.fallback_positions = self._translate_offsets(self._dated_offsets)
         result.unproven_positions = self._translate_offsets(self._unproven_offsets)
         if result.positions is not None:
             result.positions = self._translate_offsets(self._exact_offsets)

@@ -67,8 +67,8 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     #: ``log_dir`` as an absolute path without symbolic links.
     resolved: str
     #: The entries that belong to the broker and are removed together, and all other entries.
-    unit: tuple[TopLevelEntry, ...]
-    others: tuple[TopLevelEntry, ...]
+    broker_entries: tuple[TopLevelEntry, ...] = msgspec.field(name="unit")
+    other_entries: tuple[TopLevelEntry, ...] = msgspec.field(name="others")
     #: The reasons not to empty the directory.
     dangers: tuple[str, ...]
     #: The text and the commands of each of the eight steps.
@@ -77,7 +77,7 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     expectations: Expectations
     doubts: tuple[str, ...]
     #: Unrelated paths, such as ``lost+found``, that the commands leave alone.
-    litter: tuple[str, ...] = ()
+    ignored_files: tuple[str, ...] = msgspec.field(default=(), name="litter")
     #: The approximate date of an older release that wrote the directory, and what it did not store.
     older_release: str | None = None
     never_stored: tuple[str, ...] = ()
@@ -217,18 +217,20 @@ def _build_plan(
     return BootstrapPlan(
         name,
         resolved,
-        unit=tuple(part for part in parts if part.name in owners.ours),
-        others=tuple(part for part in parts if part.name not in owners.ours),
+        broker_entries=tuple(part for part in parts if part.name in owners.broker_paths),
+        other_entries=tuple(part for part in parts if part.name not in owners.broker_paths),
         dangers=tuple(dangers),
         steps=list_manual_steps(target, safe=not dangers),
         expectations=expectations,
         doubts=tuple(doubts),
-        litter=tuple(owners.ignored),
+        ignored_files=tuple(owners.ignored),
         older_release=reverted_plan.release.date or None,
         never_stored=reverted_plan.release.never_stored,
         route=() if dangers else list_script_steps(target),
         owner_step=None if dangers else build_offsets_step(target),
-        without_positions={group.group: group.doubt for group in groups if group.doubt},
+        without_positions={
+            group.group: group.inexact_reason for group in groups if group.inexact_reason
+        },
         access=access,
     )
 
@@ -291,7 +293,7 @@ def _list_top_level(evidence: Evidence, owners: Ownership) -> Iterator[TopLevelE
             files[top] += 1
             sizes[top] += entry.size
     for entry in evidence.children(""):
-        kind = entry.kind if entry.path in owners.ours else FileKind.UNKNOWN
+        kind = entry.kind if entry.path in owners.broker_paths else FileKind.UNKNOWN
         yield TopLevelEntry(entry.path, str(kind), files[entry.path], sizes[entry.path])
 
 
@@ -310,8 +312,11 @@ def _check_not_in_use(evidence: Evidence) -> Iterator[str]:
 def _check_contents(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     """The reasons in the directory itself not to empty it."""
     yield from ownership.list_reasons_not_to_empty(evidence, owners)
-    if not owners.ours and not owners.foreign:
-        yield detect.recognise(evidence.log_dir).mistake or "it contains no files of a broker"
+    if not owners.broker_paths and not owners.foreign:
+        yield (
+            detect.recognise(evidence.log_dir).wrong_path_message
+            or "it contains no files of a broker"
+        )
 
 
 def _check_configured_directory(log_dir: str, settings: Mapping[str, Any]) -> Iterator[str]:

@@ -46,11 +46,11 @@ class Target:
 
 
 class Step(msgspec.Struct, frozen=True):
-    """A step with one shell line. ``owner`` marks the step that restores the consumer offsets."""
+    """A step with one shell line."""
 
     text: str
     command: str
-    owner: bool = False
+    restores_offsets: bool = msgspec.field(default=False, name="owner")
 
 
 class _Commands(NamedTuple):
@@ -129,7 +129,7 @@ def build_offsets_step(target: Target) -> Step | None:
     command = _build_commands(target).reset_offsets
     text = "Restore the consumer offsets before you start any consumer."
     text += warn_of_address(target.settings) + advise_on_client_access(target.settings)
-    return None if command is None else Step(text, command, owner=True)
+    return None if command is None else Step(text, command, restores_offsets=True)
 
 
 def advise_on_client_access(settings: Mapping[str, Any]) -> str:

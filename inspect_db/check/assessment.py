@@ -67,38 +67,39 @@ class Step(msgspec.Struct, frozen=True):
 
     The first sentence of ``text`` is the action; conditions and warnings follow.
 
-    ``owner`` marks the step that restores the consumer offsets, because the team that owns the
-    consumers must agree to it. ``without`` says what happens without that step. If the input is an
-    archive, there is no such step yet, so the step that begins its recovery carries that text.
+    ``restores_offsets`` marks the step that restores the consumer offsets, because the team that
+    owns the consumers must agree to it. ``if_skipped`` says what happens without that step. If the
+    input is an archive, there is no such step yet, so the step that begins its recovery carries
+    that text.
     """
 
     text: str
     command: str | None = None
-    owner: bool = False
-    without: str | None = None
+    restores_offsets: bool = msgspec.field(default=False, name="owner")
+    if_skipped: str | None = msgspec.field(default=None, name="without")
 
 
 class Offer(msgspec.Struct, frozen=True):
     """An optional step: a command that may help, and that only a person can decide to run.
 
-    It depends on this machine or on the backup at the path ``copy``, so it is never stored.
+    It depends on this machine or on a backup, so it is never stored.
     """
 
     kind: str
     text: str
     command: str | None
-    copy: str | None = None
+    backup_path: str | None = msgspec.field(default=None, name="copy")
     topic: str | None = None
     group: str | None = None
     records: int | None = None
 
 
 class Assessment(msgspec.Struct, frozen=True):
-    """The incidents, impact and recovery steps (``way_out``). All are empty if nothing happened."""
+    """The incidents, impact and recovery steps. All are empty if nothing happened."""
 
     incidents: tuple[Incident, ...] = ()
     impact: tuple[Impact, ...] = ()
-    way_out: tuple[Step, ...] = ()
+    recovery_steps: tuple[Step, ...] = msgspec.field(default=(), name="way_out")
 
 
 def split_sentences(text: str) -> list[str]:

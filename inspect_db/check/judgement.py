@@ -295,7 +295,7 @@ def _require_stored_log_directory(connection: SqlConnection, log_dir: str) -> No
     for path, type_ in connection.execute("select path, type from files"):
         parent, name = os.path.split(os.path.join(log_dir, from_name(path)))
         tree.setdefault(parent, {})[name] = type_ == "directory"
-    mistake = detect.recognise_tree(log_dir, lambda path: tree.get(path, {})).mistake
+    mistake = detect.recognise_tree(log_dir, lambda path: tree.get(path, {})).wrong_path_message
     if mistake is not None:
         raise Failure(f"this database was built from the wrong directory. {mistake}")
 

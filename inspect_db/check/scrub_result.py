@@ -3,8 +3,8 @@
 A scrub compares every record of a directory with the backups that the user has passed. Records have
 no checksum, so only a scrub finds changed payloads and keys that are missing from a compacted log.
 
-``copy`` is the path of a backup. A *salvage* saves the readable records for a recovery. A
-difference is ``replaced`` if the salvage takes the backup's record instead of the directory's.
+A *salvage* saves the readable records for a recovery. A difference is ``replaced`` if the salvage
+takes the backup's record instead of the directory's.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 class Compared(msgspec.Struct, frozen=True):
     """How many application records were compared with one backup, and how many were not."""
 
-    copy: str
+    backup_path: str = msgspec.field(name="copy")
     compared: int
     unchecked: int
 
@@ -54,7 +54,7 @@ class Scrub:
             item = replaced[0]
             text = (
                 f"The record at offset {item.offset} of {item.topic}/{item.partition} has changed "
-                f"since {item.copy} was made"
+                f"since {item.backup_path} was made"
             )
             yield text + _describe_more(len(replaced) - 1, "more record")
 
@@ -81,12 +81,13 @@ def describe_loss(item: LostKeys) -> str:
         parts.append(f"the last {noun} of {format_quantity(item.keys, 'key')}")
     if others := item.records - item.keys:
         parts.append(format_quantity(others, "other record" if item.keys else "record"))
-    return f"{' and '.join(parts)} that {item.copy} has"
+    return f"{' and '.join(parts)} that {item.backup_path} has"
 
 
 def describe_difference(item: Difference) -> str:
     """Say where a record differs from a backup."""
-    return f"offset {item.offset} differs from {item.copy}, at byte {item.position} of {item.path}"
+    location = f"byte {item.position} of {item.path}"
+    return f"offset {item.offset} differs from {item.backup_path}, at {location}"
 
 
 def describe_choice(item: Difference, file: str | None) -> str:

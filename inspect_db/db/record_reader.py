@@ -160,15 +160,14 @@ def find_file(connection: SqlConnection, file_id: int) -> KnownFile | None:
 class Excerpt:
     """Bytes of a file at a position.
 
-    ``proven`` is true if the bytes were verified: their digests match the database. ``grown`` is
-    true if the file has grown since the build.
+    They are verified if their digests match the database. The file may have grown since the build.
     """
 
     file: KnownFile
     position: int
     data: bytes
-    proven: bool
-    grown: bool
+    is_verified: bool
+    has_file_grown: bool
 
 
 def read(
@@ -203,7 +202,7 @@ def read_frame(
         if not 0 < length <= min(file.size - position - _PREFIX_BYTES, codec.MAX_RECORD_BYTES):
             return None
         excerpt = _read_excerpt(connection, file, source, position, _PREFIX_BYTES + length)
-    if excerpt.grown and not excerpt.proven:
+    if excerpt.has_file_grown and not excerpt.is_verified:
         _check_against_row(connection, excerpt)
     return excerpt
 
@@ -230,7 +229,7 @@ def _read_excerpt(
         raise ReadRefused(f"{file.display_path}: {error.strerror or error}") from None
     if len(data) != length:
         raise ReadRefused(f"{file.display_path} became shorter while it was being read")
-    return Excerpt(file, position, data, proven=bool(blocks), grown=grown)
+    return Excerpt(file, position, data, is_verified=bool(blocks), has_file_grown=grown)
 
 
 def _check_size(file: KnownFile, source: EvidenceFile) -> bool:

@@ -7,8 +7,8 @@ offsets, transactions, and the result of the startup check: its verdict, and the
 found (*findings*). Lists of columns are strings with spaces between the names.
 
 A side can be less than a whole log directory: one topic, or saved JSON output of ``cursus-storage``
-(``side.reports``). Its ``coverage`` then lists the tables that have data. What one side lacks or
-cannot read is noted as "not compared", so that it does not look deleted.
+(``side.is_from_reports``). Its ``coverage`` then lists the tables that have data. What one side
+lacks or cannot read is noted as "not compared", so that it does not look deleted.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def find_changes(pair: Pair, record_changes: Sequence[Change]) -> Iterator[Chang
                 describe=_describe_transaction,
             )
         yield from _compare_verdicts(pair)
-    if all(side.reports is None for side in pair.sides):
+    if all(side.is_from_reports is None for side in pair.sides):
         yield from _compare_findings(pair)
 
 
@@ -139,7 +139,7 @@ def _compare_groups(pair: Pair) -> Iterator[Change]:
 
 
 def _lists_all_topics(side: Side) -> bool:
-    return side.reports is None or bool(side.reports["inventory"])
+    return side.is_from_reports is None or bool(side.is_from_reports["inventory"])
 
 
 # -- tables ------------------------------------------------------------------------------

@@ -103,7 +103,7 @@ def export(
             table_summaries = tables.write(
                 connection, name, gaps, lambda table: os.path.join(staging, table)
             )
-        unreadable_reason = summarise_gaps([gap for gap in gaps if gap.unread])
+        unreadable_reason = summarise_gaps([gap for gap in gaps if gap.is_unreadable])
         empty_reason = (
             "the source is empty (no manifest and no topics)" if judgement.holds_nothing else ""
         )

@@ -9,7 +9,7 @@ A group's offsets can come from three sources:
 
 * *Replayed* offsets are those that a broker would load from this directory.
 * *Salvaged* offsets (``salvage.positions``) also use the records after damage, and those that are
-  *backfilled* from backups. They are exact, unless the group has a ``doubt``.
+  *backfilled* from backups. They are exact, unless the group has an ``inexact_reason``.
 * *Fallback* offsets serve the groups with a doubt. They are from an earlier commit, so they
   redeliver records but skip none.
 
@@ -47,7 +47,7 @@ class GroupOffsets:
         return [
             self._fallback_positions.get(group.group)
             or GroupPosition.from_saved(
-                group, exact=not (group.doubt or self._damage.has_mixed_ages)
+                group, exact=not (group.inexact_reason or self._damage.has_mixed_ages)
             )
             for group in self._salvage.positions.groups
         ]
@@ -86,7 +86,7 @@ class GroupOffsets:
         exact_offsets = self._replayed_offsets
         if self.is_replay_behind():
             exact_offsets = _index_offsets(
-                it for it in self._salvage.positions.groups if not it.doubt
+                it for it in self._salvage.positions.groups if not it.inexact_reason
             )
         positions = {}
         for group in definitions.list_replayed_groups(self._plan):
@@ -172,14 +172,16 @@ class GroupOffsets:
         if not any(log.filled_ranges for log in self.backfilled_logs):
             return None
         positions = self._salvage.positions
-        if positions.missing or any(group.doubt for group in positions.groups):
+        if positions.missing_groups_reason or any(
+            group.inexact_reason for group in positions.groups
+        ):
             return None
         return _index_offsets(positions.groups)
 
     @cached_property
     def _recovered_offsets(self) -> OffsetsByGroup:
         """The fallback offsets, and the exact ones of the groups that a broker would not load."""
-        exact_groups = (it for it in self._salvage.positions.groups if not it.doubt)
+        exact_groups = (it for it in self._salvage.positions.groups if not it.inexact_reason)
         offsets = _index_offsets(
             it for it in exact_groups if it.group not in self.replayed_positions
         )

@@ -82,7 +82,7 @@ class Loss:
     #: How many offsets in the holes had no record to lose, mostly because they were markers.
     markers: Count = Count()
     #: The records that may have followed ``end``.
-    beyond_end: Count = Count()
+    lost_after_end: Count = Count()
     #: The offsets of readable records that a restore does not send: events after a missing version
     #: of their aggregate, and records that may be corrupt or uncommitted.
     blocked_events: list[int] = field(default_factory=list)
@@ -151,7 +151,7 @@ def count_loss(
         offset for offset in loss.untrusted_offsets if not _is_in_hole(loss, offset)
     )
     loss.markers = _count_markers(log, loss, salvaged, commits)
-    loss.beyond_end = _count_beyond_end(log, loss, stale=stale)
+    loss.lost_after_end = _count_beyond_end(log, loss, stale=stale)
 
     # An index or a backup that reaches beyond the end gives a lower bound for the records there.
     # The records of unfinished commits do not count, because the journal restores them.
@@ -162,12 +162,12 @@ def count_loss(
         # In a log with transactions, any of the later offsets can be a marker.
         has_markers = salvaged.markers or commits.get(key)
         least = max(0, certain_end - max(loss.end, first_unexpired) - offsets_in_journal)
-        loss.beyond_end = UNKNOWN if has_markers else Count.at_least(least)
+        loss.lost_after_end = UNKNOWN if has_markers else Count.at_least(least)
     # If nothing else shows what an older copy of a log lacks, the journal's commits may.
     partition = directory.plan.partitions.get(key)
-    has_known_loss = loss.beyond_end.low or loss.holes or loss.backup_records
+    has_known_loss = loss.lost_after_end.low or loss.holes or loss.backup_records
     if stale and partition and not has_known_loss:
-        loss.beyond_end = Count.at_least(count_unwritten(partition, commits))
+        loss.lost_after_end = Count.at_least(count_unwritten(partition, commits))
     # The offsets that only a group's commit shows may never have had records. Counting them like
     # markers lowers the minimum of the lost records, and leaves the maximum.
     loss.markers += Count.at_most(offsets_only_in_commits)
@@ -205,7 +205,7 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     salvaged = directory.preview(log, visit_record)
     loss.salvaged_records = salvaged.records
     loss.backup_records = sum(item.records for item in salvaged.filled)
-    loss.fill_refusals = salvaged.unfilled
+    loss.fill_refusals = salvaged.fill_refusals
     # Of the records from backups, a restore does not send the blocked events.
     loss.restored_backup_records = loss.backup_records - sum(
         bisect_right(loss.blocked_events, item.last) - bisect_left(loss.blocked_events, item.first)

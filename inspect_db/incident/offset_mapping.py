@@ -57,7 +57,7 @@ def _is_simple_log(salvage: DirectorySalvage, partition: Partition) -> bool:
         key in index.markers and index.markers[key].kind == "commit" for key in index.data_records
     )
     return (
-        partition.live
+        partition.is_opened_by_broker
         and salvage.plan.release.age == "current"
         and log.record_count == log.log_end - log.log_start
         # The index counts one marker per transaction, so this rules out duplicate markers.

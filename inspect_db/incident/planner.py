@@ -133,9 +133,9 @@ class RecoveryPlanner:
             return False
         # A group that is ahead of its log skips new records. A rebuild corrects that, but it costs
         # more if other groups then lose their offsets. So rebuild only if every group without exact
-        # offsets (it has a ``doubt``) still has an intact last commit to fall back on.
+        # offsets still has an intact last commit to fall back on.
         positions = self._salvage.positions
-        groups_in_doubt = [group for group in positions.groups if group.doubt]
+        groups_in_doubt = [group for group in positions.groups if group.inexact_reason]
         return len(groups_in_doubt) == len(positions.rejected_commits)
 
     def _is_repaired_in_place(self, fault: Finding) -> bool:
@@ -167,12 +167,12 @@ class RecoveryPlanner:
         yield from self._list_uncountable_losses()
 
     def _find_remaining_losses(self, *, rebuilds: bool) -> dict[PartitionKey, Loss]:
-        """Return each partition's loss. ``beyond_end`` holds the records that only may be lost."""
+        """Return each partition's loss. ``lost_after_end`` holds the uncertain part."""
         losses = dict(self._damage.losses)
         if not rebuilds:  # the steps move the orphans away
             for topic in self._damage.orphan_topics:
                 for key, count in self._count_records_by_partition(topic).items():
-                    losses[key] = Loss(key, beyond_end=Count.at_most(count))
+                    losses[key] = Loss(key, lost_after_end=Count.at_most(count))
         if (
             causes.find_live_archive(self._plan)
             and "damaged_bytes" not in self._damage.findings_by_kind
@@ -180,8 +180,8 @@ class RecoveryPlanner:
             # The input is a tar file of a running broker, which may still have the absent records.
             # So report the certain losses as possible ones.
             for key, loss in self._damage.losses.items():
-                possibly_lost = Count.at_least(loss.count_destroyed().low) + loss.beyond_end
-                losses[key] = replace(loss, holes=[], markers=Count(), beyond_end=possibly_lost)
+                possibly_lost = Count.at_least(loss.count_destroyed().low) + loss.lost_after_end
+                losses[key] = replace(loss, holes=[], markers=Count(), lost_after_end=possibly_lost)
         return losses
 
     def _count_records_by_partition(self, topic: str) -> dict[PartitionKey, int]:
@@ -221,7 +221,9 @@ class RecoveryPlanner:
             if position.name != DEFAULT_GROUP or self._has_committed(position.name):
                 yield from impact.make_group_rows(position, plan, keys, losses, rebuilds=rebuilds)
         may_lack_groups = (
-            self._salvage.positions.missing if rebuilds else self._offsets.is_replay_behind()
+            self._salvage.positions.missing_groups_reason
+            if rebuilds
+            else self._offsets.is_replay_behind()
         )
         # Nothing is known about a lost group, so it may reread everything.
         if may_lack_groups:
@@ -288,7 +290,7 @@ class RecoveryPlanner:
         refusals = {
             key: [text for text in loss.fill_refusals if not is_about_expiry(text)]
             for key, loss in self._damage.losses.items()
-            if (loss.count_destroyed() or loss.beyond_end) and key not in with_reused_offsets
+            if (loss.count_destroyed() or loss.lost_after_end) and key not in with_reused_offsets
         }
         refusals |= {log.key: log.fill_refusals for log in self._offsets.backfilled_logs}
         for (topic, partition), reasons in refusals.items():
@@ -378,7 +380,7 @@ class RecoveryPlanner:
             backup_warnings=salvage.warn_of_backup_settings(),
             lost_compaction=self._find_lost_compaction(),
             offsets=RestorableOffsets(
-                spared_by_exact, spared_by_fallback, fallback, salvage.outrun_topics
+                spared_by_exact, spared_by_fallback, fallback, salvage.topics_committed_past_end
             ),
             older_release=self._plan.release.age == "older",
         )

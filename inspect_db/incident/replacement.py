@@ -63,10 +63,10 @@ def can_replace(comparison: Comparison, context: CommandContext) -> bool:
     faulty = (
         select_faults(plan.findings) or find_backup_change(plan.findings) or is_incremental(plan)
     )
-    # A partition is ``live`` if a broker opens it. The records of any other would not be served:
-    # for example, a broker deletes them when it finishes an interrupted truncation.
+    # The records of a partition that no broker opens would not be served: for example, a broker
+    # deletes them when it finishes an interrupted truncation.
     serves_all_logs = all(
-        item.live or not item.log.record_count for item in plan.partitions.values()
+        item.is_opened_by_broker or not item.log.record_count for item in plan.partitions.values()
     )
     usable = unpackable and serves_all_logs and not (faulty or plan.in_use)
     return usable and comparison.has_all_of_the_directory()
@@ -156,7 +156,7 @@ def offer_replacement(
         f"{backup.label} has all records of this directory, and more: "
         f"{_describe_records(leftovers)}. {advice}",
         command,
-        copy=backup.name,
+        backup_path=backup.name,
         records=sum(item.records or 0 for item in leftovers),
     )
 

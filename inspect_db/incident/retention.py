@@ -61,7 +61,7 @@ def _read_active_logs(
     for (topic, _), partition in plan.partitions.items():
         active = partition.log.active
         definition = plan.manifest.by_name.get(topic)
-        if not (partition.live and definition and active and active.record_count):
+        if not (partition.is_opened_by_broker and definition and active and active.record_count):
             continue
         if entry := evidence.get(active.segment.path):
             born_ns = read_birth_ns(os.path.join(evidence.log_dir, entry.path))

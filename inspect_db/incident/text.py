@@ -3,9 +3,9 @@
 An assessment has the incidents (what happened), the impact (one figure per row, such as the lost
 records of a partition) and the recovery steps. An ``Offer`` is an optional step.
 
-``way_out`` holds the recovery steps. A row's ``measure`` says what it counts, and its ``precision``
-is ``exact``, ``at_most``, ``at_least`` or ``unknown``. ``everything`` is the option ``--all``. A
-``Command`` is a line that the reader is meant to copy into a shell.
+A row's ``measure`` says what it counts, and its ``precision`` is ``exact``, ``at_most``,
+``at_least`` or ``unknown``. ``everything`` is the option ``--all``. A ``Command`` is a line that
+the reader is meant to copy into a shell.
 """
 
 from __future__ import annotations
@@ -184,11 +184,10 @@ def format_assessment(
     if host_fixes:
         yield from ("", "Before you start a broker here", *_format_each_offer(host_fixes))
     yield from before_steps
-    if assessment.way_out:
+    if assessment.recovery_steps:
         yield from ("", "Recovery steps")
-    for number, step in enumerate(assessment.way_out, 1):
-        # ``without`` says what happens if the step is skipped.
-        text = f"{step.text} {step.without}" if step.without else step.text
+    for number, step in enumerate(assessment.recovery_steps, 1):
+        text = f"{step.text} {step.if_skipped}" if step.if_skipped else step.text
         yield from _format_step(f"{number}.", text, step.command)
 
 
@@ -207,7 +206,7 @@ def _format_impact(
     assessment: Assessment, *, everything: bool, damaged: bool, is_journal_in_doubt: bool
 ) -> Iterator[str]:
     result_heading = (
-        "Expected result of the steps below" if assessment.way_out else "Expected result"
+        "Expected result of the steps below" if assessment.recovery_steps else "Expected result"
     )
     if assessment.impact:
         yield from ("", result_heading)
@@ -223,7 +222,7 @@ def _format_impact(
         if damaged:
             yield f"  {_DAMAGE_WITHOUT_IMPACT}"
     recovers = any(
-        str(step.command).startswith("inspect-db recover ") for step in assessment.way_out
+        str(step.command).startswith("inspect-db recover ") for step in assessment.recovery_steps
     )
     if recovers and is_journal_in_doubt and is_harmless(assessment):
         yield f"  {_JOURNAL_DOUBT}"
@@ -278,8 +277,7 @@ def format_reminder(offers: Sequence[Offer]) -> str:
         sentences.append(
             f'Consumers can reprocess fewer records: see "{_OPTIONAL}" before you start them.'
         )
-    # ``copy`` is the backup that an optional step is about.
-    elif any(item.copy for item in offers):
+    elif any(item.backup_path for item in offers):
         sentences.append(f'A backup differs from the directory: see "{_OPTIONAL}".')
     return " ".join(sentences)
 
@@ -305,8 +303,11 @@ def summarize_impact(assessment: Assessment) -> str:
 
 def _find_offsets_step(assessment: Assessment) -> int | None:
     """Return the number of the step that restores the consumer offsets, if there is one."""
-    # Only that step says what happens ``without`` it.
-    return next((number for number, step in enumerate(assessment.way_out, 1) if step.without), None)
+    # Only that step says what happens if it is skipped.
+    return next(
+        (number for number, step in enumerate(assessment.recovery_steps, 1) if step.if_skipped),
+        None,
+    )
 
 
 def pick_largest_impacts(rows: Sequence[Impact], count: int) -> list[Impact]:

@@ -4,7 +4,7 @@
 
 1. The startup check (``plan``) says whether a broker would start, and lists problems as findings.
 2. The assessment says what happened (incidents), which records are affected (impact), and what
-   to do (the recovery steps, ``way_out``).
+   to do (the recovery steps).
 3. The scrub compares each record with the user's backups, if there are any.
 4. The offers are optional steps and warnings, for example about a full disk.
 
@@ -30,8 +30,8 @@ The JSON format is stable::
 
 ``findings`` at the top level lists the findings of all steps, then the findings without a step.
 
-``copy`` is the path of a backup. In ``way_out``, ``owner`` marks the step that restores the
-consumer offsets, and ``without`` says what happens if it is skipped.
+``copy`` is the path of a backup. ``way_out`` has the recovery steps, in which ``owner`` marks the
+step that restores the consumer offsets, and ``without`` says what happens if it is skipped.
 """
 
 from __future__ import annotations
@@ -288,21 +288,20 @@ def verdict_json(judgement: Judgement | Plan) -> dict[str, Any]:
         "actions": [action_json(action) for action in judgement.actions],
         "findings": [finding_json(item) for item in judgement.findings],
         **{
-            name: list(map(msgspec.structs.asdict, getattr(judgement.scrub, name)))
+            name: list(map(msgspec.to_builtins, getattr(judgement.scrub, name)))
             for name in ("comparisons", "differences", "lost_keys")
         },
         **assessment_json(judgement.assessment),
         "data_may_be_missing": judgement.data_may_be_missing,
-        "offers": list(map(msgspec.structs.asdict, judgement.offers)),
+        "offers": list(map(msgspec.to_builtins, judgement.offers)),
     }
 
 
 def assessment_json(assessment: Assessment | None) -> dict[str, Any]:
     """The fields ``incidents``, ``impact`` and ``way_out``. They are null if they are unknown."""
-    names = Assessment.__struct_fields__
     if assessment is None:
-        return dict.fromkeys(names)
-    return {name: list(map(msgspec.structs.asdict, getattr(assessment, name))) for name in names}
+        return dict.fromkeys(Assessment.__struct_encode_fields__)
+    return {name: list(items) for name, items in msgspec.to_builtins(assessment).items()}
 
 
 # -- the page --------------------------------------------------------------------------
@@ -343,7 +342,7 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
         return
     # The offers go to three sections: fixes to the machine (unless a recovery step has the same
     # command), warnings about retention, and the remaining optional steps.
-    step_commands = {step.command for step in result.way_out if step.command}
+    step_commands = {step.command for step in result.recovery_steps if step.command}
     host_fixes = [
         item
         for item in judgement.offers
@@ -382,7 +381,7 @@ def _format_findings(
     """Yield the findings: in full if the incidents do not explain them, or else as a summary."""
     if everything or any(item.kind == "unknown" for item in result.incidents):
         for line in verdict_text.format_details(judgement, everything=everything):
-            yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.way_out else line
+            yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.recovery_steps else line
     else:
         incident_texts = " ".join(item.text for item in result.incidents)
         for line in verdict_text.summarize_findings(judgement):
@@ -425,14 +424,14 @@ def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator
             "  Where a recovery keeps the directory's record, only the application can tell which "
             "version is right. This command saves both:"
         )
-        backups = "".join(f" --fill-from {quote(item.copy)}" for item in scrub.comparisons)
+        backups = "".join(f" --fill-from {quote(item.backup_path)}" for item in scrub.comparisons)
         yield Command(f"      inspect-db salvage {quote(log_dir)} -o saved{backups}")
         yield from (f"  {line}" for line in _AFTER_SAVING_BOTH)
     for item in scrub.comparisons:
         equal = ", and none differs" if item.compared and not scrub.differences else ""
         yield (
             f"  Compared {format_quantity(item.compared, 'application record')} with "
-            f"{safe_text(item.copy)}{equal}."
+            f"{safe_text(item.backup_path)}{equal}."
         )
         if item.unchecked:
             unchecked = format_quantity(item.unchecked, "application record")

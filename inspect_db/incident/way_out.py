@@ -4,8 +4,7 @@
 There are two main procedures: keep the directory (perhaps after small repairs), or recover its
 records into a new directory and install that. Commands are for a POSIX shell with GNU tools.
 
-In a ``Step``, ``owner`` marks the one that restores the consumer offsets, and ``without`` says what
-happens if it is skipped. An *orphan* is a topic directory that the manifest does not declare.
+An *orphan* is a topic directory that the manifest does not declare.
 """
 
 from __future__ import annotations
@@ -94,8 +93,8 @@ _FROM_START: Final = "If you skip this step, consumers read their topics from th
 _RESTORE_OFFSETS_IF_RECOVERED: Final = Step(
     f"{cutover.RESTORE_OFFSETS} This is necessary only if `inspect-db recover` built the new "
     "directory, because it then has no committed offsets. The command is in NEW_DIR-report.txt.",
-    owner=True,
-    without=_FROM_START,
+    restores_offsets=True,
+    if_skipped=_FROM_START,
 )
 SUGGEST_BACKUP: Final = Step(
     "Look for a backup, which may contain the missing data. If you have one, run "
@@ -113,7 +112,7 @@ def _is_recovery(steps: Sequence[Step]) -> bool:
 def add_to_offsets_step(steps: Iterable[Step], warning: str) -> Iterator[Step]:
     """Append a warning to the step that restores the consumer offsets."""
     for step in steps:
-        yield structs.replace(step, text=step.text + warning) if step.owner else step
+        yield structs.replace(step, text=step.text + warning) if step.restores_offsets else step
 
 
 def add_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]:
@@ -157,7 +156,7 @@ def build_step_for_archive(*, rebuilds: bool) -> Step:
             "Build a recovered directory from this archive with "
             "`inspect-db recover ARCHIVE -o NEW_DIR`. That command prints the steps that install "
             "the directory and restore the consumer offsets.",
-            without="Without the offsets, consumers read their topics from the beginning.",
+            if_skipped="Without the offsets, consumers read their topics from the beginning.",
         )
     return Step(
         "Keep the directory; it does not need to be rebuilt. To get the commands, run "
@@ -356,8 +355,8 @@ def build_offset_reset_step(
     return Step(
         text + cutover.advise_on_connection(context.settings),
         " && ".join(commands),
-        owner=True,
-        without=cutover.describe_skipping(spared_records),
+        restores_offsets=True,
+        if_skipped=cutover.describe_skipping(spared_records),
     )
 
 
@@ -372,10 +371,12 @@ def add_start_steps(initial_steps: Iterable[Step]) -> list[Step]:
         return steps
     if STOP in steps and not any(step.command == START.command for step in steps):
         after_start = (
-            index for index, step in enumerate(steps) if step.owner or step == START_APPLICATIONS
+            index
+            for index, step in enumerate(steps)
+            if step.restores_offsets or step == START_APPLICATIONS
         )
         steps.insert(next(after_start, len(steps)), START)
-    applications_wait = STOP in steps or any(step.owner for step in steps)
+    applications_wait = STOP in steps or any(step.restores_offsets for step in steps)
     if applications_wait and START_APPLICATIONS not in steps:
         steps.append(START_APPLICATIONS)
     return steps
@@ -494,8 +495,7 @@ def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) ->
     with suppress(OSError, ValueError):
         data = read_limited(os.path.join(paths.salvage, salvage_report.FILE_NAME))
         report = salvage_report.decode(data)
-        # In ``outrun_topics``, a committed offset is beyond the end of a log.
-        short_topics = report.outrun_topics
+        short_topics = report.topics_committed_past_end
         warning = warn_from_report(report)
     with suppress(OSError):
         names = filter(_DATED_POSITIONS_FILE.fullmatch, names_in(paths.salvage))

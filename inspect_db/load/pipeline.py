@@ -196,7 +196,9 @@ class _BuildAttempt:
         plan = confirmed_plan(plan, evidence, self.check_attempts)
         load_files(writer, evidence, scan_plan.known_digests, hashes=options.hashes)
         consumers = replay_all(file_survey, segment_results, plan.consumers)
-        load_plan(writer, evidence, plan, consumers, segment_results, options, scan_plan.outdated)
+        load_plan(
+            writer, evidence, plan, consumers, segment_results, options, scan_plan.outdated_rows
+        )
         # The assessment says what happened and how to recover. It needs a whole log directory, and
         # not the directory of a single topic.
         if evidence.location.topic is None:
@@ -250,9 +252,9 @@ class _BuildAttempt:
                     read_twice.add(task.entry.path)
                 segment_results.add(task.file_id, task.files, scanned.report, scanned.summary)
                 # An update must write the transactions and producers of these records again.
-                if scan_plan.outdated is not None:
+                if scan_plan.outdated_rows is not None:
                     old_runs = len(task.resume.summary.runs) if task.resume else 0
-                    scan_plan.outdated.add(
+                    scan_plan.outdated_rows.add(
                         scanned.summary.runs, _new_batches(segment_results, task), old_runs
                     )
                 # A segment of ``__consumer_offsets`` has the offset snapshots of groups.
@@ -261,7 +263,7 @@ class _BuildAttempt:
                 blocks = scanned.blocks
                 if blocks is not None:
                     scan_plan.known_digests[task.entry.path] = FileDigests(
-                        blocks.content, blocks.whole
+                        blocks.content, blocks.file_digest
                     )
         return read_twice
 
@@ -378,7 +380,7 @@ def load_plan(
     """Write the tables that depend on the plan.
 
     ``consumers`` is the replay of all consumer records.
-    ``outdated`` has the rows that an update must replace, or is ``None`` to write all rows.
+    ``outdated_rows`` has the rows that an update must replace, or is ``None`` to write all rows.
     """
     summaries = segment_results.summaries
     load_topics(writer, plan)

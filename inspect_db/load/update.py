@@ -87,7 +87,7 @@ class NotUpdatable(Exception):
 class ScanPlan:
     """What a build starts with: the IDs of files, the known results, and the segments to scan.
 
-    ``outdated`` is ``None`` if the database has no rows of transactions and producers to keep.
+    ``outdated_rows`` is ``None`` if the database has no rows of transactions and producers to keep.
 
     ``known_digests`` has the digests of the files that need not be read again. ``reused_scans`` has
     the file ID, files and stored scan of each unchanged segment.
@@ -97,7 +97,7 @@ class ScanPlan:
     known_digests: dict[str, FileDigests] = field(default_factory=dict)
     reused_scans: list[tuple[int, SegmentFiles, CachedScan]] = field(default_factory=list)
     tasks: list[ScanTask] = field(default_factory=list)
-    outdated: OutdatedRows | None = None
+    outdated_rows: OutdatedRows | None = None
 
     def kept_ids(self) -> set[int]:
         """The IDs of the segments whose old rows are still valid."""
@@ -220,9 +220,11 @@ def plan_update(connection: apsw.Connection, evidence: LogDirectory, survey: Sur
     total_bytes = sum(entry.size for entry in evidence.entries if entry.path in old.segment_paths)
     if sum(task.bytes for task in scan_plan.tasks) > _MAX_CHANGED_SHARE * total_bytes:
         raise NotUpdatable("more than half of it has changed")
-    scan_plan.outdated = old.find_outdated(scan_plan)
+    scan_plan.outdated_rows = old.find_outdated(scan_plan)
     kept_tables = (
-        _KEPT_TABLES if scan_plan.outdated is None else {*_KEPT_TABLES, *_PER_TRANSACTION_TABLES}
+        _KEPT_TABLES
+        if scan_plan.outdated_rows is None
+        else {*_KEPT_TABLES, *_PER_TRANSACTION_TABLES}
     )
     connection.execute("begin")
     old.delete_outdated_scans(scan_plan.tasks, scan_plan.ids.values())

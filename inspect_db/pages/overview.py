@@ -119,7 +119,7 @@ def build_overview(connection: SqlConnection) -> JsonObject:
 def has_recovery_steps(connection: SqlConnection) -> bool:
     """Does the overview show recovery steps?"""
     assessment = read_assessment(connection)
-    return bool(assessment and assessment.way_out) and not has_outdated_steps(connection)
+    return bool(assessment and assessment.recovery_steps) and not has_outdated_steps(connection)
 
 
 def log_bytes(connection: SqlConnection) -> int | None:

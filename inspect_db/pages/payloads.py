@@ -73,7 +73,7 @@ def _read_payloads(
     if span is None:
         return
     for item in batch:
-        if span.grown and not span.proven:
+        if span.has_file_grown and not span.is_verified:
             # The file has grown since the build, so no stored digest confirms these bytes. This
             # call raises ReadRefused unless the record still matches its row in the database.
             read_frame(connection, reader, file_id, item["position"])

@@ -5,9 +5,8 @@ next records. If the server can read the log directory (``reader``), it also has
 record, split into fields.
 
 A *frame* is a record, or an entry of the transaction journal, with its 4-byte length prefix. Bytes
-are ``proven`` if they match a digest from the build, and ``grown`` means that the file has become
-longer since. A record's ``generation`` is its format version. ``read_if_available`` returns
-``None`` if the database lacks a table that the query reads.
+are *verified* if they match a digest from the build. A record's ``generation`` is its format
+version. ``read_if_available`` returns ``None`` if the database lacks a table that the query reads.
 """
 
 from __future__ import annotations
@@ -243,8 +242,8 @@ def _describe_bytes(
         "state": "raw",
         "reason": _why_no_record(raw),
         "length": len(raw.data),
-        "proven": raw.proven,
-        "grown": raw.grown,
+        "proven": raw.is_verified,
+        "grown": raw.has_file_grown,
         "hex": raw.data[:length].hex(),
         "fields": _describe_partial_fields(raw),
     }
@@ -285,7 +284,11 @@ def _describe_frame(connection: SqlConnection, file: JsonObject, frame: Excerpt)
             topic.encode("utf-8", "surrogateescape"),
             partition if isinstance(partition, int) else -1,
         )
-        generation, decoded, reason = result.generation, result.extended or result.record, None
+        generation, decoded, reason = (
+            result.generation,
+            result.extended_record or result.record,
+            None,
+        )
     except FormatError as error:
         generation, decoded, reason = None, None, f"{error.code}: {error}"
     # The oldest upstream release stored no offsets, so take the one that the build counted.
@@ -298,8 +301,8 @@ def _describe_frame(connection: SqlConnection, file: JsonObject, frame: Excerpt)
         "state": "record",
         "reason": reason,
         "length": len(frame.data),
-        "proven": frame.proven,
-        "grown": frame.grown,
+        "proven": frame.is_verified,
+        "grown": frame.has_file_grown,
         "hex": frame.data[:DEFAULT_LIMIT].hex(),
         "generation": generation,
         "fields": [

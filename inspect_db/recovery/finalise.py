@@ -4,8 +4,8 @@
 against the restore plan, and give the directory to the broker's account.
 
 The *private broker* is the temporary one that has received the salvaged records. The *restore plan*
-says what was sent to it (``planned`` is a topic's definition). The *startup plan* says what a
-broker would find in the files, so the two must agree.
+says what was sent to it. The *startup plan* says what a broker would find in the files, so the two
+must agree.
 """
 
 from __future__ import annotations
@@ -144,15 +144,15 @@ def verify_and_count(
 def _list_differences(startup_plan: Plan, restore_plan: restore.Plan) -> Iterator[str]:
     """Yield each way in which the directory differs from the restore plan."""
     definitions = startup_plan.manifest.by_name
-    names = {topic.planned.name for topic in restore_plan.topics}
+    names = {topic.definition.name for topic in restore_plan.topics}
     for name in sorted((definitions.keys() - {layout.INTERNAL_TOPIC}) ^ names):
         yield f"the topic {name} is {'missing' if name in names else 'left over'}"
     for topic in restore_plan.topics:
-        name = topic.planned.name
-        if settings_of(definitions[name]) != settings_of(topic.planned):
+        name = topic.definition.name
+        if settings_of(definitions[name]) != settings_of(topic.definition):
             yield f"{name} does not have its final settings"
         counts = {item.log.partition: item.log.record_count for item in topic.partitions}
-        for number in range(topic.planned.partitions):
+        for number in range(topic.definition.partitions):
             if startup_plan.partitions[name, number].log.record_count != counts.get(number, 0):
                 yield f"{name} partition {number} does not have the records that were sent"
     planned = {item.group for item in restore_plan.groups}

@@ -48,9 +48,9 @@ def list_missing(
     if report.later_release:
         text = "Keep the old directory: it has data that only a later upstream release can store"
         yield Missing("later_release", count=None, text=text, details=report.later_release)
-    if report.unknown:  # what an old release never recorded, which is no sign of a loss
+    if report.old_format_limits:  # what an old release never recorded, which is no sign of a loss
         text = "Check that the new directory has all topics and records that you expect"
-        yield Missing("unknowable", count=None, text=text, details=report.unknown)
+        yield Missing("unknowable", count=None, text=text, details=report.old_format_limits)
 
 
 def _list_missing_records(report: Report) -> Iterator[Missing]:
@@ -123,13 +123,13 @@ def _describe_left_out(
 def _list_missing_groups(report: Report, restore_plan: restore.Plan) -> Iterator[Missing]:
     """The groups without exact offsets, and whether whole groups are lost.
 
-    Such a group may fall back on an earlier commit. Those in ``dated_positions`` only redeliver
+    Such a group may fall back on an earlier commit. Those in ``fallback_positions`` only redeliver
     records, whereas those in ``unproven_positions`` may skip some.
     """
     exact = {item.group for item in report.groups_with_exact_offsets}
     inexact = [item for item in report.groups if item.group not in exact]
     if inexact:
-        with_earlier_commit = {item.group for item in restore_plan.dated_positions}
+        with_earlier_commit = {item.group for item in restore_plan.fallback_positions}
         text = _describe_offsets([item.group for item in inexact], with_earlier_commit)
         if restore_plan.unproven_positions:
             text += f". With {UNPROVEN_NAME}, groups reprocess less, but it {UNPROVEN_RISK}"
@@ -138,7 +138,7 @@ def _list_missing_groups(report: Report, restore_plan: restore.Plan) -> Iterator
     # known group has exact ones.
     if report.groups_missing or not (inexact or report.has_all_positions):
         reason = report.groups_missing
-        is_already_listed = any(item.doubt == reason for item in inexact)
+        is_already_listed = any(item.inexact_reason == reason for item in inexact)
         details = (reason,) if reason and not is_already_listed else ()
         yield Missing("groups", count=None, text=_UNVERIFIED_GROUPS, details=details)
 
@@ -164,10 +164,10 @@ def _describe_offsets(inexact: Sequence[str], with_earlier_commit: Collection[st
 
 
 def _list_reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
-    """Yield one line for each reason (``doubt``) why offsets are not exact, with its groups."""
+    """Yield one line for each reason why offsets are not exact, with its groups."""
     names: dict[str | None, list[str]] = {}
     for group in groups:
-        names.setdefault(group.doubt, []).append(group.group)
+        names.setdefault(group.inexact_reason, []).append(group.group)
     for why, group_names in names.items():
         yield f"{format_names(group_names)}, because {why}" if why else format_names(group_names)
 
@@ -179,7 +179,7 @@ def _name_partition(item: Salvaged | Difference) -> str:
 def _list_loss_signs(item: Salvaged, report: Report) -> Iterator[str]:
     """The signs of a loss whose size is unknown."""
     # These problems only say that an old release recorded too little, or that the manifest is lost.
-    harmless = {*report.unknown, *report.about_manifest}
+    harmless = {*report.old_format_limits, *report.about_manifest}
     yield from (text for text in item.problems if text not in harmless)
     yield from (f"{path} is not a regular file" for path in item.skipped)
     if item.unread_bytes and not item.lost:

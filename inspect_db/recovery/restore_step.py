@@ -4,9 +4,8 @@
 the damaged storage. The *private broker* is a temporary child process on the new log directory.
 
 Our client logs in with a random name, which the access list of a protected topic would reject. So
-each topic is created with a definition (``topic.planned``) that also admits this login. After the
-records are sent and checked, the topic gets its final definition. The restart then proves that the
-broker has stored it.
+each topic is created with a definition that also admits this login. After the records are sent and
+checked, the topic gets its final definition. The restart then proves that the broker has stored it.
 """
 
 from __future__ import annotations
@@ -82,9 +81,9 @@ async def _restore_and_check(
     # Drop the notes about access for our temporary login, because nobody else can use it.
     plan.notes = [text for text in plan.notes if broker.principal not in text]
     # Remember the real definitions, and restore with ones that also admit the private login.
-    final_definitions = [topic.planned for topic in plan.topics]
+    final_definitions = [topic.definition for topic in plan.topics]
     for topic in plan.topics:
-        topic.planned = with_access_for(topic.planned, broker.principal)
+        topic.definition = with_access_for(topic.definition, broker.principal)
     # Two passes: each record is sent, and then read back.
     with _show_progress("restoring", salvage, passes=2) as advance:
         await restore.execute(client, plan, advance)
@@ -105,13 +104,13 @@ async def _check(
     """Check while the client has access, and give the topics their final definitions."""
     results = checks.Checks()
     groups = tuple(ExpectedGroup(item.group, item.topic) for item in plan.groups)
-    interim = Expectations(to_expected_topics(topic.planned for topic in plan.topics), groups)
+    interim = Expectations(to_expected_topics(topic.definition for topic in plan.topics), groups)
     await checks.check_definitions(results, client, interim)
     for topic, definition in zip(plan.topics, final_definitions, strict=True):
-        if topic.planned != definition:
+        if topic.definition != definition:
             # The end of this block gives the topic on the broker its final definition.
             async with temporary_access(client, definition):
-                topic.planned = definition
+                topic.definition = definition
 
     async def check_health_and_metrics() -> None:
         ready, metrics = broker.get_status_urls()

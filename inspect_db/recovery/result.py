@@ -2,8 +2,9 @@
 
 docs/salvage-reference.md describes the fields. A reader ignores those that it does not know.
 
-The fields ``salvage``, ``positions`` and ``expected`` are paths: of the saved records, of the file
-with the new consumer offsets, and of the file in which the operator can correct topic settings.
+The fields ``salvage``, ``positions`` and ``settings_file`` are paths: of the saved records, of the
+file with the new consumer offsets, and of the file in which the operator can correct topic
+settings.
 """
 
 from __future__ import annotations
@@ -48,9 +49,9 @@ class Missing(msgspec.Struct, frozen=True):
 class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the report file.
 
-    ``open_topics`` are open because their settings are unknown. ``repeat`` is the command that
-    takes the settings of all topics in ``access`` from the file ``expected``. ``request`` and
-    ``checksum_list`` are the digests by which a repeated command recognises its own result.
+    ``open_topics`` are open because their settings are unknown. ``rerun_command`` is the command
+    that takes the settings of all topics in ``access`` from the file ``settings_file``. ``request``
+    and ``checksum_list`` are the digests by which a repeated command recognises its own result.
     """
 
     version: Literal[1] = 1
@@ -63,8 +64,8 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     topics: tuple[RecoveredTopic, ...]
     groups: tuple[RecoveredGroup, ...]
     open_topics: tuple[str, ...]
-    expected: str | None
-    repeat: str | None
+    settings_file: str | None = msgspec.field(name="expected")
+    rerun_command: str | None = msgspec.field(name="repeat")
     missing: tuple[Missing, ...]
     notes: tuple[str, ...]
     steps: tuple[Step, ...]
@@ -74,7 +75,7 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     #: ``cursus.evidence.recovery_report``.
     source_state: tuple[str, str] | None = None
     #: The warnings about settings that come from backups.
-    borrowed: tuple[str, ...] = ()
+    backup_settings_notes: tuple[str, ...] = msgspec.field(default=(), name="borrowed")
     #: The warnings about the file system of the new directory.
     warnings: tuple[str, ...] = ()
     #: The topics that may admit more clients than before, or whose settings are unknown.

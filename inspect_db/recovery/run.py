@@ -110,7 +110,7 @@ def _load_earlier_report(paths: cutover.RecoveryPaths, digest: str) -> RecoveryR
     with suppress(FileNotFoundError, NotADirectoryError):
         if finalise.hash_checksum_list(new_dir) == recovery.checksum_list:
             problem = finalise.find_problem(new_dir)
-    for path in filter(None, (recovery.salvage, recovery.positions, recovery.expected)):
+    for path in filter(None, (recovery.salvage, recovery.positions, recovery.settings_file)):
         if not problem and not os.path.exists(path):
             problem = f"{path} is missing"
     if problem:
@@ -166,7 +166,7 @@ def _build(
     _write_offset_files(staging, paths, salvage_report, restore_plan)
 
     # Find the topics whose settings are guessed, or may admit more clients than before.
-    definitions = [item.planned for item in restore_plan.topics]
+    definitions = [item.definition for item in restore_plan.topics]
     guessed_topics = to_expected_topics(
         item for item in definitions if item.name not in defined_topics
     )
@@ -198,8 +198,8 @@ def _build(
         open_topics=tuple(
             sorted(item.topic for item in guessed_topics if item.auth_policy == "open")
         ),
-        expected=paths.expected if risks else None,
-        repeat=_format_rerun_command(request, paths.expected) if risks else None,
+        settings_file=paths.expected if risks else None,
+        rerun_command=_format_rerun_command(request, paths.expected) if risks else None,
         missing=losses,
         notes=tuple(dict.fromkeys(notes)),
         steps=tuple(
@@ -209,7 +209,7 @@ def _build(
         ),
         request=digest,
         source_state=source_state,
-        borrowed=salvage_report.borrowed,  # warnings about settings that come from backups
+        backup_settings_notes=salvage_report.backup_settings_notes,
         warnings=tuple(warnings),
         checksum_list=finalise.hash_checksum_list(staging.log_dir),
         access=risks,
@@ -265,11 +265,11 @@ def _write_offset_files(
 
     The new broker numbers the records from 0, so the plan has translated the offsets. Its
     ``positions`` are exact. The ``unreliable_groups`` have lost theirs, and have two substitutes:
-    ``dated_positions`` come from earlier commits and only redeliver records, whereas
+    ``fallback_positions`` come from earlier commits and only redeliver records, whereas
     ``unproven_positions`` may skip some. Each file also has a digest of the last record of each
     partition, which identifies the log that the offsets belong to.
     """
-    exact, earlier = restore_plan.positions, restore_plan.dated_positions
+    exact, earlier = restore_plan.positions, restore_plan.fallback_positions
     last_records = restore_plan.last_records
     if exact is not None:
         content = positions.encode(exact, last_records, restore_plan.unreliable_groups)
@@ -298,7 +298,7 @@ def _list_logins(
 ) -> dict[str, tuple[str, ...]]:
     """Return who may read each protected topic. Only they can restore its consumer offsets."""
     topics = sorted(
-        {item.topic for item in (*(restore_plan.positions or ()), *restore_plan.dated_positions)}
+        {item.topic for item in (*(restore_plan.positions or ()), *restore_plan.fallback_positions)}
     )
     readers = {topic: access_risks.allowed_readers(policies[topic]) for topic in topics}
     return {topic: names for topic, names in readers.items() if names is not None}
@@ -336,7 +336,7 @@ def _list_notes(salvage_report: Report, restore_plan: restore.Plan) -> Iterator[
         )
     # Omit the notes that the final report already has as warnings or losses.
     reported = {
-        *salvage_report.borrowed,
+        *salvage_report.backup_settings_notes,
         *salvage_report.about_groups,
         *restore_plan.missing_data_notes,
     }
@@ -344,15 +344,14 @@ def _list_notes(salvage_report: Report, restore_plan: restore.Plan) -> Iterator[
     for item in salvage_report.partitions:
         name = f"{item.topic} partition {item.partition}"
         # Expired records are no loss, so an unused backup of them is worth no note.
-        # ``unfilled`` has the reasons why a backup did not fill a gap.
-        unfilled = (it for it in item.unfilled if item.lost or not is_about_expiry(it))
+        unfilled = (it for it in item.fill_refusals if item.lost or not is_about_expiry(it))
         yield from (f"{name}: {text}" for text in unfilled)
         yield from (f"{name}: {text}" for text in describe_repairs(item))
         for part in item.filled:
             yield f"{name}: {format_range('offset', part.first, part.last)} came from {part.origin}"
     if count := sum(item.from_journal for item in salvage_report.partitions):
         yield f"{format_quantity(count, 'committed record')} came from the transaction journal"
-    reported.update(salvage_report.unknown)
+    reported.update(salvage_report.old_format_limits)
     # A note that ends with the directory of possibly corrupt records repeats a listed loss.
     files = (item.doubtful_file for item in salvage_report.partitions if item.doubtful_file)
     doubtful_suffixes = tuple(f"/{os.path.dirname(file)}" for file in files)
@@ -395,8 +394,7 @@ def _list_steps(
         described_logins = safe_text(access_risks.describe_logins(logins))
         offset_warnings += f" These topics need a login: {described_logins}."
     for step in steps:
-        # ``owner`` is true only for the step that restores the consumer offsets.
-        text = step.text + offset_warnings if step.owner else step.text
+        text = step.text + offset_warnings if step.restores_offsets else step.text
         # For an archive, the broker's directory is unknown, so no script can replace it. Make every
         # command an example, or a script would apply the new offsets to the old log.
         if source.archive and step.command:
@@ -411,9 +409,9 @@ def _summarize_offsets(
 ) -> cutover.RestorableOffsets:
     """Count the records that restoring the consumer offsets saves the groups from reprocessing."""
     exact = sum(item.offset for item in restore_plan.positions or ())
-    earlier = sum(item.offset for item in restore_plan.dated_positions)
+    earlier = sum(item.offset for item in restore_plan.fallback_positions)
     return cutover.RestorableOffsets(
-        exact, earlier, salvage_report.dated_positions, salvage_report.outrun_topics
+        exact, earlier, salvage_report.fallback_positions, salvage_report.topics_committed_past_end
     )
 
 

@@ -2,11 +2,10 @@
 
 To fit one screen, it drops notes and details, but never totals, access warnings or steps.
 
-In the report, ``missing`` has one entry for each kind of loss, the most serious first. ``expected``
-is the path of a file in which the operator can correct topic settings, and ``repeat`` the command
-that recovers again with it. ``borrowed`` are warnings about settings that come from backups, and
-``salvage`` is the directory of the saved records. A ``Command`` is a line that the reader is meant
-to copy into a shell.
+In the report, ``missing`` has one entry for each kind of loss, the most serious first.
+``settings_file`` is the path of a file in which the operator can correct topic settings, and
+``rerun_command`` the command that recovers again with it. ``salvage`` is the directory of the saved
+records. A ``Command`` is a line that the reader is meant to copy into a shell.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ def _repeat_result(result: RecoveryReport) -> Iterator[str]:
     """Yield the access warnings and the headline again, for the end of a long text."""
     yield from _list_access_warnings(result)
     totals = (f" {item.text}." for item in result.missing if item.kind in _RECORD_KINDS)
-    more_above = result.expected or result.warnings or result.borrowed
+    more_above = result.settings_file or result.warnings or result.backup_settings_notes
     warning = " Read the warnings at the top." if more_above else ""
     yield f"{_choose_headline(result)}.{''.join(totals)}{warning}"
 
@@ -98,10 +97,12 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
         return safe_text(os.path.relpath(path, os.path.dirname(result.new_dir)))
 
     yield from _list_access_warnings(result)
-    if result.expected:
-        yield f"To change these settings, correct {shorten_path(result.expected)} and run:"
-        yield Command(f"  {result.repeat}")
-    yield from (f"CHECK WHO HAS ACCESS: {safe_text(text)}." for text in result.borrowed)
+    if result.settings_file:
+        yield f"To change these settings, correct {shorten_path(result.settings_file)} and run:"
+        yield Command(f"  {result.rerun_command}")
+    yield from (
+        f"CHECK WHO HAS ACCESS: {safe_text(text)}." for text in result.backup_settings_notes
+    )
     yield from (f"WARNING: {safe_text(text)}." for text in result.warnings)
     yield f"{_choose_headline(result)}: {safe_text(result.new_dir)}"
     yield from _describe_contents(result)
@@ -109,8 +110,8 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
         yield f"{safe_text(item.text)}."
         if number < detailed_kinds:
             yield from _list_details(item, max_details)
-    # ``owner`` marks the step that restores the offsets, which itself says where the groups start.
-    if result.groups and not any(step.owner for step in result.steps):
+    # The step that restores the offsets already says where the groups start.
+    if result.groups and not any(step.restores_offsets for step in result.steps):
         yield "Consumer groups start at the first record."
     yield "Producer sequence numbers and transaction epochs restart, as on a new broker."
     yield from (f"Note: {safe_text(text)}." for text in result.notes[:max_notes])
@@ -160,9 +161,8 @@ def _format_steps(steps: Sequence[Step]) -> Iterator[str]:
         text, example_label, example = step.text.partition(EXAMPLE_LABEL)
         action, *warnings = split_sentences(text)
         yield f"{number}. {action}"
-        # ``without`` says what happens if the step is skipped.
         yield from (
-            f"   {line}" for line in (*warnings, step.without, example_label.strip()) if line
+            f"   {line}" for line in (*warnings, step.if_skipped, example_label.strip()) if line
         )
         if command := step.command or example:
             yield Command(f"   {command}")

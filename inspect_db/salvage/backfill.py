@@ -130,7 +130,7 @@ def apply_scrub(log: Log, scrub: Scrub, comparisons: Sequence[Comparison]) -> No
     log.differences = [it for it in scrub.differences if (it.topic, it.partition) == key]
     log.lost_keys = [it for it in scrub.lost_keys if (it.topic, it.partition) == key]
     for backup in (comparison.backup for comparison in comparisons):
-        differences = [item for item in log.differences if item.copy == backup.name]
+        differences = [item for item in log.differences if item.backup_path == backup.name]
         restored_offsets = scrub.restored.get(key, {}).get(backup.name, [])
         if not (differences or restored_offsets):
             continue

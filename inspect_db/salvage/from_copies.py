@@ -142,7 +142,7 @@ def find_backup_only_groups(
     """The groups that read one of ``topics`` in a backup, unless a deletion is known."""
     seen_names = {DEFAULT_GROUP, *(item.group for item in own_groups)}
     # A broker stops reading at damage, so also look for deletions in the records after it.
-    readable = (row.decoded for row in plan.consumers.others if row.decoded is not None)
+    readable = (row.decoded for row in plan.consumers.non_snapshot_rows if row.decoded is not None)
     deletion_epochs = {it.group: it.epoch for it in readable if it.type == TOMBSTONE}
     deletion_epochs.update(plan.consumers.deleted)
     for comparison in sort_newest_first(comparisons):

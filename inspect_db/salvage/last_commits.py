@@ -60,10 +60,10 @@ def find_fallback_offsets(
     check has found in them.
 
     ``positions`` has what could be read from the damaged ``__consumer_offsets``: the groups, each
-    with a ``doubt`` if its offsets may not be the latest, and the last readable epoch of each
-    group.
+    with an ``inexact_reason`` if its offsets may not be the latest, and the last readable epoch of
+    each group.
     """
-    doubted = {item.group for item in positions.groups if item.doubt}
+    doubted = {item.group for item in positions.groups if item.inexact_reason}
     if not doubted:
         return FallbackOffsets()
     from_backup = find_backup_offsets(plan, doubted, comparisons)

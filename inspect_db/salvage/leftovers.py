@@ -41,14 +41,15 @@ _REASONS: Final = {
 class Leftover:
     """One thing that only ``backup`` has. ``text`` continues the words "BACKUP has".
 
-    ``deliberate`` means that a deletion, a truncation or retention explains it, so nothing is lost.
+    ``was_removed_on_purpose`` means that a deletion, a truncation or retention explains it, so
+    nothing is lost.
     """
 
     kind: Kind
     backup: Backup
     topic: str
     text: str
-    deliberate: bool
+    was_removed_on_purpose: bool
     records: int | None = None
     group: str | None = None
     #: Retention may have removed these records from the directory.
@@ -87,7 +88,12 @@ def describe_topic(
         )
         # If the backup can be an earlier state, the topic was deleted on purpose.
         yield Leftover(
-            "absent", backup, topic, text, deliberate=comparison.is_earlier_state, records=count
+            "absent",
+            backup,
+            topic,
+            text,
+            was_removed_on_purpose=comparison.is_earlier_state,
+            records=count,
         )
         return
     relation = comparison.find_relation(topic)
@@ -112,7 +118,7 @@ def describe_topic(
             backup=backup,
             topic=topic,
             text=text,
-            deliberate=deliberate,
+            was_removed_on_purpose=deliberate,
             records=count,
             may_have_expired=may_have_expired and relation == "same",
             precedes_log=precedes_log,
@@ -144,10 +150,14 @@ def _continues_backup(newer: Comparison, older: Backup, topic: str) -> bool:
 
 def describe_settings(backup: Backup, topic: str) -> Leftover:
     """Describe topic settings with a higher revision than those of the directory."""
-    return Leftover("settings", backup, topic, f'newer settings of "{topic}"', deliberate=False)
+    return Leftover(
+        "settings", backup, topic, f'newer settings of "{topic}"', was_removed_on_purpose=False
+    )
 
 
 def describe_group(backup: Backup, group: SavedGroup) -> Leftover:
     """Describe a group of which the directory knows nothing, not even a deletion."""
     text = f'the group "{group.group}", which the directory lacks'
-    return Leftover("group", backup, group.topic, text, deliberate=False, group=group.group)
+    return Leftover(
+        "group", backup, group.topic, text, was_removed_on_purpose=False, group=group.group
+    )

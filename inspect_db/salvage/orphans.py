@@ -62,7 +62,7 @@ class Orphan:
     #: All its records, without transaction markers.
     records: int
     #: For each partition, the number of records that the live log lacks.
-    unshared: Mapping[int, int]
+    records_not_in_topic: Mapping[int, int]
     #: What else only the orphan has: transaction markers, undecodable bytes, and other files.
     markers: int
     unread_bytes: int
@@ -75,7 +75,7 @@ class Orphan:
     @property
     def unshared_records(self) -> int:
         """The number of records that the live log lacks."""
-        return sum(self.unshared.values())
+        return sum(self.records_not_in_topic.values())
 
     @property
     def has_unshared_data(self) -> bool:
@@ -223,7 +223,7 @@ def compare_orphan(
         folder,
         topic,
         records=records,
-        unshared=unshared,
+        records_not_in_topic=unshared,
         markers=markers,
         unread_bytes=unread_bytes,
         other_files=other_files,

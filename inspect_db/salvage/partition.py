@@ -170,7 +170,7 @@ class PartitionSalvage:
             snapshots_sha256=digests.get(_SNAPSHOTS),
             from_deleted=self._from_deleted,
             filled=tuple(self._log.filled_ranges),
-            unfilled=tuple(self._log.fill_refusals),
+            fill_refusals=tuple(self._log.fill_refusals),
             unresolved=self._decisions.unresolved,
             differences=tuple(self._log.differences),
             lost_keys=tuple(self._log.lost_keys),
@@ -352,7 +352,7 @@ class PartitionSalvage:
             return
         aggregates = checked.aggregates
         # The startup check has not read the snapshots of a partition that no broker opens.
-        if not checked.live:
+        if not checked.is_opened_by_broker:
             aggregates = AggregateIndex(*key).finish(self._evidence, checked.log, openable=False)
         path = layout.aggregate_path(*key, FileKind.AGGREGATE_SNAPSHOTS)
         yield from self._read_current_format_snapshots(

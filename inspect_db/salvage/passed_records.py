@@ -43,5 +43,5 @@ def warn_from_report(report: Report) -> str:
     """Like :func:`warn_of_passed_records`, for a salvage that is already written."""
     filled = {(item.topic, item.partition): item.filled for item in report.partitions}
     # The groups that continue from an earlier commit, because their exact offsets are lost.
-    dated = report.dated_positions.groups if report.dated_positions else ()
+    dated = report.fallback_positions.groups if report.fallback_positions else ()
     return warn_of_passed_records((*report.groups, *dated), lambda key: filled.get(key, ()))

@@ -68,7 +68,7 @@ def describe_archiving(location: Location, archive: Unpacked) -> Archived:
     hint = ""
     if newest.path and abs(archive.archive_mtime_ns - newest.mtime_ns) <= _RECENT_WRITE_WINDOW:
         hint = f"{newest.path} was written within 2 seconds of the end of the archiving"
-    return Archived(tuple(omitted), written=proof or hint, proven=bool(proof))
+    return Archived(tuple(omitted), write_evidence=proof or hint, is_write_proven=bool(proof))
 
 
 def _is_relevant(parts: tuple[str, ...], *, directory: bool) -> bool:

@@ -8,7 +8,8 @@
     other           look for JSON reports of ``cursus-storage``, or for an archive in the archive
     empty           on disk, the directory of a new broker; in an archive, an error
 
-If nothing is found, the error is ``detected.mistake``, which says why this is no log directory.
+If nothing is found, the error is ``detected.wrong_path_message``, which says why this is no log
+directory.
 
 A directory on disk is used as it is, because a broker would do the same. In an archive, the
 directories above the log directory only show where somebody ran ``tar``, so they are skipped. There
@@ -60,7 +61,7 @@ def find_source(directory: Candidate) -> Source | Candidate:
             location,
             directory.archive,
             # Commands that need a whole log directory fail with this message.
-            topic_only_error=str(detected.mistake),
+            topic_only_error=str(detected.wrong_path_message),
             enclosing_log_dir=enclosing_log_dir,
         )
     if detected.kind == "other" and (
@@ -68,8 +69,8 @@ def find_source(directory: Candidate) -> Source | Candidate:
     ):
         _warn_of_unread(directory, files)
         return source_from_reports(files, directory.archive, directory.location)
-    if detected.mistake is not None:
-        raise Failure(detected.mistake)
+    if detected.wrong_path_message is not None:
+        raise Failure(detected.wrong_path_message)
     return Source("directory", directory.location, directory.archive)
 
 

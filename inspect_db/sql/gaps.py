@@ -87,13 +87,13 @@ _TABLES_BY_CODE: Final = {
 class Gap:
     """A problem that leaves ``tables`` incomplete.
 
-    ``unread`` is set if the data may well exist, but could not be read. ``topic`` is set if the
-    problem is in the directory of one topic.
+    ``is_unreadable`` is set if the data may well exist, but could not be read. ``topic`` is set if
+    the problem is in the directory of one topic.
     """
 
     tables: Tables
     reason: str
-    unread: bool = False
+    is_unreadable: bool = False
     topic: str | None = None
 
     @property
@@ -116,7 +116,7 @@ class Gap:
         if self.topic is None:
             return bool(affected)
         # A table that describes the files is complete if they were read, even if they are damaged.
-        if not self.unread:
+        if not self.is_unreadable:
             affected -= _DESCRIBING_FILES
         # Groups are stored in the internal topic, ``__consumer_offsets``. A loss in another topic
         # removes none of their rows, but changes record counts such as a lag.
@@ -194,7 +194,7 @@ def _unreadable_gaps(
         yield Gap(
             tables,
             f"{_describe_path(path)} {safe_text(reason)}",
-            unread=True,
+            is_unreadable=True,
             topic=_topic_of(path),
         )
 

@@ -154,7 +154,7 @@ def notes_on_gaps(connection: SqlConnection, query: NamedQuery, values: Values) 
             gap
             for gap in gaps.find_gaps(connection, schema)
             if gap.affects(tables, topic if isinstance(topic, str) else None)
-            if gap.unread or not losses_already_noted
+            if gap.is_unreadable or not losses_already_noted
         ]
         if relevant_gaps:
             contents, *others = {gap.lost_data_noun for gap in relevant_gaps}

@@ -13,7 +13,7 @@ comparison in a user's SQL matches nothing (``notes_on_…``).
 
 The *stored form* of a name is text, or bytes if it is not UTF-8 or contains NUL. ``NumberText`` and
 ``CollectionText`` are the texts of a number and of a collection that a Python program has passed;
-``spelled`` is the number as the program wrote it.
+``original_text`` is the number as the program wrote it.
 """
 
 from __future__ import annotations
@@ -136,16 +136,16 @@ def resolve_number(
     """The text of a number that the database contains, if any, and the notes on this choice.
 
     A DataFrame may turn the key 42 into the float 42.0. So the shortest text, ``42``, is tried
-    first, and then ``number.spelled``, which is ``42.0``.
+    first, and then ``number.original_text``, which is ``42.0``.
     """
-    forms = dict.fromkeys((str(number), number.spelled))
+    forms = dict.fromkeys((str(number), number.original_text))
     exact_lookups = [sql for sql in lookups if _PAYLOAD_CONTAINS not in sql]
     matches = [form for form in forms if _contains(connection, exact_lookups, form)]
-    if not matches or matches[0] == number.spelled:
+    if not matches or matches[0] == number.original_text:
         return next(iter(matches), None), []
-    note = f"{label} was searched as {matches[0]}, not as {number.spelled}."
+    note = f"{label} was searched as {matches[0]}, not as {number.original_text}."
     if len(matches) > 1:
-        note += f" The database also contains {number.spelled}; pass that as text."
+        note += f" The database also contains {number.original_text}; pass that as text."
     return matches[0], [note]
 
 

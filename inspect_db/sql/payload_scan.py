@@ -133,7 +133,7 @@ class Chunk:
     start: int
     end: int
     payloads: dict[Address, bytes] = field(default_factory=dict)
-    grown: bool = False
+    has_file_grown: bool = False
     read_error: str = ""
     unsearched_count: int = 0
 
@@ -252,7 +252,7 @@ class ChunkReader:
         )
         if not excerpt:
             raise ReadRefused("the database has records outside their file; build it again")
-        chunk.grown = excerpt.grown
+        chunk.has_file_grown = excerpt.has_file_grown
         if self.table is JOURNAL:
             sql = f"select position, item, payload_bytes {self._range_sql} order by position"
             payloads = _journal_payloads(excerpt, self.connection.execute(sql, bounds).fetchall())
@@ -269,7 +269,7 @@ class ChunkReader:
         }
         # The file has grown since the build, and no stored digest proves that these bytes are
         # unchanged. ``read_frame`` raises ``ReadRefused`` if a record differs from its row.
-        if excerpt.grown and not excerpt.proven:
+        if excerpt.has_file_grown and not excerpt.is_verified:
             for position, _ in chunk.payloads:
                 read_frame(self.connection, reader, chunk.file_id, position)
 

@@ -91,15 +91,15 @@ def convert_for_query(key: str, value: Any) -> SqlName | None:
 class NumberText(str):
     """The shortest text of a number, because a DataFrame turns integers into floats.
 
-    ``spelled`` is what ``str()`` gives, such as ``1.50``.
+    ``original_text`` is what ``str()`` gives, such as ``1.50``.
     """
 
-    spelled: str
+    original_text: str
 
     def __new__(cls, value: float | Decimal) -> Self:
         is_integer = math.isfinite(value) and value == int(value)
         text = super().__new__(cls, int(value) if is_integer else float(value))
-        text.spelled = str(value)
+        text.original_text = str(value)
         return text
 
 

@@ -242,7 +242,7 @@ def _resolve_text(
     is_number = isinstance(text, NumberText)
     forms = name_lookup.all_readings(str(text))
     if isinstance(text, NumberText):
-        forms.append(text.spelled)
+        forms.append(text.original_text)
     needles = [form for form in dict.fromkeys(map(name_bytes, forms)) if form]
     is_ambiguous = len(needles) > 1 or "…" in text or isinstance(text, CollectionText)
     # One payload for each needle, and for whether the needle is the whole payload.
@@ -308,7 +308,7 @@ class _Search:
             if searched and time.monotonic() > deadline:
                 self.stop_note = _format_stop_note(self.chunks, searched, chunk, chunk.start)
                 return
-            if chunk.grown:
+            if chunk.has_file_grown:
                 self._grown_file_ids.add(chunk.file_id)
             if chunk.unsearched_count:
                 self._unsearched_counts[chunk.file_id] += chunk.unsearched_count

@@ -231,7 +231,7 @@ def test_records_of_a_topic_that_nobody_declares_are_evidence_only(small: Path) 
     assert found.first_refusal is not None
     assert found.first_refusal.code == "undeclared_persisted_topic"
     assert found.partitions["strange", 0].log.record_count == 1
-    assert not found.partitions["strange", 0].live
+    assert not found.partitions["strange", 0].is_opened_by_broker
 
 
 def test_an_unknown_directory_that_is_closed_to_us_decides_nothing(small: Path) -> None:

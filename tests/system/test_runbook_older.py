@@ -22,7 +22,7 @@ from inspect_db.cli.program import run
 @pytest.mark.parametrize("name", NAMES)
 def test_the_plan_recognises_every_topic(name, tmp_path):
     found = plan(str(unpack_log_dir(name, tmp_path)), backup_dir=str(tmp_path))
-    assert (found.dangers, found.others) == ((), ())
+    assert (found.dangers, found.other_entries) == ((), ())
     counts = {item.topic: item.partitions for item in found.expectations.topics}
     for topic, arguments in read_truth(name)["topics"].items():
         assert f"partitions={counts[topic]}" in arguments.split()

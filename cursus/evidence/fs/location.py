@@ -9,14 +9,14 @@ from dataclasses import dataclass
 class Archived:
     """What the metadata of an archive shows about the log directory in it.
 
-    ``omitted`` has the paths that an incremental archive lists but does not contain. ``written``
-    quotes the times that suggest that a broker was writing during the copy, or is empty. With
-    ``proven``, a stopped broker cannot explain those times.
+    ``omitted`` has the paths that an incremental archive lists but does not contain.
+    ``write_evidence`` quotes the times that suggest that a broker was writing during the copy, or
+    is empty. With ``is_write_proven``, a stopped broker cannot explain those times.
     """
 
     omitted: tuple[str, ...] = ()
-    written: str = ""
-    proven: bool = False
+    write_evidence: str = ""
+    is_write_proven: bool = False
 
 
 @dataclass(frozen=True, slots=True)

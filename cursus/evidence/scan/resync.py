@@ -229,8 +229,8 @@ class FramesAfterDamage:
                 decoded = decode_any(data, topic, partition)
             except FormatError:
                 break
-            # ``extended`` is the record of a later release, if its layout is known.
-            if (record := decoded.extended or decoded.record) is not None:
+            # ``extended_record`` is the record of a later release, if its layout is known.
+            if (record := decoded.extended_record or decoded.record) is not None:
                 self._add_frame(position, 4 + length, record)
             position += 4 + length
         self._close()
@@ -269,7 +269,7 @@ class FramesAfterDamage:
             return None
         with suppress(FormatError):
             decoded = decode_any(self._window.probe(position + 4, length), b"", 0)
-            magic, record = decoded.generation, decoded.extended
+            magic, record = decoded.generation, decoded.extended_record
             is_known_layout = record is not None
             self.first_later_frames.setdefault(
                 (magic, is_known_layout), LaterFrame(position, magic, offset, is_known_layout)

@@ -85,7 +85,7 @@ class Difference(msgspec.Struct, frozen=True):
     path: str
     position: int
     #: The backup that has the other content.
-    copy: str
+    backup_path: str = msgspec.field(name="copy")
     #: True if the salvage has saved the backup's record instead of the directory's.
     replaced: bool
     #: If ``replaced`` is false: why the salvage could not decide which record is right.
@@ -105,7 +105,7 @@ class LostKeys(msgspec.Struct, frozen=True):
     first: int
     last: int
     #: The backup that has the records.
-    copy: str
+    backup_path: str = msgspec.field(name="copy")
     restored: bool
     #: Why they were not restored.
     reason: str | None
@@ -152,7 +152,7 @@ class Salvaged(msgspec.Struct, frozen=True):
     from_deleted: int = 0
     #: The ranges that come from backups, and the reasons why a backup did not fill a gap.
     filled: tuple[FilledRange, ...] = ()
-    unfilled: tuple[str, ...] = ()
+    fill_refusals: tuple[str, ...] = msgspec.field(default=(), name="unfilled")
     #: Those ``undecided`` records that may have been committed, because their decision is lost.
     unresolved: int = 0
     #: The records that differ from a backup, and those of a compacted log that only a backup has.
@@ -199,14 +199,15 @@ class SavedGroup(msgspec.Struct, frozen=True):
 
     ``offsets`` has the next offset to read, by topic and partition, after decided commits.
     ``partitions`` is the number of partitions that the group reads, or 0 if it is unknown.
-    If the offsets are not provably exact, they are left out, and ``doubt`` gives the reason.
+    If the offsets are not provably exact, they are left out, and ``inexact_reason`` gives the
+    reason.
     """
 
     group: str
     topic: str
     offsets: dict[str, dict[int, int]]
     partitions: int = 0
-    doubt: str | None = None
+    inexact_reason: str | None = msgspec.field(default=None, name="doubt")
 
     def offsets_by_partition(self) -> dict[tuple[str, int], int]:
         """The same offsets, with the topic and the partition as one key."""
@@ -250,9 +251,9 @@ class LastCommit(msgspec.Struct, frozen=True):
 class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file.
 
-    ``notes`` and the ``problems`` of each partition are sentences for the operator. ``unknown``,
-    ``borrowed``, ``about_groups`` and ``about_manifest`` repeat some of those sentences, so that a
-    program can tell what a sentence is about without parsing it.
+    ``notes`` and the ``problems`` of each partition are sentences for the operator.
+    ``old_format_limits``, ``backup_settings_notes``, ``about_groups`` and ``about_manifest`` repeat
+    some of those sentences, so that a program can tell what a sentence is about without parsing it.
     """
 
     version: Literal[1] = 1
@@ -274,19 +275,19 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     never_stored: tuple[str, ...] = ()
     #: Those ``problems`` of the partitions that are no sign of a loss, because the older release
     #: never stored the information.
-    unknown: tuple[str, ...] = ()
+    old_format_limits: tuple[str, ...] = msgspec.field(default=(), name="unknown")
     last_commits: tuple[LastCommit, ...] = ()
     #: If ``offsets_replayed`` is false: the groups whose offsets are still exact.
     exact_groups: tuple[str, ...] = ()
     #: The reason why ``groups`` may be incomplete.
     groups_missing: str | None = None
-    dated_positions: DatedPositions | None = None
+    fallback_positions: DatedPositions | None = msgspec.field(default=None, name="dated_positions")
     #: Last readable commits that may be from before a truncation or a deletion of their topic.
     unproven_positions: tuple[SavedGroup, ...] = ()
     #: The topics in which an exact or dated offset of a group is beyond the end of an intact log.
-    outrun_topics: tuple[str, ...] = ()
+    topics_committed_past_end: tuple[str, ...] = msgspec.field(default=(), name="outrun_topics")
     #: Those ``notes`` that say which topic settings were taken from a backup.
-    borrowed: tuple[str, ...] = ()
+    backup_settings_notes: tuple[str, ...] = msgspec.field(default=(), name="borrowed")
     #: Those ``notes`` that say that groups or their offsets may be missing.
     about_groups: tuple[str, ...] = ()
     #: Those ``problems`` that only say that the manifest is lost, if backups have all settings.
@@ -332,7 +333,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def losses(self) -> tuple[Salvaged, ...]:
         """The partitions with a sign of a loss."""
-        return tuple(item for item in self.partitions if item.shows_loss(self.unknown))
+        return tuple(item for item in self.partitions if item.shows_loss(self.old_format_limits))
 
 
 def encode(report: Report) -> bytes:

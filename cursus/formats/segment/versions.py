@@ -41,7 +41,7 @@ class ForeignRecord:
 
     ``record`` is ``None`` if the format is recognised but not decoded. ``from_development_branch``
     is True for the ``CDM3`` records of one development branch. They end with a checksum instead of
-    an event ID. From ``CDM3`` on, ``extended`` has all fields of the record.
+    an event ID. From ``CDM3`` on, ``extended_record`` has all fields of the record.
     """
 
     generation: Generation
@@ -49,7 +49,7 @@ class ForeignRecord:
     event_id: bytes = b""
     payload_digest: bytes = b""
     from_development_branch: bool = False
-    extended: ExtendedRecord | None = None
+    extended_record: ExtendedRecord | None = None
 
 
 def decode_any(data: bytes, topic: bytes, partition: int) -> ForeignRecord:
@@ -101,7 +101,7 @@ def _decode_later(data: bytes) -> ForeignRecord:
         event_id=extended.event_id,
         payload_digest=extended.payload_digest,
         from_development_branch=from_branch,
-        extended=extended,
+        extended_record=extended,
     )
 
 

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Final, Literal
 
+from cursus.compatibility import old_fields
 from cursus.findings import Finding
 from cursus.formats.consumer_offsets.foreign_records import LaterRecord, UnversionedRecord
 from cursus.formats.consumer_offsets.records import ConsumerRecord
@@ -224,6 +225,7 @@ class Failure:
     text: str
 
 
+@old_fields(others="non_snapshot_rows")
 @dataclass(frozen=True, slots=True)
 class ConsumerResult:
     """The result of replaying ``__consumer_offsets``."""
@@ -237,7 +239,7 @@ class ConsumerResult:
     #: The lowest epoch for a new registration of each group. A lower one could revive old offsets.
     next_epochs: dict[str, int]
     #: The records that are not in ``snapshots``, in the order of the log.
-    others: tuple[ConsumerRow, ...]
+    non_snapshot_rows: tuple[ConsumerRow, ...]
     snapshots: Snapshots = field(compare=False)
     status: RecoveryStatus
     failure: Failure | None
@@ -255,7 +257,7 @@ class ConsumerResult:
     def rows(self) -> tuple[ConsumerRow, ...]:
         """Every record, in the order of the log. This needs about a kilobyte for each record."""
         order = {segment.path: index for index, segment in enumerate(self.snapshots.segments)}
-        rows = (*self.others, *self.snapshots.rows())
+        rows = (*self.non_snapshot_rows, *self.snapshots.rows())
         return tuple(sorted(rows, key=lambda row: (order[row.path], row.position)))
 
     @property

@@ -141,7 +141,7 @@ def _report_indexes_without_log(surveyed: SurveyedPartition, step: Step) -> Iter
     # Two crashes leave such an index: one while retention deletes a segment, and one while the very
     # first startup creates ``__consumer_offsets``, before the manifest declares it.
     deleted_bases = {entry.base for entry in surveyed.listing.deleted}
-    broker_opens_partition = surveyed.live
+    broker_opens_partition = surveyed.is_opened_by_broker
     never_created = surveyed.internal and not broker_opens_partition
     for base, entry in sorted(surveyed.listing.indexes.items()):
         if base not in log_bases:

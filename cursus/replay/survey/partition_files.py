@@ -60,14 +60,13 @@ class SegmentFiles:
 class SurveyedPartition:
     """The result of classifying the files of one partition.
 
-    ``live`` is True if the broker opens the partition at startup. ``segments`` must be scanned in
-    this order. Deleted segments are last.
+    ``segments`` must be scanned in this order. Deleted segments are last.
     """
 
     topic: str
     partition: int
     internal: bool
-    live: bool
+    is_opened_by_broker: bool
     aggregates: bool
     listing: PartitionListing
     segments: tuple[SegmentFiles, ...]

@@ -1,7 +1,7 @@
 """Handle CONSUME: return the next records of a partition, and wait for them if requested.
 
 STREAM and READ_STREAM share the functions that parse arguments, fetch records and encode batches.
-Before each read, a handler reserves memory for its response in ``services.responses``.
+Before each read, a handler reserves memory for its response in ``services.response_budget``.
 
 A request names one partition number, and a topic or a pattern such as ``orders-*``. The handler
 reads one *page* from that partition of each matching topic. A page has blocks of consecutive
@@ -266,7 +266,7 @@ async def _read_or_wait(
                 min_bytes = error.take_size()
                 continue
             finally:
-                services.responses.release(reserved)
+                services.response_budget.release(reserved)
             offsets = [page.next for page in pages]
             await waiter.wait(deadline)
 
@@ -336,7 +336,7 @@ async def reserve_memory(services: Services, max_bytes: int, min_bytes: int = 0)
 
     ``min_bytes`` is the size of the first record, if that is known to be large.
     """
-    min_bytes, budget = max(min_bytes, DEFAULT_FETCH_BYTES), services.responses
+    min_bytes, budget = max(min_bytes, DEFAULT_FETCH_BYTES), services.response_budget
     for size in (max_bytes, max_bytes // 4, max_bytes // 16):
         # Take more than the minimum only if the same amount stays free for other fetches.
         if size > min_bytes and budget.has_room_for(2 * size) and budget.try_reserve(size):

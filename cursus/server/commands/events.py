@@ -222,9 +222,9 @@ async def _read_events(
             raise _too_many_events_error()
         # Most aggregates are small, so the first attempt reserves little memory.
         for max_event_bytes in (DEFAULT_FETCH_BYTES, MAX_FETCH_BYTES):
-            services.responses.release(reserved_bytes)
+            services.response_budget.release(reserved_bytes)
             reserved_bytes = 0  # in case the wait is cancelled
-            await services.responses.reserve(max_event_bytes + snapshot_bytes)
+            await services.response_budget.reserve(max_event_bytes + snapshot_bytes)
             reserved_bytes = max_event_bytes + snapshot_bytes
             snapshot_payload, blocks = await events.read(snapshot, offsets, max_event_bytes)
             if _count_records(blocks) == len(offsets):
@@ -249,7 +249,7 @@ async def _read_events(
     except (StoreError, OSError) as error:
         raise refuse("command_failed", reason=_describe_error(error)) from error
     finally:
-        services.responses.release(reserved_bytes)
+        services.response_budget.release(reserved_bytes)
 
 
 def _count_records(blocks: list[RecordFrames]) -> int:

@@ -4,9 +4,9 @@ A stream sends a batch, waits until the client has received it, and sends the ne
 are no records, it sends keep-alives. There is at most one stream for each combination of topic,
 partition and group, so a new stream ends the old one.
 
-Each batch is read as for CONSUME: reserve memory in the budget ``services.responses``, fetch a
-*page* that fits into it, and encode the page's blocks of records (``runs``). The last frame tells
-the client why the stream has ended, and where to continue::
+Each batch is read as for CONSUME: reserve memory in ``services.response_budget``, fetch a *page*
+that fits into it, and encode the page's blocks of records (``runs``). The last frame tells the
+client why the stream has ended, and where to continue::
 
     STREAM_CONTROL type=CLOSE reason=replaced offset=42
 
@@ -173,4 +173,4 @@ class Stream:
                 # The first record does not fit into the reservation. Reserve its size and retry.
                 min_bytes = error.take_size()
             finally:
-                services.responses.release(reserved)
+                services.response_budget.release(reserved)

@@ -39,8 +39,9 @@ class Admission:
 
     A connection adds to ``arriving_bytes`` as it reads a payload, and puts itself into
     ``paused_readers`` if the rest would not fit. It then calls :meth:`admit_or_queue` when the
-    payload is complete, :meth:`end_handling` when the handler has returned, and :meth:`release`
-    with the response. The last two differ because a response may still have to wait for the disk.
+    payload is complete, :meth:`release_slot` when the handler has returned, and
+    :meth:`release_bytes` with the response. The last two differ because a response may still have
+    to wait for the disk.
     """
 
     def __init__(self, max_requests: int, max_bytes: int) -> None:
@@ -90,12 +91,12 @@ class Admission:
     def _fits(self, size: int) -> bool:
         return self.requests < self.max_requests and self.bytes + size <= self.max_bytes
 
-    def end_handling(self) -> None:
+    def release_slot(self) -> None:
         """Stop counting a request whose handler has checked it. Its bytes still count."""
         self.requests -= 1
         self._wake_waiters()
 
-    def release(self, size: int) -> None:
+    def release_bytes(self, size: int) -> None:
         """Subtract the bytes of an admitted request that was answered or abandoned."""
         self.bytes -= size
         self._wake_waiters()

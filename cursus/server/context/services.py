@@ -53,7 +53,7 @@ class Services:
         self._executor = executor
         self.security = Security(config)
         #: The memory budget for responses that have not been sent yet.
-        self.responses = ResponseBudget(config.max_inflight_response_bytes)
+        self.response_budget = ResponseBudget(config.max_inflight_response_bytes)
         #: Host and port that clients use to connect to this broker.
         self.address = config.advertised_address
         self.counters = Counters()

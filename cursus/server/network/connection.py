@@ -24,9 +24,9 @@ Its memory is released when its response is sent.
 ``admission`` keeps these totals for all connections. It also limits how many large requests may be
 admitted, but not yet passed to their handlers.
 
-A response counts against the other limit, ``services.responses``, until the transport has sent it.
-While a client does not read its responses, the connection handles no new requests. A slow client is
-disconnected if others are waiting for the memory that it occupies.
+A response counts against the other limit, ``services.response_budget``, until the transport has
+sent it. While a client does not read its responses, the connection handles no new requests. A slow
+client is disconnected if others are waiting for the memory that it occupies.
 
 Source: docs/spec/wire-v2.md, sections 1 and 2.2; docs/spec/README.md, decisions 69, 76, 87.
 """
@@ -179,7 +179,7 @@ class Connection(asyncio.BufferedProtocol):
         """Return the buffer for the next bytes."""
         buffer = self._input_buffer.get_buffer()
         large_request = self._large_request
-        if large_request is not None and not large_request.remainder_fits:
+        if large_request is not None and not large_request.has_memory_for_rest:
             # No memory is free, but asyncio forbids an empty buffer. Take one byte, then pause.
             return buffer[:1]
         return buffer
@@ -249,7 +249,7 @@ class Connection(asyncio.BufferedProtocol):
         """Give the bytes of unsent responses back to the broker's memory budget for responses."""
         unsent, self._unsent_bytes = self._unsent_bytes, 0
         if unsent:
-            self._clients.services.responses.release(unsent)
+            self._clients.services.response_budget.release(unsent)
 
     # -- requests --------------------------------------------------------------------------
 
@@ -399,7 +399,7 @@ class Connection(asyncio.BufferedProtocol):
         outcome = handle(self._clients.services, self.session, request)
         if large_request is not None:
             # Another request may be admitted now. The bytes of this one count until ``_finish``.
-            self._clients.admission.end_handling()
+            self._clients.admission.release_slot()
         if isinstance(outcome, AfterDisk):
             self._pending_requests.append(pending)
             self._wait_for_disk(pending, outcome)
@@ -441,7 +441,7 @@ class Connection(asyncio.BufferedProtocol):
         over.
         """
         if self._transport is not None:
-            self._clients.services.responses.force_reserve(size)
+            self._clients.services.response_budget.force_reserve(size)
             self._unsent_bytes += size
 
     async def _encode_frame(self, request: Request, response: Payload) -> EncodedResponse:
@@ -507,7 +507,7 @@ class Connection(asyncio.BufferedProtocol):
             response = response_to_refusal(self._clients.services, self.session, request, response)
         self._clients.counters.count_command(request.command, error_code, now - pending.started)
         if pending.admitted_bytes:
-            self._clients.admission.release(pending.admitted_bytes)
+            self._clients.admission.release_bytes(pending.admitted_bytes)
         if isinstance(response, EncodedResponse):
             self._write(response.pieces)
         elif response is not NO_RESPONSE and self._transport is not None:
@@ -536,7 +536,7 @@ class Connection(asyncio.BufferedProtocol):
         as an error, could not be sent. Releasing the negative difference then adds to the total.
         """
         reserved_bytes, self._unsent_bytes = self._unsent_bytes, buffered_bytes
-        self._clients.services.responses.release(reserved_bytes - buffered_bytes)
+        self._clients.services.response_budget.release(reserved_bytes - buffered_bytes)
 
     # -- streams ---------------------------------------------------------------------------
 
@@ -544,7 +544,7 @@ class Connection(asyncio.BufferedProtocol):
         self._clients.counters.count_command(
             Command.STREAM, code="", seconds=self._loop.time() - pending.started
         )
-        self._clients.admission.release(pending.admitted_bytes)
+        self._clients.admission.release_bytes(pending.admitted_bytes)
         # Keep a copy without the payload, which can be large.
         self._stream_request = Request(pending.request.request_id, Command.STREAM, b"")
         self._wire.begin_stream()
@@ -597,7 +597,7 @@ class Connection(asyncio.BufferedProtocol):
             return
         # After EOF, the input buffer can still hold complete requests that have to wait.
         waits_to_continue = self._write_paused_since is not None or (
-            self._large_request and self._large_request.is_waiting
+            self._large_request and self._large_request.is_waiting_for_broker
         )
         if self._closing or (self._eof_received and not waits_to_continue):
             self.close()
@@ -619,7 +619,7 @@ class Connection(asyncio.BufferedProtocol):
         if self._transport is None or self._eof_received:
             return
         paused = self._decompressing or (
-            self._large_request is not None and self._large_request.is_paused
+            self._large_request is not None and self._large_request.is_reading_paused
         )
         may_read = not paused and self._input_buffer.has_free_space
         if may_read and not self._reading and not self._closing:
@@ -676,10 +676,10 @@ class Connection(asyncio.BufferedProtocol):
         if (
             clients.admission.paused_readers
             and large_request is not None
-            and not large_request.is_waiting
+            and not large_request.is_waiting_for_broker
         ):
             arriving = large_request.arriving_bytes
-        if clients.services.responses.waiting and transport is not None:
+        if clients.services.response_budget.waiting and transport is not None:
             unsent = transport.get_write_buffer_size()
         if self._slow_sender_detector.is_slow(now, arriving, self._bytes_in):
             clients.report_slow_client(self.session.peer, "request")

@@ -52,19 +52,19 @@ class LargeRequest:
         self._queued = self._abandoned = False
 
     @property
-    def remainder_fits(self) -> bool:
+    def has_memory_for_rest(self) -> bool:
         """Whether the rest of the payload fits within the limit."""
         return self._admission.has_room_for(self.header.encoded_length - self.arriving_bytes)
 
     @property
-    def is_paused(self) -> bool:
+    def is_reading_paused(self) -> bool:
         """Whether reading is paused until memory is free."""
         return self._on_resume in self._admission.paused_readers
 
     @property
-    def is_waiting(self) -> bool:
+    def is_waiting_for_broker(self) -> bool:
         """Is the request waiting for the broker, and not for its client?"""
-        return self._queued or self.is_paused
+        return self._queued or self.is_reading_paused
 
     def try_count_received(self, received: int) -> bool:
         """Note that ``received`` bytes of the payload have arrived in total.
@@ -74,7 +74,7 @@ class LargeRequest:
         """
         if received == self.arriving_bytes == self.header.encoded_length:
             return True
-        if not self.remainder_fits:
+        if not self.has_memory_for_rest:
             self._admission.paused_readers[self._on_resume] = (
                 self.header.encoded_length - self.arriving_bytes
             )
@@ -110,11 +110,11 @@ class LargeRequest:
         """Return the memory, because the client has disconnected."""
         self._abandoned = True
         admission = self._admission
-        if self.is_waiting:
+        if self.is_waiting_for_broker:
             admission.abandoned += 1
         admission.paused_readers.pop(self._on_resume, None)
         if self.admitted:
-            admission.end_handling()
-            admission.release(self.size)
+            admission.release_slot()
+            admission.release_bytes(self.size)
         else:
             admission.discard_arriving(self.arriving_bytes)

@@ -29,12 +29,12 @@ _ZERO_BLOCK_DIGEST: Final = hashlib.sha256(_ZEROS).digest()
 class Blocks:
     """The SHA-256 digest of each 1 MiB block of a file.
 
-    ``whole`` is the SHA-256 digest of the whole file, if requested.
+    ``file_digest`` is the SHA-256 digest of the whole file, if requested.
     """
 
     size: int
     digests: list[bytes]
-    whole: bytes | None = None
+    file_digest: bytes | None = None
 
     @property
     def content(self) -> bytes:

@@ -36,7 +36,7 @@ def load_checkpoints(writer: Writer, plan: Plan) -> None:
 def _partition_checkpoints(plan: Plan) -> Iterator[dict[str, object]]:
     """Yield two rows for each live partition: its high watermark and its producer checkpoint."""
     for partition in plan.partitions.values():
-        if not partition.live:
+        if not partition.is_opened_by_broker:
             continue
         hwm, producers = partition.hwm, partition.producers
         common = {"topic": hwm.topic, "partition": hwm.partition}
@@ -87,7 +87,7 @@ def _comparison_columns(stored: int | None, actual: int | None) -> Row:
 
 def load_aggregates(writer: Writer, evidence: Evidence, plan: Plan) -> None:
     """Write the aggregates of event-sourcing topics, their gaps, and their snapshots."""
-    indexes = [item.aggregates for item in plan.partitions.values() if item.live]
+    indexes = [item.aggregates for item in plan.partitions.values() if item.is_opened_by_broker]
     # The startup check stops at damage. ``find_gaps`` reads past it, so where it has a result for a
     # partition, its highest ``versions`` replace those of the startup check.
     with_gaps = {(item.topic, item.partition): item for item in find_gaps(evidence, plan)}

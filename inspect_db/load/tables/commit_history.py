@@ -56,20 +56,21 @@ class Commits:
 
     count: int = 0
     last: int | None = None
-    disputed: bool = False
+    has_conflict: bool = False
 
 
 @dataclass(slots=True)
 class Summaries:
     """The summaries of all histories.
 
-    ``disputed`` has the segment and position of each snapshot whose revision also occurs with other
-    offsets, and ``disputed_topics`` has their groups and topics. These have no ``losses``.
+    ``conflicting_snapshots`` has the segment and position of each snapshot whose revision also
+    occurs with other offsets, and ``conflicting_topics`` has their groups and topics. These have no
+    ``losses``.
     """
 
     commits: dict[HistoryKey, Commits] = field(default_factory=dict)
-    disputed: list[tuple[int, int]] = field(default_factory=list)
-    disputed_topics: set[tuple[str, str]] = field(default_factory=set)
+    conflicting_snapshots: list[tuple[int, int]] = field(default_factory=list)
+    conflicting_topics: set[tuple[str, str]] = field(default_factory=set)
     losses: dict[tuple[str, str], list[Loss]] = field(default_factory=dict)
 
 
@@ -86,7 +87,7 @@ def summarise_commits(
         )
         registration = last_registrations.get(group, Registration(epoch=0, is_live=False))
         losses = list(_find_losses(runs, registration))
-        if losses and (group, topic) not in summaries.disputed_topics:
+        if losses and (group, topic) not in summaries.conflicting_topics:
             summaries.losses[group, topic] = losses
     return summaries
 
@@ -102,9 +103,9 @@ def _iter_and_count_runs(
         first = duplicates[0].run
         commits.count += first.count
         if not all(same_offsets(first, stored_run.run) for stored_run in duplicates[1:]):
-            commits.disputed = True
-            summaries.disputed += (stored_run.order for stored_run in duplicates)
-            summaries.disputed_topics.add(history_key[:2])
+            commits.has_conflict = True
+            summaries.conflicting_snapshots += (stored_run.order for stored_run in duplicates)
+            summaries.conflicting_topics.add(history_key[:2])
         for stored_run in duplicates:
             ended = stored_run.run.ended
             commits.last = ended if commits.last is None else max(commits.last, ended)

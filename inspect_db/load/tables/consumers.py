@@ -60,7 +60,9 @@ def replay_all(
     """
     partitions = [item for item in survey.partitions if item.internal]
     reports = [segments.get_report(files) for item in partitions for files in item.segments]
-    if all(item.live for item in partitions) and not any(r.scan.unreachable for r in reports):
+    if all(item.is_opened_by_broker for item in partitions) and not any(
+        r.scan.unreachable for r in reports
+    ):
         return broker_result
     replay = LaterReplay(max((item.partition for item in partitions), default=0) + 1)
     # ``uses_later_rules`` means that this broker refuses the directory because of a later format.
@@ -94,19 +96,21 @@ def load_consumers(
     ``unverified_reasons`` has an explanation for each group whose offsets cannot be trusted because
     the log is damaged. Users see it in the column ``doubt``.
     """
-    # ``others`` are the records that are not snapshots.
     lifecycle_records = [
         _LifecycleRecord(
             row, row.decoded, _record_state(row, logs.readable_prefixes), _digest(row.decoded)
         )
-        for row in result.others
+        for row in result.non_snapshot_rows
         if row.decoded is not None
     ]
     on_disk = [item for item in lifecycle_records if item.state != "deleted"]
     summaries = summarise_commits(result.snapshots, _last_registrations(on_disk))
     _load_recovery(writer, result)
     _load_dispositions(writer, result.snapshots, summaries)
-    rows = (_consumer_row(row, _record_state(row, logs.readable_prefixes)) for row in result.others)
+    rows = (
+        _consumer_row(row, _record_state(row, logs.readable_prefixes))
+        for row in result.non_snapshot_rows
+    )
     writer.insert("consumer_records", rows)
     if isinstance(result, LaterResult):
         load_later(writer, result.later, lambda row: _record_state(row, logs.readable_prefixes))
@@ -121,7 +125,7 @@ def load_consumers(
             for (group, topic, partition), offset in sorted(result.unversioned_offsets.items())
         ),
     )
-    disputed = summaries.disputed_topics
+    disputed = summaries.conflicting_topics
     _load_groups(
         writer,
         result,
@@ -238,7 +242,7 @@ def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summarie
     )
     connection.executemany(
         "update _consumer_records set disputed = 1 where file_id = ? and position = ?",
-        ((ids[segment], position) for segment, position in summaries.disputed),
+        ((ids[segment], position) for segment, position in summaries.conflicting_snapshots),
     )
 
 
@@ -391,7 +395,7 @@ class _EpochSummary:
 
     def add_commits(self, commits: Commits) -> None:
         self.commits += commits.count
-        self.conflict |= commits.disputed
+        self.conflict |= commits.has_conflict
         times = (self.last_commit, commits.last)
         self.last_commit = max((time for time in times if time is not None), default=None)
 

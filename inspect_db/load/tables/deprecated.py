@@ -54,9 +54,9 @@ def load_runs(
             [(*_to_sql_key(key), *pair) for pair in lowest_epochs.items()],
         )
     for key, partition in plan.partitions.items():
-        # Only a ``live`` partition, which a broker opens at startup, has rows. That depends on the
-        # topic manifest, so a partition can lose or gain all rows although no segment has changed.
-        if not partition.live:
+        # Only a partition that a broker opens at startup has rows. That depends on the topic
+        # manifest, so a partition can lose or gain all rows although no segment has changed.
+        if not partition.is_opened_by_broker:
             connection.execute(f"delete {_FROM_PARTITION}", _to_sql_key(key))
         elif not connection.execute(f"select 1 {_FROM_PARTITION} limit 1", _to_sql_key(key)).get:
             # The partition has no rows, so write all of them.

@@ -86,7 +86,7 @@ def _digest_file(writer: Writer, evidence: LogDirectory, entry: Entry, hashes: b
     # payloads can be read from a copy of the directory, like those in the logs.
     if hashes or evidence.location.is_copy or entry.path == JOURNAL:
         writer.insert("_file_blocks", blocks.rows(entry.path))
-    return FileDigests(blocks.content if needs_digest else None, blocks.whole)
+    return FileDigests(blocks.content if needs_digest else None, blocks.file_digest)
 
 
 def change_stamp(entry: Entry) -> tuple[object, ...]:

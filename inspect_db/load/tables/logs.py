@@ -152,7 +152,7 @@ def compute_log_offsets(
     logs = LogOffsets()
     for key, partition in plan.partitions.items():
         log, hwm = partition.log, partition.hwm
-        if not partition.live:
+        if not partition.is_opened_by_broker:
             # The broker does not open this partition, but its checkpoint may be readable.
             hwm = check_hwm(evidence, log, openable=False)
         logs.hwm[key] = hwm.written

@@ -41,7 +41,7 @@ def verify_group_offsets(
     """Return the groups with their verified offsets, and why each other group is unverified.
 
     ``DirectorySalvage``, which recovers data from damaged directories, supplies each group's last
-    offsets, or in ``doubt`` the reason not to trust them.
+    offsets, or in ``inexact_reason`` the reason not to trust them.
 
     Each registration of a group begins an epoch. Suppose that the registration of epoch 3 is lost,
     but its commits remain. The replay then ends with the offsets of an earlier epoch. A broker that
@@ -61,8 +61,8 @@ def verify_group_offsets(
         highest_epochs = result.highest_epochs
         for salvaged in DirectorySalvage(evidence, plan).positions.groups:
             name, epoch = salvaged.group, highest_epochs.get(salvaged.group, 0)
-            if salvaged.doubt:
-                unverified_reasons[name] = salvaged.doubt
+            if salvaged.inexact_reason:
+                unverified_reasons[name] = salvaged.inexact_reason
             elif epoch <= result.epochs.get(name, 0):
                 continue  # the replay has reached the group's last epoch
             elif plan.after is not None or name not in groups:

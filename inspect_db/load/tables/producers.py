@@ -29,7 +29,7 @@ def load_producers(writer: Writer, evidence: Evidence, plan: Plan, segments: Sca
         (
             row
             for partition in plan.partitions.values()
-            if partition.live
+            if partition.is_opened_by_broker
             for row in _producer_rows(partition.producers)
         ),
     )
@@ -76,7 +76,7 @@ def _read_checkpoint(evidence: Evidence, partition: Partition) -> ProducerCheckp
 
     It is read even if the broker does not open the partition.
     """
-    if partition.live:
+    if partition.is_opened_by_broker:
         return partition.producers.checkpoint
     log = partition.log
     # The startup check has skipped this checkpoint. ``finish`` on an empty index just reads it.

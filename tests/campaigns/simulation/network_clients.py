@@ -199,7 +199,7 @@ class NetworkClients(Clients):
         held = (
             len(self.services.streams),
             self.server.admission.bytes,
-            self.services.responses.bytes,
+            self.services.response_budget.bytes,
         )
         check_invariant(
             "free", not any(held), f"streams, bytes of requests and of answers at the end: {held}"

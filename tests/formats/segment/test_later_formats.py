@@ -34,7 +34,7 @@ def test_a_vector_decodes_to_its_fields(vector):
     for name, value in vector["fields"].items():
         wanted[name.removesuffix("_hex")] = bytes.fromhex(value) if "_hex" in name else value
     assert {name: getattr(decoded, name) for name in decoded.__struct_fields__} == wanted
-    assert decode_any(data, b"", 0).extended == decoded
+    assert decode_any(data, b"", 0).extended_record == decoded
     assert f"{later_records.crc32c(data[:-4]):08x}" == vector["crc32c"]
     length = later_records.record_length(lambda at, n: data[at : at + n], 0, len(data))
     assert length == vector["length"]

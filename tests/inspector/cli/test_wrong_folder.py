@@ -102,7 +102,7 @@ def test_an_earlier_database_of_a_wrong_folder_has_no_verdict(tree, tmp_path, ca
 
 def test_the_search_of_an_endless_tree_ends():
     detected = detect.recognise_tree("/tree", lambda _: {"a": True, "b": True})
-    assert "in the first 5,000 folders" in detected.mistake
+    assert "in the first 5,000 folders" in detected.wrong_path_message
 
 
 @pytest.mark.parametrize("place", ["lost+found/#12", ".snapshot/daily"])

@@ -114,7 +114,7 @@ def test_a_file_that_only_grew_is_read_as_far_as_it_was_loaded(loaded: LoadedLog
     assert read(loaded.connection, loaded.reader, loaded.file_id, end, 10) is None
     tail = read(loaded.connection, loaded.reader, loaded.file_id, end - 4, 100)
     assert tail is not None
-    assert (len(tail.data), tail.grown) == (4, True)
+    assert (len(tail.data), tail.has_file_grown) == (4, True)
 
 
 @pytest.mark.slow

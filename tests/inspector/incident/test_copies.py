@@ -245,7 +245,7 @@ def test_the_verdict_gets_the_first_segment_if_a_recovery_would(logs, backup, ti
         assert figures(verdict.verdict_json(judged)) == {("rides", "recoverable"): ("exact", 10)}
     else:
         (offer,) = judged.offers
-        assert (offer.kind, offer.records, judged.assessment.way_out) == ("recovery", 10, ())
+        assert (offer.kind, offer.records, judged.assessment.recovery_steps) == ("recovery", 10, ())
         assert "Retention may have removed them" in offer.text
 
 
@@ -254,7 +254,7 @@ def test_deleted_segments_are_a_loss_although_no_shared_record_is_left(logs, bac
     remove(logs, FIRST, SECOND)
     with sources.open_source(str(logs)) as source:
         judged = verdict.check_and_assess(source, settings=week, fill_from=[str(backup)])
-    assert (judged.data_may_be_missing, bool(judged.assessment.way_out)) == (True, True)
+    assert (judged.data_may_be_missing, bool(judged.assessment.recovery_steps)) == (True, True)
     assert [item.records for item in judged.offers] == [20]
     assert not save(logs, backup, settings=week)[0].complete
 

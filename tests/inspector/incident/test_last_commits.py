@@ -70,7 +70,7 @@ def find_fallback_offsets(logs, *copies):
     """The offsets for the owner's step, and those that are only offered."""
     report = salvage_with_report(str(logs), "saved", fill_from=copies)
     assert not any(item.offsets for item in report.groups_with_exact_offsets)
-    safe = report.dated_positions.groups if report.dated_positions else ()
+    safe = report.fallback_positions.groups if report.fallback_positions else ()
     return tuple([it.offsets["t"][0] for it in its] for its in (safe, report.unproven_positions))
 
 

@@ -79,7 +79,7 @@ def test_the_step_says_if_the_address_is_a_guess(settings, ending):
         settings,
         cutover.RestorableOffsets(spared_by_exact=1),
     )
-    (step,) = (step for step in steps if step.owner)
+    (step,) = (step for step in steps if step.restores_offsets)
     assert step.text.endswith(ending)
 
 

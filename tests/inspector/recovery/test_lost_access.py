@@ -191,7 +191,7 @@ def test_a_result_that_is_too_long_ends_with_the_access_and_the_lost_records():
     paths = dict.fromkeys(("source", "new_dir", "salvage", "request", "checksum_list"), "/new")
     result = RecoveryReport(
         **paths,
-        **dict.fromkeys(("positions", "expected", "repeat")),
+        **dict.fromkeys(("positions", "settings_file", "rerun_command")),
         **dict.fromkeys(("topics", "groups", "open_topics", "notes"), ()),
         complete=False,
         records=1,

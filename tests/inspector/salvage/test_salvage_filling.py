@@ -235,7 +235,7 @@ def test_an_earlier_life_of_the_topic_fills_nothing(ledger, logs, change, reason
     destroy(logs / "gps" / layout.segment_log(0, 0), 4, 5)
     report, values = save(logs, ledger.root / "backup")
     assert (len(values["gps"]), get_partition(report, "gps").filled) == (8, ())
-    assert reason in get_partition(report, "gps").unfilled[0]
+    assert reason in get_partition(report, "gps").fill_refusals[0]
 
 
 def test_without_a_neighbour_another_partition_or_the_definition_shows_the_same_log(tmp_path):
@@ -322,9 +322,10 @@ def test_a_saved_position_is_the_true_one(ledger, logs, seed):
     report, _ = save(logs)
     assert get_positions(report).items() <= ledger.read.items()
     assert all(
-        bool(item.doubt) != (item in report.groups_with_exact_offsets) for item in report.groups
+        bool(item.inexact_reason) != (item in report.groups_with_exact_offsets)
+        for item in report.groups
     )
-    assert not any(item.offsets for item in report.groups if item.doubt)
+    assert not any(item.offsets for item in report.groups if item.inexact_reason)
     for group, topic in GROUPS.items():
         own = {find_offsets_log(logs, key) for key in (group_key(group), offset_key(group, topic))}
         assert group in get_positions(report) or path in {*own, logs / layout.JOURNAL}
@@ -357,7 +358,7 @@ def test_offsets_from_an_older_backup_are_never_exact(ledger, logs):
     shutil.copytree(ledger.root / "backup" / layout.INTERNAL_TOPIC, logs / layout.INTERNAL_TOPIC)
     report, _ = save(logs)
     assert get_positions(report) == {}
-    assert {item.doubt for item in report.groups} == {
+    assert {item.inexact_reason for item in report.groups} == {
         "__consumer_offsets is older than the journal"
     }
 

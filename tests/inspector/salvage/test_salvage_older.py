@@ -212,7 +212,7 @@ def test_a_lost_manifest_is_a_loss(tmp_path):
     (logs / layout.MANIFEST).unlink()
     report = salvage_with_report(str(logs), str(tmp_path / "saved"))
     assert report.losses
-    assert (report.unknown, report.offsets_replayed) == ((), False)
+    assert (report.old_format_limits, report.offsets_replayed) == ((), False)
 
 
 def salvage_segments(tmp_path, *segments):

@@ -149,7 +149,7 @@ def test_the_times_show_a_broker_that_wrote_during_the_copy(data):
     def detect_concurrent_write():
         with sources.open_source("sent") as source:
             codes = [item.code for item in judgement.judge(source).findings]
-            return source.location.archived.written, "archived_while_written" in codes
+            return source.location.archived.write_evidence, "archived_while_written" in codes
 
     shell("tar -Sczf sent data")
     assert detect_concurrent_write() == ("", False)

@@ -31,7 +31,7 @@ def broker(
         yield running
         services, clients = running.serving.services, running.serving.clients
         wait_for(lambda: not len(clients) and not services.streams, 20)
-        wait_for(lambda: not clients.admission.bytes and not services.responses.bytes, 20)
+        wait_for(lambda: not clients.admission.bytes and not services.response_budget.bytes, 20)
     assert not [record for record in caplog.get_records("call") if record.levelname == "ERROR"]
 
 
@@ -97,7 +97,7 @@ def test_a_cancelled_reader_returns_the_memory_that_it_waited_for(
     cancelled_first: bool, broker: RunningBroker
 ) -> None:
     services = broker.serving.services
-    budget = services.responses
+    budget = services.response_budget
 
     async def cancel() -> None:
         budget.force_reserve(budget.max_bytes)
@@ -115,7 +115,7 @@ def test_a_cancelled_reader_returns_the_memory_that_it_waited_for(
 
 def test_hundreds_of_cancelled_readers_do_not_block_the_next_one(broker: RunningBroker) -> None:
     services = broker.serving.services
-    budget = services.responses
+    budget = services.response_budget
 
     async def cancel() -> None:
         budget.force_reserve(budget.max_bytes)

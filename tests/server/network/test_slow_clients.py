@@ -115,7 +115,7 @@ def test_consumers_that_never_read_stay_within_the_limit(
         client.send(Command.PUBLISH, batch(bytes(9 * MIB)))
         client.reply()
         client.ask("PUBLISH", topic="orders", partition=1, producerId="p", message="small")
-        budget, counters = broker.serving.services.responses, broker.serving.clients.counters
+        budget, counters = broker.serving.services.response_budget, broker.serving.clients.counters
         for number in range(6):
             greedy = stack.enter_context(broker.client())
             greedy.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)

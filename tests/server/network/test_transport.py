@@ -60,7 +60,7 @@ def test_who_does_not_read_is_dropped_and_others_go_on(
             counters = broker.serving.clients.counters
             wait_for(lambda: counters.write_failures["timeout"] == 1)
             client.ask("LIST")
-        wait_for(lambda: broker.serving.services.responses.bytes == 0)
+        wait_for(lambda: broker.serving.services.response_budget.bytes == 0)
 
 
 @pytest.mark.slow

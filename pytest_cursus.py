@@ -270,10 +270,12 @@ class CaseItem(pytest.Item):
             self.user_properties.append(
                 (_UPDATED, "\n".join(f"  {line}" for line in outcome.lines()))
             )
-        if outcome.members:  # not a warning, which fails a true case under `-W error`
-            self.user_properties.append((_NOT_CHECKED, safe_text(", ".join(outcome.members))))
-        if outcome.sentences:
-            sentences = "; ".join(map(repr, outcome.sentences))
+        if outcome.unchecked_members:  # not a warning, which fails a true case under `-W error`
+            self.user_properties.append(
+                (_NOT_CHECKED, safe_text(", ".join(outcome.unchecked_members)))
+            )
+        if outcome.unchecked_sentences:
+            sentences = "; ".join(map(repr, outcome.unchecked_sentences))
             self.warn(pytest.PytestWarning(f"must_not is not checked: {sentences}"))
 
     def reportinfo(self) -> tuple[Path, int, str]:

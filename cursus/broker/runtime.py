@@ -280,7 +280,9 @@ class Runtime:
             non_snapshot_rows=(),
             snapshots=Snapshots(),
         )
-        journal = replace(plan.journal, frames=(), salvage=(), transactions={}, positions={})
+        journal = replace(
+            plan.journal, frames=(), frames_after_damage=(), transactions={}, positions={}
+        )
         self.plan = replace(
             plan,
             openings=(),

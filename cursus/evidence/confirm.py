@@ -194,8 +194,8 @@ def confirmed_plan(startup_plan: Plan, evidence: LogDirectory, attempts: CheckAt
         )
         return finding(_CHANGED, item.path, message=text, step=item.step)
 
-    # Some of these findings may be wrong, so it is unknown what the broker would do.
-    # So drop the planned changes (``openings``) and commits.
+    # Some of these findings may be wrong, so it is unknown what the broker would do. Drop the file
+    # changes (``openings``) and the commits that were planned for its startup.
     return replace(replace_findings(startup_plan, mark_if_unconfirmed), openings=(), commits=())
 
 
@@ -321,6 +321,7 @@ def _has_only_grown(before: Mapping[str, _FileStamp], now: Mapping[str, _FileSta
     for path, (identity, size) in before.items():
         if path not in now or now[path].identity != identity or now[path].growing_size < size:
             return False
+    # The name of a segment has its zero-padded base offset, so a new one sorts last.
     newest_log = max(filter(layout.is_log_name, before), default="")
     return all(
         layout.is_log_name(path) and path > newest_log for path in now.keys() - before.keys()

@@ -110,7 +110,12 @@ def recognise(path: str) -> Folder:
 
 
 def recognise_tree(root: str, lister: Lister) -> Folder:
-    """Classify the directory ``root`` by the names in it and below it."""
+    """Classify the directory ``root`` by the names in it and below it.
+
+    A log directory or topic directory is recognised at once. Otherwise, a breadth-first search
+    looks for log directories below ``root``. If it finds none, the result says what is there
+    instead.
+    """
     lister = cache(lister)
     root_entries = lister(root) or {}
     if _is_log_directory(root, lister):

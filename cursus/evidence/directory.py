@@ -200,7 +200,7 @@ class LogDirectory:
 
     def close(self) -> None:
         """Close every descriptor. You can call this twice."""
-        self.release()
+        self.close_cached_directory()
         self._listing.release()
         if self._fd >= 0:
             os.close(self._fd)
@@ -230,7 +230,7 @@ class LogDirectory:
         """Is this file held open, so that a broker cannot remove its data?"""
         return path in self._listing.held_fds
 
-    def release(self) -> None:
+    def close_cached_directory(self) -> None:
         """Close the cached descriptor of the last subdirectory. Held files stay open.
 
         The next call that opens a file then follows the whole path from the log directory.
@@ -281,7 +281,7 @@ class LogDirectory:
                 if fd != self._fd:
                     os.close(fd)
             fd = inner
-        self.release()
+        self.close_cached_directory()
         self._cached_directory = _OpenDirectory(path, fd)
         return fd
 

@@ -4,7 +4,7 @@
 field, which is faster for many records. Both have the same flags:
 
 * ``reachable`` is False if the records follow damage in the file, so that no broker reads them.
-* ``older`` means that an older release of upstream Cursus wrote them, possibly out of order.
+* ``has_older_format`` means that an older upstream release wrote them, possibly out of order.
 * ``estimated`` means that they store no offsets, and that the counted ones may be too low.
 
 The startup check cannot keep all records in memory. It calls ``to_rows``, which reduces a batch to
@@ -36,7 +36,7 @@ from cursus.replay.rows.records import (
 class Batch:
     """Consecutive decoded records of one segment. Implements ``RecordBatch``."""
 
-    __slots__ = ("_records", "estimated", "older", "reachable", "segment")
+    __slots__ = ("_records", "estimated", "has_older_format", "reachable", "segment")
 
     def __init__(
         self,
@@ -45,10 +45,10 @@ class Batch:
         *,
         reachable: bool,
         estimated: bool = False,
-        older: bool = False,
+        has_older_format: bool = False,
     ) -> None:
         self.estimated = estimated
-        self.older = older
+        self.has_older_format = has_older_format
         self.segment = segment
         self.reachable = reachable
         self._records = records
@@ -78,7 +78,7 @@ class Batch:
                 unreachable_markers=marker_count,
             )
         records = self._records
-        if self.older:
+        if self.has_older_format:
             records = sorted(records, key=lambda item: item.record.offset)
         return RowBatch(
             self.segment,
@@ -107,7 +107,7 @@ class Batch:
 class ColumnBatch:
     """Consecutive records of one segment as columns. Implements ``RecordBatch``."""
 
-    __slots__ = ("_columns", "estimated", "older", "reachable", "segment")
+    __slots__ = ("_columns", "estimated", "has_older_format", "reachable", "segment")
 
     def __init__(
         self,
@@ -116,10 +116,10 @@ class ColumnBatch:
         *,
         reachable: bool,
         estimated: bool = False,
-        older: bool = False,
+        has_older_format: bool = False,
     ) -> None:
         self.estimated = estimated
-        self.older = older
+        self.has_older_format = has_older_format
         self.segment = segment
         self.reachable = reachable
         self._columns = columns
@@ -150,7 +150,7 @@ class ColumnBatch:
                 consumer_records,
                 unreachable_markers=marker_count,
             )
-        columns = self._columns.sort_by_offset() if self.older else self._columns
+        columns = self._columns.sort_by_offset() if self.has_older_format else self._columns
         # Transactions that begin and commit within this batch are packed, to save memory.
         remaining, completed = completed_transactions.split_off_settled(columns)
         return RowBatch(

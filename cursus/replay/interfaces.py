@@ -202,7 +202,7 @@ class RecordBatch(Protocol):
     def reachable(self) -> bool: ...
 
     @property
-    def older(self) -> bool:
+    def has_older_format(self) -> bool:
         """Are these reachable records of an older release? Their order then means nothing."""
 
     @property
@@ -246,7 +246,7 @@ class RowBatch:
     #: Committed transactions in a compact form. No ID and epoch is both here and in
     #: ``transactions``.
     settled: Settled = NONE_SETTLED
-    older: ClassVar[bool] = False
+    has_older_format: ClassVar[bool] = False
     estimated: ClassVar[bool] = False
 
     def __len__(self) -> int:

@@ -42,11 +42,8 @@ def count_readable_records(plan: Plan, keys: Iterable[PartitionKey]) -> int:
             continue
         for key, staged in staged_records(transaction).items():
             # Only an intact log that the broker opens shows which records were already counted.
-            if (
-                (target := partitions.get(key))
-                and target.is_opened_by_broker
-                and not target.log.damaged
-            ):
+            target = partitions.get(key)
+            if target and target.is_opened_by_broker and not target.log.damaged:
                 count += len(target.transactions.find_missing_records(staged))
     return count
 

@@ -73,7 +73,7 @@ def _scan_to_rows(evidence: Evidence, files: SegmentFiles) -> ScannedSegment:
     rows: list[RowBatch] = []
 
     def keep(batch: RecordBatch) -> None:
-        summary = batch.to_rows(aggregates=files.aggregates)
+        summary = batch.to_rows(aggregates=files.is_event_sourced)
         if not summary.is_empty:
             rows.append(_drop_unneeded_runs(summary))
 

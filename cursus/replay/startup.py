@@ -251,7 +251,7 @@ class _StartupCheck:
         builder = self.index_builders[topic, partition] = TransactionIndexBuilder(transactions)
         producers = ProducerIndex(topic, partition)
         aggregates = AggregateIndex(
-            topic, partition, event_sourcing=surveyed.aggregates, log_start=start
+            topic, partition, event_sourcing=surveyed.is_event_sourced, log_start=start
         )
         visits = [builder.visit, producers.visit, aggregates.visit]
         if surveyed.internal:
@@ -462,7 +462,7 @@ class _StartupCheck:
             first = append.records[0]
             key = (first.topic.decode("utf-8", "surrogateescape"), first.partition)
             collected = self.partition_data[key]
-            if collected.surveyed.aggregates:
+            if collected.surveyed.is_event_sourced:
                 collected.aggregates.visit(_as_batch(append, collected.log).to_rows())
 
     def _explain_producers_ahead(self, planner: Planner) -> None:

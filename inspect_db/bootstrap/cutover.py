@@ -82,7 +82,7 @@ class RecoveryPaths:
         return os.path.join(self.salvage, positions.FILE_NAME)
 
     @property
-    def expected(self) -> str:
+    def settings_file(self) -> str:
         """The file in which the operator can correct settings that are unknown."""
         return os.path.join(self.salvage, "expected.json")
 

@@ -175,7 +175,7 @@ def _list_topics_from_file_names(evidence: Evidence) -> tuple[ExpectedTopic, ...
     for item in survey(evidence).partitions:
         if not item.internal:
             counts[item.topic] = max(counts.get(item.topic, 0), item.partition + 1)
-            if item.aggregates:  # only event-sourced topics have these files
+            if item.is_event_sourced:  # only event-sourced topics have these files
                 with_events.add(item.topic)
     return tuple(
         ExpectedTopic(name, count, event_sourcing=name in with_events)

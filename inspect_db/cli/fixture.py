@@ -177,10 +177,10 @@ def _print_outcome(outcome: Outcome) -> None:
     for line in outcome.lines():
         click.echo(f"  {line}")
     # What case.json has but no code checks: ``must_not`` sentences, and other keys.
-    for text in outcome.sentences:
+    for text in outcome.unchecked_sentences:
         click.echo(f"  not checked: must_not {safe_text(repr(text))}")
-    if outcome.members:
-        click.echo(f"  not checked: {safe_text(', '.join(outcome.members))}")
+    if outcome.unchecked_members:
+        click.echo(f"  not checked: {safe_text(', '.join(outcome.unchecked_members))}")
 
 
 def _outcome_to_json(outcome: Outcome, *, with_changes: bool) -> dict[str, object]:

@@ -95,7 +95,7 @@ class EvidenceReader:
             raise ReadRefused(f"{shown}: {safe_text(error.finding.message)}") from None
         finally:
             if self._directory is not None:
-                self._directory.release()
+                self._directory.close_cached_directory()
 
     def close(self) -> None:
         """Close the directory. It is opened again when needed."""

@@ -392,8 +392,8 @@ def _dump_journal(source: EvidenceFile, path: Path, emit: Emit) -> None:
     transactions_by_last_frame = {
         position: scan.latest[name] for name, position in scan.positions.items()
     }
-    # ``salvage`` has the frames after damage, which no broker reads.
-    for frame in (*scan.frames, *scan.salvage):
+    # No broker reads the frames after damage.
+    for frame in (*scan.frames, *scan.frames_after_damage):
         emit(_build_frame_row(frame, transactions_by_last_frame.get(frame.position)))
     if scan.problem is not None:
         emit(replace(report_scan_problem(scan), path=path.name))

@@ -24,8 +24,11 @@ def read_commits(evidence: Evidence, plan: Plan) -> Commits:
     """Read the commits from all frames that have a valid checksum."""
     counts: Commits = defaultdict(dict)
     journal = plan.journal
-    # ``salvage`` has the valid frames that follow a damaged part of the journal.
-    frames = [item for item in (*journal.frames, *journal.salvage) if item.state == "committed"]
+    frames = [
+        item
+        for item in (*journal.frames, *journal.frames_after_damage)
+        if item.state == "committed"
+    ]
     if journal.later_versions or not frames:
         return counts
     with suppress(OSError), evidence.open(layout.JOURNAL) as source:

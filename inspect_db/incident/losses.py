@@ -313,7 +313,7 @@ def _count_beyond_end(log: Log, loss: Loss, *, stale: bool) -> Count:
         # Each record needs some of the unreadable bytes, unless the file has also become shorter.
         smallest_frame = LENGTH_BYTES + record.encoded_size(Record(topic=os.fsencode(loss.key[0])))
         most_in_tail = math.ceil(tail.length / smallest_frame)
-        already_in_holes = max(0, loss.end - tail.start)
+        already_in_holes = max(0, loss.end - tail.start_offset)
         more = most_in_tail - already_in_holes
         return Count.at_most(more) if more >= 0 else UNKNOWN
     is_checkpoint_ahead = any(

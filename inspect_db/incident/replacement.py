@@ -54,7 +54,7 @@ def can_replace(comparison: Comparison, context: CommandContext) -> bool:
         source is None
         or source.kind != "directory"
         or context.is_from_archive
-        or comparison.is_earlier_state
+        or comparison.is_backup_an_ancestor
     ):
         return False
     # One command cannot unpack an archive inside an archive. In that case, the backup's path in the

@@ -419,8 +419,8 @@ def build_recovery_steps(
         )
     if topics_without_settings or lost_compaction:
         text += (
-            f" To protect a topic, correct {paths.expected} after this step, run the command that "
-            "`recover` prints, and continue with its steps."
+            f" To protect a topic, correct {paths.settings_file} after this step, run the command "
+            "that `recover` prints, and continue with its steps."
         )
     text += "".join(f" Check the result: {warning}." for warning in backup_warnings)
     backups = [os.path.abspath(path) for path in context.fill_from]

@@ -304,8 +304,8 @@ def _store_scan(writer: Writer, scanned: ScanResult) -> None:
     cached = CachedScan(
         files.ref,
         scanned.report,
-        indexed=files.index is not None,
-        aggregates=files.aggregates,
+        has_index=files.index is not None,
+        has_events=files.is_event_sourced,
         summary=scanned.summary,
     )
     _insert_scan(writer, cached)
@@ -314,7 +314,7 @@ def _store_scan(writer: Writer, scanned: ScanResult) -> None:
 def _insert_scan(writer: Writer, cached: CachedScan) -> None:
     data = encode_scan(cached)
     if data is not None:
-        writer.insert("_scans", [{"file_id": cached.files.path, "scan": data}])
+        writer.insert("_scans", [{"file_id": cached.segment.path, "scan": data}])
 
 
 def _new_batches(segment_results: ScanResults, task: ScanTask) -> Iterator[RowBatch]:
@@ -347,7 +347,7 @@ def _invalidate_scans(writer: Writer, paths: Iterable[str]) -> None:
         delete = "delete from _scans where file_id = ? returning scan"
         for (scan,) in writer.connection.execute(delete, (writer.ids.get(path),)).fetchall():
             with suppress(CacheError):  # without the old scan, all rows count as outdated
-                _insert_scan(writer, structs.replace(decode_scan(scan), doubtful=True))
+                _insert_scan(writer, structs.replace(decode_scan(scan), changed_while_read=True))
 
 
 def create_schema(connection: apsw.Connection) -> None:

@@ -321,7 +321,7 @@ class _OldDatabase:
             old = self.files.get(files.ref.path)
             cached = self._load_scan(old.file_id) if old else None
             # A stored scan is doubtful if its file changed while it was read.
-            if cached is None or cached.doubtful:
+            if cached is None or cached.changed_while_read:
                 scan_plan.tasks.append(task)
             elif self._is_scan_valid(cached, task):
                 scan_plan.reused_scans.append((task.file_id, files, cached))
@@ -357,7 +357,7 @@ class _OldDatabase:
                 cached = self._load_scan(file_id)
                 if cached is None:
                     return None
-                outdated.add(cached.summary.runs, segments.read_batches(file_id, cached.files))
+                outdated.add(cached.summary.runs, segments.read_batches(file_id, cached.segment))
         for transactional_id, epoch in self.connection.execute(
             "select transactional_id, producer_epoch from transactions"
         ):
@@ -498,7 +498,7 @@ def can_resume(cached: CachedScan, files: SegmentFiles) -> bool:
     Only the active segment grows. Problems at its end are checked again. If there are problems
     before its end, the whole segment must be scanned again, so that these problems are reported.
     """
-    scan, old_ref = cached.report.scan, cached.files
+    scan, old_ref = cached.report.scan, cached.segment
     findings_only_at_end = all(finding.position == scan.end_position for finding in scan.findings)
     identity = (old_ref.topic, old_ref.partition, old_ref.base, old_ref.internal, old_ref.deleted)
     ref = files.ref
@@ -510,8 +510,8 @@ def can_resume(cached: CachedScan, files: SegmentFiles) -> bool:
         and not scan.unreachable  # records after damage
         and not scan.layouts  # record formats of older releases
         and not cached.report.index  # findings about the offset index
-        and cached.indexed == (files.index is not None)
-        and (cached.aggregates or not files.aggregates)
+        and cached.has_index == (files.index is not None)
+        and (cached.has_events or not files.is_event_sourced)
         and not old_ref.gaps_allowed  # compacted
         and identity == (ref.topic, ref.partition, ref.base, ref.internal, ref.deleted)
     )
@@ -524,8 +524,10 @@ def is_scan_reusable(cached: CachedScan, files: SegmentFiles) -> bool:
     marker, and whether a broker is writing. This matters only if the segment had findings. A clean
     segment remains clean when a newer segment follows it.
     """
-    ref, old_ref = files.ref, cached.files
-    if cached.indexed != (files.index is not None) or (files.aggregates and not cached.aggregates):
+    ref, old_ref = files.ref, cached.segment
+    if cached.has_index != (files.index is not None) or (
+        files.is_event_sourced and not cached.has_events
+    ):
         return False
     if ref == old_ref:
         return True

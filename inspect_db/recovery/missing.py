@@ -72,7 +72,7 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
     all_signs = (text for item in partitions for text in _list_loss_signs(item, report))
     if signs := tuple(dict.fromkeys(all_signs)):
         text = f"{'More records' if gaps else 'Records'} may be missing"
-        if count := sum(item.unresolved for item in partitions):
+        if count := sum(item.possibly_committed for item in partitions):
             text += f", such as {count:,} whose transaction is undecided (saved in undecided/)"
         yield Missing("possibly_lost", count=None, text=text, details=signs)
     # Doubtful records may be corrupt, and conflicting ones share an offset with another record.
@@ -179,7 +179,7 @@ def _name_partition(item: Salvaged | Difference) -> str:
 def _list_loss_signs(item: Salvaged, report: Report) -> Iterator[str]:
     """The signs of a loss whose size is unknown."""
     # These problems only say that an old release recorded too little, or that the manifest is lost.
-    harmless = {*report.old_format_limits, *report.about_manifest}
+    harmless = {*report.old_format_limits, *report.manifest_notes}
     yield from (text for text in item.problems if text not in harmless)
     yield from (f"{path} is not a regular file" for path in item.skipped)
     if item.unread_bytes and not item.lost:

@@ -2,9 +2,9 @@
 
 docs/salvage-reference.md describes the fields. A reader ignores those that it does not know.
 
-The fields ``salvage``, ``positions`` and ``settings_file`` are paths: of the saved records, of the
-file with the new consumer offsets, and of the file in which the operator can correct topic
-settings.
+The fields ``salvage_dir``, ``positions_file`` and ``settings_file`` are paths: of the saved
+records, of the file with the new consumer offsets, and of the file in which the operator can
+correct topic settings.
 """
 
 from __future__ import annotations
@@ -50,16 +50,17 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the report file.
 
     ``open_topics`` are open because their settings are unknown. ``rerun_command`` is the command
-    that takes the settings of all topics in ``access`` from the file ``settings_file``. ``request``
-    and ``checksum_list`` are the digests by which a repeated command recognises its own result.
+    that takes the settings of all topics in ``access`` from the file ``settings_file``.
+    ``request_digest`` and ``checksum_list_digest`` are the digests by which a repeated command
+    recognises its own result.
     """
 
     version: Literal[1] = 1
     complete: bool
     source: str
     new_dir: str
-    salvage: str
-    positions: str | None
+    salvage_dir: str = msgspec.field(name="salvage")
+    positions_file: str | None = msgspec.field(name="positions")
     records: int
     topics: tuple[RecoveredTopic, ...]
     groups: tuple[RecoveredGroup, ...]
@@ -69,8 +70,8 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     missing: tuple[Missing, ...]
     notes: tuple[str, ...]
     steps: tuple[Step, ...]
-    request: str
-    checksum_list: str
+    request_digest: str = msgspec.field(name="request")
+    checksum_list_digest: str = msgspec.field(name="checksum_list")
     #: The resolved path of a source directory, and its digest; see
     #: ``cursus.evidence.recovery_report``.
     source_state: tuple[str, str] | None = None

@@ -72,8 +72,10 @@ def recover(request: RecoveryRequest) -> RecoveryReport:
         with stage("validating the new directory"):
             recovery = _load_earlier_report(paths, digest)
         if os.path.lexists(paths.staging_dir):
+            # The earlier run was killed before it had removed the directory. Leaving this block
+            # removes it.
             with open_staging(paths):
-                pass  # the earlier run was killed before it had removed the directory
+                pass
         return recovery
     with sources.open_source(request.source) as source:
         require_outside(paths.new_dir, source.enclosing_log_dir or source.name)
@@ -102,15 +104,17 @@ def _load_earlier_report(paths: cutover.RecoveryPaths, digest: str) -> RecoveryR
         recovery = result.decode(read_limited(paths.report))
     except ValueError as error:
         raise name_taken_error(new_dir, f", and {paths.report} is {error}") from None
-    if (recovery.new_dir, recovery.request) != (new_dir, digest):
+    if (recovery.new_dir, recovery.request_digest) != (new_dir, digest):
         raise name_taken_error(
             new_dir, ", but the source or the options have changed since its recovery"
         )
     problem: str | None = "it has another checksum list, or none"
     with suppress(FileNotFoundError, NotADirectoryError):
-        if finalise.hash_checksum_list(new_dir) == recovery.checksum_list:
+        if finalise.hash_checksum_list(new_dir) == recovery.checksum_list_digest:
             problem = finalise.find_problem(new_dir)
-    for path in filter(None, (recovery.salvage, recovery.positions, recovery.settings_file)):
+    for path in filter(
+        None, (recovery.salvage_dir, recovery.positions_file, recovery.settings_file)
+    ):
         if not problem and not os.path.exists(path):
             problem = f"{path} is missing"
     if problem:
@@ -146,9 +150,8 @@ def _build(
     user_expectations = request.expected or expectations.Expectations()
     defined_topics = {item.topic for item in salvage_report.topics if item.definition}
     defined_topics.update(item.topic for item in user_expectations.topics)
-    inferred = infer_topics(
-        source, salvage_report, {item.topic for item in salvage_report.topics} - defined_topics
-    )
+    undefined_topics = {item.topic for item in salvage_report.topics} - defined_topics
+    inferred = infer_topics(source, salvage_report, undefined_topics)
     all_expectations = expectations.Expectations(
         (*user_expectations.topics, *inferred), user_expectations.groups
     )
@@ -184,34 +187,31 @@ def _build(
         text.replace(staging.salvage, paths.salvage)
         for text in _list_notes(salvage_report, restore_plan)
     ]
+    # An uncompressed tar archive has no checksum, and one topic is not a whole log directory.
+    may_source_be_partial = source.is_uncompressed_tar or source.kind == "topic"
+    in_use = in_use or _is_in_use(source)  # a broker may have started meanwhile
     return RecoveryReport(
-        # A plain tar archive has no checksum, and one topic is not a whole log directory.
-        complete=salvage_report.complete
-        and not (losses or source.plain_tar or source.kind == "topic"),
+        complete=salvage_report.complete and not (losses or may_source_be_partial),
         source=source.name,
         new_dir=paths.new_dir,
-        salvage=paths.salvage,
-        positions=None if restore_plan.positions is None else paths.positions,
+        salvage_dir=paths.salvage,
+        positions_file=None if restore_plan.positions is None else paths.positions,
         records=sum(item.records for item in topics),
         topics=topics,
         groups=groups,
         open_topics=tuple(
             sorted(item.topic for item in guessed_topics if item.auth_policy == "open")
         ),
-        settings_file=paths.expected if risks else None,
-        rerun_command=_format_rerun_command(request, paths.expected) if risks else None,
+        settings_file=paths.settings_file if risks else None,
+        rerun_command=_format_rerun_command(request, paths.settings_file) if risks else None,
         missing=losses,
         notes=tuple(dict.fromkeys(notes)),
-        steps=tuple(
-            _list_steps(
-                request, source, salvage_report, restore_plan, logins, in_use or _is_in_use(source)
-            )
-        ),
-        request=digest,
+        steps=tuple(_list_steps(request, source, salvage_report, restore_plan, logins, in_use)),
+        request_digest=digest,
         source_state=source_state,
         backup_settings_notes=salvage_report.backup_settings_notes,
         warnings=tuple(warnings),
-        checksum_list=finalise.hash_checksum_list(staging.log_dir),
+        checksum_list_digest=finalise.hash_checksum_list(staging.log_dir),
         access=risks,
         logins=logins,
         differences=salvage_report.differences,
@@ -232,7 +232,7 @@ def _write_settings_draft(
     draft = expectations.Expectations(
         (*drafted, *user_expectations.topics), user_expectations.groups
     )
-    _write_to_salvage(staging, paths.expected, expectations.encode(draft))
+    _write_to_salvage(staging, paths.settings_file, expectations.encode(draft))
 
 
 def _hand_over_directory(
@@ -277,6 +277,7 @@ def _write_offset_files(
     if earlier:
         content = positions.encode(earlier, last_records)
         _write_to_salvage(staging, restore_plan.dated_file_name, content)
+    # If groups of both kinds exist, one file lets the operator restore them in one step.
     steps_use_combined_file = (
         _summarize_offsets(salvage_report, restore_plan).file_name == positions.ALL_NAME
     )
@@ -329,7 +330,7 @@ def _format_rerun_command(request: RecoveryRequest, expect: str | None) -> str:
 
 def _list_notes(salvage_report: Report, restore_plan: restore.Plan) -> Iterator[str]:
     """Yield the report's notes. The salvage's come first, because the screen shows only a few."""
-    if salvage_report.about_manifest:
+    if salvage_report.manifest_notes:
         yield (
             "the manifest is unreadable, so the list of topics comes from the files and the "
             "backups. Check that it is complete"
@@ -337,7 +338,7 @@ def _list_notes(salvage_report: Report, restore_plan: restore.Plan) -> Iterator[
     # Omit the notes that the final report already has as warnings or losses.
     reported = {
         *salvage_report.backup_settings_notes,
-        *salvage_report.about_groups,
+        *salvage_report.group_notes,
         *restore_plan.missing_data_notes,
     }
     yield from (text for text in reversed(salvage_report.notes) if text not in reported)
@@ -408,6 +409,7 @@ def _summarize_offsets(
     salvage_report: Report, restore_plan: restore.Plan
 ) -> cutover.RestorableOffsets:
     """Count the records that restoring the consumer offsets saves the groups from reprocessing."""
+    # New logs begin at 0, so an offset is also the number of records that a group skips.
     exact = sum(item.offset for item in restore_plan.positions or ())
     earlier = sum(item.offset for item in restore_plan.fallback_positions)
     return cutover.RestorableOffsets(

@@ -4,8 +4,8 @@ To fit one screen, it drops notes and details, but never totals, access warnings
 
 In the report, ``missing`` has one entry for each kind of loss, the most serious first.
 ``settings_file`` is the path of a file in which the operator can correct topic settings, and
-``rerun_command`` the command that recovers again with it. ``salvage`` is the directory of the saved
-records. A ``Command`` is a line that the reader is meant to copy into a shell.
+``rerun_command`` the command that recovers again with it. A ``Command`` is a line that the reader
+is meant to copy into a shell.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
     noun = "more note" if max_notes else "note"
     more = f" with {format_quantity(hidden_count, noun)}" if hidden_count else ""
     report = shorten_path(RecoveryPaths(result.new_dir).report)
-    yield f"Report{more}: {report}. Salvaged records: {shorten_path(result.salvage)}."
+    yield f"Report{more}: {report}. Salvaged records: {shorten_path(result.salvage_dir)}."
     yield from _format_steps(result.steps)
 
 

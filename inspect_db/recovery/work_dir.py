@@ -85,7 +85,7 @@ class StagingDirectory:
         attributes.set_owner(self.text_report)
         attributes.set_owner(self.json_report)
 
-    def empty(self) -> None:
+    def clear(self) -> None:
         """Undo unfinished renames, and remove everything but the lock."""
         if os.path.exists(self._renaming_marker):
             if os.path.exists(self.log_dir):
@@ -114,11 +114,11 @@ def open_staging(paths: RecoveryPaths) -> Iterator[StagingDirectory]:
     lock = _acquire_lock(paths.staging_dir)
     try:
         staging = StagingDirectory(paths, lock)
-        staging.empty()
+        staging.clear()
         try:
             yield staging
         finally:
-            staging.empty()
+            staging.clear()
             os.unlink(os.path.join(paths.staging_dir, _LOCK))
     finally:
         os.close(lock)

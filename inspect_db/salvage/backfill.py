@@ -64,6 +64,7 @@ def fill_gaps(
     storage = log.plan.topics.topics.get(log.key[0])
     # A deleted or truncated topic is not filled. The backups' records are counted for the report.
     is_topic_removed = storage is not None and storage.directory and storage.state != "live"
+    # Retention is judged by what is left of the log: its first base offset and its size.
     log_start = min(log.gap_classifier.segment_bases, default=None)
     log_bytes = sum(segment.ref.size for segment in log.own_segments)
     refusals: list[_Refusal] = []
@@ -76,6 +77,7 @@ def fill_gaps(
         expiry = find_expiry(
             comparison.backup, log.key, log.definition, settings, start=log_start, size=log_bytes
         )
+        # A gap at the start of a log normally counts as expired. This backup may disprove that.
         if not is_topic_removed and has_lost_head(log.plan, log.key, comparison, expiry):
             log.rule_out_expiry(
                 max(backup_log.log_start, expiry.unexpired_from if expiry.has_only_age_limit else 0)
@@ -229,6 +231,7 @@ class _GapFiller:
         extents_by_gap = []
         compacted_gaps: list[Gap] = []
         for start, stop in (*_list_expired_ranges(log), *_list_lost_ranges(log)):
+            # Unreadable bytes at the end may have held records beyond the known log end.
             if stop >= log.end:
                 stop = max(stop, self._find_tail_stop())
             start = max(start, self._expiry.expired_below)
@@ -241,6 +244,7 @@ class _GapFiller:
             extents, superseded_gaps = self._drop_superseded_records(np.concatenate(extents_by_gap))
             log.filled_ranges += _group_ranges(extents, self.backup_name)
             log.add_backup_extents(self._backup_log, extents, compacted_gaps + superseded_gaps)
+        # Records beyond the log end fill no gap. They are only noted, for the report.
         backup_end = self._backup_log.trusted_end
         if backup_end > log.end and not self._explain_mismatch(log.end, _END):
             log.longer_backup_ends[self.backup_name] = backup_end
@@ -304,22 +308,28 @@ class _GapFiller:
     def _find_tail_stop(self) -> int:
         """The offset after those records of the backup that fit into the damaged end of the log."""
         tail = self._log.find_damaged_tail()
-        if tail is None or tail.start >= _END:
+        if tail is None or tail.start_offset >= _END:
             return 0
-        extents = self._backup_log.slice_extents(tail.start, _END)
+        extents = self._backup_log.slice_extents(tail.start_offset, _END)
         # Keep the extents up to the one that fills the damaged bytes, and split that one.
         extents = extents[: np.searchsorted(np.cumsum(extents["length"]), tail.length) + 1]
         extents = np.concatenate(
             [extents[:-1], split_into_records(self._backup_log.segments, extents[-1:])]
         )
         # After a hole in the backup, the sizes prove nothing.
-        is_consecutive = np.append(extents["offset"][:1] == tail.start, continues_previous(extents))
+        is_consecutive = np.append(
+            extents["offset"][:1] == tail.start_offset, continues_previous(extents)
+        )
         precedes_first_hole = np.logical_and.accumulate(is_consecutive)
         fits = precedes_first_hole & (np.cumsum(extents["length"]) <= tail.length)
-        return tail.start + int(extents["record_count"][fits].sum())
+        return tail.start_offset + int(extents["record_count"][fits].sum())
 
     def _explain_mismatch(self, start: int, stop: int) -> str | None:
-        """Return why the backup may hold another log in this range, or ``None``."""
+        """Return why the backup may hold another log in this range, or ``None``.
+
+        The evidence is tried from the strongest to the weakest: the lifecycle epochs, which each
+        truncation raises; the shared records around the range; and then the whole topic.
+        """
         log = self._log
         topic = self._log.key[0]
         own_epoch, backup_epoch = self._comparison.get_lifecycle_epochs(topic)
@@ -341,6 +351,7 @@ class _GapFiller:
             if differing_offset is not None:
                 return f"it has another record at offset {differing_offset}"
         # Only a later record that both have shows that a range is from before the logs diverged.
+        # Files that a log rotation tool has renamed were written by this broker, and need no proof.
         if self._backup.is_rotated or (shared_neighbours and shared_neighbours[-1] >= stop):
             return None
         if self._comparison.has_diverged:
@@ -358,13 +369,18 @@ class _GapFiller:
         return "another partition has other records"
 
     def _drop_superseded_records(self, extents: Extents) -> tuple[Extents, list[Gap]]:
-        """Omit superseded records of segments that were compacted after the backup was made."""
+        """Omit superseded records of segments that were compacted after the backup was made.
+
+        Otherwise, a recovery would bring back old values that compaction had removed. Returns the
+        remaining extents, and a ``compacted`` gap for each omitted range.
+        """
         log, backup_log = self._log, self._backup_log
         compacted_sizes_in_backup = {
             it.ref.base: it.ref.size for it in backup_log.own_segments if it.ref.gaps_allowed
         }
         bases = np.array([0, *log.gap_classifier.segment_bases], np.uint64)
-        # The ``number`` of a compaction marker is the size of the compacted segment.
+        # A compaction leaves a marker file, whose name has the segment's base offset and its new
+        # size (``number``). The marker can survive the loss of its segment.
         bases_compacted_since = [
             it.base or 0
             for it in log.files.listing.markers

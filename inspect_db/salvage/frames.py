@@ -81,10 +81,10 @@ _TRANSACTION_FIELDS: Final = (
 
 
 class Hole(NamedTuple):
-    """Bytes without a good record. They may have held the offsets from ``start`` up to ``stop``."""
+    """Bytes without a good record, and the range of offsets that they may have held."""
 
-    start: int
-    stop: int
+    start_offset: int
+    stop_offset: int
     is_later_format: bool
     position: int
     length: int
@@ -96,6 +96,10 @@ class Segment:
     ``repaired_offsets`` are those of records with a wrong length field. ``undecoded`` counts the
     records in an unknown format, and ``unread_bytes`` the bytes that belong to no record.
     If an older release wrote the partition, its records can be in any order.
+
+    ``ref`` describes the file, and ``number`` is its index in the log. The constructor does all the
+    work: it scans the file, recovers records from the holes, and marks the doubtful ones.
+    ``startup_scan`` is the result of the startup check for this file, which can save a search.
     """
 
     def __init__(
@@ -234,6 +238,8 @@ class Segment:
 
     def _merge_pending(self) -> None:
         """Move new records to ``extents``, and drop frames that are a part of another's value."""
+        # A repaired record can cover frames that the scan found in its payload. Split their extents
+        # into single records, so that exactly the covered ones can be dropped below.
         if self.repaired_offsets:
             for extent in map(Extent._make, np.concatenate(self._pending_extents).tolist()):
                 self._split_extents_between(extent.position, extent.position + extent.length)
@@ -256,7 +262,10 @@ class Segment:
             self.extents = extents[np.argsort(extents["position"])]
 
     def _examine_holes(self, window: Window) -> None:
-        """Recover records from the unreadable parts, and mark their suspect neighbours."""
+        """Recover records from the unreadable parts, and mark their suspect neighbours.
+
+        ``window`` reads the file: ``probe(position, length)`` returns those bytes.
+        """
         is_later_format = any(map(release.is_unknown_record, self.scan.findings))
         for _, start, stop in _find_holes(self.extents, window.size):
             if is_later_format:
@@ -274,6 +283,7 @@ class Segment:
         for _, start, stop in _find_holes(self.extents, window.size):
             head = window.probe(start, min(LENGTH_BYTES + len(prefix), stop - start))
             has_magic = head[LENGTH_BYTES:HEADER_BYTES] in _KNOWN_MAGICS
+            # Trust the length field only if this topic and partition follow it.
             if head.startswith(prefix[_MAGIC_BYTES:], HEADER_BYTES if has_magic else LENGTH_BYTES):
                 claimed_end = start + LENGTH_BYTES + int.from_bytes(head[:LENGTH_BYTES], "big")
                 if claimed_end > stop:
@@ -386,6 +396,8 @@ class Segment:
             has_later_magic = b"CDM5" <= magic <= b"CDM9"
             has_plausible_length = HEADER_BYTES <= length <= min(stop - start, budget)
             is_later_format = has_later_magic and has_plausible_length
+            # The layout is known, but the record did not decode. Only a correct checksum rules out
+            # damage.
             if is_later_format and magic in _KNOWN_MAGICS:
                 is_later_format = checksum_matches(
                     window.probe(start + LENGTH_BYTES, length - LENGTH_BYTES)

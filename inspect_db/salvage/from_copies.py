@@ -130,7 +130,7 @@ def _is_same_log(comparison: Comparison, topic: str) -> bool:
     )
     # Without records, nothing shows that it is the same topic. If the backup is older than the
     # directory, the topic may have been deleted and created again since.
-    return has_records or not comparison.is_earlier_state
+    return has_records or not comparison.is_backup_an_ancestor
 
 
 def find_backup_only_groups(

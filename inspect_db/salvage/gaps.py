@@ -63,7 +63,6 @@ class GapClassifier:
     ) -> None:
         self._live_segments = {item.ref.base: item for item in segments if not item.ref.deleted}
         # The holes of each live segment, which are byte ranges without a readable record. A hole's
-        # ``start`` and ``stop`` are the offsets that it may have held.
         self._holes_by_base = {
             base: sorted(item.list_holes()) for base, item in self._live_segments.items()
         }
@@ -114,8 +113,8 @@ class GapClassifier:
         if segment is None:
             return "missing"
         holes = self._holes_by_base[base]
-        next_index = bisect_right(holes, offset, key=lambda hole: hole.start)
-        if next_index and offset < holes[next_index - 1].stop:
+        next_index = bisect_right(holes, offset, key=lambda hole: hole.start_offset)
+        if next_index and offset < holes[next_index - 1].stop_offset:
             return "later_release" if holes[next_index - 1].is_later_format else "damaged"
         # ``gaps_allowed`` marks a compacted segment.
         return "compacted" if segment.ref.gaps_allowed else "missing"

@@ -92,7 +92,7 @@ def describe_topic(
             backup,
             topic,
             text,
-            was_removed_on_purpose=comparison.is_earlier_state,
+            was_removed_on_purpose=comparison.is_backup_an_ancestor,
             records=count,
         )
         return
@@ -108,7 +108,7 @@ def describe_topic(
         text = f'{format_quantity(count, "record")} of "{topic}", {_REASONS[relation]}'
         # In the same log, the records lie after its end or may have expired. The partition's own
         # report covers both cases, so the leftover must not count as a further loss.
-        deliberate = relation == "same" or comparison.is_earlier_state
+        deliberate = relation == "same" or comparison.is_backup_an_ancestor
         begins_earlier = comparison.backup_begins_earlier(topic)
         precedes_log = (
             begins_earlier and relation == "unproven" and comparison.has_expired_past_backup(topic)

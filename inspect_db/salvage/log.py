@@ -90,6 +90,7 @@ class Log:
         ]
         #: The directory's own segments, followed by those of backups.
         self.segments = list(self.own_segments)
+        # Live segments come first, so that the stable sort prefers their records.
         extents = np.concatenate(
             [self._collect_extents(deleted=deleted) for deleted in (False, True)]
         )
@@ -99,6 +100,7 @@ class Log:
         self.filled_ranges: list[FilledRange] = []
         self.fill_refusals: list[str] = []
         self.filled_holes: set[Hole] = set()
+        #: The log end offset of each backup that reaches beyond this log, by its name.
         self.longer_backup_ends: dict[str, int] = {}
         #: For each backup, the number of its records that are neither taken nor explained.
         self.unused_backup_records: dict[str, int] = {}
@@ -116,6 +118,8 @@ class Log:
             predates_manifests=predates_manifests(plan),
             is_incremental_archive=is_incremental(plan),
         )
+        # What backups have shown about the gaps: which ones compaction explains, from which offset
+        # nothing can have expired, and below which offset everything has.
         self._compacted_gaps: list[Gap] = []
         self._first_unexpired = layout.MAX_OFFSET + 1
         self._expired_in_backup = 0
@@ -158,6 +162,7 @@ class Log:
             mask = has_any_offset(single_records, offsets)
             selected.append(single_records[mask])
             remainder = single_records[~mask]
+            # Records of older releases can be out of order in the file, so they stay separate.
             if not self.is_older_release:
                 remainder = merge_adjacent(remainder, older_release=False)
             others.append(remainder)
@@ -181,7 +186,7 @@ class Log:
             hole for item in self.own_segments if item.ref.active for hole in item.list_holes()
         )
         # Only a hole that no record follows has no upper limit for its offsets.
-        return next((hole for hole in holes if hole.stop > layout.MAX_OFFSET), None)
+        return next((hole for hole in holes if hole.stop_offset > layout.MAX_OFFSET), None)
 
     def has_unfilled_tail(self) -> bool:
         """Does the log end with damage that no backup has filled?"""
@@ -228,7 +233,11 @@ class Log:
         self._update_gaps()
 
     def forget_repaired_damage(self) -> None:
-        """Stop counting the damaged bytes and doubtful records that backups have replaced."""
+        """Stop counting the damaged bytes and doubtful records that backups have replaced.
+
+        A hole is repaired if backups have supplied records in its range of offsets, and none of its
+        offsets is still lost.
+        """
         backup_extents = self.select_backup_extents()
         lost_gaps = [gap for gap in self.gaps if gap.is_loss]
         doubtful = self.doubtful_extents
@@ -236,13 +245,15 @@ class Log:
         for number, segment in enumerate(self.own_segments):
             next_base = None if segment.ref.deleted else segment.ref.following
             for hole in segment.list_holes():
-                stop = min(hole.stop, next_base or layout.MAX_OFFSET)
-                replacements = backup_extents[begins_within(backup_extents, hole.start, stop)]
+                stop = min(hole.stop_offset, next_base or layout.MAX_OFFSET)
+                replacements = backup_extents[
+                    begins_within(backup_extents, hole.start_offset, stop)
+                ]
                 # Only its size shows how many records the last hole of a log had.
                 needed_bytes = hole.length if stop == layout.MAX_OFFSET else 1
                 if replacements["length"].sum() < needed_bytes:
                     continue
-                if any(gap.first < stop and gap.last >= hole.start for gap in lost_gaps):
+                if any(gap.first < stop and gap.last >= hole.start_offset for gap in lost_gaps):
                     continue
                 self.filled_holes.add(hole)
                 is_in_hole = doubtful["segment"] == number
@@ -281,6 +292,8 @@ class Log:
         """The extents of the live or of the deleted segments, in the order of the files."""
         segments = [item for item in self.own_segments if item.ref.deleted == deleted]
         extents = np.concatenate([NO_EXTENTS, *(item.extents for item in segments)])
+        # Older releases wrote records out of order, so the scan could not recognise a damaged
+        # offset. Now that all offsets are known, mark those that do not fit.
         if self.is_older_release and segments:
             is_trusted = ~extents["doubtful"]
             end = max(self.hwm, *(item.ref.base for item in self.own_segments))

@@ -59,6 +59,7 @@ def find_lost_records(
     is_in_log = np.zeros(len(offsets), np.bool_)
     first_segment = bisect_right(own_bases, int(offsets[0])) - 1
     # The later values are usually in the segments that are newer than the backup.
+    # A chunk is a batch of records. It ticks off the offsets and the keys that it has.
     for chunk in read_chunks(own_side, reversed(segments[first_segment:])):
         start, end = np.searchsorted(offsets, chunk.offsets[[0, -1]]).tolist()
         is_in_log[start : end + 1] |= np.isin(offsets[start : end + 1], chunk.offsets)

@@ -171,7 +171,7 @@ class PartitionSalvage:
             from_deleted=self._from_deleted,
             filled=tuple(self._log.filled_ranges),
             fill_refusals=tuple(self._log.fill_refusals),
-            unresolved=self._decisions.unresolved,
+            possibly_committed=self._decisions.possibly_committed,
             differences=tuple(self._log.differences),
             lost_keys=tuple(self._log.lost_keys),
             replaced_file=paths.get(_REPLACED),
@@ -451,7 +451,7 @@ class PartitionSalvage:
         for segment in self._log.own_segments:
             if segment.scan.end == "unreadable":
                 self._add_problem(f"{segment.ref.path}: {segment.scan.findings[-1].message}")
-        if count := self._decisions.unresolved:
+        if count := self._decisions.possibly_committed:
             self._add_problem(
                 f"neither a marker nor the journal decides {format_quantity(count, 'record')}"
             )

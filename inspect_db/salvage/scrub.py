@@ -75,7 +75,7 @@ def scrub(
     newest_first: list[Comparison] = []
     for key in sorted(key for key in keys if only in {None, key[0]} or key[0] == _INTERNAL):
         # A witness is a backup whose log begins like ours, so that their records are comparable.
-        witnesses = [comparison for comparison in comparisons if comparison.is_witness_of(key)]
+        witnesses = [comparison for comparison in comparisons if comparison.can_reveal_damage(key)]
         if any(comparison.compare(key).runs for comparison in witnesses):
             result.differences += _decide_differences(key, witnesses, journal)
         lost = {
@@ -109,7 +109,7 @@ class _Witness(NamedTuple):
     def has_vote(self, offset: int) -> bool:
         """Does this backup's version count? Not if its file fails the backup's checksums."""
         if offset in self.changes:
-            path = self.changes[offset][0].their_path
+            path = self.changes[offset][0].backup_path
             return not has_changed(self.comparison.backup.plan.findings, path)
         return offset in self.records
 
@@ -192,25 +192,28 @@ def _find_doubt(
     backup = comparison.backup
     change, run = witness.changes[offset]
     if not _is_proven_by_journal(journal, key, ours, theirs):
-        if has_changed(backup.plan.findings, change.their_path):
+        if has_changed(backup.plan.findings, change.backup_path):
             return "the backup's file differs from its checksum list"
-        if not is_verified(backup.evidence, change.their_path):
+        if not is_verified(backup.evidence, change.backup_path):
             return "the backup has no valid checksums"
         if ours is None or theirs is None:
             return "its offset is in doubt"
-        if _has_damaged_file(comparison, key, change.their_path) or _looks_damaged(theirs, ours):
+        if _has_damaged_file(comparison, key, change.backup_path) or _looks_damaged(theirs, ours):
             return "the backup's record looks damaged"
         if journal.confirms(key, ours) and not journal.confirms(key, theirs):
             return "the transaction journal confirms the directory's record"
-        if not run.anchors:
+        if not run.anchors_after:
             return "no equal record follows, so the log may also have continued differently"
-    # Ours is probably the same record if only one byte or a zeroed range differs (``is_slight``),
-    # if it has the same producer, or if many equal records follow. It is probably not if any record
-    # of the run has another size or sender (``is_foreign``).
-    is_same_record = change.is_slight or change.same_producer or run.anchors >= ENOUGH_ANCHORS
-    if not is_same_record or any(item.is_foreign for item in run.changes):
+    # Ours is probably the same record if only one byte or a zeroed range differs
+    # (``looks_like_damage``), if it has the same producer, or if many equal records follow. It is
+    # probably not if any record of the run has another size or sender
+    # (``looks_like_other_record``).
+    is_same_record = (
+        change.looks_like_damage or change.same_producer or run.anchors_after >= ENOUGH_ANCHORS
+    )
+    if not is_same_record or any(item.looks_like_other_record for item in run.changes):
         return "it may be another record, and not a damaged one"
-    if comparison.has_older_file(change.path, change.their_path):
+    if comparison.has_older_file(change.path, change.backup_path):
         return _OTHER_HISTORY
     return witness.doubt
 

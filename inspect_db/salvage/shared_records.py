@@ -94,21 +94,21 @@ class Change(NamedTuple):
     offset: int
     path: str
     position: int
-    their_path: str
+    backup_path: str
     resized: bool
     zeroed: bool
     one_byte: bool
     same_producer: bool | None
 
     @property
-    def is_slight(self) -> bool:
+    def looks_like_damage(self) -> bool:
         """Does the difference itself look like damage?"""
         return self.zeroed or self.one_byte
 
     @property
-    def is_foreign(self) -> bool:
+    def looks_like_other_record(self) -> bool:
         """Does it look like another record? Damage that changes a size breaks the frame."""
-        return self.resized or (self.same_producer is False and not self.is_slight)
+        return self.resized or (self.same_producer is False and not self.looks_like_damage)
 
 
 @dataclass(slots=True)
@@ -116,14 +116,14 @@ class ChangeRun:
     """Differing records without an anchor between them, and the number of anchors that follow."""
 
     changes: list[Change]
-    anchors: int = 0
+    anchors_after: int = 0
 
     @property
-    def is_foreign(self) -> bool:
+    def looks_like_other_history(self) -> bool:
         """Unless enough anchors follow, is this the beginning of another history?"""
-        if any(item.is_foreign for item in self.changes):
+        if any(item.looks_like_other_record for item in self.changes):
             return True
-        if self.anchors or all(item.zeroed for item in self.changes):
+        if self.anchors_after or all(item.zeroed for item in self.changes):
             return False
         # The log ends with this run. Only one record with a sign of damage can still be damage.
         if len(self.changes) > 1:
@@ -162,11 +162,11 @@ class SharedRecords:
             self.anchors += count
             self.last_anchor = last
             if self.runs:
-                self.runs[-1].anchors += count
+                self.runs[-1].anchors_after += count
 
     def add_change(self, change: Change) -> None:
         """Add a differing record to the last run, or begin a new run."""
-        if not self.runs or self.runs[-1].anchors:
+        if not self.runs or self.runs[-1].anchors_after:
             self.runs.append(ChangeRun([]))
         self.runs[-1].changes.append(change)
 
@@ -182,13 +182,16 @@ class SharedRecords:
         """
         # Step back over the last runs, which too few anchors follow to confirm a common history.
         confirmed_runs = len(self.runs)
-        while confirmed_runs and self.runs[confirmed_runs - 1].anchors < ENOUGH_ANCHORS:
+        while confirmed_runs and self.runs[confirmed_runs - 1].anchors_after < ENOUGH_ANCHORS:
             confirmed_runs -= 1
         changes = [item for run in self.runs for item in run.changes]
+        # Zeros, or an unchanged producer and sequence, explain a change as damage.
         unexplained = sum(not (item.zeroed or item.same_producer) for item in changes)
         if unexplained > self.anchors or len(changes) > _MOST_CHANGES:
             confirmed_runs = 0  # too different for damage, so diverged from the first change on
-        elif not (gave_up or any(run.is_foreign for run in self.runs[confirmed_runs:])):
+        elif not (
+            gave_up or any(run.looks_like_other_history for run in self.runs[confirmed_runs:])
+        ):
             return
         self.diverged_at = self.runs[confirmed_runs].changes[0].offset
         del self.runs[confirmed_runs:]
@@ -333,20 +336,20 @@ def _read_any_chunks(side: Side, scan: SegmentScan, first_byte: int) -> Iterator
 
 def _read_chunk(segment: Segment, extents: Extents) -> RecordChunk:
     path = segment.ref.path
-    whole = Extent._make(extents[0].tolist())
-    whole = whole._replace(
+    joined = Extent._make(extents[0].tolist())
+    joined = joined._replace(
         record_count=int(extents["record_count"].sum()), length=int(extents["length"].sum())
     )
-    if whole.record_count >= blocks.MIN_COLUMN_RECORDS and (
-        columns := blocks.decode_columns(segment, whole)
+    if joined.record_count >= blocks.MIN_COLUMN_RECORDS and (
+        columns := blocks.decode_columns(segment, joined)
     ):
-        return RecordChunk(path, whole.position, columns.data.tobytes(), columns.sort_by_offset())
+        return RecordChunk(path, joined.position, columns.data.tobytes(), columns.sort_by_offset())
     with segment.evidence.open(path) as source:
-        data = source.pread(whole.length, whole.position)
+        data = source.pread(joined.length, joined.position)
         selected = map(Extent._make, extents.tolist())
         frames = [frame for extent in selected for frame in segment.read_frames(source, extent)]
     frames.sort(key=lambda frame: frame[2].offset)
-    return RecordChunk(path, whole.position, data, columns=None, frames=frames)
+    return RecordChunk(path, joined.position, data, columns=None, frames=frames)
 
 
 class _EqualSegment(NamedTuple):
@@ -411,6 +414,7 @@ def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
         )
         own_chunks = _note_keys(own_chunks, own_keys)
         backup_chunks = _note_keys(read_chunks(theirs, unexpired_scans), backup_keys)
+    # Walk through the chunks of both logs in offset order, and compare those that overlap.
     change_count, gave_up = 0, False
     for own_chunk, backup_chunk in _pair_chunks(own_chunks, backup_chunks):
         add_equal_segments(int(max(own_chunk.offsets[0], backup_chunk.offsets[0])))
@@ -442,7 +446,9 @@ def _note_keys(
 
 
 def _has_overlong_run(shared: SharedRecords) -> bool:
-    return any(len(run.changes) > _LONGEST_RUN and not run.anchors for run in shared.runs[-1:])
+    return any(
+        len(run.changes) > _LONGEST_RUN and not run.anchors_after for run in shared.runs[-1:]
+    )
 
 
 def _have_same_bytes(
@@ -578,7 +584,7 @@ def _describe_change(
         offset=ours.offset,
         path=path,
         position=position + first,
-        their_path=their_path,
+        backup_path=their_path,
         resized=resized,
         zeroed=not resized and len(differing) > 1 and has_zeros,
         one_byte=not resized and len(differing) == 1,

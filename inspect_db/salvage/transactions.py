@@ -95,6 +95,10 @@ class Journal:
         )
 
     def _add_unfinished(self, key: _TransactionKey, state: Transaction) -> None:
+        """Note what a later release's unfinished commit should have written to the logs.
+
+        Its journal names a partition as ``topic:number``, and stages events in ``streams``.
+        """
         for partition_name, sequence in state.sequence_by_partition.items():
             self.sequences.setdefault(partition_name, {})[key] = sequence
         staged = [StagedRecord(it["Topic"], it["Partition"], it["Message"]) for it in state.streams]
@@ -106,8 +110,8 @@ def _read_states_after_damage(
     evidence: Evidence, replay: JournalReplay, profile: Profile
 ) -> Iterator[Transaction]:
     """The states after a damaged part of the journal. Their checksums are correct."""
-    # ``salvage`` has the valid frames after damage. Only the last one of each ID matters.
-    for frame in {frame.transactional_id: frame for frame in replay.salvage}.values():
+    # Only the last frame of each ID matters.
+    for frame in {frame.transactional_id: frame for frame in replay.frames_after_damage}.values():
         with evidence.open(layout.JOURNAL) as source:
             # Read the payload, which follows the 4-byte length field.
             data = source.pread(frame.length - transaction_journal.OVERHEAD, frame.position + 4)
@@ -127,12 +131,13 @@ class Decisions:
     ``unsettled`` has the keys of all other transactions. Pass all their records to
     :meth:`classify_record` before you ask what the log lacks.
 
-    ``entries`` are in offset order, with markers first if an offset is repeated. ``unresolved``
-    counts the records that neither a marker nor the journal decides, and whose commit may be lost.
+    ``entries`` are in offset order, with markers first if an offset is repeated.
+    ``possibly_committed`` counts the records that neither a marker nor the journal decides, and
+    whose commit may be lost.
     """
 
     def __init__(self, journal: Journal, partition: PartitionKey, entries: Iterable[Entry]) -> None:
-        self.unresolved = 0
+        self.possibly_committed = 0
         self._states = journal.states
         self._is_later_release = journal.is_later_release
         self._unseen_events = {
@@ -213,6 +218,7 @@ class Decisions:
         if is_committed_by_journal:
             del self._staged_unseen[key][record.sequence]
             self._last_seen_sequence[key] = record.sequence
+        # The next two checks tick off what a later release's unfinished commit should have written.
         if record.sequence >= self._unseen_last_sequences.get(key, 0):
             self._unseen_last_sequences.pop(key, None)
         if events := self._unseen_events.get(key):
@@ -226,8 +232,10 @@ class Decisions:
             is_committed_by_journal |= state == "prepare_commit" and staged is None
             if is_committed_by_journal:
                 return "committed"
+            # Only the complete journal of a later release proves that such a record was never
+            # committed.
             if not (self._is_later_release and state in _NOT_COMMITTED):
-                self.unresolved += 1
+                self.possibly_committed += 1
             return "undecided"
         contents_agree = is_committed_by_journal or staged is None
         journal_agrees = contents_agree and (state is None or state in COMMIT_STATES)

@@ -178,7 +178,7 @@ def _add_archive_details(source: Source, candidate: Candidate) -> Source:
         source.location,
         archived=archive_origin.describe_archiving(source.location, candidate.unpacked),
     )
-    return replace(source, location=location, plain_tar=candidate.plain_tar)
+    return replace(source, location=location, is_uncompressed_tar=candidate.is_uncompressed_tar)
 
 
 def _describe_skipped_member(candidate: Candidate) -> str | None:
@@ -288,7 +288,7 @@ def _unpack_archive(candidate: Candidate, stack: ExitStack) -> Candidate:
         archive=candidate.archive or location.name,
         unpacked=unpacked,
         depth=candidate.depth + 1,
-        plain_tar=archive_format == "tar",
+        is_uncompressed_tar=archive_format == "tar",
     )
 
 

@@ -339,7 +339,7 @@ class _ZipSource(io.BufferedReader):
 def _read_zip_members(archive: zipfile.ZipFile) -> Iterator[Member]:
     budget = Budget()
     for info in archive.infolist():
-        budget.spend(info.filename, info.file_size)
+        budget.count_entry(info.filename, info.file_size)
         if info.flag_bits & _ZIP_FLAG_ENCRYPTED:
             raise Refused("is encrypted. Unpack it with its password, and name the log directory")
         # zipfile does not limit the memory of the other methods.

@@ -90,7 +90,7 @@ class Budget:
     def __init__(self) -> None:
         self._entries = self._bytes = 0
 
-    def spend(self, name: str, size: int = 0) -> None:
+    def count_entry(self, name: str, size: int = 0) -> None:
         """Count one entry. Raises :class:`Refused`."""
         self._entries += 1
         self._bytes += size
@@ -177,7 +177,7 @@ class _TreeWriter:
         self._bytes_since_check = 0
 
     def add(self, member: Member) -> None:
-        self._budget.spend(member.name, member.size)
+        self._budget.count_entry(member.name, member.size)
         path = _safe_relative_path(member.name)
         if path.partition("/")[0] == "__MACOSX":  # attributes that the Finder adds to a zip
             return
@@ -244,7 +244,7 @@ class _TreeWriter:
         existing_type = self._types.get(parent)
         if existing_type is None:
             self._make_parents(parent)
-            self._budget.spend(parent)
+            self._budget.count_entry(parent)
             os.mkdir(os.path.join(self.root, parent), 0o700)
             self._types[parent] = "directory"
         elif existing_type != "directory":

@@ -31,7 +31,7 @@ class Source:
     ``archive`` is the user's archive, if the evidence comes from one, and ``reports`` the content
     of JSON reports. For the directory of one topic, ``topic_only_error`` is the message of commands
     that need a whole log directory, and ``enclosing_log_dir`` is the one around it, if any.
-    ``plain_tar`` means that the warning about an archive without a checksum applies.
+    ``is_uncompressed_tar`` means that the warning about an archive without a checksum applies.
     """
 
     kind: Literal["directory", "topic", "reports", "database"]
@@ -40,7 +40,7 @@ class Source:
     reports: Reports | None = None
     topic_only_error: str = ""
     enclosing_log_dir: str | None = None
-    plain_tar: bool = False
+    is_uncompressed_tar: bool = False
 
     @property
     def name(self) -> str:
@@ -82,7 +82,7 @@ class Candidate:
     archive: str | None = None
     unpacked: Unpacked | None = None
     depth: int = 0
-    plain_tar: bool = False
+    is_uncompressed_tar: bool = False
 
     def join(self, path: str) -> Candidate:
         """Return the candidate at the relative ``path``."""

@@ -116,7 +116,7 @@ MUST_NOT: dict[str, Callable[[CaseResult], bool]] = {
 def test_the_inspector_says_what_the_case_says(fixture: fixtures.Fixture) -> None:
     outcome = check(fixture.folder, MUST_NOT)
     assert not outcome.differences, "\n".join(outcome.differences)
-    assert not outcome.sentences
+    assert not outcome.unchecked_sentences
 
 
 def test_there_are_fixtures() -> None:

@@ -208,7 +208,7 @@ def test_good_frames_behind_damage_are_listed() -> None:
     scan = scan_of(vector, "A")
     whole = scan_of(next(v for v in JOURNALS if v["name"] == "v1_states"), "A")
     behind = [f.position for f in whole.frames if f.position > 430]
-    assert [f.position for f in scan.salvage] == behind
+    assert [f.position for f in scan.frames_after_damage] == behind
     assert scan.problem is not None
     text = f"complete frames can be read after this point, the first at byte {behind[0]}"
     assert scan.problem.message.endswith(text)
@@ -288,7 +288,7 @@ def test_searching_behind_damage_takes_linear_time() -> None:
     data = bytes(4) + b"x" + (struct.pack(">I", 11) + tj.PAYLOAD_START) * 200_000
     source = Counting(data)
     scan = journal_scan.scan_journal(source, len(data))
-    assert (scan.searched_to_end, scan.salvage) == (True, [])
+    assert (scan.searched_to_end, scan.frames_after_damage) == (True, [])
     assert source.got < 5 * len(data)
 
 

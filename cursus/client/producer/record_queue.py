@@ -244,6 +244,7 @@ class RecordQueue:
                     self.queued_bytes = 0
                 return
             try:
+                # An invalid record was queued with its error, so that the loop counts the loss.
                 if entry.error is not None and not entry.done:
                     self._fail(entry, entry.error)
                 if entry.done:
@@ -298,10 +299,9 @@ class RecordQueue:
         entry.value = b""
         self._mark_done(entry)
         self._notify_progress()
-        if (
-            entry.look_up_deadline
-            and (side_queue := self._side_queues.get(entry.topic)) is not None
-        ):
+        has_waited_for_look_up = bool(entry.look_up_deadline)
+        side_queue = self._side_queues.get(entry.topic) if has_waited_for_look_up else None
+        if side_queue is not None:
             while side_queue and side_queue[0].done:
                 side_queue.popleft()
             if not side_queue:  # a flush must not wait for a look-up that no record needs
@@ -309,7 +309,10 @@ class RecordQueue:
                 side_queue.task.cancel()
 
     async def wait(self, entry: Entry) -> None:
-        """Wait until a record has left the queue."""
+        """Wait until a record has left the queue.
+
+        This loops, because a timeout during the look-up of the topic only starts another wait.
+        """
         loop = asyncio.get_running_loop()
         while not entry.done:
             waiter = entry.waiter = loop.create_future()

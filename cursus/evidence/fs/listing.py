@@ -190,6 +190,7 @@ class _Walk:
             entry = _stat_entry(fd, prefix + name, (*parts, name), listing)
             if entry is not None:
                 entries.append(entry)
+        # Only held files are frozen by the walk, so only then does the order matter.
         if self.free_slots:
             entries.sort(key=_reading_order)
         children = listing.children[path] = []

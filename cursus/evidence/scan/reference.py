@@ -103,8 +103,8 @@ class Scan:
     """The state of a scan.
 
     ``ref`` describes the segment file. ``position`` is the current end of the valid frames, and the
-    record count and the offsets describe the frames before it. ``older`` decodes and counts the
-    older records among them. ``after_damage`` searches beyond ``position``, and collects each
+    record count and the offsets describe the frames before it. ``older_records`` decodes and counts
+    the older records among them. ``after_damage`` searches beyond ``position``, and collects each
     series of valid frames in its ``runs``.
     """
 
@@ -132,7 +132,7 @@ class Scan:
         self.last_offset: int | None = None
         # The later formats that were reported, as (magic, whether it can be decoded).
         self._reported_later_formats: set[tuple[str, bool]] = set()
-        self.older = OlderRecords(ref, self.topic)
+        self.older_records = OlderRecords(ref, self.topic)
         self.after_damage = FramesAfterDamage(self.window, self.record_prefix, ref, visit)
         if resume_from is not None:
             self._resume(resume_from)
@@ -182,9 +182,9 @@ class Scan:
             findings=self.findings.finish(),
             unreachable=tuple(self.after_damage.runs),
             index=self.index_comparison.result() if self.index_comparison is not None else None,
-            layouts=tuple(sorted(self.older.layouts)),
-            ranges=self.older.ranges,
-            older_records=self.older.count,
+            layouts=tuple(sorted(self.older_records.layouts)),
+            ranges=self.older_records.ranges,
+            older_records=self.older_records.count,
         )
 
     # -- valid frames --------------------------------------------------------
@@ -233,7 +233,9 @@ class Scan:
                     self.findings.report_wrong_partition(
                         position, 4 + length, wrong_topic, record.partition, offset
                     )
-                if (offset != last_offset + 1 or last_offset == NO_OFFSET) and not self.older.count:
+                if (
+                    offset != last_offset + 1 or last_offset == NO_OFFSET
+                ) and not self.older_records.count:
                     self.findings.check_offset(position, 4 + length, last_offset, offset)
                 if last_offset == NO_OFFSET:
                     self.first_offset = offset
@@ -250,12 +252,12 @@ class Scan:
     @property
     def _is_from_older_release(self) -> bool:
         """Does the file have older records, or the old kind of name with a serial number?"""
-        return self.older.count > 0 or self.ref.number is not None
+        return self.older_records.count > 0 or self.ref.number is not None
 
     @property
     def accepts_older(self) -> bool:
         """Can the next record have the layout of an older release?"""
-        return self.ref.later_formats and self.record_count == self.older.count
+        return self.ref.later_formats and self.record_count == self.older_records.count
 
     def read_older_frame(
         self, position: int, implied_offset: int
@@ -267,7 +269,9 @@ class Scan:
         length = 4 + _U32.unpack_from(head)[0]
         if head[4:7] == b"CDM" or length > min(4 + MAX_RECORD_BYTES, self.ref.size - position):
             return None
-        decoded = self.older.decode(self.window.get(position + 4, length - 4), implied_offset)
+        decoded = self.older_records.decode(
+            self.window.get(position + 4, length - 4), implied_offset
+        )
         if decoded is None:
             return None
         layout, record = decoded
@@ -300,13 +304,13 @@ class Scan:
     def _deliver_older(self, batch: list[ScannedRecord], layout: OlderLayout) -> None:
         """Report the layout of a batch of older records, count them, and deliver them."""
         self.report_older_layout(layout, batch[0].position)
-        self.older.count += len(batch)
+        self.older_records.count += len(batch)
         end = batch[-1].position + batch[-1].length
         self._deliver(batch, end, NO_OFFSET, estimated=layout == LAYOUT_A and self.ref.estimated)
 
     def report_older_layout(self, layout: OlderLayout, position: int) -> None:
         """Report the first record of each older layout."""
-        if self.older.add_layout(layout, position):
+        if self.older_records.add_layout(layout, position):
             name = layout.name if layout.name == "unversioned" else f"layout {layout.name}"
             self.findings.add(
                 "unsupported_record_format",
@@ -326,8 +330,8 @@ class Scan:
 
         Sets ``first_offset`` and ``last_offset`` to the lowest and the highest offset so far.
         """
-        self.older.add_offsets(offsets)
-        self.first_offset, self.last_offset = self.older.bounds
+        self.older_records.add_offsets(offsets)
+        self.first_offset, self.last_offset = self.older_records.bounds
 
     def _decode_later_record(self, position: int, data: bytes) -> Record | None:
         """Return the valid record of a later release, if the scan accepts such records."""
@@ -365,7 +369,7 @@ class Scan:
         """Advance past ``batch``, compare it with the index, and pass it to the visitor."""
         self.position = position
         self.record_count += len(batch)
-        if self.older.count:
+        if self.older_records.count:
             if batch:
                 self.add_unordered_offsets(
                     np.array([item.record.offset for item in batch], np.uint64)
@@ -379,8 +383,10 @@ class Scan:
                 position,
             )
         if batch and self.visit is not None:
-            older = self.record_count == self.older.count
-            self.visit(Batch(self.ref, batch, reachable=True, estimated=estimated, older=older))
+            older = self.record_count == self.older_records.count
+            self.visit(
+                Batch(self.ref, batch, reachable=True, estimated=estimated, has_older_format=older)
+            )
 
     # -- the end of the valid frames -----------------------------------------------
 
@@ -424,7 +430,7 @@ class Scan:
             if resync.runs or resync.first_later_frames or not self.accepts_older:
                 return
         for layout, first in resync.search_older(
-            position, self.older, self.expected_offset
+            position, self.older_records, self.expected_offset
         ).items():
             self.report_older_layout(layout, first)
 
@@ -458,19 +464,19 @@ class Scan:
 
     def _is_older_record(self, position: int, length: int) -> bool:
         """Are these bytes exactly one record, in an older layout that this file already has?"""
-        if not self.older.layouts or length > MAX_RECORD_BYTES:
+        if not self.older_records.layouts or length > MAX_RECORD_BYTES:
             return False
-        decoded = self.older.decode(self.window.get(position, length), implied_offset=0)
+        decoded = self.older_records.decode(self.window.get(position, length), implied_offset=0)
         if decoded is None:
             return False
         layout, _ = decoded
-        return layout in self.older.layouts
+        return layout in self.older_records.layouts
 
     def _has_newer_frames_after_damage(self) -> bool:
         """Did the search find a frame that was appended after the invalid one?"""
         offsets = [run.last_offset for run in self.after_damage.runs]
         offsets += (frame.offset for frame in self.after_damage.first_later_frames.values())
-        if self.older.layouts:  # older records are out of order, so any offset counts
+        if self.older_records.layouts:  # older records are out of order, so any offset counts
             return bool(offsets)
         return max(offsets, default=0) > self.expected_offset
 
@@ -533,7 +539,7 @@ class Scan:
                     )
                 message = "its fields do not fit its length"
         self._search_after_damage(self.position + 1)
-        if self.older.layouts and error.code == "unsupported_record_format":
+        if self.older_records.layouts and error.code == "unsupported_record_format":
             return self._report_damage("record_field_truncated", message, {})
         return self._report_damage(error.code, message, detail)
 
@@ -632,5 +638,5 @@ class Scan:
     def _is_next_offset_known(self) -> bool:
         """Is ``expected_offset`` the offset of the record at ``position``?"""
         # Older records must form one range of offsets that begins at the base offset.
-        range_starts = [first for first, _ in self.older.ranges]
+        range_starts = [first for first, _ in self.older_records.ranges]
         return range_starts in ([], [self.ref.base]) and not self.ref.estimated

@@ -115,8 +115,8 @@ class _ColumnScan(Scan):
     """A :class:`Scan` that reads the valid frames as arrays, one window at a time.
 
     It advances the state of the base class: ``position`` is the end of the valid frames, and the
-    record count and the offsets describe the frames before it. ``older`` decodes and counts older
-    records.
+    record count and the offsets describe the frames before it. ``older_records`` decodes and counts
+    older records.
     """
 
     def __init__(
@@ -227,7 +227,7 @@ class _ColumnScan(Scan):
         if end > self.frame_window.filled:  # the frame extends past the window, so read the file
             decoded = self.read_older_frame(self.frame_window.start + position, implied_offset=0)
         else:
-            decoded = self.older.decode(bytes(raw[position + 4 : end]), implied_offset=0)
+            decoded = self.older_records.decode(bytes(raw[position + 4 : end]), implied_offset=0)
         if decoded is None:
             return None
         layout, _ = decoded
@@ -317,7 +317,7 @@ class _ColumnScan(Scan):
         """Check decoded records, advance the scan past them, and pass them to the visitor."""
         if self.older_layout is not None:
             self.report_older_layout(self.older_layout, int(columns.position[0]))
-            self.older.count += len(columns)
+            self.older_records.count += len(columns)
         elif self._magic != MAGIC:
             self.report_later_format(int(columns.position[0]), self._magic.decode())
         self._check_records(columns, same_prefix=same_prefix)
@@ -327,7 +327,7 @@ class _ColumnScan(Scan):
         self.position = end
         self.record_count += len(columns)
         self.last_offset = int(columns.offset[-1])
-        if self.older.count:
+        if self.older_records.count:
             # Older records are out of order, so use the lowest and the highest offset instead.
             self.add_unordered_offsets(columns.offset)
         if self.index_comparison is not None and self.index_comparison.has_entries_before(end):
@@ -337,7 +337,9 @@ class _ColumnScan(Scan):
             estimated = self.older_layout == LAYOUT_A and self.ref.estimated
             older = self.older_layout is not None
             self.visit(
-                ColumnBatch(self.ref, columns, reachable=True, estimated=estimated, older=older)
+                ColumnBatch(
+                    self.ref, columns, reachable=True, estimated=estimated, has_older_format=older
+                )
             )
 
     def _check_records(self, columns: RecordColumns, *, same_prefix: bool) -> None:
@@ -347,7 +349,7 @@ class _ColumnScan(Scan):
         merged in the order of the file, so that the findings equal those of the base class.
         """
         foreign_rows = self._find_foreign_rows(columns, same_prefix=same_prefix)
-        jump_rows = NO_ROWS if self.older.count else self._find_offset_jumps(columns.offset)
+        jump_rows = NO_ROWS if self.older_records.count else self._find_offset_jumps(columns.offset)
         if not foreign_rows.size and not jump_rows.size:
             return
         # The offset of the first record is compared with the file name. A mismatch has its own

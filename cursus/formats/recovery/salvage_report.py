@@ -154,7 +154,7 @@ class Salvaged(msgspec.Struct, frozen=True):
     filled: tuple[FilledRange, ...] = ()
     fill_refusals: tuple[str, ...] = msgspec.field(default=(), name="unfilled")
     #: Those ``undecided`` records that may have been committed, because their decision is lost.
-    unresolved: int = 0
+    possibly_committed: int = msgspec.field(default=0, name="unresolved")
     #: The records that differ from a backup, and those of a compacted log that only a backup has.
     differences: tuple[Difference, ...] = ()
     lost_keys: tuple[LostKeys, ...] = ()
@@ -252,7 +252,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file.
 
     ``notes`` and the ``problems`` of each partition are sentences for the operator.
-    ``old_format_limits``, ``backup_settings_notes``, ``about_groups`` and ``about_manifest`` repeat
+    ``old_format_limits``, ``backup_settings_notes``, ``group_notes`` and ``manifest_notes`` repeat
     some of those sentences, so that a program can tell what a sentence is about without parsing it.
     """
 
@@ -289,9 +289,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     #: Those ``notes`` that say which topic settings were taken from a backup.
     backup_settings_notes: tuple[str, ...] = msgspec.field(default=(), name="borrowed")
     #: Those ``notes`` that say that groups or their offsets may be missing.
-    about_groups: tuple[str, ...] = ()
+    group_notes: tuple[str, ...] = msgspec.field(default=(), name="about_groups")
     #: Those ``problems`` that only say that the manifest is lost, if backups have all settings.
-    about_manifest: tuple[str, ...] = ()
+    manifest_notes: tuple[str, ...] = msgspec.field(default=(), name="about_manifest")
     #: The topics that may admit more clients than before, if a restore gets no other settings.
     access: tuple[Risk, ...] = ()
     #: The policies that differ from the saved ones, by source and topic.

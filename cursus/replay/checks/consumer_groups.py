@@ -451,7 +451,7 @@ class ConsumerReplay:
             failure=failure,
             findings=tuple(findings),
             unversioned_offsets=self._unversioned_offsets,
-            adopted=self._migrated_records,
+            migrated_records=self._migrated_records,
             superseded=superseded,
         )
 

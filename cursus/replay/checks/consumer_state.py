@@ -225,7 +225,7 @@ class Failure:
     text: str
 
 
-@old_fields(others="non_snapshot_rows")
+@old_fields(adopted="migrated_records", others="non_snapshot_rows")
 @dataclass(frozen=True, slots=True)
 class ConsumerResult:
     """The result of replaying ``__consumer_offsets``."""
@@ -248,7 +248,7 @@ class ConsumerResult:
     #: broker does not load them, but they show how far a log once reached.
     unversioned_offsets: dict[tuple[str, str, int], int]
     #: Lifecycle records that an older release kept in a migration file, and not in the log.
-    adopted: tuple[ConsumerRecord, ...] = field(default=(), kw_only=True)
+    migrated_records: tuple[ConsumerRecord, ...] = field(default=(), kw_only=True)
     #: Those of the ``groups`` that a record after damage deletes or registers again. Their topic
     #: may have been truncated since, so their offsets must not be compared with its log.
     superseded: frozenset[str] = field(default=frozenset(), kw_only=True)

@@ -9,8 +9,8 @@ so the last frame of each transactional ID counts::
 crash during an append leaves a last frame that is incomplete or has a wrong checksum. The broker
 truncates such a *torn tail* at startup. But a damaged length field in the middle of the file can
 look the same, and truncating there would lose transactions. So the scan searches the rest of the
-file, and lists the valid frames that it finds in ``salvage``. If there are any, or if the problem
-is of another kind, the broker refuses to start.
+file, and lists the valid frames that it finds in ``frames_after_damage``. If there are any, or if
+the problem is of another kind, the broker refuses to start.
 
 A scan can follow the rules of this broker, or also accept the formats of later releases of upstream
 Cursus.
@@ -110,7 +110,7 @@ class JournalScan:
     positions: dict[str, int] = field(default_factory=dict)
     commits: dict[str, GroupCommits] = field(default_factory=dict)
     problem: JournalProblem | None = None
-    salvage: list[JournalFrame] = field(default_factory=list)
+    frames_after_damage: list[JournalFrame] = field(default_factory=list)
     searched_to_end: bool = False
     watermark: int | None = None
     next_epoch: int = 0
@@ -317,9 +317,9 @@ def _check_torn_tail(source: ByteSource, scan: JournalScan, profile: Profile) ->
         return
     position = problem.position
     reason = ""
-    if scan.salvage:
-        first = scan.salvage[0].position
-        frames = format_quantity(len(scan.salvage), "complete frame")
+    if scan.frames_after_damage:
+        first = scan.frames_after_damage[0].position
+        frames = format_quantity(len(scan.frames_after_damage), "complete frame")
         reason = f"{frames} can be read after this point, the first at byte {first}"
     elif not scan.searched_to_end:
         reason = "The rest of the file could not be searched completely, so a cut could lose frames"
@@ -389,7 +389,7 @@ def _find_frames_after_problem(source: ByteSource, scan: JournalScan) -> None:
         if frame is None:
             position += 1
         else:
-            scan.salvage.append(frame)
+            scan.frames_after_damage.append(frame)
             position = frame.position + frame.length + 4
     scan.searched_to_end = True
 

@@ -47,6 +47,9 @@ from cursus.replay.rows.snapshot_runs import Run
 
 #: Reasons to reject a record that do not depend on its version.
 _IN_EVERY_RELEASE: Final = frozenset({"lifecycle_conflict", "record_offset_not_increasing"})
+#: The versions of a lifecycle record, by the rebalance protocol of its group.
+_EAGER_LIFECYCLE: Final = 4
+_COOPERATIVE_LIFECYCLE: Final = 6
 
 
 @dataclass(slots=True)
@@ -107,6 +110,7 @@ class LaterReplay(ConsumerReplay):
     def _keep_undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
         """Also try the decoder for later versions."""
         super()._keep_undecodable(row, error, payload)
+        # ``row.later`` is the header of a later record, with its version. Others are just invalid.
         if row.later is None:
             return
         try:
@@ -178,6 +182,7 @@ class LaterReplay(ConsumerReplay):
             later_row.current = True
             partitions = {(item.topic, item.partition) for item in record.topic_partitions}
             self._allowed_partitions[name] = partitions
+            # In these two cases, one count can describe the listed partitions.
             if len(record.topics) == 1 or record.topic_pattern:
                 groups[name].partition_count = max(number for _, number in partitions) + 1
 
@@ -263,7 +268,11 @@ class LaterReplay(ConsumerReplay):
         return LaterResult(**values | {"findings": findings}, later=later, doubt=doubt)
 
     def _mark_current(self, kind: str, groups: Mapping[str, GroupState]) -> None:
-        """Mark the record of this type that has the highest revision in each group's epoch."""
+        """Mark the record of this type that has the highest revision in each group's epoch.
+
+        Only the newest lifecycle record, and the newest reservations, describe a group. A record
+        that contradicts an earlier one or the registration gets a ``problem`` instead.
+        """
         latest: dict[str, tuple[LaterRow, GroupRecord]] = {}
         for later_row in self._later_rows.values():
             record = later_row.valid_record
@@ -302,10 +311,13 @@ class LaterReplay(ConsumerReplay):
         later_row, unversioned = self._later_rows.get((row.path, row.position)), row.unversioned
         if later_row is not None and row.code not in _IN_EVERY_RELEASE:
             return later_row.problem
+        # An unversioned commit either has created its group, or is superseded by versioned records.
         if unversioned is not None and (
             unversioned.group in groups or unversioned.group in self._highest_epochs
         ):
             return None
+        # Later releases also write transaction markers to this log, which this broker cannot
+        # decode.
         is_transaction_marker = row.payload == control_record.PAYLOAD
         rejected = row.disposition == "rejected" and not is_transaction_marker
         return row.code if rejected else None
@@ -354,10 +366,13 @@ def _to_run(record: GroupRecord, location: RecordLocation) -> Run:
 
 def _explain_conflict(previous: GroupRecord, record: GroupRecord, *, same_log: bool) -> str | None:
     """Say why ``record`` cannot replace ``previous``, whose revision is not higher."""
-    # Versions 4 and 6 are the two forms of a lifecycle record.
-    if (previous.version, record.version) == (6, 4):
+    is_downgrade = (previous.version, record.version) == (_COOPERATIVE_LIFECYCLE, _EAGER_LIFECYCLE)
+    if is_downgrade:
         return "version 4 follows version 6 in the same epoch"
-    if record.revision > previous.revision or (record.version == 4 and same_log):
+    # Upstream lets an eager lifecycle record overwrite its revision within one partition of the
+    # log.
+    may_overwrite = record.version == _EAGER_LIFECYCLE and same_log
+    if record.revision > previous.revision or may_overwrite:
         return None
     if _without_times(previous) == _without_times(record):
         return None
@@ -367,7 +382,7 @@ def _explain_conflict(previous: GroupRecord, record: GroupRecord, *, same_log: b
 def _without_times(record: GroupRecord) -> GroupRecord:
     """Clear the fields that do not count when two records are compared."""
     lifecycle = record.lifecycle
-    if lifecycle is not None and record.version == 4 and not lifecycle.members:
+    if lifecycle is not None and record.version == _EAGER_LIFECYCLE and not lifecycle.members:
         lifecycle = structs.replace(lifecycle, last_activity="", last_rebalance="", members=None)
     return structs.replace(record, timestamp="", lifecycle=lifecycle)
 

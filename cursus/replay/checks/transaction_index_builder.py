@@ -99,6 +99,7 @@ class TransactionIndexBuilder:
         index = self._index
         name, epoch = key
         records = index.data_records.get(key)
+        # A key is ``reused`` if several transactions in the log have the same ID and epoch.
         if records is None or key in index.reused or not index.is_committed(key):
             return
         marker = index.markers[key]

@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import structs
 
 from cursus import layout
+from cursus.compatibility import old_fields
 from cursus.console.display import shorten
 from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, FormatError, Lost, finding
@@ -56,6 +57,7 @@ class TornJournalTail(NamedTuple):
     length: int
 
 
+@old_fields(salvage="frames_after_damage")
 @dataclass(frozen=True, slots=True)
 class JournalReplay:
     """The result of reading the transaction journal.
@@ -63,15 +65,15 @@ class JournalReplay:
     ``transactions`` contains the last accepted state of each transactional ID, including
     tombstones. ``positions`` contains the position of the last frame of each ID. ``complete`` is
     False if later states may be unreadable because of a problem that the broker does not repair.
-    ``salvage`` has the valid frames after damage. With ``broker_running``, markers for the latest
-    decisions may be missing, because the logs were read before the journal.
+    With ``broker_running``, markers for the latest decisions may be missing, because the logs were
+    read before the journal.
     """
 
     present: bool
     complete: bool
     size: int
     frames: tuple[JournalFrame, ...]
-    salvage: tuple[JournalFrame, ...]
+    frames_after_damage: tuple[JournalFrame, ...]
     transactions: dict[str, Transaction]
     findings: tuple[Finding, ...]
     torn_tail: TornJournalTail | None
@@ -119,7 +121,7 @@ def _make_empty_replay(read_problem: Finding | None = None) -> JournalReplay:
         complete=read_problem is None,
         size=0,
         frames=(),
-        salvage=(),
+        frames_after_damage=(),
         transactions={},
         findings=() if read_problem is None else (read_problem,),
         torn_tail=None,
@@ -163,6 +165,7 @@ def _build_replay(
     furthest_scan = later_scan or scan
     findings: list[Finding] = []
     torn_tail = None
+    # The only repairable problem is an unfinished last frame, which the broker truncates.
     if scan.problem is not None and scan.problem.repair and evidence.in_use:
         findings.append(_report_write_in_progress(scan))
     elif scan.problem is not None:
@@ -183,7 +186,7 @@ def _build_replay(
         complete=complete,
         size=scan.size,
         frames=tuple(frames),
-        salvage=tuple(furthest_scan.salvage),
+        frames_after_damage=tuple(furthest_scan.frames_after_damage),
         transactions=dict(sorted(furthest_scan.latest.items())),
         findings=tuple(findings),
         torn_tail=torn_tail,
@@ -216,10 +219,14 @@ def report_scan_problem(scan: JournalScan) -> Finding:
     if problem.code == "journal_version_unsupported" and (problem.version or 0) > 1:
         facts["later_format"] = f"journal version {problem.version}"
     message = problem.message
-    if scan.salvage and not problem.repair and problem.code != "journal_corrupt_non_tail":
-        message += (
-            f". {format_quantity(len(scan.salvage), 'complete frame')} can be read after this point"
-        )
+    # The message of ``journal_corrupt_non_tail`` already counts these frames.
+    if (
+        scan.frames_after_damage
+        and not problem.repair
+        and problem.code != "journal_corrupt_non_tail"
+    ):
+        frames = format_quantity(len(scan.frames_after_damage), "complete frame")
+        message += f". {frames} can be read after this point"
     if problem.code == "file_changed_while_reading":
         return finding(problem.code, layout.JOURNAL, position=problem.position, step=JOURNAL_STEP)
     item = finding(

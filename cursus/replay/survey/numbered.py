@@ -68,6 +68,7 @@ def classify_older_logs(evidence: Evidence) -> dict[str, str]:
     # After its 4-byte length, a current record begins with the magic bytes.
     renamed = {path for path, head in heads.items() if head[4:7] == MAGIC[:3]}
     candidates = [entry for entry in numbered if entry.path not in renamed]
+    # ``layouts`` lists the older record layouts that the scan has found.
     has_older_records = any(
         evidence.scan(_make_trial_ref(entry)).layouts for entry in candidates if entry.size
     )

@@ -46,14 +46,11 @@ class PartitionListing:
 
 @dataclass(frozen=True, slots=True)
 class SegmentFiles:
-    """A segment to scan. ``index`` is ``None`` if the segment has no index.
-
-    ``aggregates`` is True if the segment belongs to an event-sourcing topic.
-    """
+    """A segment to scan. ``index`` is ``None`` if the segment has no index."""
 
     ref: SegmentRef
     index: Entry | None
-    aggregates: bool = False
+    is_event_sourced: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +64,7 @@ class SurveyedPartition:
     partition: int
     internal: bool
     is_opened_by_broker: bool
-    aggregates: bool
+    is_event_sourced: bool
     listing: PartitionListing
     segments: tuple[SegmentFiles, ...]
     findings: tuple[Finding, ...]

@@ -75,26 +75,20 @@ class Summary(msgspec.Struct, eq=False):
     records: int = 0
     bytes: int = 0
     payload_bytes: int = 0
-    keyed: int = 0
-    transactional: int = 0
-    control: int = 0
+    keyed_count: int = msgspec.field(default=0, name="keyed")
+    transactional_count: int = msgspec.field(default=0, name="transactional")
+    control_count: int = msgspec.field(default=0, name="control")
 
 
 class CachedScan(msgspec.Struct, frozen=True, eq=False):
-    """The scan of a segment. ``indexed`` is true if the segment had an offset index.
+    """The stored scan of a segment. It is never reused if the file changed while it was read."""
 
-    A ``doubtful`` scan is never reused, because its file changed while it was read.
-
-    ``files`` identifies the segment. ``aggregates`` is true if the scan collected the events of an
-    event-sourcing topic.
-    """
-
-    files: SegmentRef
+    segment: SegmentRef = msgspec.field(name="files")
     report: SegmentReport
-    indexed: bool
-    aggregates: bool
+    has_index: bool = msgspec.field(name="indexed")
+    has_events: bool = msgspec.field(name="aggregates")
     summary: Summary
-    doubtful: bool = False
+    changed_while_read: bool = msgspec.field(default=False, name="doubtful")
 
 
 class CachedRows(msgspec.Struct, frozen=True, array_like=True, eq=False):

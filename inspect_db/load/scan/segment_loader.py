@@ -98,14 +98,15 @@ class _Summariser:
         summary.records += len(columns)
         summary.bytes += int(columns.length.sum())
         summary.payload_bytes += int(columns.payload.length.sum())
-        summary.keyed += int(np.count_nonzero(columns.key.length))
-        summary.transactional += int(np.count_nonzero(columns.transactional_id.length))
+        summary.keyed_count += int(np.count_nonzero(columns.key.length))
+        summary.transactional_count += int(np.count_nonzero(columns.transactional_id.length))
         control = columns.control_type.length + columns.transaction_marker.length
-        summary.control += int(np.count_nonzero(control))
+        summary.control_count += int(np.count_nonzero(control))
         self._track_largest(columns, estimated=batch.estimated)
         # Brokers of older releases wrote records out of order.
         self._runs.add_batch(
-            columns.sort_by_offset() if batch.older else columns, reachable=batch.reachable
+            columns.sort_by_offset() if batch.has_older_format else columns,
+            reachable=batch.reachable,
         )
         if self._with_sequences and not batch.reachable:
             summary.unreachable_sequences.append(replay_rows.producer_runs(columns))
@@ -169,7 +170,7 @@ class SegmentLoader:
         if not len(batch):
             return
         columns, options = batch.columns(), self.options
-        replay_data = batch.to_rows(aggregates=task.files.aggregates)
+        replay_data = batch.to_rows(aggregates=task.files.is_event_sourced)
         summariser.add_batch(batch, columns)
         if options.records == "all" or (options.records == "internal" and batch.segment.internal):
             insert_rows(

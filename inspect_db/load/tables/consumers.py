@@ -60,9 +60,8 @@ def replay_all(
     """
     partitions = [item for item in survey.partitions if item.internal]
     reports = [segments.get_report(files) for item in partitions for files in item.segments]
-    if all(item.is_opened_by_broker for item in partitions) and not any(
-        r.scan.unreachable for r in reports
-    ):
+    has_records_after_damage = any(report.scan.unreachable for report in reports)
+    if all(item.is_opened_by_broker for item in partitions) and not has_records_after_damage:
         return broker_result
     replay = LaterReplay(max((item.partition for item in partitions), default=0) + 1)
     # ``uses_later_rules`` means that this broker refuses the directory because of a later format.
@@ -70,8 +69,9 @@ def replay_all(
     for scanned in segments.scans(files for item in partitions for files in item.segments):
         for batch in scanned.rows:
             replay.visit(replace(batch, reachable=True))
+    # An older release kept some lifecycle records in a migration file instead of the log.
     # Add the lifecycle records from the migration file of an older release.
-    replay.add_migrated_records(broker_result.adopted)
+    replay.add_migrated_records(broker_result.migrated_records)
     return replace(replay.finish(), status=broker_result.status, failure=broker_result.failure)
 
 
@@ -213,7 +213,9 @@ def _lifecycle_row(item: _LifecycleRecord) -> Row:
 def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summaries) -> None:
     """Store the usual disposition of each history, and the snapshots that differ from it.
 
-    An update first removes what the previous replay has written.
+    Nearly all snapshots of a history have the same disposition, so it is stored once, in
+    ``_histories``. ``build --update`` reuses the rows of the snapshots, so this first removes what
+    the previous replay has written: records other than snapshots, exceptions, and empty histories.
     """
     connection = writer.connection
     connection.execute(
@@ -423,6 +425,7 @@ def _epoch_rows(
     for (group, epoch), summary in epochs.items():
         if summary.began is None and not summary.commits and (group, epoch) not in deletion_times:
             continue  # the epoch has only a tombstone
+        # The digest comes from a lifecycle record. Without one, only snapshots show this epoch.
         state = "unregistered"
         if summary.conflict:
             state = "conflict"

@@ -93,6 +93,7 @@ def read_transactions(
             return read_frame(source, frame)
         return Envelope(frame.version, "snapshot", state)
 
+    # Where a frame does not directly follow the previous one, the bytes between are damaged.
     damage_ends = [b.position for a, b in pairwise(frames) if a.position + a.length != b.position]
     by_id: dict[str, list[JournalFrame]] = {}
     for frame in frames:
@@ -108,7 +109,7 @@ def read_transactions(
             next_transaction = transactions[number] if number < len(transactions) else None
             _set_outcome(transaction, next_transaction, damage_ends)
             yield transaction
-            transaction.records = []
+            transaction.records = []  # frees the memory once the caller has written them
 
 
 def _transaction_state(envelope: Envelope | None) -> Transaction:
@@ -176,6 +177,7 @@ def _read_contents(read: _FrameReader, transaction: JournalTransaction) -> None:
             continue
         if frame.kind == "snapshot":
             covered_length = frame.length + _LENGTH_TOLERANCE
+        # An expired transaction is written again without its records, long after its end.
         if finished and not _transaction_state(envelope).expired:
             transaction.end = frame
         transaction.topics.update(tj.list_offset_and_participant_topics(envelope))

@@ -286,9 +286,9 @@ def _segment_row(
         "end_position": scan.end_position,
         "payload_bytes": summary.payload_bytes,
         "largest_record": summary.largest[0].length if summary.largest else 0,
-        "keyed_records": summary.keyed,
-        "transactional_records": summary.transactional,
-        "control_records": summary.control,
+        "keyed_records": summary.keyed_count,
+        "transactional_records": summary.transactional_count,
+        "control_records": summary.control_count,
     }
 
 

@@ -59,9 +59,14 @@ def load_transaction_partitions(
 
     ``states`` has the last state of each ID in the journal. Only one partition is in memory at a
     time.
+
+    ``summaries`` has the runs of each segment, by path. For ``build --update``,
+    ``outdated.transactions`` has the lowest epoch of each ID whose records have changed. The rows
+    of that epoch and all higher ones are written again.
     """
     outdated_epochs = None if outdated is None else outdated.transactions
     if outdated_epochs is not None:
+        # The journal can change an outcome without any change in a log.
         for state in states.values():
             outdated_epochs.add(to_sql_name(state.id), state.epoch)
         delete = f"delete from {_TABLE} where transactional_id = ? and producer_epoch >= ?"
@@ -69,12 +74,13 @@ def load_transaction_partitions(
     staged = _count_staged(states.values())
     for key, partition in plan.partitions.items():
         segments = (summaries[scan.segment.path] for scan in partition.log.segments)
-        if segment_runs := [summary.runs for summary in segments if summary.transactional]:
+        if segment_runs := [summary.runs for summary in segments if summary.transactional_count]:
             runs = _gather_runs(segment_runs, outdated_epochs)
             other_transactions = _insert_simple(writer, key, runs, states)
             writer.insert(
                 _TABLE, _other_rows(key, runs, other_transactions, states, staged.get(key, {}))
             )
+    # What is left in ``staged`` belongs to partitions without a written record.
     writer.insert(
         _TABLE,
         (
@@ -88,8 +94,10 @@ def load_transaction_partitions(
 class _Runs(NamedTuple):
     """The runs of the transactions of a partition, in the order of the log.
 
-    Run ``i`` has the kind ``kinds[kind[i]]``, whose transactional ID is
-    ``ids[id_of_kind[kind[i]]]``.
+    A *kind* is a transactional ID together with the type of record: data, commit marker or abort
+    marker. ``ids`` and ``kinds`` list the distinct values, and ``id_of_kind`` has an index into
+    ``ids`` for each kind. The other fields have one element per run: the index of its kind, its
+    epoch, and its first and last offset.
     """
 
     ids: list[bytes]
@@ -102,6 +110,7 @@ class _Runs(NamedTuple):
 
 
 def _gather_runs(segments: Iterable[OffsetRuns], outdated_epochs: LowestEpochs | None) -> _Runs:
+    """Join the transactional runs of all segments. Each segment numbers its kinds differently."""
     kinds: dict[RecordKind, int] = {}
     pieces = []
     for runs in segments:
@@ -168,7 +177,7 @@ def _insert_simple(
                 "outcome": "committed" if marker == "commit" else "aborted",
                 "written_records": counts[selected],
                 "first_offset": first[begins],
-                "last_offset": last[ends - 1],
+                "last_offset": last[ends - 1],  # of the run before the marker
                 "marker": marker,
                 "marker_offset": last[ends],
                 "staged_records": 0,

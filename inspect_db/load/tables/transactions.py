@@ -7,8 +7,7 @@ until the commit. A last frame has the outcome.
 
 ``journal_frames`` gets a row for every frame, and ``transactions`` the last state of each ID.
 
-Frames that follow a damaged part of the journal (``salvage``) are also used, although no broker
-reads them.
+Frames that follow a damaged part of the journal are also used, although no broker reads them.
 
 Source: docs/spec/journal.md, section 1.
 """
@@ -62,7 +61,7 @@ def load_transactions(
 ) -> None:
     """Write the journal and the records of its transactions."""
     journal = plan.journal
-    frames = (*journal.frames, *journal.salvage)  # in the order of the file
+    frames = (*journal.frames, *journal.frames_after_damage)  # in the order of the file
     last_frames = {frame.transactional_id: frame for frame in frames if frame.transactional_id}
     states = dict(_last_states(evidence, journal, last_frames))
     writer.insert(

@@ -16,7 +16,9 @@ def run_scan(scan, source, segment, **options):
     seen = []
 
     def visit(batch):
-        seen.extend((batch.reachable, batch.estimated, batch.older, item) for item in batch)
+        seen.extend(
+            (batch.reachable, batch.estimated, batch.has_older_format, item) for item in batch
+        )
 
     return scan(source, segment, visit, **options), seen
 

@@ -188,10 +188,12 @@ def test_the_plan_has_the_groups_that_the_salvage_takes_from_a_copy(logs, tmp_pa
 
 
 def test_a_result_that_is_too_long_ends_with_the_access_and_the_lost_records():
-    paths = dict.fromkeys(("source", "new_dir", "salvage", "request", "checksum_list"), "/new")
+    paths = dict.fromkeys(
+        ("source", "new_dir", "salvage_dir", "request_digest", "checksum_list_digest"), "/new"
+    )
     result = RecoveryReport(
         **paths,
-        **dict.fromkeys(("positions", "settings_file", "rerun_command")),
+        **dict.fromkeys(("positions_file", "settings_file", "rerun_command")),
         **dict.fromkeys(("topics", "groups", "open_topics", "notes"), ()),
         complete=False,
         records=1,

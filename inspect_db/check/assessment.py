@@ -9,6 +9,7 @@ and the *impact* counts the affected records.
 from __future__ import annotations
 
 import re
+from operator import attrgetter
 from typing import Final, Literal
 
 import msgspec
@@ -78,6 +79,10 @@ class Step(msgspec.Struct, frozen=True):
     restores_offsets: bool = msgspec.field(default=False, name="owner")
     if_skipped: str | None = msgspec.field(default=None, name="without")
 
+    # The names of earlier releases, which programs reach through ``Database.judgement``.
+    owner = property(attrgetter("restores_offsets"))
+    without = property(attrgetter("if_skipped"))
+
 
 class Offer(msgspec.Struct, frozen=True):
     """An optional step: a command that may help, and that only a person can decide to run.
@@ -100,6 +105,8 @@ class Assessment(msgspec.Struct, frozen=True):
     incidents: tuple[Incident, ...] = ()
     impact: tuple[Impact, ...] = ()
     recovery_steps: tuple[Step, ...] = msgspec.field(default=(), name="way_out")
+
+    way_out = property(attrgetter("recovery_steps"))  # its name in earlier releases
 
 
 def split_sentences(text: str) -> list[str]:

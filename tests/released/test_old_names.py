@@ -12,6 +12,7 @@ from unittest.mock import MagicMock, create_autospec, patch
 
 import pytest
 
+import inspect_db
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import Runtime
 from cursus.compatibility import MOVED, RENAMED
@@ -182,3 +183,23 @@ def test_an_embedded_transaction_commits_with_the_names_of_0_7_0(tmp_path):
         storage.run(commit(storage.inner))
         assert storage.transactions["till"].state == "committed"
         assert storage.partition("t", 0).read(0, max_records=1)[0].payload == b"paid"
+
+
+def test_the_parts_of_a_plan_and_of_a_judgement_keep_their_attributes(tmp_path):
+    logs = tmp_path / "logs"
+    with BlockingRuntime.start(logs) as runtime:
+        runtime.storage.create_topic("t", {"partitions": 1})
+        runtime.storage.publish("t", 0, [Record(payload=b"x")] * 3)
+        runtime.storage.register_group("g", "t", 1)
+        runtime.storage.commit_offsets("g", "t", {0: 3})
+    with next(logs.glob("t/*.log")).open("r+b") as segment:
+        segment.write(b"\1")
+    with BlockingRuntime.start(logs) as runtime:
+        plan = runtime.plan
+    assert plan.partitions["t", 0].live
+    assert [row.record.group for row in plan.consumers.others] == ["g"]
+    assert plan.journal.salvage == plan.consumers.adopted == ()
+    inspect_db.build(logs, tmp_path / "t.db", jobs=1)
+    with inspect_db.open(tmp_path / "t.db") as database:
+        (step,) = (item for item in database.judgement.assessment.way_out if item.owner)
+    assert "reprocess" in step.without

@@ -68,7 +68,7 @@ def find_backup_change(findings: Iterable[Finding]) -> Finding | None:
     )
 
 
-def has_changed(findings: Iterable[Finding], path: str) -> bool:
+def may_fail_checksum(findings: Iterable[Finding], path: str) -> bool:
     """Return whether a modified backup may differ from its list at or below ``path``."""
     if (item := find_backup_change(findings)) is None:
         return False
@@ -82,7 +82,7 @@ def is_verified(evidence: Evidence, path: str) -> bool:
         return False
     mismatches = [item for item in evidence.walk_findings if item.code == _CODE]
     return not mismatches or (
-        find_backup_change(mismatches) is not None and not has_changed(mismatches, path)
+        find_backup_change(mismatches) is not None and not may_fail_checksum(mismatches, path)
     )
 
 

@@ -58,7 +58,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         #: Buffers for the encrypted bytes from and to the TCP transport.
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ssl = context.wrap_bio(
-            self._incoming, self._outgoing, server_hostname is None, server_hostname
+            self._incoming,
+            self._outgoing,
+            server_side=server_hostname is None,
+            server_hostname=server_hostname,
         )
         self._tcp: asyncio.Transport
         self._handshake_ended = asyncio.Event()
@@ -131,7 +134,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._fail(error)
             raise
         self._flush_outgoing()
-        # TCP resumes only now, so that input cannot pile up here and its end cannot overtake it.
+        # TCP resumes only now, so that input cannot pile up here, and EOF cannot overtake it.
         if self.is_reading():
             self._tcp.resume_reading()
 

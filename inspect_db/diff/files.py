@@ -32,7 +32,7 @@ class _File(NamedTuple):
 def find_changes(pair: Pair) -> Iterator[Change]:
     """Yield a change for each file or directory that differs."""
     # Saved JSON reports of ``cursus-storage`` have no file contents.
-    if any(side.is_from_reports is not None for side in pair.sides):
+    if any(side.report_details is not None for side in pair.sides):
         return
     files_a, files_b = (_read_files(pair, side) for side in pair.sides)
     for path in sorted(filter(pair.can_list, {*files_a, *files_b})):

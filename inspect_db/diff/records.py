@@ -86,7 +86,7 @@ class _UnknownOffsetsError(Exception):
 def find_changes(pair: Pair) -> Iterator[Change]:
     """Yield, for each partition, the offsets that only A has, that only B has, and that differ."""
     # Saved JSON reports of ``cursus-storage`` have no records.
-    if any(side.is_from_reports is not None for side in pair.sides):
+    if any(side.report_details is not None for side in pair.sides):
         return
     first, second = _read_segments(pair.a), _read_segments(pair.b)
     for topic, partition in sorted({*first, *second}):

@@ -36,7 +36,7 @@ from inspect_db.values import from_name
 class Side:
     """One input of the comparison. ``directory`` is ``None`` if its files are not available.
 
-    ``topic`` is set if the input is the directory of a single topic, and ``is_from_reports`` if it
+    ``topic`` is set if the input is the directory of a single topic, and ``report_details`` if it
     consists of JSON reports. ``unknown_paths`` maps each path whose content is unknown to the
     reason.
     """
@@ -54,7 +54,7 @@ class Side:
         self.coverage = coverage_of(database)
         # For a partial input, the first finding says which kind it is.
         details = {item.code: item.detail for item in self.judgement.findings[:1]}
-        self.is_from_reports = details.get(REPORTS)
+        self.report_details = details.get(REPORTS)
         self.topic = str(details[ONE_TOPIC]["topic"]) if ONE_TOPIC in details else None
         self.schema_version, self.records_mode, self.payload_bytes = next(
             self.query("select schema_version, records, payload_bytes from build")
@@ -97,7 +97,7 @@ class Pair:
         self.notes: dict[str, None] = {}
         self._unknown_paths = {*a.unknown_paths, *b.unknown_paths}
         for side in self.sides:
-            if side.is_from_reports is not None:
+            if side.report_details is not None:
                 self.note_not_compared(
                     "records, topic settings, transactions, findings and files: "
                     f"{side.label} consists of JSON reports"

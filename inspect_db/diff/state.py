@@ -7,7 +7,7 @@ offsets, transactions, and the result of the startup check: its verdict, and the
 found (*findings*). Lists of columns are strings with spaces between the names.
 
 A side can be less than a whole log directory: one topic, or saved JSON output of ``cursus-storage``
-(``side.is_from_reports``). Its ``coverage`` then lists the tables that have data. What one side
+(``side.report_details``). Its ``coverage`` then lists the tables that have data. What one side
 lacks or cannot read is noted as "not compared", so that it does not look deleted.
 """
 
@@ -82,7 +82,7 @@ def find_changes(pair: Pair, record_changes: Sequence[Change]) -> Iterator[Chang
                 describe=_describe_transaction,
             )
         yield from _compare_verdicts(pair)
-    if all(side.is_from_reports is None for side in pair.sides):
+    if all(side.report_details is None for side in pair.sides):
         yield from _compare_findings(pair)
 
 
@@ -139,7 +139,7 @@ def _compare_groups(pair: Pair) -> Iterator[Change]:
 
 
 def _lists_all_topics(side: Side) -> bool:
-    return side.is_from_reports is None or bool(side.is_from_reports["inventory"])
+    return side.report_details is None or bool(side.report_details["inventory"])
 
 
 # -- tables ------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ from typing import Final
 
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
-from cursus.evidence.checksums import has_changed
+from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats.recovery import positions
 from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
@@ -278,7 +278,7 @@ def _build_salvage_command(item: Leftover, context: CommandContext, backup_numbe
 
 def _list_warnings(item: Leftover, plan: Plan, context: CommandContext) -> Iterator[str]:
     """Yield what the operator must know before using the saved records."""
-    if has_changed(item.backup.plan.findings, item.topic):
+    if may_fail_checksum(item.backup.plan.findings, item.topic):
         yield "In this topic, the backup differs from its checksum list, so records may be wrong."
     definitions = (it.manifest.by_name.get(item.topic) for it in (plan, item.backup.plan))
     is_compacted = any(it and "compact" in it.policy.cleanup_policy for it in definitions)

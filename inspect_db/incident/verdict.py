@@ -108,6 +108,7 @@ def check_and_assess(
 
     ``settings`` are from the broker's ``config_file``. ``fill_from`` lists backups.
     """
+    # A database and the JSON reports of ``cursus-storage`` have no logs that could be assessed.
     if source.kind in {"database", "reports"}:
         if fill_from:
             raise Failure(f"--fill-from needs a log directory or an archive, not {source.name}")
@@ -115,11 +116,11 @@ def check_and_assess(
     with open_and_check(source.require_whole_directory(), config, as_of) as (evidence, plan):
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
-        result, offers, behind_backup, scrub = _assess_safely(
+        assessment, offers, behind_backup, scrub = _assess_safely(
             evidence, plan, config, settings or {}, fill_from, config_file
         )
         # Warn of groups that retention has overtaken, unless other advice covers lost records.
-        if not (result.impact or offers):
+        if not (assessment.impact or offers):
             offers = tuple(
                 retention.warn_of_overtaken_groups(
                     plan, has_config=bool(config_file), has_backups=bool(fill_from)
@@ -129,10 +130,11 @@ def check_and_assess(
         if not evidence.location.is_copy:
             host_offers = list(host_checks.check_host(evidence, plan, settings or {}, config_file))
             # If wrong permissions hid files, the conclusions above are void.
-            if denial := host_checks.explain_denial(plan, result, host_offers):
-                result = denial
+            if denial := host_checks.explain_denial(plan, assessment, host_offers):
+                assessment = denial
                 offers = ()
                 behind_backup = False
+            # A segment is overdue if retention will delete it soon after the broker starts.
             offers = (
                 *host_offers,
                 *offers,
@@ -140,7 +142,7 @@ def check_and_assess(
             )
         judgement = Judgement.of(plan)
         return replace(
-            judgement, assessment=result, offers=offers, behind_copy=behind_backup, scrub=scrub
+            judgement, assessment=assessment, offers=offers, behind_copy=behind_backup, scrub=scrub
         )
 
 
@@ -321,28 +323,37 @@ def format_page(judgement: Judgement, *, everything: bool = False) -> Iterator[s
             judgement, may_lack_data=judgement.data_may_be_missing
         )
         impact = text.summarize_impact(result) if result else ""
+        # A headline reads "REFUSES: a broker does not start…". Repeat only its first part.
         yield f"{headline.partition(':')[0]}. {impact}" if impact else headline
         if reminder := text.format_reminder(judgement.offers):
             yield reminder
 
 
 def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
+    """Yield the sections of the verdict.
+
+    Their order is: the headline, what happened, the impact, what to read before acting, the
+    recovery steps, the optional steps, and the findings. ``verdict_text`` formats the results of
+    the startup check, which the broker logs too, and ``text`` formats the assessment.
+    """
     if judgement.built_at is not None:
         log_dir = safe_text(judgement.log_dir)
         yield f"From a database that was built at {judgement.built_at} from {log_dir}."
         yield "The directory may be different now."
         yield ""
-    result = judgement.assessment
+    assessment = judgement.assessment
+    # A lack of disk space comes even before the headline.
     yield from host_checks.announce_shortage(judgement.offers)
     yield from verdict_text.format_opening(judgement, may_lack_data=judgement.data_may_be_missing)
-    if result is None:
+    # An older database or a partial directory has only the results of the startup check.
+    if assessment is None:
         yield from verdict_text.format_details(judgement, everything=everything)
         if judgement.built_at is not None and judgement.verdict != "starts_clean":
             yield from ("", text.NOT_STORED)
         return
     # The offers go to three sections: fixes to the machine (unless a recovery step has the same
     # command), warnings about retention, and the remaining optional steps.
-    step_commands = {step.command for step in result.recovery_steps if step.command}
+    step_commands = {step.command for step in assessment.recovery_steps if step.command}
     host_fixes = [
         item
         for item in judgement.offers
@@ -357,7 +368,7 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
     if judgement.scrub.has_findings:
         before_steps = chain(comparison_lines, before_steps)
     yield from text.format_assessment(
-        result,
+        assessment,
         everything=everything,
         host_fixes=host_fixes,
         before_steps=before_steps,
@@ -366,13 +377,14 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
             item.path == layout.JOURNAL and may_hide_loss(item) for item in judgement.findings
         ),
     )
-    if not judgement.scrub.has_findings and (everything or not result.incidents):
+    # Beside an incident, a comparison that found no difference would only distract.
+    if not judgement.scrub.has_findings and (everything or not assessment.incidents):
         yield from comparison_lines
     optional_steps = [
         item for item in judgement.offers if item.kind not in {*host_checks.KINDS, retention.KIND}
     ]
     yield from text.format_offers(optional_steps, everything=everything)
-    yield from _format_findings(judgement, result, everything=everything)
+    yield from _format_findings(judgement, assessment, everything=everything)
 
 
 def _format_findings(

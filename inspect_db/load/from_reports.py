@@ -49,11 +49,11 @@ _SEGMENT_PLACEHOLDERS: Final = {"ends": "", "seam": ""} | dict.fromkeys(
 
 
 def fill_from_reports(
-    reports: Reports, name: str, target: str, temp_path: str, options: BuildOptions
+    reports: Reports, reports_path: str, target: str, temp_path: str, options: BuildOptions
 ) -> BuildResult:
-    """Build a database in the new file ``temp_path``. ``name`` is the path of the reports."""
+    """Build a database in the new file ``temp_path``. The caller renames it to ``target``."""
     replayed = replay(reports)
-    judgement = Judgement.of_reports(name, replayed.findings, options.as_of)
+    judgement = Judgement.of_reports(reports_path, replayed.findings, options.as_of)
     segments = {item.path: item for _, part in reports.partitions() for item in part.all_segments}
     paths = sorted({*segments, *(batch.segment.path for batch in replayed.batches)})
     os.close(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
@@ -102,15 +102,15 @@ def _file_row(path: str, segment: Segment | None) -> Row:
 
 def _topic_rows(reports: Reports) -> Iterator[Row]:
     partitions = {topic.name: topic.partitions or () for topic in reports.topics or ()}
-    # ``declared`` has the topics of the manifest. Only an inventory can show that there is none.
-    has_manifest = reports.declared is not None or not reports.has_inventory
+    # The manifest is the file that declares the topics. Only an inventory can show it to be absent.
+    may_have_manifest = reports.declared is not None or not reports.has_inventory
     declared = set(reports.declared or ())
     for name in sorted({*partitions, *declared}):
         yield {
             "topic": name,
-            "declared": name in declared if has_manifest else None,
-            # A report does not show an unfinished truncation.
-            "state": "undeclared" if has_manifest and name not in declared else "unknown",
+            "declared": name in declared if may_have_manifest else None,
+            # A declared topic may be live or half truncated, and a report does not show which.
+            "state": "undeclared" if may_have_manifest and name not in declared else "unknown",
             "partitions_on_disk": sum(1 for item in partitions.get(name, ()) if item.segments),
             "segments": sum(len(item.all_segments) for item in partitions.get(name, ())),
         }
@@ -151,7 +151,12 @@ def _segment_rows(reports: Reports) -> Iterator[Row]:
 
 
 def _load_consumers(writer: Writer, reports: Reports, replayed: Replayed) -> None:
-    """Write the groups and offset commits, with the log ends that their lag is computed from."""
+    """Write the groups and offset commits, with the log ends that their lag is computed from.
+
+    Each commit is a *snapshot* of a group's offsets. ``batch.consumers`` has the decoded records of
+    one batch, with consecutive snapshots packed into runs. ``replayed.consumers`` has the groups
+    that result from all batches.
+    """
     if replayed.consumers is None:
         return
     snapshots = SnapshotLoader(writer.connection)

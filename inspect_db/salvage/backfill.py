@@ -23,7 +23,7 @@ import numpy as np
 
 from cursus import layout
 from cursus.console.terminal import format_range
-from cursus.evidence.checksums import has_changed
+from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats.record import Record
 from cursus.formats.recovery.salvage_report import FilledRange, Gap
 from cursus.replay.changes.storage_state import PartitionKey
@@ -267,7 +267,7 @@ class _GapFiller:
         """Refuse the extents of segments that differ from the backup's checksum list."""
         for number in np.unique(extents["segment"]).tolist():
             path = self._backup_log.segments[number].ref.path
-            if has_changed(self._backup.plan.findings, path):
+            if may_fail_checksum(self._backup.plan.findings, path):
                 corrupt = extents[extents["segment"] == number]
                 start = int(corrupt["offset"][0])
                 stop = int((corrupt["offset"] + corrupt["record_count"])[-1])

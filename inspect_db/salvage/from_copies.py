@@ -22,7 +22,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from cursus import layout
-from cursus.evidence.checksums import has_changed
+from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP, TOMBSTONE
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.salvage_report import DatedPositions, SavedGroup
@@ -62,7 +62,7 @@ def find_newer_definitions(
     with_intact_manifest = [
         comparison
         for comparison in sort_newest_first(comparisons)
-        if not has_changed(comparison.backup.plan.findings, layout.MANIFEST)
+        if not may_fail_checksum(comparison.backup.plan.findings, layout.MANIFEST)
     ]
     for topic in sorted({*partition_counts, *own_definitions} - {layout.INTERNAL_TOPIC}):
         candidates = [

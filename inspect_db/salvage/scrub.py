@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from cursus import layout
-from cursus.evidence.checksums import has_changed, is_verified
+from cursus.evidence.checksums import is_verified, may_fail_checksum
 from cursus.formats.record import Record
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER, Difference, LostKeys
 from cursus.replay.changes.storage_state import PartitionKey
@@ -74,13 +74,13 @@ def scrub(
     keys = {key for comparison in comparisons for key in comparison.shared_keys}
     newest_first: list[Comparison] = []
     for key in sorted(key for key in keys if only in {None, key[0]} or key[0] == _INTERNAL):
-        # A witness is a backup whose log begins like ours, so that their records are comparable.
-        witnesses = [comparison for comparison in comparisons if comparison.can_reveal_damage(key)]
-        if any(comparison.compare(key).runs for comparison in witnesses):
-            result.differences += _decide_differences(key, witnesses, journal)
+        # Only a backup whose log begins like ours has comparable records.
+        comparable = [comparison for comparison in comparisons if comparison.can_reveal_damage(key)]
+        if any(comparison.compare(key).runs for comparison in comparable):
+            result.differences += _decide_differences(key, comparable, journal)
         lost = {
             comparison: records
-            for comparison in witnesses
+            for comparison in comparable
             if (records := find_lost_records(comparison, key, read_filled_log))
         }
         if lost:
@@ -110,7 +110,7 @@ class _Witness(NamedTuple):
         """Does this backup's version count? Not if its file fails the backup's checksums."""
         if offset in self.changes:
             path = self.changes[offset][0].backup_path
-            return not has_changed(self.comparison.backup.plan.findings, path)
+            return not may_fail_checksum(self.comparison.backup.plan.findings, path)
         return offset in self.records
 
 
@@ -172,9 +172,9 @@ def _find_doubt_about_log(comparison: Comparison, log: Log) -> str | None:
     """Return why no record of this backup's log may be chosen, or ``None``."""
     if comparison.may_have_other_history(log.key[0]):
         return _OTHER_HISTORY
-    # If a recovery wrote the last equal record, the two sides may come from separate recoveries of
-    # one directory. These can differ in a single record, which looks like damage. Only equal file
-    # times rule that out.
+    # Two recoveries of one damaged directory can produce logs that differ in a single record, which
+    # looks like damage. So if a recovery wrote these records, the backup must be a copy of that
+    # same recovery. Equal file times prove this, because each recovery writes new files.
     anchor = comparison.compare(log.key).last_anchor or 0
     last = log.find_records([anchor]).values()
     restored = any(record.producer_id == RESTORE_PRODUCER.encode() for record in last)
@@ -192,10 +192,11 @@ def _find_doubt(
     backup = comparison.backup
     change, run = witness.changes[offset]
     if not _is_proven_by_journal(journal, key, ours, theirs):
-        if has_changed(backup.plan.findings, change.backup_path):
+        if may_fail_checksum(backup.plan.findings, change.backup_path):
             return "the backup's file differs from its checksum list"
         if not is_verified(backup.evidence, change.backup_path):
             return "the backup has no valid checksums"
+        # A record is ``None`` if its own log does not trust it, as when its offset is out of order.
         if ours is None or theirs is None:
             return "its offset is in doubt"
         if _has_damaged_file(comparison, key, change.backup_path) or _looks_damaged(theirs, ours):
@@ -204,16 +205,14 @@ def _find_doubt(
             return "the transaction journal confirms the directory's record"
         if not run.anchors_after:
             return "no equal record follows, so the log may also have continued differently"
-    # Ours is probably the same record if only one byte or a zeroed range differs
-    # (``looks_like_damage``), if it has the same producer, or if many equal records follow. It is
-    # probably not if any record of the run has another size or sender
-    # (``looks_like_other_record``).
+    # The backup's record is intact. Now check that ours is the same record, and not a new one at a
+    # reused offset. Damage changes one byte or zeroes a range, but no size and no sender.
     is_same_record = (
         change.looks_like_damage or change.same_producer or run.anchors_after >= ENOUGH_ANCHORS
     )
     if not is_same_record or any(item.looks_like_other_record for item in run.changes):
         return "it may be another record, and not a damaged one"
-    if comparison.has_older_file(change.path, change.backup_path):
+    if comparison.looks_restored_from_older_backup(change.path, change.backup_path):
         return _OTHER_HISTORY
     return witness.doubt
 
@@ -233,7 +232,7 @@ def _is_proven_by_journal(
 
 
 def _has_damaged_file(comparison: Comparison, key: PartitionKey, path: str) -> bool:
-    """Is the backup's segment damaged, or does its index of events contradict its log?"""
+    """Is the backup's segment damaged, or do its event-sourcing files contradict its log?"""
     theirs = comparison.backup.plan.partitions[key]
     damaged = (scan.segment.path for scan in theirs.log.segments if scan.end == "damaged")
     return path in damaged or bool(select_faults(theirs.aggregates.findings))
@@ -270,7 +269,9 @@ def _rate_structure(value: bytes) -> int:
 
 
 def _decide_lost_keys(
-    key: PartitionKey, lost: Mapping[Comparison, Mapping[int, tuple[bytes, str]]], result: Scrub
+    partition_key: PartitionKey,
+    lost: Mapping[Comparison, Mapping[int, tuple[bytes, str]]],
+    result: Scrub,
 ) -> None:
     """Add the lost keys of a partition to ``result``, and decide which are restored.
 
@@ -279,23 +280,33 @@ def _decide_lost_keys(
     restored yet.
     """
     # The restored offset of each key. A record without a key is filed under its offset.
-    taken: dict[bytes | int, int] = {}
+    restored_offsets: dict[bytes | int, int] = {}
     for comparison, records in lost.items():
-        doubt = _OTHER_HISTORY if comparison.may_have_other_history(key[0]) else None
+        doubt = _OTHER_HISTORY if comparison.may_have_other_history(partition_key[0]) else None
         by_reason: dict[str | None, list[int]] = {}
         for offset, (record_key, path) in sorted(records.items()):
-            if taken.get(record_key or offset, -1) >= offset:
+            if restored_offsets.get(record_key or offset, -1) >= offset:
                 continue
             reason = doubt
-            if has_changed(comparison.backup.plan.findings, path):
+            if may_fail_checksum(comparison.backup.plan.findings, path):
                 reason = "the backup's file differs from its checksum list"
             if reason is None:
-                taken[record_key or offset] = offset
+                restored_offsets[record_key or offset] = offset
             by_reason.setdefault(reason, []).append(offset)
         for reason, offsets in by_reason.items():
             backup_name = comparison.backup.name
-            key_count = sum(bool(records[it][0]) for it in offsets)
-            summary = key_count, len(offsets), offsets[0], offsets[-1]
-            result.lost_keys.append(LostKeys(*key, *summary, backup_name, reason is None, reason))
+            record_keys = (record_key for record_key, _path in map(records.__getitem__, offsets))
+            result.lost_keys.append(
+                LostKeys(
+                    *partition_key,
+                    keys=sum(map(bool, record_keys)),
+                    records=len(offsets),
+                    first=offsets[0],
+                    last=offsets[-1],
+                    backup_path=backup_name,
+                    restored=reason is None,
+                    reason=reason,
+                )
+            )
             if reason is None:
-                result.restored.setdefault(key, {})[backup_name] = offsets
+                result.restored.setdefault(partition_key, {})[backup_name] = offsets

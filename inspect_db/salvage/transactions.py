@@ -263,7 +263,7 @@ class Decisions:
                 producer = control_record.marker_producer_id(
                     transactional_id.decode("utf-8", "surrogateescape")
                 )
-                # Unlike ``control_marker.commit``, this also works for an epoch above 32 bits.
+                # Unlike ``commit_marker``, this also works for an epoch above 32 bits.
                 marker = Record(
                     producer_id=producer.encode("utf-8", "surrogateescape"),
                     sequence=1,

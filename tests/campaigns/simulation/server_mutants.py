@@ -168,7 +168,7 @@ MUTANTS: Final = (
     ),
     Mutant("gives a border to two", ((group_membership, "assign_ranges", _overlapping),)),
     Mutant("lets anybody commit", ((Membership, "require_owner", _skip_ownership_check),)),
-    Mutant("never makes room", ((Admission, "end_handling", _never_released),)),
+    Mutant("never makes room", ((Admission, "release_slot", _never_released),)),
     Mutant("mixes groups up", ((Groups, "get", _any_group),)),
     Mutant("streams a record twice", ((stream, "fetch_page", _repeat_last_record),)),
     Mutant("streams another partition", ((stream, "find_partitions", _first_of_topic),)),

@@ -446,7 +446,7 @@ MOMENTS = [
     ("inspect_db.recovery.private_broker:PrivateBroker", "stop", 1),
     ("inspect_db.recovery.finalise", "verify_and_count", 1),
     ("inspect_db.recovery.work_dir:StagingDirectory", "publish_outputs", 1),
-    ("inspect_db.recovery.work_dir:StagingDirectory", "empty", 2),
+    ("inspect_db.recovery.work_dir:StagingDirectory", "clear", 2),
 ]
 
 
@@ -476,7 +476,7 @@ def test_an_interrupted_run_leaves_no_broker_and_is_repeated(moment, how, recove
     assert ended.returncode == (-how if how == signal.SIGKILL else 128 + how)
     assert "Traceback" not in ended.stderr
     assert how != signal.SIGINT or "rerun the command" in ended.stderr
-    assert (out / "new").exists() == (moment[1] == "empty")
+    assert (out / "new").exists() == (moment[1] == "clear")
     assert how == signal.SIGKILL or not os.listdir(out)
     until = time.monotonic() + 120
     while any(map(is_running, ended.stdout.split())):

@@ -277,12 +277,10 @@ class Runtime:
             deleted={},
             next_epochs={},
             unversioned_offsets={},
-            non_snapshot_rows=(),
+            others=(),
             snapshots=Snapshots(),
         )
-        journal = replace(
-            plan.journal, frames=(), frames_after_damage=(), transactions={}, positions={}
-        )
+        journal = replace(plan.journal, frames=(), salvage=(), transactions={}, positions={})
         self.plan = replace(
             plan,
             openings=(),

@@ -254,8 +254,8 @@ def build_offsets_step(
     return Step(
         f"{RESTORE_OFFSETS} {ASK_CONSUMER_TEAM}{notes}" + advise_on_connection(settings),
         reset_command(file, settings),
-        restores_offsets=True,
-        if_skipped=if_skipped,
+        owner=True,
+        without=if_skipped,
     )
 
 

@@ -9,7 +9,6 @@ and the *impact* counts the affected records.
 from __future__ import annotations
 
 import re
-from operator import attrgetter
 from typing import Final, Literal
 
 import msgspec
@@ -76,12 +75,18 @@ class Step(msgspec.Struct, frozen=True):
 
     text: str
     command: str | None = None
-    restores_offsets: bool = msgspec.field(default=False, name="owner")
-    if_skipped: str | None = msgspec.field(default=None, name="without")
+    owner: bool = False
+    without: str | None = None
 
-    # The names of earlier releases, which programs reach through ``Database.judgement``.
-    owner = property(attrgetter("restores_offsets"))
-    without = property(attrgetter("if_skipped"))
+    @property
+    def restores_offsets(self) -> bool:
+        """The field ``owner``, which keeps its name for released programs."""
+        return self.owner
+
+    @property
+    def if_skipped(self) -> str | None:
+        """The field ``without``, which keeps its name for released programs."""
+        return self.without
 
 
 class Offer(msgspec.Struct, frozen=True):
@@ -104,9 +109,12 @@ class Assessment(msgspec.Struct, frozen=True):
 
     incidents: tuple[Incident, ...] = ()
     impact: tuple[Impact, ...] = ()
-    recovery_steps: tuple[Step, ...] = msgspec.field(default=(), name="way_out")
+    way_out: tuple[Step, ...] = ()
 
-    way_out = property(attrgetter("recovery_steps"))  # its name in earlier releases
+    @property
+    def recovery_steps(self) -> tuple[Step, ...]:
+        """The field ``way_out``, which keeps its name for released programs."""
+        return self.way_out
 
 
 def split_sentences(text: str) -> list[str]:

@@ -4,7 +4,8 @@
 There are two main procedures: keep the directory (perhaps after small repairs), or recover its
 records into a new directory and install that. Commands are for a POSIX shell with GNU tools.
 
-An *orphan* is a topic directory that the manifest does not declare.
+In a ``Step``, ``owner`` marks the one that restores the consumer offsets, and ``without`` says what
+happens if it is skipped. An *orphan* is a topic directory that the manifest does not declare.
 """
 
 from __future__ import annotations
@@ -93,8 +94,8 @@ _FROM_START: Final = "If you skip this step, consumers read their topics from th
 _RESTORE_OFFSETS_IF_RECOVERED: Final = Step(
     f"{cutover.RESTORE_OFFSETS} This is necessary only if `inspect-db recover` built the new "
     "directory, because it then has no committed offsets. The command is in NEW_DIR-report.txt.",
-    restores_offsets=True,
-    if_skipped=_FROM_START,
+    owner=True,
+    without=_FROM_START,
 )
 SUGGEST_BACKUP: Final = Step(
     "Look for a backup, which may contain the missing data. If you have one, run "
@@ -156,7 +157,7 @@ def build_step_for_archive(*, rebuilds: bool) -> Step:
             "Build a recovered directory from this archive with "
             "`inspect-db recover ARCHIVE -o NEW_DIR`. That command prints the steps that install "
             "the directory and restore the consumer offsets.",
-            if_skipped="Without the offsets, consumers read their topics from the beginning.",
+            without="Without the offsets, consumers read their topics from the beginning.",
         )
     return Step(
         "Keep the directory; it does not need to be rebuilt. To get the commands, run "
@@ -355,8 +356,8 @@ def build_offset_reset_step(
     return Step(
         text + cutover.advise_on_connection(context.settings),
         " && ".join(commands),
-        restores_offsets=True,
-        if_skipped=cutover.describe_skipping(spared_records),
+        owner=True,
+        without=cutover.describe_skipping(spared_records),
     )
 
 

@@ -6,11 +6,13 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from importlib import import_module
 from pkgutil import resolve_name
 from unittest.mock import MagicMock, create_autospec, patch
 
 import pytest
+from msgspec import structs
 
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
@@ -203,3 +205,6 @@ def test_the_parts_of_a_plan_and_of_a_judgement_keep_their_attributes(tmp_path):
     with inspect_db.open(tmp_path / "t.db") as database:
         (step,) = (item for item in database.judgement.assessment.way_out if item.owner)
     assert "reprocess" in step.without
+    assert list(structs.asdict(step)) == ["text", "command", "owner", "without"]
+    assert not replace(plan.partitions["t", 0], live=False).live
+    assert replace(plan.consumers, others=()).others == ()

@@ -14,7 +14,6 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
-import msgspec
 import pytest
 from support.broker_process import BrokerProcess
 from support.warm_commands import warm_commands
@@ -146,12 +145,12 @@ def test_the_advice_in_the_log_brings_back_deleted_segments(tmp_path, capsys):
     Path("broker.json").write_text(json.dumps(settings))
     capsys.readouterr()
     run(["verdict", "log", "--config=broker.json", "--fill-from=backup", "--json"])
-    steps = [msgspec.convert(step, Step) for step in json.loads(capsys.readouterr().out)["way_out"]]
+    steps = [Step(**step) for step in json.loads(capsys.readouterr().out)["way_out"]]
     own = [step for step in steps if step.command and not step.command.startswith("systemctl")]
-    shell(*(step.command for step in own if not step.restores_offsets))
-    assert all(f":{broker.port} " in step.command for step in own if step.restores_offsets)
+    shell(*(step.command for step in own if not step.owner))
+    assert all(f":{broker.port} " in step.command for step in own if step.owner)
     with serving("log", broker=broker) as client:
-        shell(*(step.command for step in own if step.restores_offsets))
+        shell(*(step.command for step in own if step.owner))
         goes_on(client)
 
 

@@ -23,7 +23,6 @@ from typing import Any, Final, NamedTuple
 from msgspec import structs
 
 from cursus import layout
-from cursus.compatibility import old_fields
 from cursus.console.display import shorten
 from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, FormatError, Lost, finding
@@ -57,7 +56,6 @@ class TornJournalTail(NamedTuple):
     length: int
 
 
-@old_fields(salvage="frames_after_damage")
 @dataclass(frozen=True, slots=True)
 class JournalReplay:
     """The result of reading the transaction journal.
@@ -73,7 +71,7 @@ class JournalReplay:
     complete: bool
     size: int
     frames: tuple[JournalFrame, ...]
-    frames_after_damage: tuple[JournalFrame, ...]
+    salvage: tuple[JournalFrame, ...]
     transactions: dict[str, Transaction]
     findings: tuple[Finding, ...]
     torn_tail: TornJournalTail | None
@@ -86,6 +84,11 @@ class JournalReplay:
     #: The highest offsets that each group has committed in any frame, even after damage. They
     #: reveal commits that ``__consumer_offsets`` has lost. Empty for a later release.
     commits: dict[str, GroupCommits] = field(default_factory=dict)
+
+    @property
+    def frames_after_damage(self) -> tuple[JournalFrame, ...]:
+        """The field ``salvage``, which keeps its name for released programs."""
+        return self.salvage
 
     def decision(self, transactional_id: str, epoch: int) -> str | None:
         """Like :meth:`state_of`, but treat an expired transaction as unknown."""
@@ -121,7 +124,7 @@ def _make_empty_replay(read_problem: Finding | None = None) -> JournalReplay:
         complete=read_problem is None,
         size=0,
         frames=(),
-        frames_after_damage=(),
+        salvage=(),
         transactions={},
         findings=() if read_problem is None else (read_problem,),
         torn_tail=None,
@@ -186,7 +189,7 @@ def _build_replay(
         complete=complete,
         size=scan.size,
         frames=tuple(frames),
-        frames_after_damage=tuple(furthest_scan.frames_after_damage),
+        salvage=tuple(furthest_scan.frames_after_damage),
         transactions=dict(sorted(furthest_scan.latest.items())),
         findings=tuple(findings),
         torn_tail=torn_tail,

@@ -33,7 +33,7 @@ from inspect_db.load.tables.findings import load_assessment
 from inspect_db.load.tables.orphans import load_orphans
 from inspect_db.load.writer import Writer
 
-TABLES: Final = (*Assessment.__struct_encode_fields__, "orphan_contents", "_assessed")
+TABLES: Final = (*Assessment.__struct_fields__, "orphan_contents", "_assessed")
 #: The impact if no records could be counted, as after a read error.
 _UNCOUNTED: Final = (Impact(measure="possibly_missing", records=None, precision="unknown"),)
 

@@ -1,4 +1,4 @@
-# All steps are in .ci/run, so that every other CI service, and you, can run the same.
+# The steps are in .ci/run and the Makefile, so that every other CI service, and you, can run the same.
 name: CI
 
 on:
@@ -22,3 +22,21 @@ jobs:
         with:
           persist-credentials: false
       - run: .ci/run
+
+  # Keep this list equal to the classifiers in pyproject.toml.
+  quick:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+          allow-prereleases: true
+      - run: make quick

@@ -107,7 +107,7 @@ class Trait(StrEnum):
     TRANSIENT = auto()
     #: The finding appears when time passes, although no file has changed.
     BY_CLOCK = auto()
-    #: The finding is about the reader's permissions or an ignored file, so ``diff`` skips it.
+    #: The finding is about what the check could not read or has ignored, so ``diff`` skips it.
     NOT_COMPARED = auto()
     #: The content hash of the inspector's SQLite database omits the finding. Users keep these
     #: hashes, so a released code must neither gain nor lose this trait.

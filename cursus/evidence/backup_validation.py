@@ -52,6 +52,7 @@ class BackupReport:
     inventory: Inventory
     journal: JournalReport
     problem: tuple[str, str] | None
+    has_checksums: bool = False
 
     @property
     def ready(self) -> bool:
@@ -73,7 +74,10 @@ def validate_backup(evidence: Evidence, plan: Plan | None = None) -> BackupRepor
         _as_problem(next(mismatches, None)) or _find_inventory_problem(inventory) or journal.problem
     )
     return BackupReport(
-        inventory, journal, problem or _find_startup_problem(plan or startup.plan(evidence))
+        inventory,
+        journal,
+        problem or _find_startup_problem(plan or startup.plan(evidence)),
+        has_checksums=evidence.get(layout.CHECKSUM_LIST) is not None,
     )
 
 

@@ -10,19 +10,20 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from typing import Final, Literal
 
 from cursus import layout
+from cursus.console.name_lists import join_first
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.fs.files import DIRECTORY_FLAGS, entries_at, open_preserving_atime
 from cursus.layout import FileKind
 
 #: The search for a log directory ends after this number of directories, nearest first.
 MAX_SEARCHED_DIRECTORIES: Final = 5_000
-_MAX_LISTED_NAMES: Final = 3
+_join_names: Final = partial(join_first, limit=3)
 _ARCHIVES: Final = (".tar", ".tgz", ".gz", ".xz", ".zst", ".bz2", ".zip")
 
 Kind = Literal["log_directory", "empty", "unreadable", "above", "inside", "topic", "other"]
@@ -58,7 +59,7 @@ class Folder:
 
     def _description(self) -> str:
         if len(self.log_dirs) > 1:
-            return f"it contains several. Name one of these: {_join_names(self.log_dirs, 10)}"
+            return f"it contains several. Name one of these: {join_first(self.log_dirs, limit=10)}"
         if self.kind == "other":
             return self._describe_contents()
         what = {"above": "it contains one", "inside": "it is inside one"}.get(
@@ -221,8 +222,3 @@ def _list_directory(path: str) -> dict[str, bool] | None:
             os.close(fd)
     except (OSError, ValueError):
         return None
-
-
-def _join_names(names: Sequence[str], limit: int = _MAX_LISTED_NAMES) -> str:
-    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
-    return ", ".join(names[:limit]) + more

@@ -351,12 +351,12 @@ class _Collector:
             self.add_problem(path, "hwm_checkpoint_ahead_of_log")
         segments = tuple(map(_describe_segment, live, scans))
         return Partition(
-            partition,
-            segments,
-            tuple(map(_describe_segment, deleted, deleted_scans)),
-            start,
-            end,
-            hwm,
+            id=partition,
+            segments=segments,
+            deleted_segments=tuple(map(_describe_segment, deleted, deleted_scans)),
+            log_start=start,
+            log_end=end,
+            hwm=hwm,
         )
 
     def _check_boundaries(self, scans: Sequence[SegmentScan]) -> tuple[int, int]:

@@ -18,7 +18,6 @@ from typing import Final
 
 SECOND: Final = 1_000_000_000
 ZERO: Final = 0
-ZERO_TEXT: Final = "0001-01-01T00:00:00Z"
 USER_TIME_EXAMPLE: Final = "2026-09-15 or 2026-09-15T12:00:00Z"
 #: Returns the time in nanoseconds since 0001-01-01T00:00:00Z, for the timestamps in files.
 TimestampClock = Callable[[], int]

@@ -8,6 +8,7 @@ offsets of each transaction, the *staged* data. After reading all files, the sta
     CommittedTransactionCheck    Do the logs or groups lack data of a committed transaction?
     report_lost_commits          Do the groups lack offsets that any journal entry has committed?
     check_log_start              Is the start of a log gone, although retention cannot remove it?
+    report_shortened_logs        Can transactions have had records before the start of a log?
     report_future_times          Is a stored time later than ``as_of``, the time of the check?
 
 Each problem becomes a ``Finding``. Its ``effect`` decides the verdict on the directory:
@@ -23,6 +24,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.console.display import shorten
+from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, Lost, finding
 from cursus.formats import timestamps
@@ -63,6 +65,17 @@ def check_log_start(log: CheckedLog, definition: TopicDefinition | None) -> Find
 
 
 # -- the journal and the logs ------------------------------------------------------------
+
+
+def report_shortened_logs(logs: Iterable[CheckedLog]) -> Iterator[Finding]:
+    """Say once that nothing shows which transactions wrote before the start of the logs."""
+    if topics := sorted({log.topic for log in logs if log.log_start and not log.internal}):
+        yield finding(
+            "early_transactions_unchecked",
+            topics[0],
+            message=f"the oldest records of {format_names(topics)} are gone, usually because of "
+            "retention, so transactions that wrote them may be incomplete",
+        )
 
 
 def highest_epochs(
@@ -158,7 +171,7 @@ class CommittedTransactionCheck:
                 yield finding(
                     "committed_transaction_missing_in_log",
                     message=f'transaction "{shorten(name)}" is committed, but '
-                    f"{'; '.join(lost[:5])}",
+                    f"{join_first(lost, '; ')}",
                     **journal.finding_fields(name),
                 )
             offset_problem = self._find_missing_offset(transaction)
@@ -178,7 +191,7 @@ class CommittedTransactionCheck:
             topic, partition = key
             where = f"{topic}/{partition}"
             if missing:
-                numbers = ", ".join(str(record.sequence) for record in missing[:5])
+                numbers = join_first([str(record.sequence) for record in missing])
                 text = (
                     f"{where} lacks {format_quantity(len(missing), 'record')} "
                     f"of it (sequence {numbers})"

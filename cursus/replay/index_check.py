@@ -83,7 +83,18 @@ class IndexCheck:
                 usable -= match.mismatch_count
             self.findings.sort(key=lambda item: item.position or 0)
             self._add_usable_count(max(usable, 0))
+            if self.entry_count * offset_index.ENTRY_BYTES >= MAX_INDEX_BYTES:
+                self._report_unread_entries()
         return self.findings
+
+    def _report_unread_entries(self) -> None:
+        if self.file.size > MAX_INDEX_BYTES:
+            text = f"only the first {MAX_INDEX_BYTES:,} bytes of the index were checked"
+            self.findings.append(
+                finding(
+                    "check_limit_reached", self.file.path, position=MAX_INDEX_BYTES, message=text
+                )
+            )
 
     def _add_usable_count(self, usable: int) -> None:
         """Add the entry counts to the details of all findings, and to the first one's message."""

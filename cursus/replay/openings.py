@@ -180,7 +180,10 @@ def make_opening(
     """Create an opening, and calculate its action from ``changes``."""
     all_changes = tuple(changes)
     files = tuple(outcome for change in all_changes for outcome in _predict_outcomes(change))
-    return Opening(Action(step, kind, path, position, message, files), all_changes)
+    return Opening(
+        Action(step=step, kind=kind, path=path, position=position, message=message, files=files),
+        all_changes,
+    )
 
 
 def _predict_outcomes(change: Change) -> Iterator[FileOutcome]:

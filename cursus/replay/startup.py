@@ -76,6 +76,7 @@ from cursus.replay.cross_checks import (
     report_future_times,
     report_journal_behind_logs,
     report_lost_commits,
+    report_shortened_logs,
 )
 from cursus.replay.finding_limits import describe_wrong_type, format_names
 from cursus.replay.interfaces import Evidence, RecordBatch
@@ -266,6 +267,7 @@ class _StartupCheck:
                 if surveyed.is_opened_by_broker:
                     for visit in visits:
                         visit(batch)
+        aggregates.join_parts()
         log = self._check_log(surveyed, reports)
         openable = (
             surveyed.is_opened_by_broker
@@ -281,7 +283,14 @@ class _StartupCheck:
         self._add_findings(findings, startup_step_of_log(surveyed.internal))
         # ``+markers`` drops the segments without transaction markers.
         self.partition_data[topic, partition] = _PartitionData(
-            surveyed, log, transactions, state, hwm, aggregates, openable, +markers
+            surveyed=surveyed,
+            log=log,
+            transactions=transactions,
+            producers=state,
+            hwm=hwm,
+            aggregates=aggregates,
+            openable=openable,
+            markers=+markers,
         )
 
     def _check_log(
@@ -342,8 +351,12 @@ class _StartupCheck:
     def _finish_transaction_indexes(self, journal: JournalReplay) -> None:
         """Complete the transaction indexes, now that the journal says which epochs matter."""
         journal_epochs = list_journal_epochs(journal)
+        has_damage = any(item.log.damaged for item in self.partition_data.values())
         for key, collected in self.partition_data.items():
-            self.index_builders.pop(key).finish(journal_epochs, collected.log.next_offset)
+            builder = self.index_builders.pop(key)
+            if has_damage and not collected.log.damaged:
+                builder.keep_settled()
+            builder.finish(journal_epochs, collected.log.next_offset)
 
     # -- what the broker does at startup ---------------------------------------------------
 
@@ -418,6 +431,9 @@ class _StartupCheck:
             self._check_committed(journal, groups)
         for collected in live_partitions:
             self._add_findings(collected.transactions.findings(journal), JOURNAL_STEP)
+        if journal.size or any(collected.markers for collected in live_partitions):
+            logs = (collected.log for collected in live_partitions)
+            self._add_findings(report_shortened_logs(logs), JOURNAL_STEP)
         self._add_events_of_planned_commits(planner)
         self._explain_producers_ahead(planner)
 
@@ -516,13 +532,13 @@ class _StartupCheck:
             aggregates = AggregateFiles.for_unopened_log(log)
         self._add_findings(aggregates.findings, CHECKPOINTS_STEP)
         return Partition(
-            log,
-            collected.surveyed.is_opened_by_broker,
-            collected.transactions,
-            producers,
-            aggregates,
-            hwm,
-            collected.markers,
+            log=log,
+            live=collected.surveyed.is_opened_by_broker,
+            transactions=collected.transactions,
+            producers=producers,
+            aggregates=aggregates,
+            hwm=hwm,
+            markers=collected.markers,
         )
 
     # -- the verdict ---------------------------------------------------------------------

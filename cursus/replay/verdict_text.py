@@ -232,10 +232,10 @@ def format_details(result: CheckResult, *, everything: bool = False) -> Iterator
     """Return the first cause, the steps, the other findings and the actions."""
     release = Release.of(result.findings)
     signs = find_signs_of_loss(result.findings) if result.verdict == "starts_clean" else []
-    cause = result.first_cause or min(signs, key=_severity_rank, default=None)
+    cause = _find_leading_finding(result) or min(signs, key=_severity_rank, default=None)
     if cause is not None:
         yield ""
-        label = "First blocking problem" if result.verdict == "refuses" else "First problem"
+        label = "First blocking problem" if cause.effect == "refuses" else "First problem"
         yield from _format_cause(cause, "Possible data loss" if signs else label)
     yield from _format_never_stored(release)
     other_findings = [item for item in result.findings if item is not cause]
@@ -254,6 +254,15 @@ def format_details(result: CheckResult, *, everything: bool = False) -> Iterator
         yield ""
         yield "What a broker would do at startup"
         yield from _format_actions(result.actions, everything)
+
+
+def _find_leading_finding(result: CheckResult) -> Finding | None:
+    """Return the first cause. If that only says that reports were read, prefer their problems."""
+    cause = result.first_cause
+    if cause is None or cause.code != partial.REPORTS:
+        return cause
+    problems = (item for item in result.findings if item is not cause and may_stop_startup(item))
+    return min(problems, key=lambda item: item.effect != "refuses", default=cause)
 
 
 def _describe_use(in_use: bool | None) -> str:

@@ -158,6 +158,12 @@ class Scan:
                 end = "clean" if self.position == self.ref.size else self._classify_end()
             finally:
                 self.after_damage.deliver()  # the records before an unreadable byte
+            if self.after_damage.has_skipped_matches:
+                text = (
+                    "too many bytes after the damage resemble records of another release, so the "
+                    "search has skipped some of them, and may have missed such records"
+                )
+                self.findings.add("check_limit_reached", self.position, text)
         except VisitError as error:
             raise error.error from None
         except ShortReadError as error:

@@ -85,6 +85,12 @@ class _ReadBudget:
     """Limits the bytes that are read for false matches, so that a search cannot take long."""
 
     bytes_left: int
+    has_refused: bool = False
+
+    def request(self, length: int) -> bool:
+        """May the search read a match of this length? A refusal is remembered."""
+        self.has_refused |= length > self.bytes_left
+        return length <= self.bytes_left
 
 
 class FramesAfterDamage:
@@ -121,6 +127,11 @@ class FramesAfterDamage:
         self._batch: list[ScannedRecord] = []
         self._batch_bytes = 0
         self._run: _OpenRun | None = None
+
+    @property
+    def has_skipped_matches(self) -> bool:
+        """Has the search left a possible record unread, because its budget was used up?"""
+        return self._likely_budget.has_refused or self._unlikely_budget.has_refused
 
     def search(self, position: int) -> None:
         """Find every complete frame of this partition from ``position`` onwards."""
@@ -203,9 +214,8 @@ class FramesAfterDamage:
         (length,) = _U32.unpack_from(head, 0)
         if head[4:] != self._topic_and_partition:
             return None, self._read_frame_with_magic(position)
-        if length > min(
-            MAX_RECORD_BYTES, self._window.size - position - 4, self._unlikely_budget.bytes_left
-        ):
+        fits = length <= min(MAX_RECORD_BYTES, self._window.size - position - 4)
+        if not (fits and self._unlikely_budget.request(length)):
             return None, None
         decoded = older.decode(self._window.probe(position + 4, length), implied_offset)
         if decoded is None:
@@ -265,7 +275,7 @@ class FramesAfterDamage:
     ) -> ScannedRecord | None:
         """Note a frame of a later release, and return its record if its layout is known."""
         budget = self._likely_budget if fields_fit_length else self._unlikely_budget
-        if length > budget.bytes_left:
+        if not budget.request(length):
             return None
         with suppress(FormatError):
             decoded = decode_any(self._window.probe(position + 4, length), b"", 0)

@@ -78,7 +78,16 @@ def scan_segment(
     ``end_position``. This scan continues there, and returns the result for the whole file. The
     caller guarantees that the earlier bytes and their index entries are unchanged.
     """
-    return _ColumnScan(source, ref, visit, index, on_bytes, on_hole, tuning, resume_from).run()
+    return _ColumnScan(
+        source=source,
+        ref=ref,
+        visit=visit,
+        index=index,
+        on_bytes=on_bytes,
+        on_hole=on_hole,
+        tuning=tuning,
+        resume_from=resume_from,
+    ).run()
 
 
 def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:

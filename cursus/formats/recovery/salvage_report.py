@@ -40,6 +40,7 @@ import msgspec
 from cursus.formats.json import user_json
 from cursus.formats.metadata.access_risks import Policies, Risk, find_risks, policies_by_topic
 from cursus.formats.metadata.manifest import Policy, TopicDefinition
+from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED, IncompleteTransaction
 
 FILE_NAME: Final = "salvage.json"
 #: The producer ID of all restored records.
@@ -298,6 +299,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     other_policies: dict[str, dict[str, Policy]] = {}
     #: The records of ``__consumer_offsets`` that differ from a backup.
     group_differences: tuple[Difference, ...] = ()
+    incomplete_transactions: tuple[IncompleteTransaction, ...] = NOT_EXAMINED
 
     @property
     def differences(self) -> tuple[Difference, ...]:

@@ -134,7 +134,14 @@ class JournalState:
         size = replay.torn_tail.position if replay.torn_tail is not None else replay.size
         original = JournalCopy(replay.transactions, replay.positions, dict(lengths))
         states, positions = dict(replay.transactions), dict(replay.positions)
-        return cls(states, lengths, len(replay.frames), size, positions, original)
+        return cls(
+            transactions=states,
+            lengths=lengths,
+            frames=len(replay.frames),
+            size=size,
+            positions=positions,
+            original=original,
+        )
 
     def append(self, state: Transaction) -> bytes:
         """Add one frame. Returns the bytes to append. Raises :class:`FormatError`."""

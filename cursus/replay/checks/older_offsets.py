@@ -55,7 +55,13 @@ def check_older_offsets(
     """Check the ``live`` segments of a partition. Retention has removed the ``deleted`` ones."""
     findings = list(_report_lost_files(live))
     reported = {item.path for item in findings if item.code == "segment_offsets_gap"}
-    return findings + list(islice(_report_gaps_and_overlaps(live, deleted, reported), MAX_FINDINGS))
+    problems = _report_gaps_and_overlaps(live, deleted, reported)
+    findings += islice(problems, MAX_FINDINGS)
+    if first_omitted := next(problems, None):
+        total = MAX_FINDINGS + 1 + sum(1 for _ in problems)
+        text = f"only {MAX_FINDINGS:,} of {total:,} gaps and overlaps of this partition are listed"
+        findings.append(finding("check_limit_reached", first_omitted.path, message=text))
+    return findings
 
 
 def _make_finding(

@@ -38,7 +38,7 @@ from cursus.replay.rows.completed_transactions import (
     Settled,
     SettledColumns,
 )
-from cursus.replay.rows.records import MarkerRow
+from cursus.replay.rows.records import MarkerRow, OpenRun
 
 #: Higher than any pair of ID and epoch, so that a search always ends at an element.
 _SENTINEL_KEY: Final = (1 << 63) - 1
@@ -128,6 +128,17 @@ class TransactionIndexBuilder:
                     marker.batch_number,
                 )
             )
+
+    def keep_settled(self) -> None:
+        """Fill ``all_settled``, unless the log has unusual records. Call before ``finish``."""
+        index, names = self._index, tuple(self._id_codes)
+        if not (index.markers or index.unindexed):
+            parts = (columns for columns, _ in self._iter_columns() if len(columns.id))
+            index.all_settled = [Settled.of(names, columns) for columns in parts]
+            index.all_open_runs = [
+                OpenRun(name, epoch, it.first_offset, it.count, sequences=list(it.sequences))
+                for (name, epoch), it in index.data_records.items()
+            ]
 
     def finish(self, journal_epochs: Mapping[bytes, Set[int]], high_watermark: int) -> None:
         """Complete the index. ``high_watermark`` is the high watermark after startup.

@@ -36,6 +36,7 @@ from cursus.formats.record import Record
 from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import RowBatch
+from cursus.replay.rows.completed_transactions import Settled
 from cursus.replay.rows.records import (
     MAX_ADDRESSES,
     MarkerRow,
@@ -132,6 +133,11 @@ class TransactionIndex:
         self.settled_offsets = _NO_OFFSETS
         # The highest settled epoch of each transactional ID.
         self.settled_epochs: dict[bytes, int] = {}
+        #: Only if another log is damaged: all records of transactions, so that the inspector finds
+        #: the other parts of the damaged ones without a second scan. The elements of the first
+        #: list have the same ``ids``. The second has the records before the end of a batch.
+        self.all_settled: list[Settled] = []
+        self.all_open_runs: list[OpenRun] = []
 
     def visit(self, batch: RowBatch) -> None:
         """Add the transactional records of a batch, all as objects. Startup uses a builder instead.

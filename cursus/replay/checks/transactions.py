@@ -24,6 +24,7 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.console.display import shorten
+from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats.json.canonical import UINT64
@@ -181,6 +182,7 @@ def _build_replay(
             # This broker never reads this far, so it does not repair anything.
             findings.append(replace(report_scan_problem(later_scan), effect="refuses"))
         findings.extend(_check_manifest_file(evidence, later_scan))
+    findings.extend(_report_unfinished_search(furthest_scan))
     findings.extend(_check_states(scan))
     complete = scan.problem is None or scan.problem.repair
     frames = furthest_scan.frames
@@ -261,10 +263,22 @@ def _report_write_in_progress(scan: JournalScan) -> Finding:
     )
 
 
+def _report_unfinished_search(scan: JournalScan) -> Iterable[Finding]:
+    problem = scan.problem
+    if problem and problem.code != "file_changed_while_reading" and not scan.searched_to_end:
+        text = (
+            "too many bytes after the damage resemble frames, so the search has stopped before "
+            "the end of the journal, and may have missed complete frames"
+        )
+        yield finding(
+            "check_limit_reached", layout.JOURNAL, position=problem.position, message=text
+        )
+
+
 def _report_unknown_fields(frames: Sequence[JournalFrame]) -> Iterable[Finding]:
     for frame in frames:
         if frame.version == 2 and frame.unknown_members:
-            names = ", ".join(shorten(n) for n in frame.unknown_members[:5])
+            names = join_first([shorten(name) for name in frame.unknown_members])
             yield finding(
                 "journal_envelope_unknown_member",
                 layout.JOURNAL,

@@ -154,6 +154,9 @@ class AggregateEvents:
     """Records with a key and an aggregate version above 0, in file order, as columns.
 
     ``keys[key[i]]`` is the key of event ``i``. ``keys`` are in order of first appearance.
+
+    The inspector stores the columns with the types below. The startup check narrows them to the
+    smallest unsigned type while it keeps them in memory, so calculations in them can overflow.
     """
 
     keys: tuple[bytes, ...]
@@ -265,14 +268,14 @@ def producer_runs_from_records(items: Iterable[ScannedRecord]) -> ProducerRuns:
             run.last_offset = record.offset
             run.last_row = row
     return ProducerRuns(
-        tuple(producers),
-        np.array([run.producer for run in runs], np.int64),
-        np.array([run.epoch for run in runs], np.int64),
-        np.array([run.first_sequence for run in runs], np.uint64),
-        np.array([run.last_sequence for run in runs], np.uint64),
-        np.array([run.first_offset for run in runs], np.uint64),
-        np.array([run.last_offset for run in runs], np.uint64),
-        np.array([run.last_row for run in runs], np.int64),
+        producers=tuple(producers),
+        producer=np.array([run.producer for run in runs], np.int64),
+        epoch=np.array([run.epoch for run in runs], np.int64),
+        first_sequence=np.array([run.first_sequence for run in runs], np.uint64),
+        last_sequence=np.array([run.last_sequence for run in runs], np.uint64),
+        first_offset=np.array([run.first_offset for run in runs], np.uint64),
+        last_offset=np.array([run.last_offset for run in runs], np.uint64),
+        last_row=np.array([run.last_row for run in runs], np.int64),
     )
 
 
@@ -282,12 +285,12 @@ def aggregate_events_from_records(items: Iterable[ScannedRecord]) -> AggregateEv
     events = [item for item in items if item.record.key and item.record.aggregate_version]
     codes = [keys.setdefault(item.record.key, len(keys)) for item in events]
     return AggregateEvents(
-        tuple(keys),
-        np.array(codes, np.int64),
-        np.array([item.record.aggregate_version for item in events], np.uint64),
-        np.array([item.record.offset for item in events], np.uint64),
-        np.array([item.position for item in events], np.int64),
-        np.array([item.length for item in events], np.int64),
+        keys=tuple(keys),
+        key=np.array(codes, np.int64),
+        version=np.array([item.record.aggregate_version for item in events], np.uint64),
+        offset=np.array([item.record.offset for item in events], np.uint64),
+        position=np.array([item.position for item in events], np.int64),
+        length=np.array([item.length for item in events], np.int64),
     )
 
 
@@ -455,14 +458,14 @@ def producer_runs(columns: RecordColumns) -> ProducerRuns:
     first_rows, last_rows = first_rows[file_order], last_rows[file_order]
     offsets = columns.offset[selection]
     return ProducerRuns(
-        tuple(producers),
-        codes[first_rows],
-        epochs[first_rows],
-        sequences[first_rows],
-        sequences[last_rows],
-        offsets[first_rows],
-        offsets[last_rows],
-        selection[last_rows].astype(np.int64),
+        producers=tuple(producers),
+        producer=codes[first_rows],
+        epoch=epochs[first_rows],
+        first_sequence=sequences[first_rows],
+        last_sequence=sequences[last_rows],
+        first_offset=offsets[first_rows],
+        last_offset=offsets[last_rows],
+        last_row=selection[last_rows].astype(np.int64),
     )
 
 
@@ -473,12 +476,12 @@ def aggregate_events(columns: RecordColumns) -> AggregateEvents:
         return NO_EVENTS
     keys, codes = columns.key.rows(selection).factorize()
     return AggregateEvents(
-        tuple(keys),
-        codes,
-        columns.aggregate_version[selection],
-        columns.offset[selection],
-        columns.position[selection],
-        columns.length[selection],
+        keys=tuple(keys),
+        key=codes,
+        version=columns.aggregate_version[selection],
+        offset=columns.offset[selection],
+        position=columns.position[selection],
+        length=columns.length[selection],
     )
 
 

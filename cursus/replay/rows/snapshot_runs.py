@@ -381,12 +381,12 @@ class _Reducer:
 
     def _pack_steps(self, rows: list[int], times: list[str], commit_deltas: list[int]) -> bytes:
         steps = Steps(
-            _differences(rows),
-            _differences([self.positions[row] for row in rows]),
-            [self.lengths[row] for row in rows[1:]],
-            _differences([self.log_offsets[row] for row in rows]),
-            times,
-            commit_deltas,
+            rows=_differences(rows),
+            positions=_differences([self.positions[row] for row in rows]),
+            lengths=[self.lengths[row] for row in rows[1:]],
+            offsets=_differences([self.log_offsets[row] for row in rows]),
+            times=times,
+            commit_deltas=commit_deltas,
         )
         return _compress(msgspec.msgpack.encode(steps))
 

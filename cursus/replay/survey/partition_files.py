@@ -15,6 +15,7 @@ Source: docs/spec/segments.md, sections 9 and 13; docs/spec/README.md, decisions
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
@@ -104,7 +105,14 @@ def survey_partition(
         ref = segment_ref(evidence, entry, active=False, gaps=False, later_formats=True)
         segments.append(SegmentFiles(ref, None, aggregates))
     return SurveyedPartition(
-        topic, partition, internal, live, aggregates, files, tuple(segments), tuple(findings)
+        topic=topic,
+        partition=partition,
+        internal=internal,
+        is_opened_by_broker=live,
+        is_event_sourced=aggregates,
+        listing=files,
+        segments=tuple(segments),
+        findings=tuple(findings),
     )
 
 
@@ -201,7 +209,25 @@ def _check_markers(
             findings.append(
                 finding("compaction_marker_invalid", marker.path, message=problem, step=step)
             )
-    return compacted, findings
+    return compacted, [*findings, *_report_lost_compacted_logs(files, compacted)]
+
+
+def _report_lost_compacted_logs(files: PartitionListing, compacted: set[str]) -> Iterable[Finding]:
+    """Report the segments of which only a marker is left, where nothing else shows the loss.
+
+    Retention can leave a marker behind, but only before the first segment. A gap after a segment
+    that is not compacted has its own finding, and so has an index without a log.
+    """
+    paths = {entry.base or 0: entry.path for entry in files.logs}
+    bases = sorted(paths)
+    known = {*bases, *files.indexes, *(entry.base for entry in files.deleted)}
+    for marker in files.markers:
+        if marker.base is None or marker.base in known or marker.type != "file":
+            continue
+        earlier = bisect_left(bases, marker.base)
+        if earlier and paths[bases[earlier - 1]] in compacted:
+            text = f"only this marker is left of the segment with the base offset {marker.base}"
+            yield finding("compacted_log_missing", marker.path, message=text)
 
 
 def _report_misspelt_marker(

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 from cursus import layout
@@ -61,7 +62,7 @@ def report_vanished_log(
             "partition_log_missing",
             topic,
             message=f'partition {partition} of topic "{topic}" has no log, but {source} shows that '
-            f"it had reached offset {log_end}",
+            f"it had reached offset {log_end}{'' if source == hwm_path else ' or a higher one'}",
             effect="ignores" if manifest.present else None,
             lost=Lost(first_offset=0, last_offset=log_end - 1) if is_loss_known else None,
             topic=topic,
@@ -93,13 +94,17 @@ def report_nested_logs(evidence: Evidence, manifest: ManifestReplay) -> Iterator
             descriptions[directory] = "is a log directory"
         else:
             descriptions[f"{directory}/{topic}"] = "holds the logs of a topic"
-        if len(descriptions) == _MAX_DIRECTORIES:
-            break
-    for directory, description in descriptions.items():
+    for directory, description in islice(descriptions.items(), _MAX_DIRECTORIES):
         text = (
             f"the folder {directory}/ {description}, but a broker that starts here does not read it"
         )
         yield finding("nested_log_directory", directory, message=text)
+    if omitted := list(descriptions)[_MAX_DIRECTORIES:]:
+        text = (
+            f"only {_MAX_DIRECTORIES:,} of {len(descriptions):,} folders with logs that a broker "
+            "does not read are listed; this is the next one"
+        )
+        yield finding("check_limit_reached", omitted[0], message=text)
 
 
 def _is_nested_log(entry: Entry) -> bool:

@@ -39,11 +39,14 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from cursus import layout
+from cursus.arguments import argument_error, read_integer
+from cursus.broker.arguments import read_topic_setting
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.topics import Topics, lifecycle_in_progress_error
 from cursus.findings import FormatError
 from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.manifest import POLICY, TopicDefinition
+from cursus.formats.metadata.topic_changes import describe_access, describe_changes
 from cursus.storage.disk.executor import Executor, await_shielded, run_job
 from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.errors import StoreError, reason
@@ -164,13 +167,15 @@ class Lifecycle:
 
     async def _create(self, name: str, fields: Mapping[str, Any]) -> TopicChange:
         self._topics.refuse_if_marked(name)
-        if name not in self._topics.definitions:
+        if (old := self._topics.definitions.get(name)) is None:
             self._require_unreferenced(name)
             # An incomplete deletion of an earlier topic with this name may have left references in
             # the journal.
             await self._journal.forget_topic(name)
         change = await self._run_file_job(partial(self.manifest.create, name, fields))
-        self._topics.declare(change.definition)
+        self._topics.declare(new := change.definition)
+        for text in (*describe_changes(old, new), *describe_access(old, new, fields)):
+            log.warning("%s", text)
         return change
 
     async def alter_topic(self, name: str, min_in_sync_replicas: int | None) -> TopicDefinition:
@@ -371,6 +376,7 @@ class Lifecycle:
         self._topics.refuse_if_marked(topic)
         if partition_count is None:
             partition_count = self._topics.definition(topic).partitions
+        partition_count = read_integer("partition_count", partition_count)
         record = self._groups.build_registration(topic, group, partition_count)
         if record is None:
             return False
@@ -441,9 +447,13 @@ class Lifecycle:
 
 def _normalize_settings(topic: str, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of a topic as plain values, and warn of those that have no effect."""
+    if not hasattr(fields, "items"):
+        raise argument_error("given", fields, 'a mapping such as {"partitions": 3}')
     values = {enum_text(key): enum_text(value) for key, value in fields.items()}
-    for key in values:
-        if key not in _SETTINGS:
+    for key, value in values.items():
+        if key in _SETTINGS:
+            values[key] = read_topic_setting(key, value)
+        else:
             similar = get_close_matches(str(key).lower(), _SETTINGS, 1)
             advice = f"did you mean {similar[0]!r}?" if similar else f"use {', '.join(_SETTINGS)}"
             log.warning("topic %r: %r is not a setting, and is ignored; %s", topic, key, advice)

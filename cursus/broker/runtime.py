@@ -35,6 +35,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Self
 
+from cursus.arguments import argument_error, read_flag
 from cursus.broker.machine import Machine, this_machine
 from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
@@ -82,7 +83,14 @@ class Diagnostics:
     @classmethod
     def of(cls, item: Finding) -> Diagnostics:
         """Create the diagnostics for a finding."""
-        return cls(item.step or 1, item.code, item.path, item.position, item.message, item.action)
+        return cls(
+            step=item.step or 1,
+            code=item.code,
+            path=item.path,
+            position=item.position,
+            reason=item.message,
+            action=item.action,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +240,9 @@ class Runtime:
         """
         loop, log_dir = asyncio.get_running_loop(), os.fspath(log_dir)
         machine = this_machine() if machine is None else machine
-        settings = settings or Settings()
+        settings, upkeep = settings or Settings(), read_flag("upkeep", upkeep)
+        if not hasattr(settings, "startup"):
+            raise argument_error("settings", settings, "Settings, as from Settings.from_settings()")
         threads = ThreadExecutor(loop) if door is None else None
         executor = door or threads
         assert executor is not None
@@ -385,9 +395,23 @@ def _diagnostics_for_error(error: StoreError | FormatError | OSError, step: Step
         action = (
             _DISK_FULL_ADVICE if error.errno in DISK_FULL_ERRNOS else FINDINGS[_SYSTEM_ERROR].action
         )
-        return Diagnostics(step, _SYSTEM_ERROR, path, None, error.strerror or str(error), action)
+        return Diagnostics(
+            step=step,
+            code=_SYSTEM_ERROR,
+            path=path,
+            position=None,
+            reason=error.strerror or str(error),
+            action=action,
+        )
     entry = FINDINGS.get(error.code) or REFUSALS.get(error.code)
     path = getattr(error, "path", "") or ""
     position = getattr(error, "position", None)
     action = entry.action if entry else ""
-    return Diagnostics(step, error.code, path, position, error.message, action)
+    return Diagnostics(
+        step=step,
+        code=error.code,
+        path=path,
+        position=position,
+        reason=error.message,
+        action=action,
+    )

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, Self
+from typing import Any, Final, Self
 
+from cursus.broker.arguments import STARTUP_LIMITS, read_log_settings, read_settings
 from cursus.compatibility import old_fields
 from cursus.replay.startup_config import StartupConfig
 from cursus.settings.table import DEFAULTS, correct_setting
@@ -32,6 +33,16 @@ class UpkeepSettings:
         return cls(**{name: correct_setting(name, settings[name]) for name in known})
 
 
+#: The keys that :meth:`Settings.from_settings` applies.
+ENGINE_KEYS: Final = (
+    *(item.name for item in (*fields(LogSettings), *fields(UpkeepSettings))),
+    *STARTUP_LIMITS,
+    "storage_min_free_bytes",
+    "storage_min_free_percent",
+    "transaction_max_open_bytes",
+)
+
+
 @old_fields(background="upkeep")
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -53,13 +64,17 @@ class Settings:
     transaction_max_open_bytes: int = DEFAULTS.transaction_max_open_bytes
 
     def __post_init__(self) -> None:
-        """Use the same index size in the plan as in the logs."""
+        """Interpret the settings of the logs, and use their index size in the plan too."""
+        object.__setattr__(self, "log", read_log_settings(self.log, self.topic_defaults))
         startup = replace(self.startup, index_bytes=self.log.log_index_size_bytes)
         object.__setattr__(self, "startup", startup)
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> Settings:
-        """Take the storage settings from a broker's configuration."""
+        """Take the storage settings from a broker's configuration, and warn of other keys."""
+        settings = read_settings(settings, ENGINE_KEYS)
+        for name in ("min_free_bytes", "min_free_percent"):
+            settings.setdefault(name, settings.get(f"storage_{name}", 0))
         log = LogSettings.from_settings(settings)
         topic_defaults = {}
         if "log_cleanup_policy" in settings:

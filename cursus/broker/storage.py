@@ -26,6 +26,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from cursus import layout
+from cursus.broker.arguments import read_offsets
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.coordinator.transaction_coordinator import Coordinator
 from cursus.broker.coordinator.transaction_state import Transactions
@@ -186,13 +187,13 @@ class Storage:
             space=self.space,
         )
         topics = self.topics = self._topics_to_close = Topics(
-            context,
-            self.settings.log,
-            manifest.definitions,
-            state.logs,
-            visibility_after_startup(plan),
-            machine.ticks_ns,
-            {key: item.aggregates.take_events() for key, item in plan.partitions.items()},
+            context=context,
+            settings=self.settings.log,
+            definitions=manifest.definitions,
+            log_states=state.logs,
+            visibility=visibility_after_startup(plan),
+            monotonic_clock=machine.ticks_ns,
+            events={key: item.aggregates.take_events() for key, item in plan.partitions.items()},
         )
         internal_partition = partial(topics.partition, layout.INTERNAL_TOPIC)
         count = manifest.definitions[layout.INTERNAL_TOPIC].partitions
@@ -200,7 +201,14 @@ class Storage:
             state.groups, state.epochs, internal_partition, count, machine.moment
         )
         journal = self._journal = Journal(self._loop, self._executor, journal_store)
-        self.lifecycle = Lifecycle(self._loop, self._executor, manifest, topics, groups, journal)
+        self.lifecycle = Lifecycle(
+            loop=self._loop,
+            executor=self._executor,
+            manifest=manifest,
+            topics=topics,
+            groups=groups,
+            journal=journal,
+        )
         self.transactions = Transactions(
             journal, topics, groups, machine.moment, plan.transaction_epochs
         )
@@ -324,7 +332,8 @@ class Storage:
         group, topic = self.groups.resolve_name(group), self.topics.resolve_name(topic)
         # A topic is marked while it is being deleted or truncated.
         self.topics.refuse_if_marked(topic)
-        return self._call_exclusively(self.groups.commit, group, topic, offsets.items())
+        pairs = read_offsets(offsets).items()
+        return self._call_exclusively(self.groups.commit, group, topic, pairs)
 
     def decision(self, transactional_id: bytes, epoch: int) -> tuple[str, int] | None:
         """Return the state and epoch of a transaction in the journal, or ``None``.

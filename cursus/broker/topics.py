@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 
+from cursus.broker.arguments import read_partition
 from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Key, Partition
 from cursus.broker.partition.visibility import Visibility
@@ -96,6 +97,8 @@ class Topics:
         existing = self._partitions.get((topic, partition))
         if existing is not None and not self._refusal_by_topic and not self.closed:
             return existing
+        if type(partition) is not int:
+            return self.partition(topic, read_partition(partition))
         definition = self.definition(topic)
         if not 0 <= partition < definition.partitions:
             text = f'there is no partition {partition} of a topic "{topic}"'

@@ -79,6 +79,7 @@ def freeze_startup_objects() -> None:
     Most of them exist until the broker stops. From now on, collect as often as Python does: a
     closed connection is a reference cycle with large buffers, and would otherwise stay for days.
     """
+    return_freed_memory()  # the first requests would add their memory to that of the check
     gc.freeze()
     gc.set_threshold(*_THRESHOLDS)
     asyncio.get_running_loop().call_later(_TRIM_SECONDS, _collect_cycles)

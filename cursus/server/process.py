@@ -26,6 +26,7 @@ import json
 import logging
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -133,10 +134,13 @@ class Process:
 
     def _log_configuration(self) -> None:
         log.info("Cursus %s, process %d", __version__, os.getpid())
-        log.info(CONFIGURATION_LINE, json.dumps(to_redacted_json(self.config), indent=2))
+        # A stored log must show the configuration. On a terminal, it would hide the result.
+        on_terminal = self.config.log_format == "text" and sys.stderr and sys.stderr.isatty()
+        level = logging.DEBUG if on_terminal else logging.INFO
+        log.log(level, CONFIGURATION_LINE, json.dumps(to_redacted_json(self.config), indent=2))
         for key, source in self._loaded.sources.items():
             if source != "default":
-                log.info("%s comes from %s", key, source)
+                log.log(level, "%s comes from %s", key, source)
         for warning in self._loaded.warnings:
             log.warning("%s", warning)
         if self.config.listens_everywhere and not self.config.enable_sasl:
@@ -186,7 +190,18 @@ class Process:
         self.readiness.plan = runtime.plan
         gc_tuning.freeze_startup_objects()
         await self._start_serving(loop, runtime)
-        log.info("ready after %.1f s", time.monotonic() - started)
+        self._log_ready(time.monotonic() - started)
+
+    def _log_ready(self, seconds: float) -> None:
+        given = [key for key, source in self._loaded.sources.items() if source != "default"]
+        log.info(
+            "Cursus %s is ready after %.1f s on %s. Data: %s. Settings given: %s.",
+            __version__,
+            seconds,
+            self._describe_port(self.config.broker_port),
+            self.config.log_dir,
+            ", ".join(given) or "none",
+        )
 
     async def _await_startup(self, startup: asyncio.Task[Runtime]) -> Runtime:
         """Wait until startup is complete, even if a signal asks the broker to stop."""
@@ -258,7 +273,6 @@ class Process:
         self.readiness.get_accept_failure = lambda: serving.accept_failure
         self.readiness.services = serving.services
         self.readiness.phase = Phase.SERVING
-        log.info("clients are served on %s", self._describe_port(self.config.broker_port))
 
     # -- end -------------------------------------------------------------------------------
 

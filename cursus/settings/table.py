@@ -24,6 +24,7 @@ Correction = Callable[[Any, Any], Any]
 #: The key under which a field of :class:`Config` has its description in its metadata.
 _METADATA_KEY: Final = "setting"
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
+#: Unused here, but programs can import it through the released path ``cursus.server.settings``.
 COMPRESSIONS: Final = ("none", "gzip", "snappy", "lz4")
 
 
@@ -453,14 +454,14 @@ def _build_table() -> Mapping[str, Setting]:
     for item in fields(Config):
         json_key, flag, variable, form, meaning, correct = item.metadata[_METADATA_KEY]
         settings[item.name] = Setting(
-            item.name,
-            json_key or item.name.replace("_", "."),
-            flag,
-            variable,
-            item.default,
-            form or _FORMS[type(item.default)],
-            meaning,
-            correct,
+            key=item.name,
+            json_key=json_key or item.name.replace("_", "."),
+            flag=flag,
+            variable=variable,
+            default=item.default,
+            form=form or _FORMS[type(item.default)],
+            meaning=meaning,
+            correct=correct,
         )
     return MappingProxyType(settings)
 

@@ -20,6 +20,7 @@ from decimal import Decimal
 from types import MappingProxyType
 from typing import Any, Final
 
+from cursus.arguments import to_flag
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.settings.document import NULL, Node
 from cursus.settings.keys import refuse_misplaced
@@ -35,10 +36,6 @@ from cursus.settings.table import (
 
 PERMISSIONS: Final = ("admin", "topic.read", "topic.write", "group", "transaction", "*")
 
-_BOOLEANS: Final = {
-    **dict.fromkeys(("1", "t", "true", "yes", "on"), True),
-    **dict.fromkeys(("0", "f", "false", "no", "off"), False),
-}
 _HOURS_PER_UNIT: Final = {"h": 1, "d": 24, "w": 168}
 
 
@@ -98,8 +95,8 @@ def from_node(setting: Setting, node: Node) -> Any:
 
 def parse_boolean(text: str) -> bool:
     """Parse true or false in any of their spellings."""
-    value = _BOOLEANS.get(text.strip().lower())
-    if value is None:
+    value = to_flag(text)
+    if not isinstance(value, bool):
         raise ConfigError(f"{text[:40]!r} is neither true nor false")
     return value
 

@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Self
 
+from cursus.arguments import read_number
 from cursus.formats.enum_names import enum_text
 from cursus.formats.record import Record
 from cursus.formats.timestamps import UnixClock
@@ -176,8 +177,8 @@ class BlockingLog:
 
         The default is the whole log. Records are read in pages of 1 MiB.
         """
-        limit = self.hwm if end is None else min(end, self.hwm)
-        next_offset = self.log_start if offset is None else offset
+        limit = self.hwm if end is None else min(read_number("end", end), self.hwm)
+        next_offset = self.log_start if offset is None else read_number("offset", offset)
         while next_offset < limit:
             page = self.read(next_offset, end=limit)
             if not page:

@@ -120,7 +120,12 @@ class Partition:
         self.key: Key = (definition.name, partition)
         self.idempotent = definition.idempotent
         self.log = PartitionLog(
-            context, definition.name, partition, settings, log_state, self._on_durable
+            context=context,
+            topic=definition.name,
+            partition=partition,
+            settings=settings,
+            state=log_state,
+            on_durable=self._on_durable,
         )
         self.producers = Producers(
             definition.name, monotonic_clock, log_state.producers, log_state.forgotten_producers

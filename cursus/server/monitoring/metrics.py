@@ -53,7 +53,11 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_consumer_metadata_restored_groups": "Groups that the last start restored.",
     "cursus_consumer_metadata_restored_offsets": "Committed offsets that the last start restored.",
     "cursus_consumer_metadata_replayed_records": "Records of the internal topic that were read.",
-    "cursus_consumer_metadata_orphan_records": "Records that a newer one has replaced.",
+    "cursus_consumer_metadata_orphan_records": (
+        "Records that the broker read at startup but did not use: those of earlier epochs, "
+        "duplicates, and commits of deleted or unregistered groups. The query "
+        "orphan_consumer_records of inspect-db lists them."
+    ),
     "cursus_consumer_metadata_corrupt_records": "Malformed records; startup stops at the first.",
     "cursus_transaction_recovery_ready": "1 when the transaction journal is restored.",
     "cursus_broker_topics": "Topics, including the internal one.",

@@ -16,7 +16,7 @@ from functools import partial
 from random import SystemRandom
 from typing import Final, Self
 
-from cursus.broker.settings import Settings
+from cursus.broker.settings import ENGINE_KEYS, Settings
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity
@@ -101,9 +101,7 @@ class SocketServer:
 
 def build_storage_settings(config: Config) -> Settings:
     """The settings that the storage needs."""
-    values = {key: getattr(config, key) for key in SETTINGS}
-    values["min_free_bytes"] = config.storage_min_free_bytes
-    values["min_free_percent"] = config.storage_min_free_percent
+    values = {key: getattr(config, key) for key in ENGINE_KEYS if key in SETTINGS}
     settings = Settings.from_settings(values)
     defaults = {"replication_factor": config.default_replication_factor, **settings.topic_defaults}
     # The file descriptors are divided between client connections and open partition logs.

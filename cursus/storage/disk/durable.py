@@ -459,13 +459,13 @@ class Durable:
         except FileNotFoundError:
             return None
         return FileStatus(
-            _TYPES.get(stat.S_IFMT(status.st_mode), "other"),
-            status.st_size,
-            status.st_mtime_ns,
-            stat.S_IMODE(status.st_mode),
-            status.st_dev,
-            status.st_ino,
-            read_birth_ns(path),
+            type=_TYPES.get(stat.S_IFMT(status.st_mode), "other"),
+            size=status.st_size,
+            mtime_ns=status.st_mtime_ns,
+            mode=stat.S_IMODE(status.st_mode),
+            device=status.st_dev,
+            inode=status.st_ino,
+            born_ns=read_birth_ns(path),
         )
 
     def free_bytes(self, path: str) -> int:

@@ -17,6 +17,7 @@ from cursus.host.room import reserve_bytes
 from cursus.storage.disk.durable import FileSystem
 from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.errors import WriteRefusedError, reason
+from cursus.wire.reasons import low_disk_space_reason
 
 _SECOND_NS: Final = 1_000_000_000
 #: If a write of this size in bytes still fits, the disk is not reported as full, even though a
@@ -93,7 +94,7 @@ class FreeSpaceGuard:
             left = max(free - required, 0)
             raise WriteRefusedError(
                 "insufficient_disk_space",
-                f"{required} bytes would leave {left} free; {minimum} have to stay",
+                low_disk_space_reason(required, left, minimum),
                 path=self._log_dir,
                 required=required,
                 free=free,

@@ -32,6 +32,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from cursus import layout
+from cursus.arguments import argument_error, read_integer, read_number, warn
 from cursus.console.terminal import format_quantity
 from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.segment.frames import RecordFrames
@@ -150,7 +151,13 @@ class PartitionLog:
         self._settings = settings
         paths = PartitionPaths(context.log_dir, topic, partition)
         self._files = PartitionFiles(
-            context.fs, paths, settings, context.clock, context.lock, state, context.open_logs
+            fs=context.fs,
+            paths=paths,
+            settings=settings,
+            clock=context.clock,
+            lock=context.lock,
+            state=state,
+            open_logs=context.open_logs,
         )
         self.extent = self._files.extent()
         self._encoder = FrameEncoder(topic.encode("utf-8", "surrogateescape"), partition)
@@ -404,8 +411,13 @@ class PartitionLog:
         end: int | None = None,
     ) -> list[Frame]:
         """Read records with the bytes of each frame; see :meth:`read`."""
-        job = partial(read, max_records=max_records, max_bytes=max_bytes)
-        return await self.run_read(job, offset, end)
+        job = partial(
+            read,
+            max_records=read_number("max_records", max_records, _NO_RECORD_LIMIT),
+            max_bytes=read_number("max_bytes", max_bytes, _PAGE_BYTES),
+        )
+        offset = read_integer("offset", offset)
+        return await self.run_read(job, offset, read_number("end", end))
 
     async def run_read(
         self,
@@ -512,6 +524,8 @@ class PartitionLog:
         Only segments whose base offset is lower than ``below`` can be removed.
         """
         end = layout.MAX_OFFSET if below is None else below
+        if not hasattr(end, "__float__"):  # to convert a text would delete records
+            warn("below", below, "an int", "retention fails if a segment is due")
         if self.before_removal is not None:
             end = min(end, await self.run_concurrently(self._files.log_start_after_retention))
             if not await self.before_removal(end):
@@ -624,10 +638,12 @@ class PartitionLog:
         first. After a :class:`WriteRefusedError`, nothing has changed.
         """
         self._queue.refuse_if_unavailable()
+        if not hasattr(offset, "__float__"):  # to convert a text would delete records
+            raise argument_error("offset", offset, "an int")
         if offset > self.next:
             text = f"offset {offset} is after the log end {self.next}"
             raise WriteRefusedError("truncate_beyond_log_end", text)
-        if offset == self.next:
+        if (offset := read_integer("offset", offset)) == self.next:
             return False
         if offset < self.log_start:
             text = f"offset {offset} is before the log start {self.log_start}"

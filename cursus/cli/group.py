@@ -9,7 +9,13 @@ import click
 from cursus.cli.completion import complete_group_names
 from cursus.cli.files import read_file
 from cursus.cli.help_layout import Group
-from cursus.cli.output import json_option, print_message, print_result, warn_no_effect
+from cursus.cli.output import (
+    confirm_on_terminal,
+    json_option,
+    print_message,
+    print_result,
+    warn_no_effect,
+)
 from cursus.cli.record_counts import count_records
 from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
 from cursus.formats.topic_pattern import is_pattern, topic_matches
@@ -101,6 +107,7 @@ async def _register_from_file(client: Client, file: str) -> int:
         try:
             registered = await client.group(item.group) if item.group in existing else None
             if registered is not None and registered.topic_name == item.topic:
+                confirm_on_terminal(f"Group {item.group} is already registered for {item.topic}.")
                 continue
             await _register(client, item.group, item.topic, item.partitions or None)
         except (BrokerFailed, InvalidRequest, NotFound, PermissionDenied) as error:
@@ -117,6 +124,7 @@ async def _register(client: Client, name: str, topic: str, partitions: int | Non
         ]
         partitions = max(counts, default=None)
     await client.register_group(name, topic, partition_count=partitions)
+    confirm_on_terminal(f"Registered group {name} for {topic}.")
 
 
 async def list_matching_topics(client: Client, pattern: str) -> list[str]:

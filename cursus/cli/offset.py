@@ -21,7 +21,14 @@ from cursus.cli.completion import complete_group_names, complete_topic_names
 from cursus.cli.files import read_file
 from cursus.cli.group import fetch_lags, list_matching_topics, show_lags
 from cursus.cli.help_layout import Group
-from cursus.cli.output import json_option, print_message, print_result, warn_no_effect
+from cursus.cli.output import (
+    ONLY_PLANNED,
+    confirm_on_terminal,
+    json_option,
+    print_message,
+    print_result,
+    warn_no_effect,
+)
 from cursus.cli.target import (
     EXIT_REFUSED,
     Target,
@@ -29,6 +36,7 @@ from cursus.cli.target import (
     run_with_client,
     target_options,
 )
+from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
@@ -173,10 +181,14 @@ def reset(
         any_group_accepted = len(refused_groups) < len(new_offsets)
         if any_group_accepted:
             if not execute:
-                print_message("nothing was changed; run the command again with --execute")
+                print_message(ONLY_PLANNED)
             elif unmoved:
                 total = len(saved_offsets)
-                print_message(f"moved {total - len(unmoved)} of {format_quantity(total, 'group')}")
+                print_message(f"Moved {total - len(unmoved)} of {format_quantity(total, 'group')}.")
+            elif not as_json:
+                confirm_on_terminal(
+                    f"Committed the new offsets of {join_first(list(new_offsets))}."
+                )
         return EXIT_REFUSED if unmoved else 0
 
     run_with_client(target, work)
@@ -201,7 +213,7 @@ async def _move_groups(
             if refusal := await _find_obstacle(client, group, plans[group], execute):
                 refusals[group] = refusal
         except (NotFound, PermissionDenied) as error:
-            refusals[group] = f"error: {error}"
+            refusals[group] = str(error)
     rows = [
         _build_row(move, group if name_groups else None)
         for group, moves in plans.items()
@@ -215,7 +227,7 @@ async def _move_groups(
             ):
                 refusals[group] = refusal
     for group, refusal in refusals.items():
-        print_message(f"group {group}: {refusal}" if name_groups else refusal)
+        print_message(f"error: group {group}: {refusal}" if name_groups else f"error: {refusal}")
     return set(refusals)
 
 
@@ -304,8 +316,8 @@ def _report_forbidden_topics(
         unmoved.update(groups)
     if forbidden_topics:
         print_message(
-            "before the consumers start, run the command for each of these topics with "
-            "--topic, --principal and --token-file"
+            "Before the consumers start, run the command for each of these topics with "
+            "--topic, --principal and --token-file."
         )
     return unmoved
 
@@ -326,7 +338,7 @@ async def _file_matches_broker(
             f"error: {file} was written for other logs, so groups could permanently skip records"
         )
         print_message(_join_first(result.differences, "; "))
-        print_message("no group was moved; use the file of the recovery that you installed")
+        print_message("No group was moved. Use the file of the recovery that you installed.")
     elif result.unchecked:
         print_message(
             f"warning: {file} cannot be checked against {_join_first(result.unchecked, ', ')}, "
@@ -420,8 +432,8 @@ async def _find_obstacle(
         f"{move.topic} partition {move.partition}" for move in moves if move.new < move.old
     ]:
         return (
-            f"offset_regression: the broker rejects lower offsets ({', '.join(backwards)})"
-            "; to read these records again, use a new group"
+            f"the offset of {', '.join(backwards)} cannot move back (offset_regression); "
+            "to read these records again, use a new group"
         )
     if beyond := [move for move in moves if move.new > move.log_end]:
         ends = ", ".join(f"{m.topic} partition {m.partition} ends at {m.log_end}" for m in beyond)

@@ -2,6 +2,7 @@
 
 On a terminal, a listing is an aligned table. In a pipe, it is tab-separated text. With ``--json``,
 it is one JSON value. A terminal gets data escaped and shortened, and a pipe gets the exact bytes.
+A command that changes something tells a terminal in a sentence what it did.
 """
 
 from __future__ import annotations
@@ -14,9 +15,12 @@ from typing import Any, Final
 
 import click
 
-_GAP: Final = "  "
 #: A terminal gets at most this many bytes of one value.
 _SHOWN_BYTES: Final = 4096
+#: The last line of a command that has only printed its plan.
+ONLY_PLANNED: Final = (
+    "Nothing was changed. To apply this plan, run the command again with --execute."
+)
 
 
 class ReaderGoneError(Exception):
@@ -35,6 +39,20 @@ def print_message(text: str) -> None:
     from cursus.console.display import safe_text
 
     click.echo(safe_text(text), err=True)
+
+
+def confirm_on_terminal(sentence: str) -> None:
+    """Say what a command did, but only to a person. In a script, success stays silent."""
+    if sys.stdout.isatty():
+        print_message(sentence)
+
+
+def print_change(value: Any, as_json: bool, *sentences: str) -> None:
+    """Print the result of a change: ``sentences`` on a terminal, and ``value`` for a program."""
+    if as_json or not sys.stdout.isatty():
+        print_result(value, as_json)
+    else:
+        write_lines([_encode_text(sentence) for sentence in sentences])
 
 
 def warn_no_effect(option: str, why: str) -> None:
@@ -125,17 +143,16 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     import shutil
 
     from cursus.console.display import safe_text
-    from cursus.console.terminal import display_width, pad_to_width
+    from cursus.console.table import GAP, format_table, measure_columns, sum_widths
 
-    lines = [[safe_text(cell) for cell in line] for line in lines]
-    widths = [max(map(display_width, column)) for column in zip(*lines, strict=True)]
-    width = sum(widths) + len(_GAP) * (len(widths) - 1)
-    if len(rows) == 1 and width > shutil.get_terminal_size().columns:
-        lines = [list(field) for field in zip(*lines, strict=True)]
-        widths = [max(map(display_width, column)) for column in zip(*lines, strict=True)]
-    for line in lines:
-        cells = (pad_to_width(cell, width) for cell, width in zip(line, widths, strict=True))
-        click.echo(_GAP.join(cells).rstrip())
+    names, *cells = ([safe_text(cell) for cell in line] for line in lines)
+    width = sum_widths(measure_columns(names, cells))
+    if len(cells) == 1 and width > shutil.get_terminal_size().columns:
+        name_width = max(map(len, names))
+        for name, cell in zip(names, cells[0], strict=True):
+            click.echo(f"{name:<{name_width}}{GAP}{cell}".rstrip())
+    else:
+        click.echo("\n".join(format_table(names, cells)))
 
 
 def _format_cell(value: Any) -> str:

@@ -25,9 +25,10 @@ import click
 
 from cursus.cli.files import read_file
 from cursus.cli.help_layout import Command
-from cursus.cli.output import json_option, print_message, print_result
+from cursus.cli.output import ONLY_PLANNED, json_option, print_message, print_result
 from cursus.cli.signals import cancel_on_signals
 from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
+from cursus.console.name_lists import join_first, join_with_and
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.system import sync_to_disk
@@ -122,7 +123,7 @@ def restore(
         except library.RestoreError as error:
             for reason in error.args:
                 print_message(f"error: {reason}")
-            print_message("nothing was changed")
+            print_message("Nothing was changed.")
             return EXIT_REFUSED
         if plan.positions or plan.fallback_positions or plan.unproven_positions:
             _require_writable(offsets_file)
@@ -141,10 +142,11 @@ def restore(
             for text in _list_notes(plan):  # the execution can add notes to the plan
                 if text not in printed_notes:
                     print_message(text)
-            _write_offset_files(plan, offsets_file)
-            _print_summary(plan)
+            advice = _write_offset_files(plan, offsets_file)
+            for text in (_summarize(plan), *advice):
+                print_message(text)
         else:
-            print_message("nothing was changed; run the command again with --execute")
+            print_message(ONLY_PLANNED)
         return _EXIT_INCOMPLETE if plan.left_out else 0
 
     run_with_client(target, lambda client: cancel_on_signals(work(client)))
@@ -207,11 +209,11 @@ async def _try_execute(client: Client, plan: Plan) -> bool:
         for reason in error.args if isinstance(error, RestoreError) else [error]:
             print_message(f"error: {reason}")
         print_message(
-            "the restore has stopped; remove the cause and run the command again to continue"
+            "The restore has stopped. To continue, remove the cause and run the command again."
         )
         return False
     except CancelledError:
-        print_message("the restore is unfinished; run the command again to continue")
+        print_message("The restore is unfinished. To continue, run the command again.")
         raise
     return True
 
@@ -299,54 +301,63 @@ def _write_positions(
         raise click.ClickException(f"cannot write {offsets_file}: {error.strerror}") from error
 
 
-def _write_offset_files(plan: Plan, offsets_file: Path) -> None:
-    """Write the files with the new consumer offsets, and say how to use them."""
+def _write_offset_files(plan: Plan, offsets_file: Path) -> list[str]:
+    """Write the files with the new consumer offsets. Return advice on how to use them."""
     from cursus.formats.recovery.positions import (
         UNPROVEN_NAME,
         UNPROVEN_RISK,
         format_new_records_warning,
     )
 
+    advice = []
     if plan.positions:
         _write_positions(plan, offsets_file, plan.positions, plan.unreliable_groups)
-        print_message(
-            "no offsets were committed, so groups would reread all records; check with the team "
-            "that runs the consumers, and restore the consumer offsets before any of them starts: "
-            f"cursus offset reset --from {quote(str(offsets_file))}"
-        )
+        advice += [
+            "No consumer offsets were committed, so the groups would reread all records.",
+            "Check with the team that runs the consumers. Before any consumer starts, run:",
+            _format_reset_command(offsets_file),
+        ]
     elif plan.positions is None:
-        print_message(
-            "no positions.json was written, because no reliable consumer offsets were salvaged"
+        advice.append(
+            "No positions.json was written, because no reliable consumer offsets were salvaged."
         )
     if plan.fallback_positions:
         dated_file = offsets_file.with_name(plan.dated_file_name)
         _write_positions(plan, dated_file, plan.fallback_positions, groups_without_offsets={})
-        print_message(
-            f"{dated_file} has older offsets for the groups whose exact offsets are unknown; "
-            "it does not show whether such a group was deleted later; to restore them, run: "
-            f"cursus offset reset --from {quote(str(dated_file))}"
-        )
+        advice += [
+            f"{dated_file} has older offsets for the groups whose exact offsets are unknown.",
+            "It does not show whether such a group was deleted later. To restore them, run:",
+            _format_reset_command(dated_file),
+        ]
     topics_with_offsets = {
         item.topic for item in (*(plan.positions or ()), *plan.fallback_positions)
     }
     if beyond_end := sorted(topics_with_offsets.intersection(plan.topics_committed_past_end)):
-        print_message(f"warning: {format_new_records_warning(beyond_end)}")
+        advice.append(f"warning: {format_new_records_warning(beyond_end)}")
     if plan.unproven_positions:
         unproven_file = offsets_file.with_name(UNPROVEN_NAME)
         _write_positions(plan, unproven_file, plan.unproven_positions, groups_without_offsets={})
-        print_message(f"{unproven_file} has the last readable commits, but {UNPROVEN_RISK}")
+        advice.append(f"{unproven_file} has the last readable commits, but {UNPROVEN_RISK}.")
+    return advice
 
 
-def _print_summary(plan: Plan) -> None:
+def _format_reset_command(offsets_file: Path) -> str:
+    return f"cursus offset reset --from {quote(str(offsets_file))} --execute"
+
+
+def _summarize(plan: Plan) -> str:
+    """Say what was restored, and whether that is provably everything."""
     rows = _build_topic_rows(plan)
-    counts = (
-        f"{format_quantity(len(rows), 'topic')}, {format_quantity(len(plan.groups), 'group')}, "
-        f"{format_quantity(sum(row['records'] for row in rows), 'record')} and "
-        f"{format_quantity(sum(row['snapshots'] for row in rows), 'snapshot')}"
-    )
-    if plan.is_complete:
-        print_message(f"complete: restored and compared {counts}")
-    else:
-        print_message(
-            f"restored and compared {counts}; this may not be all of the old data, see above"
-        )
+    amounts = [format_quantity(sum(row["records"] for row in rows), "record")]
+    if snapshots := sum(row["snapshots"] for row in rows):
+        amounts.append(format_quantity(snapshots, "snapshot"))
+    if plan.groups:
+        amounts.append(format_quantity(len(plan.groups), "group"))
+    topics = join_first([row["topic"] for row in rows]) or "no topic"
+    restored = f"the broker has {join_with_and(amounts)} of {topics}"
+    if plan.left_out:
+        return f"RESTORED, BUT SOMETHING WAS LEFT OUT: {restored}. The lines above say what."
+    if not plan.is_complete:
+        return f"RESTORED, BUT SOMETHING MAY BE MISSING: {restored}. Read the notes above."
+    headline = "RESTORED" if plan.is_selection else "RESTORED COMPLETELY"
+    return f"{headline}: {restored}, as saved."

@@ -226,6 +226,11 @@ def _backup_validate(arguments: Arguments) -> int:
     report = _create_report(arguments.values["log-dir"], validate_backup, list_concerns)
     _print_json(backup_document(report))
     if report.problem is None:
+        _tell_terminal(
+            "VALID: the backup matches its checksums, and a broker starts on it."
+            if report.has_checksums
+            else "VALID: a broker starts on this directory. It has no checksums to compare."
+        )
         return DONE
     _, message = report.problem
     return _fail(f"not ready: {message}")
@@ -367,6 +372,12 @@ def _write_stderr(text: str) -> None:
         pass
 
 
+def _tell_terminal(sentence: str) -> None:
+    """Write to stderr if a person reads it. Scripts get only the specified output."""
+    if sys.stderr is not None and sys.stderr.isatty():
+        _write_stderr(f"{safe_text(sentence)}\n")
+
+
 def _warn(message: str) -> None:
     _write_stderr(f"warning: {safe_text(message)}\n")
 
@@ -406,6 +417,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(words: list[str]) -> int:
     if len(words) == 1 and words[0] in {"-h", "--help", "help"}:
         _write_stdout(USAGE.encode())
+        _tell_terminal("To check a backup, run: cursus-storage backup validate --log-dir DIR")
         return DONE
     if words == ["--version"]:
         _write_stdout(f"cursus-storage, version {__version__}\n".encode())

@@ -174,8 +174,11 @@ def resolve_target(
 
     if options.get("token") and options.get("token_file"):
         warn_no_effect("--token-file", "with --token")
-    # ``--token-file`` overrides a token from the environment or the profile, but not ``--token``.
-    token = options.get("token") if options.get("token_file") else lookup("token")
+    # The first source with a token or a token file decides. Within a source, the token wins.
+    token = options.get("token")
+    if not (token or options.get("token_file")):
+        has_file = environment.get("CURSUS_TOKEN_FILE")
+        token = environment.get("CURSUS_TOKEN") if has_file else lookup("token")
     if not token and lookup("token_file"):
         token = _read_token_file(Path(os.path.expanduser(lookup("token_file"))))
     ca = os.path.expanduser(lookup("ca") or "")
@@ -183,7 +186,14 @@ def resolve_target(
         warn_no_effect("--no-tls", f"with the certificate authority {ca}")
     tls = bool(ca) or _parse_tls(lookup("tls"), has_token=bool(token))
     broker = str(lookup("broker") or "localhost:9000")
-    return Target(broker, str(lookup("principal") or ""), str(token or ""), tls, ca, timeout)
+    return Target(
+        broker=broker,
+        principal=str(lookup("principal") or ""),
+        token=str(token or ""),
+        tls=tls,
+        ca=ca,
+        timeout=timeout,
+    )
 
 
 def _parse_tls(setting: str | bool | None, *, has_token: bool) -> bool:

@@ -12,14 +12,22 @@ from cursus.cli import option_types
 from cursus.cli.completion import complete_topic_names
 from cursus.cli.files import read_file
 from cursus.cli.help_layout import Group
-from cursus.cli.output import json_option, print_message, print_result, warn_no_effect
+from cursus.cli.output import (
+    confirm_on_terminal,
+    json_option,
+    print_change,
+    print_message,
+    print_result,
+    warn_no_effect,
+)
 from cursus.cli.record_counts import count_records
 from cursus.cli.signals import interruptible_prompt
 from cursus.cli.target import Target, run_with_client, target_options
+from cursus.cli.topic_text import Content, describe_definition, describe_removal
 from cursus.cli.unread_partitions import warn_of_unread_partitions
 
 if TYPE_CHECKING:
-    from cursus.client import Client, TopicDefinition
+    from cursus.client import Client, Deleted, TopicDefinition, Truncated
     from cursus.formats.recovery.expectations import Expectations
 
 _name_argument = click.argument("name", shell_complete=complete_topic_names)
@@ -80,14 +88,20 @@ def _explicit_settings(definition: dict[str, Any]) -> dict[str, Any]:
     return settings
 
 
-async def _define_topic(client: Client, name: str, settings: dict[str, Any]) -> TopicDefinition:
-    """Create or alter a topic, and warn if its access lists have no effect."""
-    definition = await client.create_topic(name, **settings)
-    if (settings.get("read_acl") or settings.get("write_acl")) and definition.auth_policy != "acl":
-        print_message(
-            f"warning: the policy of {name} is {definition.auth_policy}, so the broker ignores its "
-            "lists of principals; to apply them, use --auth-policy acl"
-        )
+async def _define_topic(
+    client: Client, name: str, settings: dict[str, Any], old: TopicDefinition | None = None
+) -> TopicDefinition:
+    """Create or alter a topic. Warn if its lists have no effect, or it admits more than ``old``."""
+    from cursus.client.client import define_topic
+    from cursus.client.network.responses import to_manifest_entry
+    from cursus.formats.metadata.topic_changes import describe_access
+
+    definition = await define_topic(client, name, settings)
+    before = None if old is None else to_manifest_entry(old)
+    for text in describe_access(
+        before, to_manifest_entry(definition), settings, "--auth-policy acl"
+    ):
+        print_message(f"warning: {text}")
     return definition
 
 
@@ -160,9 +174,11 @@ def create(
         if name is not None:
             if await _find_topic(client, name):
                 raise click.ClickException(f"{name} exists; change it with: cursus topic alter")
-            print_result(await _define_topic(client, name, settings), as_json)
+            created = await _define_topic(client, name, settings)
+            print_change(created, as_json, describe_definition("Created", created))
         else:
-            print_result(await _create_from_file(client, str(file)), as_json)
+            topics = await _create_from_file(client, str(file))
+            print_change(topics, as_json, *(describe_definition("Set up", item) for item in topics))
 
     run_with_client(target, work)
 
@@ -213,7 +229,9 @@ def alter(name: str, yes: bool, target: Target, as_json: bool, **definition: Any
                 "Add the partitions? This cannot be undone", err=True
             ):
                 raise click.ClickException("nothing was done")
-        print_result(await _define_topic(client, name, _explicit_settings(definition)), as_json)
+        new = await _define_topic(client, name, _explicit_settings(definition), old)
+        verb = "Changed nothing in" if new == old else "Changed"
+        print_change(new, as_json, describe_definition(verb, new))
 
     run_with_client(target, work)
 
@@ -271,10 +289,8 @@ def _can_prompt() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-def _require_confirmation(name: str, consequence: str, yes: bool) -> None:
+def _require_confirmation(name: str, consequence: str) -> None:
     """Ask the user to type the name of the topic. Scripts must use --yes."""
-    if yes:
-        return
     print_message(consequence)
     if not _can_prompt():
         raise click.UsageError("this cannot be undone; add --yes to confirm")
@@ -283,8 +299,8 @@ def _require_confirmation(name: str, consequence: str, yes: bool) -> None:
             raise click.ClickException("the names differ; nothing was done")
 
 
-async def _describe_loss(client: Client, name: str) -> str:
-    """Describe what is deleted together with a topic."""
+async def _count_content(client: Client, name: str) -> Content:
+    """Find what is deleted together with a topic."""
     from cursus.client import PermissionDenied
 
     try:
@@ -295,11 +311,33 @@ async def _describe_loss(client: Client, name: str) -> str:
     except PermissionDenied:
         # Without the right to read, the high watermarks still give an upper bound.
         records = sum(item.hwm for item in (await client.describe(name)).partitions)
-    groups = [
-        group for group in await client.groups() if (await client.group(group)).topic_name == name
-    ]
-    groups_text = f", and the groups {', '.join(groups)} with their offsets" if groups else ""
-    return f"{name}: up to {records} records will be gone{groups_text}"
+    return Content(records, *await _find_groups(client, name))
+
+
+async def _find_groups(client: Client, name: str) -> tuple[list[str], list[str]]:
+    """Return the groups that read a topic by its name, and those that read it through a pattern."""
+    from cursus.formats.topic_pattern import topic_matches
+
+    topics = {group: (await client.group(group)).topic_name for group in await client.groups()}
+    groups = [group for group, subscription in topics.items() if topic_matches(subscription, name)]
+    return (
+        [group for group in groups if topics[group] == name],
+        [group for group in groups if topics[group] != name],
+    )
+
+
+async def _confirm_removal(client: Client, name: str, yes: bool) -> Content:
+    """Ask unless ``yes`` is set. Return the content afterwards, because producers do not wait."""
+    if not yes:
+        content = await _count_content(client, name)
+        _require_confirmation(name, describe_removal(f"Topic {name} will lose", content))
+    return await _count_content(client, name)
+
+
+def _print_removal(result: Deleted | Truncated, as_json: bool, sentence: str) -> None:
+    print_change(result, as_json, sentence)
+    if result.cleanup_pending:
+        confirm_on_terminal("warning: the broker has not finished the cleanup; see its log")
 
 
 async def _confirm_leftover_groups(client: Client, name: str) -> bool:
@@ -308,17 +346,14 @@ async def _confirm_leftover_groups(client: Client, name: str) -> bool:
     The offsets in a missing topic are of no use, so their deletion needs no confirmation. But the
     broker deletes a group with a pattern as a whole.
     """
-    from cursus.formats.topic_pattern import topic_matches
-
-    topics = {group: (await client.group(group)).topic_name for group in await client.groups()}
-    groups = [group for group, subscription in topics.items() if topic_matches(subscription, name)]
-    if pattern_groups := [group for group in groups if topics[group] != name]:
+    groups, pattern_groups = await _find_groups(client, name)
+    if pattern_groups:
         consequence = (
             f"{name} does not exist. If the groups {', '.join(pattern_groups)} have offsets "
             "in it, they will be gone with their offsets in all topics"
         )
-        _require_confirmation(name, consequence, yes=False)
-    return bool(groups)
+        _require_confirmation(name, consequence)
+    return bool(groups or pattern_groups)
 
 
 @topic.command()
@@ -342,13 +377,14 @@ def delete(name: str, yes: bool, target: Target, as_json: bool) -> None:
 
     async def work(client: Client) -> None:
         try:
-            loss = await _describe_loss(client, name)
+            content = await _confirm_removal(client, name, yes)
         except NotFound:
             if not (yes or await _confirm_leftover_groups(client, name)):
                 raise
+            sentence = f"Deleted what was left of topic {name}."
         else:
-            _require_confirmation(name, loss, yes)
-        print_result(await client.delete_topic(name), as_json)
+            sentence = describe_removal(f"Deleted topic {name} with", content)
+        _print_removal(await client.delete_topic(name), as_json, sentence)
 
     run_with_client(target, work)
 
@@ -370,7 +406,8 @@ def truncate(name: str, yes: bool, target: Target, as_json: bool) -> None:
 
     async def work(client: Client) -> None:
         revision = (await client.topic(name)).revision
-        _require_confirmation(name, await _describe_loss(client, name), yes)
-        print_result(await client.truncate_topic(name, revision), as_json)
+        content = await _confirm_removal(client, name, yes)
+        sentence = describe_removal(f"Truncated topic {name}, which deleted", content)
+        _print_removal(await client.truncate_topic(name, revision), as_json, sentence)
 
     run_with_client(target, work)

@@ -42,7 +42,7 @@ def status(transactional_id: str, target: Target, as_json: bool) -> None:
         if transaction.exceeded_timeout_ms is not None:
             reason = timeout_reason(transaction.exceeded_timeout_ms)
             print_message(
-                f"the broker has aborted transaction {transactional_id}, because {reason}"
+                f"The broker has aborted transaction {transactional_id}, because {reason}."
             )
 
     run_with_client(target, work)
@@ -66,9 +66,13 @@ def abort(transactional_id: str, target: Target) -> None:
         state = (await client.transaction_status(transactional_id)).state
         if state == "open":
             await client.fence(transactional_id)
-            print_message(f"the producer of {transactional_id} is fenced, and can no longer commit")
+            print_message(
+                f"The producer of {transactional_id} is fenced, and can no longer commit."
+            )
         elif state == "aborted":
-            print_message(f"{transactional_id} has no open transaction; nothing was changed")
+            print_message(
+                f"Nothing was changed, because {transactional_id} has no open transaction."
+            )
         else:
             print_message(
                 f"error: transaction {transactional_id} is {state}, so it cannot be aborted"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 from types import MappingProxyType
 from typing import Final
@@ -23,3 +23,14 @@ def format_names(names: Collection[str], notes: Mapping[str, str] = MappingProxy
     )
     more = len(names) - MAX_NAMES
     return f"{shown} and {more} more" if more > 0 else shown
+
+
+def join_first(texts: Sequence[str], separator: str = ", ", limit: int = MAX_NAMES) -> str:
+    """Join texts as they are, and count those beyond ``limit``: ``a, b and 3 more``."""
+    more = f" and {len(texts) - limit:,} more" if len(texts) > limit else ""
+    return separator.join(texts[:limit]) + more
+
+
+def join_with_and(texts: Sequence[str]) -> str:
+    """Join all texts as a sentence does: ``a, b and c``."""
+    return f"{', '.join(texts[:-1])} and {texts[-1]}" if len(texts) > 1 else "".join(texts)

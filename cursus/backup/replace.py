@@ -97,7 +97,13 @@ def replacement(
             paths = _resolve_paths(log_dir, source, archive)
             with progress.stage("checking"):
                 checked = Replacement(
-                    disk, locks, paths, archive_only, delete_later_release, config, config_file
+                    disk=disk,
+                    locks=locks,
+                    paths=paths,
+                    archive_only=archive_only,
+                    delete_later_release=delete_later_release,
+                    config=config,
+                    config_file=config_file,
                 )
             yield checked
     except OSError as error:

@@ -149,6 +149,8 @@ def _find_access_risks(old: Plan | None, new: Plan | None) -> tuple[Risk, ...]:
 def describe_steps(replacement: Replacement, *, executing: bool = False) -> Iterator[str]:
     """Yield the remaining steps. While ``executing``, omit those that the arguments state."""
     paths, archive = replacement.paths, replacement.archive
+    # Without the line about the archive, this would read like a deletion.
+    empties_log_dir = paths.source is None and not replacement.archive_only
     if volatile_disk := mounts.archive_warning(paths.archive, paths.log_dir):
         can_choose = replacement.stage == "beginning" and not (archive and archive.is_complete)
         advice = "Choose a persistent disk." if can_choose else _SAVE_ARCHIVE
@@ -160,13 +162,13 @@ def describe_steps(replacement: Replacement, *, executing: bool = False) -> Iter
             "" if replacement.archive_only else f" The command will delete them in {paths.log_dir}."
         )
         yield f"{paths.archive} already has identical copies of all old files.{rest}"
-    elif archive is not None and not executing:
+    elif archive is not None and (empties_log_dir or not executing):
         files = format_quantity(len(trees.files_of(archive.entries)), "file")
         verb = "copy" if replacement.archive_only else "move"
         yield f"The command will {verb} {files} from {paths.log_dir} to {paths.archive}."
     if replacement.archive_only:
         return
-    if paths.source is None:
+    if empties_log_dir:
         yield f"The command will leave {paths.log_dir} empty."
     elif not executing:
         yield f"The command will copy {paths.source} into {paths.log_dir}."

@@ -102,8 +102,10 @@ class Plan:
     #: The ``notes`` about records or settings that are missing from the salvage.
     missing_data_notes: set[str] = field(default_factory=set)
     left_out: list[str] = field(default_factory=list)
-    #: Is the salvage complete, unchanged, and restored with all its topics?
+    #: Is the salvage complete and unchanged, and is nothing of the planned topics left out?
     is_complete: bool = False
+    #: Has the user chosen topics, for the salvage or for the restore?
+    is_selection: bool = False
     #: The topics that may allow more access after the restore than before.
     risks: tuple[access_risks.Risk, ...] = ()
 
@@ -150,8 +152,9 @@ async def plan(
     result.risks = planner.find_risks()
     is_from_later_release = salvage.report is not None and salvage.report.later_release
     result.is_complete = salvage.is_complete and not (
-        only or planner.has_edited_files or result.left_out or is_from_later_release
+        planner.has_edited_files or result.left_out or is_from_later_release
     )
+    result.is_selection = bool(only or (salvage.report and salvage.report.only_topic))
     return result
 
 

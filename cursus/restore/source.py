@@ -34,6 +34,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from cursus import layout
+from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 from cursus.formats.recovery import jsonl, salvage_report
@@ -414,7 +415,7 @@ class Salvage:
     """A directory that ``inspect-db salvage`` wrote. Raises :class:`RestoreError`.
 
     ``report`` is ``None`` if the directory has no report. ``notes`` list the files that are not
-    sent. ``is_complete`` is true if the report shows that nothing of the old broker is missing.
+    sent. ``is_complete`` is true if the report shows that nothing of its topics is missing.
     """
 
     def __init__(self, directory: str | Path) -> None:
@@ -455,9 +456,20 @@ class Salvage:
                 return salvage_report.decode(read_limited(path))
             except ValueError as error:
                 raise RestoreError(f"{path}: {error}") from None
+        # After a broker has run on a backup, it has a lock file and is an ordinary log directory.
+        if layout.CHECKSUM_LIST in names and layout.LOG_DIR_LOCK not in names:
+            backup = quote(str(directory))
+            raise RestoreError(
+                f"{directory} is a backup. To restore it, stop the broker and run "
+                f"`cursus replace --log-dir LOG_DIR --with {backup} --archive ARCHIVE`. "
+                f"To restore only one topic, first run "
+                f"`inspect-db salvage {backup} --topic TOPIC -o SALVAGE_DIR`."
+            )
         if names & {layout.MANIFEST, layout.INTERNAL_TOPIC}:
             raise RestoreError(
-                f"{directory} is a log directory; save it first with inspect-db salvage"
+                f"{directory} is a log directory. To install it as it is, use `cursus replace`. "
+                "To send its records to a broker, which renumbers them, first save them with "
+                "`inspect-db salvage`."
             )
         if any(directory.glob("*.unfinished")) or any(directory.glob("*/*.unfinished")):
             raise RestoreError(
@@ -486,7 +498,7 @@ class Salvage:
         self.is_complete = (
             report.complete
             and report.has_all_positions
-            and not (report.only_topic or self.notes)
+            and not self.notes
             # Every topic has a definition, and as many saved partitions as that declares.
             and counts == {name: item and item.partitions for name, item in declared.items()}
         )

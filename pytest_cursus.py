@@ -270,9 +270,9 @@ class CaseItem(pytest.Item):
             self.user_properties.append(
                 (_UPDATED, "\n".join(f"  {line}" for line in outcome.lines()))
             )
-        if outcome.unchecked_members:  # not a warning, which fails a true case under `-W error`
+        if outcome.unchecked_expectations:  # a warning would fail a true case under `-W error`
             self.user_properties.append(
-                (_NOT_CHECKED, safe_text(", ".join(outcome.unchecked_members)))
+                (_NOT_CHECKED, safe_text(", ".join(outcome.unchecked_expectations)))
             )
         if outcome.unchecked_sentences:
             sentences = "; ".join(map(repr, outcome.unchecked_sentences))

@@ -12,7 +12,7 @@ from typing import TypeVar
 from cursus.client import sync
 from cursus.client.network import responses
 from cursus.config import ConnectionConfig, connection_options, default_brokers
-from cursus.connecting import connect_sync, official_errors
+from cursus.connecting import call_seconds, connect_sync, official_errors
 from cursus.types import TopicCleanupPolicy
 
 _Result = TypeVar("_Result")
@@ -127,7 +127,9 @@ class AdminClient:
             config.principal,
             config.auth_token,
         )
-        seconds = config.request_timeout_ms / 1000
+        seconds = call_seconds(
+            config.request_timeout_ms, config.max_retries, config.retry_backoff_ms
+        )
         options = connection_options(connection_config)
         with official_errors(), connect_sync(config.brokers, options, seconds) as client:
             return work(client)
@@ -162,30 +164,30 @@ class AdminClient:
         revision = options.expected_revision
         result = self._run_with_client(lambda client: client.truncate_topic(topic, revision))
         return TruncateTopicResult(
-            topic,
-            result.truncated,
-            result.revision,
-            result.lifecycle_epoch,
-            result.leo,
-            result.hwm,
-            result.cleanup_pending,
+            topic=topic,
+            truncated=result.truncated,
+            revision=result.revision,
+            lifecycle_epoch=result.lifecycle_epoch,
+            leo=result.leo,
+            hwm=result.hwm,
+            cleanup_pending=result.cleanup_pending,
         )
 
 
 def _convert_definition(definition: responses.TopicDefinition) -> TopicDefinition:
     return TopicDefinition(
-        definition.topic,
-        definition.revision,
-        definition.lifecycle_epoch,
-        definition.partitions,
-        definition.replication_factor,
-        definition.idempotent,
-        definition.event_sourcing,
-        definition.cleanup_policy,
-        definition.retention_hours,
-        definition.retention_bytes,
-        definition.partitioner,
-        definition.auth_policy,
-        list(definition.read_acl),
-        list(definition.write_acl),
+        topic=definition.topic,
+        revision=definition.revision,
+        lifecycle_epoch=definition.lifecycle_epoch,
+        partitions=definition.partitions,
+        replication_factor=definition.replication_factor,
+        idempotent=definition.idempotent,
+        event_sourcing=definition.event_sourcing,
+        cleanup_policy=definition.cleanup_policy,
+        retention_hours=definition.retention_hours,
+        retention_bytes=definition.retention_bytes,
+        partitioner=definition.partitioner,
+        auth_policy=definition.auth_policy,
+        read_acl=list(definition.read_acl),
+        write_acl=list(definition.write_acl),
     )

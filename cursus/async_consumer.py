@@ -23,8 +23,13 @@ from typing import Literal, Self, cast
 from cursus import client
 from cursus.client import Assignment, CursusError, Record
 from cursus.client.sync import ConsumerOptions
-from cursus.config import ConsumerConfig, connection_options
-from cursus.connecting import connect, require_same_loop, total_backoff_seconds
+from cursus.config import ConsumerConfig
+from cursus.connecting import (
+    connect,
+    connect_arguments,
+    require_config,
+    require_same_loop,
+)
 from cursus.errors import ConnectionError, ProtocolError, to_official_error
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.enum_names import enum_text
@@ -91,6 +96,7 @@ class AsyncConsumer:
     """Reads text records from one topic as a member of a group."""
 
     def __init__(self, config: ConsumerConfig) -> None:
+        require_config(config, ConsumerConfig)
         self._config = config
         self._options = consumer_options(config)
         self._client: client.Client | None = None
@@ -105,8 +111,7 @@ class AsyncConsumer:
         previous_client = self._client
         if previous_client is not None:
             require_same_loop(previous_client)
-        seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
-        new_client = await connect(config.brokers, connection_options(config), seconds)
+        new_client = await connect(*connect_arguments(config))
         # A concurrent start() has finished first.
         if self._client is not None and self._client is not previous_client:
             await new_client.close()

@@ -22,8 +22,14 @@ from typing import Self
 
 from cursus import client
 from cursus.client import CursusError
-from cursus.config import ProducerConfig, connection_options
-from cursus.connecting import connect, may_close, require_same_loop, total_backoff_seconds
+from cursus.config import ProducerConfig
+from cursus.connecting import (
+    connect,
+    connect_arguments,
+    may_close,
+    require_config,
+    require_same_loop,
+)
 from cursus.errors import ProducerClosedError, add_official_class, to_official_error
 from cursus.producer import Bookkeeping, producer_options, start_error
 from cursus.types import Key, text_of
@@ -33,6 +39,7 @@ class AsyncProducer:
     """Sends text records to one topic."""
 
     def __init__(self, config: ProducerConfig) -> None:
+        require_config(config, ProducerConfig)
         self._config = config
         self._bookkeeping = Bookkeeping(config, metrics=None)
         # With a limit of 0, send() would wait forever.
@@ -55,8 +62,7 @@ class AsyncProducer:
             require_same_loop(self._producer)
             return
         config = self._config
-        seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
-        new_client = await connect(config.brokers, connection_options(config), seconds)
+        new_client = await connect(*connect_arguments(config))
         try:
             if config.auto_create_topics:
                 definition = await new_client.create_topic(config.topic, config.partitions)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
+from typing import Any
 
+from cursus.arguments import read_flag, read_number, warn_unused
 from cursus.client.sync import ClientOptions
 from cursus.types import Acks, AutoOffsetReset, ConsumerMode, IsolationLevel
 from cursus.wire.tls import client_context
@@ -27,6 +29,21 @@ LOCAL = ["localhost:9000"]
 def default_brokers() -> list[str]:
     """Return the default broker addresses."""
     return list(LOCAL)
+
+
+def read_fields(config: object, kind: Any, unused: tuple[str, ...] = ()) -> None:
+    """Convert the switches and numbers of the dataclass ``kind``, and warn of unused settings."""
+    for item in fields(kind):
+        name, value = item.name, getattr(config, item.name)
+        if name in unused:
+            if value != item.default:
+                warn_unused(name, f"in {kind.__name__}")
+        elif isinstance(item.default, bool):
+            setattr(config, name, read_flag(name, value))
+        elif isinstance(item.default, int | float) and type(value) is not type(item.default):
+            # Only the commit interval, the one float, has a meaning for None.
+            default = item.default if isinstance(item.default, int) else None
+            setattr(config, name, read_number(name, value, default, needed=False))
 
 
 @dataclass
@@ -55,6 +72,10 @@ class ProducerConfig:
     command_timeout_ms: int = 5000
     max_inflight_requests: int = 5
     leader_staleness_ms: int = 30000
+
+    def __post_init__(self) -> None:
+        unused = ("command_timeout_ms", "max_inflight_requests", "leader_staleness_ms")
+        read_fields(self, ProducerConfig, unused)
 
 
 @dataclass
@@ -85,6 +106,10 @@ class ConsumerConfig:
     session_timeout_ms: int = 30000
     max_poll_records: int = 100
     batch_size: int = 100
+
+    def __post_init__(self) -> None:
+        unused = ("command_timeout_ms", "session_timeout_ms", "max_poll_records", "batch_size")
+        read_fields(self, ConsumerConfig, (*unused, "consumer_id", "metadata_refresh_interval_ms"))
 
 
 @dataclass(frozen=True)
@@ -121,4 +146,6 @@ def connection_options(config: ProducerConfig | ConsumerConfig | ConnectionConfi
         if config.tls_key_path:
             context.load_cert_chain(config.tls_cert_path, config.tls_key_path)
         options["tls"] = context
+    elif config.tls_key_path:
+        warn_unused("tls_key_path", "without tls_cert_path, so the connection is not encrypted")
     return options

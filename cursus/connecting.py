@@ -10,9 +10,10 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
+from cursus.arguments import argument_error, read_number, to_number
 from cursus.client import (
     AuthenticationFailed,
     Client,
@@ -22,11 +23,13 @@ from cursus.client import (
     sync,
 )
 from cursus.client.sync import ClientOptions
-from cursus.config import LOCAL
+from cursus.config import LOCAL, ConsumerConfig, ProducerConfig, connection_options
 from cursus.errors import add_official_class, to_official_error
 
 #: The time limit in seconds for calls of classes that have no setting for it.
 CALL_SECONDS: Final = 10.0
+#: How long the official producer and consumer wait for a response.
+_RESPONSE_SECONDS: Final = 5.0
 _FIRST_BACKOFF_MS: Final = 100
 
 
@@ -36,7 +39,63 @@ def total_backoff_seconds(max_retries: int, max_backoff_ms: int) -> float:
     The result is the sum of all delays. Each delay is twice as long as the previous delay.
     """
     delays_ms = [min(_FIRST_BACKOFF_MS << n, max_backoff_ms) for n in range(min(max_retries, 50))]
-    return max(sum(delays_ms) / 1000, 0.5)
+    later_ms = (max_retries - 50) * max_backoff_ms if max_retries > 50 else 0
+    return max((sum(delays_ms) + later_ms) / 1000, 0.5)
+
+
+def call_seconds(timeout_ms: int, max_retries: int, backoff_ms: int) -> float:
+    """Return the time limit of a call: its timeout, or its retry delays if they take longer."""
+    limit_ms: float = read_number("timeout_ms", timeout_ms, 5000)
+    with suppress(TypeError):  # earlier releases accepted anything for these two
+        limit_ms = max(limit_ms, to_number(max_retries) * to_number(backoff_ms))
+    return limit_ms / 1000
+
+
+def require_config(config: object, kind: type) -> None:
+    """Refuse an address or a ``Client`` in the place of a configuration."""
+    if not hasattr(config, "topic") or isinstance(config, Client | sync.Client):
+        raise argument_error("config", config, f"a cursus.{kind.__name__}")
+
+
+def connect_arguments(
+    config: ProducerConfig | ConsumerConfig,
+) -> tuple[Sequence[str], ClientOptions, float]:
+    """Return the arguments of :func:`connect` for a producer or a consumer."""
+    retry_seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
+    response_seconds = max(_RESPONSE_SECONDS, getattr(config, "write_timeout_ms", 0) / 1000)
+    options = connection_options(config)
+    options["timeout"] = response_seconds + retry_seconds
+    options["reconnect_timeout"] = max(300.0, retry_seconds)
+    return config.brokers, options, retry_seconds
+
+
+class _Candidates:
+    """The brokers that are left to try, each with the time limit for connecting to it.
+
+    Every broker first gets ``seconds``, so that a dead one does not delay the next. One that was
+    only silent then gets the whole timeout of a request, if ``options`` has a longer one.
+    """
+
+    def __init__(self, brokers: Sequence[str] | None, options: ClientOptions, seconds: float):
+        if isinstance(brokers, str):
+            brokers = brokers.replace(",", " ").split()
+        self.timeout = options.get("timeout", seconds)
+        self._options = options
+        self._left = [(address, seconds) for address in brokers or LOCAL]
+
+    def get_next(self) -> tuple[str, ClientOptions]:
+        address, seconds = self._left[0]
+        return address, {**self._options, "timeout": seconds}
+
+    def record_failure(self, error: AuthenticationFailed | ConnectionFailed) -> None:
+        """Move on to the next broker, or raise the official form of the error."""
+        if isinstance(error, AuthenticationFailed):
+            raise add_official_class(error) from error
+        address, seconds = self._left.pop(0)
+        if error.code == "no_answer" and seconds < self.timeout:
+            self._left.append((address, self.timeout))
+        if not self._left:
+            raise to_official_error(error) from error
 
 
 async def connect(brokers: Sequence[str] | None, options: ClientOptions, seconds: float) -> Client:
@@ -45,34 +104,32 @@ async def connect(brokers: Sequence[str] | None, options: ClientOptions, seconds
     Raises :class:`cursus.errors.ConnectionError` if no broker responds, and
     :class:`cursus.errors.ProtocolError` if the login fails.
     """
-    addresses = list(brokers or LOCAL)
-    options["timeout"] = seconds
+    candidates = _Candidates(brokers, options, seconds)
     while True:
-        client = Client(addresses.pop(0), **options)
+        address, options = candidates.get_next()
         try:
-            return await client.__aenter__()
-        except AuthenticationFailed as error:
-            raise add_official_class(error) from error
-        except ConnectionFailed as error:
-            if not addresses:
-                raise to_official_error(error) from error
+            client = await Client(address, **options).__aenter__()
+        except (AuthenticationFailed, ConnectionFailed) as error:
+            candidates.record_failure(error)
+        else:
+            client.timeout = candidates.timeout
+            return client
 
 
 def connect_sync(
     brokers: Sequence[str] | None, options: ClientOptions, seconds: float
 ) -> sync.Client:
     """Do the same as :func:`connect`, for programs without asyncio."""
-    addresses = list(brokers or LOCAL)
-    options["timeout"] = seconds
+    candidates = _Candidates(brokers, options, seconds)
     while True:
-        client = sync.Client(addresses.pop(0), **options)
+        address, options = candidates.get_next()
         try:
-            return client.__enter__()
-        except AuthenticationFailed as error:
-            raise add_official_class(error) from error
-        except ConnectionFailed as error:
-            if not addresses:
-                raise to_official_error(error) from error
+            client = sync.Client(address, **options).__enter__()
+        except (AuthenticationFailed, ConnectionFailed) as error:
+            candidates.record_failure(error)
+        else:
+            client.inner.timeout = candidates.timeout
+            return client
 
 
 def require_same_loop(component: Client | Producer) -> None:

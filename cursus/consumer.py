@@ -16,8 +16,8 @@ from typing import Self
 
 from cursus.async_consumer import consumer_options, message, offset_metadata
 from cursus.client import Assignment, CursusError, sync
-from cursus.config import ConsumerConfig, connection_options
-from cursus.connecting import connect_sync, total_backoff_seconds
+from cursus.config import ConsumerConfig
+from cursus.connecting import connect_arguments, connect_sync, require_config
 from cursus.errors import to_official_error
 from cursus.metrics import ClientMetrics
 from cursus.types import Message, TransactionalOffsetMetadata
@@ -31,6 +31,7 @@ class Consumer:
     """
 
     def __init__(self, config: ConsumerConfig, metrics: ClientMetrics | None = None) -> None:
+        require_config(config, ConsumerConfig)
         self._config = config
         self.metrics = metrics or ClientMetrics()
         self._options = consumer_options(config)
@@ -45,8 +46,7 @@ class Consumer:
 
     def _join_group(self) -> sync.Consumer:
         config = self._config
-        seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
-        self._client = connect_sync(config.brokers, connection_options(config), seconds)
+        self._client = connect_sync(*connect_arguments(config))
         self.metrics.watch(self._client.inner.counters)
         self._consumer = sync.Consumer(self._client, config.topic, **self._options)
         # Let ``auto_offset_reset`` decide where a new group begins.

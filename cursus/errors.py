@@ -146,7 +146,7 @@ def to_official_error(
     if is_login_failure or error.code in {"not_a_broker", "bad_answer"}:
         return ProtocolError(error.message, code=error.code, fields=error.fields, host=error.host)
     connection_error = ConnectionError(
-        f"{error.code}: {error}", code=error.code, fields=error.fields
+        f"{error.code}: {error}{_format_fields(error)}", code=error.code, fields=error.fields
     )
     if _is_network_failure(error) or isinstance(error, client.VersionConflict):
         return connection_error
@@ -156,6 +156,12 @@ def to_official_error(
     if isinstance(cause, CursusError) and _is_network_failure(cause):
         return merge_errors(to_broker_error(error), connection_error)
     return to_broker_error(error)
+
+
+def _format_fields(error: CursusError) -> str:
+    """Return the fields as in the official client's messages, which programs search."""
+    pairs = [f"{name}={value}" for name, value in error.fields.items() if name != "reason"]
+    return f" [{' '.join(pairs)}]" if pairs else ""
 
 
 def _is_network_failure(error: CursusError) -> bool:
@@ -173,6 +179,7 @@ def to_broker_error(error: CursusError) -> BrokerError:
         retryable = False
     # Programs search the text for the code.
     code_suffix = "" if error.code in error.message else f" ({error.code})"
+    code_suffix += _format_fields(error)
     return error_type(
         error.code,
         error_class=name,

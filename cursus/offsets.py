@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from cursus.arguments import to_number
 from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import connect_sync, official_errors
+from cursus.connecting import call_seconds, connect_sync, official_errors
 from cursus.types import PartitionOffsetRange
 
 __all__ = ["OffsetClient", "PartitionOffsetRange"]
@@ -26,7 +27,7 @@ class OffsetClient:
         backoff_ms: int = 100,
     ) -> None:
         self._brokers = brokers
-        self._seconds = timeout_ms / 1000
+        self._seconds = call_seconds(timeout_ms, max_retries, backoff_ms)
         self._options = connection_options(
             ConnectionConfig(compression_type, tls_cert_path, tls_key_path, principal, auth_token)
         )
@@ -41,5 +42,5 @@ class OffsetClient:
         return [
             PartitionOffsetRange(item.partition, item.earliest, item.latest, item.leo, item.hwm)
             for item in offsets
-            if partition is None or item.partition == partition
+            if partition is None or item.partition == to_number(partition)
         ]

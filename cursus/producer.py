@@ -16,8 +16,8 @@ from typing import Any, Final, Literal, Self
 
 from cursus.client import CursusError, sync
 from cursus.client.sync import ProducerOptions
-from cursus.config import ProducerConfig, connection_options
-from cursus.connecting import connect_sync, total_backoff_seconds
+from cursus.config import ProducerConfig
+from cursus.connecting import connect_arguments, connect_sync, require_config, total_backoff_seconds
 from cursus.errors import ProducerClosedError, add_official_class, to_official_error
 from cursus.formats.enum_names import enum_text
 from cursus.metrics import ClientMetrics
@@ -155,11 +155,11 @@ class Producer:
     """
 
     def __init__(self, config: ProducerConfig, metrics: ClientMetrics | None = None) -> None:
+        require_config(config, ProducerConfig)
         self._config = config
         self._bookkeeping = Bookkeeping(config, metrics)
         options = producer_options(config)
-        seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
-        self._client = connect_sync(config.brokers, connection_options(config), seconds)
+        self._client = connect_sync(*connect_arguments(config))
         try:
             if config.auto_create_topics:
                 definition = self._client.create_topic(config.topic, config.partitions)

@@ -11,7 +11,7 @@ from typing import Any, NoReturn, Self
 
 from cursus.client import Fenced, TransactionAborted, sync
 from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import Connection, official_errors
+from cursus.connecting import Connection, call_seconds, official_errors
 from cursus.errors import BrokerError, ProducerFencedError, ValidationError, to_broker_error
 from cursus.types import Key, ProducerSession, TransactionStatus, text_of
 
@@ -64,7 +64,9 @@ class TransactionalProducer:
         options = connection_options(
             ConnectionConfig(compression_type, tls_cert_path, tls_key_path, principal, auth_token)
         )
-        self._connection = Connection(brokers, options, timeout_ms / 1000)
+        self._connection = Connection(
+            brokers, options, call_seconds(timeout_ms, max_retries, backoff_ms)
+        )
         self._transaction: sync.Transaction | None = None
         self._fencing_error: ProducerFencedError | None = None
 

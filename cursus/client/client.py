@@ -21,16 +21,26 @@ import ssl
 import uuid
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from random import Random, SystemRandom
 from types import TracebackType
 from typing import Final, Protocol, Self, runtime_checkable
 
-from cursus.client.errors import CursusError, NotFound, OutcomeUnknown
+from cursus.arguments import ArgumentError, read_seconds, to_flag, to_number
+from cursus.client.arguments import read_address, read_compression, read_interval, read_tls
+from cursus.client.errors import (
+    BrokerFailed,
+    Conflict,
+    CursusError,
+    InvalidRequest,
+    NotFound,
+    OutcomeUnknown,
+    PermissionDenied,
+)
 from cursus.client.loop_affinity import LoopAffinity, Migration, keep_alive_after_fork
 from cursus.client.network import responses
 from cursus.client.network.address import Address, Dial, connect, dial, parse_address
-from cursus.client.network.backoff import Backoff
+from cursus.client.network.backoff import Backoff, log
 from cursus.client.network.connection import READ_COMMANDS, BrokerConnection
 from cursus.client.network.requests import (
     Attempts,
@@ -50,11 +60,10 @@ from cursus.client.network.responses import (
     Truncated,
 )
 from cursus.client.transaction import Transaction, TransactionalConsumer
-from cursus.wire.compression import Compression
+from cursus.formats.metadata.topic_changes import describe_access, describe_changes
 from cursus.wire.frame import Command
-from cursus.wire.tls import client_context
 
-__all__ = ["REPEATABLE", "Client", "Component", "LazyConnection", "encode_command"]
+__all__ = ["REPEATABLE", "Client", "Component", "LazyConnection", "define_topic", "encode_command"]
 
 #: Commands that can safely be sent twice.
 REPEATABLE: Final = READ_COMMANDS | {
@@ -105,14 +114,22 @@ class Client:
         dial: Dial = dial,
         random: Random | None = None,
     ) -> None:
+        refresh = read_seconds("refresh", refresh, 20.0)
         if not refresh > 0:
             raise ValueError(f"refresh must be more than 0 seconds, not {refresh}")
-        host, port = parse_address(address)
-        context = client_context() if tls is True else tls or None
-        method = Compression[compression.upper()]
-        self.address = Address(host, port, context, principal, token, method)
-        self.timeout = timeout
-        self.reconnect_timeout = reconnect_timeout
+        host, port = parse_address(read_address(address))
+        context = read_tls(tls)
+        method = read_compression(compression)
+        for name, text in (("principal", principal), ("token", token)):
+            if (principal or token) and not isinstance(text, str):
+                raise ArgumentError(f"{name} must be a str, not {type(text).__name__}")
+        self.address = Address(
+            host=host, port=port, tls=context, principal=principal, token=token, compression=method
+        )
+        self.timeout: float = read_interval("timeout", timeout, 30.0)
+        self.reconnect_timeout: float = read_interval(
+            "reconnect_timeout", reconnect_timeout, 300.0, needed=False
+        )
         self.refresh = refresh
         self.random = random or SystemRandom()
         #: Counters for metrics. Their names are the same as in the official client.
@@ -280,29 +297,41 @@ class Client:
         min_in_sync_replicas: int | None = None,
         timeout: float | None = None,
     ) -> TopicDefinition:
-        """Create a topic, or change the given options of an existing topic."""
-        fields = {
-            "topic": topic,
-            "partitions": partitions,
-            "replication_factor": replication_factor,
-            "idempotent": idempotent,
-            "event_sourcing": event_sourcing,
-            "min_in_sync_replicas": min_in_sync_replicas,
+        """Create a topic, or change the given options of an existing topic.
+
+        A change is logged as a warning, because a lower retention deletes records, and existing
+        groups do not read added partitions.
+        """
+        settings = {
+            "partitions": to_number(partitions),
+            "replication_factor": to_number(replication_factor),
+            "idempotent": to_flag(idempotent),
+            "event_sourcing": to_flag(event_sourcing),
+            "min_in_sync_replicas": to_number(min_in_sync_replicas),
             "cleanup_policy": cleanup_policy,
-            "retention_hours": retention_hours,
-            "retention_bytes": retention_bytes,
+            "retention_hours": to_number(retention_hours),
+            "retention_bytes": to_number(retention_bytes),
             "partitioner": partitioner,
             "auth_policy": auth_policy,
             "read_acl": read_acl,
             "write_acl": write_acl,
         }
-        return responses.parse_definition(await self.ask(Command.CREATE, fields, timeout=timeout))
+        old = None
+        if any(value is not None for value in settings.values()):
+            # Creating a topic needs no permission to read it, and reports its own errors.
+            with suppress(NotFound, PermissionDenied, InvalidRequest, Conflict, BrokerFailed):
+                old = responses.to_manifest_entry(await Client.topic(self, topic, timeout=timeout))
+        definition = await define_topic(self, topic, settings, timeout)
+        new = responses.to_manifest_entry(definition)
+        for text in (*describe_changes(old, new), *describe_access(old, new, settings)):
+            log.warning("%s", text)
+        return definition
 
     async def delete_topic(
         self, topic: str, *, missing_ok: bool = False, timeout: float | None = None
     ) -> Deleted:
         """Delete a topic, its records and the groups that read it."""
-        fields = {"topic": topic, "if_exists": missing_ok}
+        fields = {"topic": topic, "if_exists": to_flag(missing_ok)}
         response = await self.ask(Command.DELETE, fields, timeout=timeout)
         return responses.convert_fields(responses.parse_fields(response), Deleted)
 
@@ -310,7 +339,7 @@ class Client:
         self, topic: str, expected_revision: int, *, timeout: float | None = None
     ) -> Truncated:
         """Remove all records of a topic."""
-        fields = {"topic": topic, "expected_revision": expected_revision}
+        fields = {"topic": topic, "expected_revision": to_number(expected_revision)}
         response = await self.ask(Command.TRUNCATE, fields, timeout=timeout)
         return responses.convert_fields(responses.parse_fields(response), Truncated)
 
@@ -349,7 +378,7 @@ class Client:
         timeout: float | None = None,
     ) -> None:
         """Create a consumer group on a topic, or on a pattern with ``partition_count``."""
-        fields = {"topic": topic, "group": group, "partition_count": partition_count}
+        fields = {"topic": topic, "group": group, "partition_count": to_number(partition_count)}
         await self.ask(Command.REGISTER_GROUP, fields, timeout=timeout)
 
     async def groups(self, *, timeout: float | None = None) -> tuple[str, ...]:
@@ -371,7 +400,7 @@ class Client:
         self, group: str, topic: str, partition: int, *, timeout: float | None = None
     ) -> int:
         """Return the committed offset of a group, or 0 if the group has never committed."""
-        fields = {"topic": topic, "partition": partition, "group": group}
+        fields = {"topic": topic, "partition": to_number(partition), "group": group}
         response = await self.ask(Command.FETCH_OFFSET, fields, timeout=timeout)
         return int(responses.parse_fields(response)["offset"])
 
@@ -401,6 +430,14 @@ class Client:
             await transaction.initialise(timeout=timeout)
         finally:
             await transaction.close()
+
+
+async def define_topic(
+    client: Client, topic: str, settings: Mapping[str, object], timeout: float | None = None
+) -> TopicDefinition:
+    """Create or change a topic, for commands that print their own warnings."""
+    response = await client.ask(Command.CREATE, {"topic": topic, **settings}, timeout=timeout)
+    return responses.parse_definition(response)
 
 
 def _now() -> float:

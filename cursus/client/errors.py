@@ -25,11 +25,13 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
+from cursus.client.refusal_text import describe_refusal
 from cursus.wire.error_codes import ErrorClass
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.errors import WireError
+from cursus.wire.reasons import LOW_DISK_SPACE
 
 
 class CursusError(Exception):
@@ -149,7 +151,7 @@ class NotFound(NotAccepted):
 
 
 class BrokerFailed(NotAccepted):
-    """An error occurred in the broker. The broker's log contains the cause."""
+    """The broker could not carry out the request. The message gives the reason."""
 
 
 class CommitFenced(Fenced):
@@ -188,26 +190,39 @@ class RecordsLost(CursusError):
     repeated: int = 0
 
 
-_COMBINED_CLASSES: Final[dict[type[CursusError], type[RecordsLost]]] = {}
+_COMBINED_CLASSES: Final[dict[tuple[type, type], type]] = {}
+
+
+def _combine_classes(first: type[CursusError], second: type[CursusError]) -> Any:
+    """Return a class with the name of ``first`` that handlers of either class catch."""
+
+    def reduce(error: CursusError) -> tuple[Any, ...]:  # pickle cannot find the class by its name
+        _, (_combined_class, *parts) = CursusError.__reduce__(error)
+        if first is RecordsLost:  # the form that earlier releases can load
+            return _rebuilt_lost, (second, *parts)
+        return _rebuilt_combined, (first, second, *parts)
+
+    if issubclass(first, second) or issubclass(second, first):
+        return first
+    if (first, second) not in _COMBINED_CLASSES:
+        members = {"__reduce__": reduce, "__module__": __name__}
+        _COMBINED_CLASSES[first, second] = type(first.__name__, (first, second), members)
+    return _COMBINED_CLASSES[first, second]
 
 
 def records_lost_class(kind: type[CursusError]) -> type[RecordsLost]:
     """Return the class that is both :class:`RecordsLost` and ``kind``."""
+    return cast("type[RecordsLost]", _combine_classes(RecordsLost, kind))
 
-    def reduce(error: RecordsLost) -> tuple[Any, ...]:  # pickle cannot find the class by its name
-        _, (_combined_class, args, state, cause) = CursusError.__reduce__(error)
-        return _rebuilt_lost, (kind, args, state, cause)
 
-    if issubclass(RecordsLost, kind) or issubclass(kind, RecordsLost):
-        return RecordsLost
-    if kind not in _COMBINED_CLASSES:
-        members = {"__reduce__": reduce, "__module__": __name__}
-        _COMBINED_CLASSES[kind] = type("RecordsLost", (RecordsLost, kind), members)
-    return _COMBINED_CLASSES[kind]
+def _rebuilt_combined(
+    first: type[CursusError], second: type[CursusError], *parts: Any
+) -> CursusError:
+    return _rebuilt(_combine_classes(first, second), *parts)
 
 
 def _rebuilt_lost(kind: type[CursusError], *parts: Any) -> CursusError:
-    return _rebuilt(records_lost_class(kind), *parts)
+    return _rebuilt_combined(RecordsLost, kind, *parts)
 
 
 class ClientClosed(CursusError):
@@ -241,14 +256,9 @@ def error_from_reply(reply: ErrorReply, host: str) -> CursusError:
         kind = VersionConflict
     elif reply.fields.get("outcome") == "unknown":
         kind = OutcomeUnknown
-    words = [reply.code.replace("_", " ")]
-    words += (
-        f"{name}={value}" for name, value in reply.fields.items() if name not in _SECRET_FIELDS
-    )
-    if reply.message:
-        words.append(reply.message)
     fields = {name: value for name, value in reply.fields.items() if name not in _SECRET_FIELDS}
-    return kind(" ".join(words), code=reply.code, fields=fields, host=host)
+    text = describe_refusal(reply.code, fields, reply.message)
+    return kind(text, code=reply.code, fields=fields, host=host)
 
 
 def convert_error(error: CursusError, kind: type[_Error], message: str = "") -> _Error:
@@ -257,6 +267,18 @@ def convert_error(error: CursusError, kind: type[_Error], message: str = "") -> 
     converted = kind(text, code=error.code, fields=error.fields, host=error.host)
     converted.__cause__ = error
     return converted
+
+
+def is_low_disk_refusal(error: CursusError) -> bool:
+    """Has the broker refused a write for lack of disk space, before it accepted anything?"""
+    is_undecided = error.fields.get("state", "open") == "open"
+    return is_undecided and LOW_DISK_SPACE.fullmatch(error.fields.get("reason", "")) is not None
+
+
+def low_disk_error(error: CursusError, old_class: type[CursusError], result: str) -> CursusError:
+    """Return :class:`Unavailable`, which also has the class that earlier releases raised."""
+    kind: type[CursusError] = _combine_classes(Unavailable, old_class)
+    return convert_error(error, kind, result)
 
 
 def encoding_error(error: WireError) -> InvalidRequest:

@@ -21,6 +21,8 @@ from typing import Final
 
 import msgspec
 
+from cursus.arguments import read_flag, to_flag, to_number
+from cursus.client.arguments import require_client
 from cursus.client.batches import FetchedPage, Record
 from cursus.client.client import Client
 from cursus.client.errors import (
@@ -31,11 +33,14 @@ from cursus.client.errors import (
     VersionConflict,
     convert_error,
     error_from_reply,
+    is_low_disk_refusal,
+    low_disk_error,
 )
 from cursus.client.network import responses
 from cursus.client.network.connection import FRAME_SEPARATOR
 from cursus.client.network.requests import Attempts, encode_command, to_bytes
-from cursus.formats.enum_names import old_name
+from cursus.client.refusal_text import describe_refusal
+from cursus.formats.enum_names import enum_text, old_name
 from cursus.wire.command import CommandPayload
 from cursus.wire.error_reply import refusal
 from cursus.wire.errors import WireError
@@ -98,6 +103,8 @@ class EventStore:
     """
 
     def __init__(self, client: Client, topic: str) -> None:
+        if client is not None:  # a subclass may set its client later
+            require_client(client)
         self.client = client
         self.topic = topic
 
@@ -123,23 +130,29 @@ class EventStore:
         writer, so the store raises :class:`OutcomeUnknown`. Pass ``unique=True`` if no other writer
         can send an equal event, for example because it contains an ID. The append then succeeds.
         """
+        unique, schema_version = read_flag("unique", unique), to_number(schema_version)
+        metadata = b"" if metadata is None else to_bytes(metadata, "metadata")
         fields = {
             "topic": self.topic,
             "key": _encode_key(key),
-            "version": version,
+            "version": to_number(version),
             "event_type": event_type or None,
             "schema_version": schema_version,
-            "metadata": to_bytes(metadata) or None,
+            "metadata": metadata or None,
             "message": to_bytes(value),
         }
         payload = encode_command(Command.APPEND_STREAM, fields)
         attempts = Attempts(self.client, timeout)
         sent_type = payload.fields.get("event_type", "")
-        content = (to_bytes(value), sent_type, schema_version or 1, to_bytes(metadata))
+        content = (to_bytes(value), sent_type, schema_version or 1, metadata)
         while True:
             try:
                 return await self._append_once(payload, content, unique, attempts)
             except CursusError as error:
+                if is_low_disk_refusal(error) and attempts.unknown_outcome is None:
+                    raise low_disk_error(
+                        error, OutcomeUnknown, "the event was not stored"
+                    ) from error
                 if error.code == "append_stream_failed" and _may_be_written(error.fields):
                     raise convert_error(error, OutcomeUnknown) from error
                 if await attempts.wait_to_retry(error):
@@ -163,6 +176,9 @@ class EventStore:
                 Command.APPEND_STREAM, payload, attempts.deadline
             )
         except VersionConflict as conflict:
+            fields = {**conflict.fields, "key": enum_text(payload.fields["key"])}
+            conflict.message = describe_refusal(conflict.code, fields, "")
+            conflict.args = (conflict.message,)
             if attempts.unknown_outcome is None:
                 raise
             stored = await self._read_stored_event(payload.fields["key"], conflict, attempts)
@@ -209,8 +225,8 @@ class EventStore:
         attempts = Attempts(self.client, timeout)
         page = first_page = await self._read_page(
             key,
-            from_version,
-            with_snapshot=snapshot,
+            to_number(from_version),
+            with_snapshot=to_flag(snapshot),
             max_events=_MAX_PAGE_EVENTS,
             attempts=attempts,
         )
@@ -294,7 +310,7 @@ class EventStore:
         fields = {
             "topic": self.topic,
             "key": _encode_key(key),
-            "version": version,
+            "version": to_number(version),
             "message": to_bytes(value),
         }
         await self.client.ask(Command.SAVE_SNAPSHOT, fields, timeout=timeout)
@@ -326,7 +342,7 @@ def _encode_key(key: bytes | str) -> bytes | str:
     Older clients may have stored its events under ``str(member)``, so the connection first asks the
     broker which of the two keys is in use (:mod:`cursus.client.network.enum_names`).
     """
-    return key if old_name(key) else to_bytes(key)
+    return key if old_name(key) else to_bytes(key, "key")
 
 
 def _may_be_written(fields: Mapping[str, str]) -> bool:

@@ -46,12 +46,14 @@ from typing import (
     cast,
 )
 
+from cursus.arguments import argument_error, read_seconds
 from cursus.client import client as async_client
 from cursus.client import events, introspection
 from cursus.client import transaction as async_transaction
+from cursus.client.arguments import require_client
 from cursus.client.batches import Extras, Record
 from cursus.client.consumer import consumer as async_consumer
-from cursus.client.consumer.cursor import check_max_records
+from cursus.client.consumer.cursor import read_max_records
 from cursus.client.errors import ClientClosed
 from cursus.client.loop_thread import Portal as Portal
 from cursus.client.producer import producer as async_producer
@@ -204,6 +206,7 @@ class Producer:
     _backlog = 0
 
     def __init__(self, client: Client, **options: Unpack[ProducerOptions]) -> None:
+        require_client(client, blocking=True)
         self.portal = client.portal
         self.inner = async_producer.Producer(client.inner, **options)
         self._record_queue = self.inner._record_queue
@@ -374,6 +377,7 @@ class Consumer:
     """
 
     def __init__(self, client: Client, topic: str, **options: Unpack[ConsumerOptions]) -> None:
+        require_client(client, blocking=True)
         self.portal = client.portal
         self.inner = async_consumer.Consumer(client.inner, topic, **options)
         self.inner.wrapped = True
@@ -464,9 +468,9 @@ class Consumer:
 
         The result is empty only when the consumer has ended. Raises ``TimeoutError``.
         """
-        check_max_records(max_records)
+        max_records = read_max_records(max_records)
         self.portal.require_running()
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else time.monotonic() + read_seconds("timeout", timeout)
         thread = threading.current_thread()
         while True:
             with self._read_lock:
@@ -523,6 +527,9 @@ class Transaction:
     def __init__(
         self, client: Client, transactional_id: str, *, consumer: Consumer | None = None
     ) -> None:
+        require_client(client, blocking=True)
+        if consumer is not None and not hasattr(consumer, "portal"):
+            raise argument_error("consumer", consumer, "a cursus.client.sync.Consumer")
         if consumer is not None and consumer.portal is not client.portal:
             raise ValueError("a transaction and its consumer need the same client")
         self.portal = client.portal
@@ -557,6 +564,7 @@ class EventStore:
     """The event store for programs without asyncio; see :class:`cursus.client.EventStore`."""
 
     def __init__(self, client: Client, topic: str) -> None:
+        require_client(client, blocking=True)
         self.portal = client.portal
         self.inner = events.EventStore(client.inner, topic)
 

@@ -29,6 +29,7 @@ from typing import Final, Literal, NamedTuple, Protocol, Self
 
 import msgspec
 
+from cursus.arguments import argument_error, to_number
 from cursus.client.errors import (
     BrokerFailed,
     ClientClosed,
@@ -39,6 +40,8 @@ from cursus.client.errors import (
     TransactionAborted,
     Unavailable,
     convert_error,
+    is_low_disk_refusal,
+    low_disk_error,
 )
 from cursus.client.loop_affinity import LoopAffinity, Migration
 from cursus.client.network import responses
@@ -131,6 +134,8 @@ class Transaction:
         consumer: TransactionalConsumer | None = None,
     ) -> None:
         if consumer is not None:
+            if not hasattr(consumer, "require_transactional"):
+                raise argument_error("consumer", consumer, "a cursus.client.Consumer")
             consumer.require_transactional()
         self.transactional_id = transactional_id
         self.producer_id = ""
@@ -297,9 +302,9 @@ class Transaction:
     ) -> None:
         fields = {
             "topic": topic,
-            "partition": partition,
+            "partition": to_number(partition),
             "seqNum": len(self._steps),
-            "key": to_bytes(key) or None,
+            "key": None if key is None else to_bytes(key, "key") or None,
             "message": to_bytes(value),
         }
         self._add_step(Command.TXN_PUBLISH, fields)
@@ -577,6 +582,9 @@ class Transaction:
             return convert_error(error, Fenced, text)
         if reasons.is_invalid(reason):
             return convert_error(error, InvalidRequest)
+        if is_low_disk_refusal(error):
+            old_class = TransactionAborted if isinstance(error, Unavailable) else type(error)
+            return low_disk_error(error, old_class, f"transaction {self._id_name} has no effect")
         if timeout_ms := error.fields.get(reasons.TIMEOUT_FIELD):
             why = reasons.timeout_reason(timeout_ms)
             text = f"transaction {self._id_name} was aborted, because {why}"

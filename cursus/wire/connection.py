@@ -135,6 +135,7 @@ class Ended(msgspec.Struct, frozen=True):
 
 
 ServerEvent: TypeAlias = Negotiated | Announced | Request | Violation | Ended
+#: What a client's ``next_event()`` returns. It is public, for the annotations of other programs.
 ClientEvent: TypeAlias = Negotiated | Reply | Violation | Ended
 _Event = TypeVar("_Event")
 

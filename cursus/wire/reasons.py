@@ -29,6 +29,16 @@ def needs_new_epoch(message: str) -> bool:
     return any(phrase in message for phrase in (STALE_EPOCH, SEQUENCE_GAP, SEQUENCE_ERROR))
 
 
+# -- the field ``reason`` of any write that the guard of the free space has refused ----------
+
+LOW_DISK_SPACE: Final = re.compile(r"\b\d+ bytes would leave \d+ free; \d+ have to stay")
+
+
+def low_disk_space_reason(required: int, left: int, minimum: int) -> str:
+    """Return the text that :data:`LOW_DISK_SPACE` matches. A failed write never has this reason."""
+    return f"{required} bytes would leave {left} free; {minimum} have to stay"
+
+
 # -- the field ``reason`` of a refused request about a transaction ---------------------------
 
 PRODUCER_FENCED: Final = "producer fenced"

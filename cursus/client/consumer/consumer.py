@@ -38,10 +38,11 @@ from sys import exception
 from types import CoroutineType, TracebackType
 from typing import Any, Final, Literal, NamedTuple, Self
 
-from cursus.client import introspection
+from cursus.arguments import argument_error, read_flag, read_seconds, warn, warn_unused
+from cursus.client import arguments, introspection
 from cursus.client.batches import Record
 from cursus.client.client import Client
-from cursus.client.consumer.cursor import Cursor, Page, check_max_records
+from cursus.client.consumer.cursor import Cursor, Page, read_max_records
 from cursus.client.consumer.fetcher import Fetcher, Reset
 from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.partition_state import PartitionState
@@ -74,6 +75,10 @@ _INTERRUPTED_SECONDS: Final = 2.0
 _MAX_COMMIT_OFFSETS: Final = 1024
 #: Maximum number of rejoins for one commit, if the group keeps changing.
 _MAX_REJOINS: Final = 5
+#: The shortest pause between two looks for offsets to commit, while there are none.
+_IDLE_COMMIT_SECONDS: Final = 0.05
+#: For this long, the creator of a group applies its start also to partitions that it gains later.
+_NEW_GROUP_SECONDS: Final = 10.0
 
 
 class PartitionStatus(NamedTuple):
@@ -111,7 +116,7 @@ class Consumer:
     group, the group begins at ``"earliest"`` or ``"latest"``, and commits that position at once.
 
     ``commit`` is the interval in seconds at which the consumer commits the offsets of processed
-    records. With ``None``, the application must call :meth:`commit`. A record counts as processed
+    records. With ``None`` or ``False``, you must call :meth:`commit`. A record counts as processed
     when the application requests the next record, commits, or closes the consumer after
     handling it without an exception (:mod:`cursus.client.consumer.commit_on_close`). If the next
     records no longer exist, ``reset`` determines where the consumer continues. With ``push``, the
@@ -136,14 +141,30 @@ class Consumer:
     ) -> None:
         if group is not None and partitions is not None:
             raise ValueError("a member of a group gets its partitions from the broker")
-        if group is not None and start not in ("earliest", "latest"):
-            log.warning("group %s begins at its committed offsets, not at %r", group, start)
-        if push and until is not None:
+        arguments.require_client(client)
+        topic = arguments.read_topic(topic)
+        if group is None:
+            arguments.check_start(start)
+            if on_rebalance is not None:
+                warn_unused("on_rebalance", "without a group")
+        else:
+            if start not in ("earliest", "latest", None):
+                log.warning(
+                    "group %s begins at its committed offsets, not at start=%r", group, start
+                )
+            if not (on_rebalance is None or callable(on_rebalance)):
+                raise argument_error("on_rebalance", on_rebalance, "a function")
+            if isinstance(group, bool):
+                warn("group", group, "a name or None", f'the group is named "{group}"'.lower())
+            commit = arguments.read_commit(commit, 5.0)
+            heartbeat = arguments.read_interval("heartbeat", heartbeat, 3.0)
+        push, reset = read_flag("push", push), arguments.read_reset(reset)
+        if push and until:
             raise ValueError("a stream of the broker has no end; read until the end without push")
         self.client = client
         self.topic = topic
         self.group = group
-        self._partitions = None if partitions is None else tuple(partitions)
+        self._partitions = None if partitions is None else arguments.read_partitions(partitions)
         self._start = start
         self._reset_policy = reset
         #: Does ``start`` say where a new group begins? The wrappers with the API of the official
@@ -151,7 +172,8 @@ class Consumer:
         self.has_start = True
         #: The first offsets of a group that this consumer has created, until they are committed.
         self._initial_offsets: dict[int, int] = {}
-        self._until_end = until == "end"
+        self._new_group_deadline = 0.0
+        self._until_end = arguments.read_until(until)
         self._auto_commit_seconds = commit if group is not None else None
         self._on_rebalance = on_rebalance
         self._membership: Membership | None = None
@@ -179,7 +201,7 @@ class Consumer:
         self._fetcher = Fetcher(
             client,
             topic,
-            committed_only=committed_only,
+            committed_only=arguments.read_committed_only(committed_only),
             push=push,
             reset=reset,
             on_progress=self._state_changed.set,
@@ -259,7 +281,7 @@ class Consumer:
         self.client.join(self)  # so that closing the client closes this consumer too
         try:
             if self._membership is not None:
-                await self._membership.start()
+                await self._membership.start(wait_for_creator=self._start == "latest")
                 if self._auto_commit_seconds is not None:
                     self._tasks.append(
                         self._spawn_task(self._auto_commit_loop(self._auto_commit_seconds))
@@ -289,7 +311,7 @@ class Consumer:
         await self.await_askers()
         self.let_go(failed=self.cursor.has_new_exception())
         try:
-            return await self._shut_down(timeout)
+            return await self._shut_down(read_seconds("timeout", timeout, CLOSE_SECONDS))
         finally:
             # Once the client is closed, unprocessed records can never be committed. Warn of any.
             if self.client.closing:
@@ -401,7 +423,7 @@ class Consumer:
         offsets = {item.partition: item for item in await self.client.offsets(self.topic)}
         for partition in offsets if partitions is None else partitions:
             if partition not in offsets:
-                text = f"{self._topic_name} has no partition {partition}"
+                text = f"{self._topic_name} has no partition {partition!r}"
                 raise NotFound(text, code="partition_not_found", host=str(self.client.address))
             if partition not in self._partition_states:
                 self._begin_partition(offsets[partition], _start_offset(offsets[partition], start))
@@ -450,7 +472,11 @@ class Consumer:
         await self._revoke_partitions(revoked)
         gained = [partition for partition in partitions if partition not in self._partition_states]
         # Read the committed offsets first. Otherwise a new commit could seem beyond the log end.
-        commits = await self._fetch_committed(partitions)
+        if is_new_group:
+            commits = await self._prepare_new_group(partitions)
+        else:
+            commits = await self._fetch_committed(partitions)
+        commits |= await self._commit_first_offsets(commits)
         all_log_offsets = await self.client.offsets(self.topic) if gained else []
         for partition, committed in commits.items():
             state = self._partition_states.get(partition)
@@ -459,13 +485,9 @@ class Consumer:
                     log_offsets = all_log_offsets[partition]
                 else:  # a group on a pattern can have more partitions than one of its topics
                     log_offsets = PartitionOffsets(partition, earliest=0, latest=0, leo=0, hwm=0)
-                if is_new_group and not committed:
-                    committed = self._choose_first_offset(log_offsets)
-                    self._initial_offsets[partition] = committed
                 self._begin_partition(log_offsets, committed)
             elif committed > max(state.position, state.committed):
                 state.seek(committed)  # another member has read records in the meantime
-        await self._commit_first_offsets(commits)
         if self._on_rebalance is not None and (revoked or gained):
             result = self._on_rebalance(revoked, gained)
             if isinstance(result, Coroutine):
@@ -502,23 +524,40 @@ class Consumer:
             return 0
         return _start_offset(log_offsets, self._reset_policy)
 
-    async def _commit_first_offsets(self, commits: Mapping[int, int]) -> None:
-        """Commit the start offsets of a new group, which would otherwise restart at offset 0.
+    async def _prepare_new_group(self, partitions: Sequence[int]) -> dict[int, int]:
+        """Choose the first offsets of all partitions, and return the committed ones of these.
+
+        The requests share a round trip, because a member that joins before the commit fences it.
+        """
+        requests: list[Callable[[], Coroutine[Any, Any, Any]]] = [
+            partial(self._fetch_committed, partitions),
+            partial(self.client.offsets, self.topic),
+        ]
+        commits, logs = await run_pipelined(lambda request: request(), requests)
+        self._initial_offsets = {item.partition: self._choose_first_offset(item) for item in logs}
+        self._new_group_deadline = asyncio.get_running_loop().time() + _NEW_GROUP_SECONDS
+        return dict(commits)
+
+    async def _commit_first_offsets(self, commits: Mapping[int, int]) -> dict[int, int]:
+        """Commit and return the start offsets of a new group, which would otherwise begin at 0.
 
         If another member has joined meanwhile, the next join tries again.
         """
+        is_recent = asyncio.get_running_loop().time() < self._new_group_deadline
         self._initial_offsets = {
             partition: offset
             for partition, offset in self._initial_offsets.items()
-            if commits.get(partition) == 0
+            if not commits.get(partition) and (is_recent or partition in self._partition_states)
         }
-        if any(self._initial_offsets.values()):
+        owned = {key: offset for key, offset in self._initial_offsets.items() if key in commits}
+        if any(owned.values()):
             try:
-                await self._commit(self._initial_offsets, None)
+                await self._commit(owned, None)
             except CursusError as error:
                 # A regression means that the application has just committed a later offset.
                 if not isinstance(error, CommitFenced) and error.code != "offset_regression":
                     raise
+        return owned
 
     def _begin_partition(self, log_offsets: PartitionOffsets, position: int) -> None:
         """Start fetching at ``position``, with a warning if that is beyond the log end."""
@@ -590,7 +629,7 @@ class Consumer:
 
         The result is empty only when the consumer has ended. Raises ``TimeoutError``.
         """
-        check_max_records(max_records)
+        max_records = read_max_records(max_records)
         self._affinity.check_call()
         reader = asyncio.current_task(self._loop) or introspection.current_context()
         while (records := self.cursor.take_many(reader, max_records)) is None:
@@ -628,7 +667,7 @@ class Consumer:
         if self.cursor.commit_tracker.is_search_pending:
             await self.cursor.commit_tracker.wait_for_search()
         if not self._closed:
-            async with asyncio.timeout(timeout):
+            async with asyncio.timeout(read_seconds("timeout", timeout)):
                 if await self._wait_for_page():
                     return True
         if self._closed:  # the program may end with its loop, so the close must be complete
@@ -715,7 +754,8 @@ class Consumer:
             self.cursor.mark_processed()
             offsets = self._processed_offsets()
         if offsets:
-            await self._commit_owned(offsets, self.client.timeout if timeout is None else timeout)
+            offsets = arguments.read_offsets(offsets, self.topic)
+            await self._commit_owned(offsets, read_seconds("timeout", timeout, self.client.timeout))
 
     async def _commit_owned(self, offsets: Mapping[int, int], timeout: float) -> None:
         """Commit offsets. After a rebalance, rejoin and retry for the partitions still owned.
@@ -832,9 +872,11 @@ class Consumer:
                 raise
 
     async def _auto_commit_loop(self, seconds: float) -> None:
+        pending: dict[int, int] = {}
         while True:
+            pause = seconds if pending else max(seconds, _IDLE_COMMIT_SECONDS)
             with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
+                async with asyncio.timeout(pause):
                     await self._commit_requested.wait()
             self._commit_requested.clear()
             pending = self._auto_commit_offsets()

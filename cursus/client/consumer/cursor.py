@@ -30,6 +30,7 @@ from sys import exception
 from types import CoroutineType
 from typing import Any
 
+from cursus.arguments import to_number
 from cursus.client import introspection
 from cursus.client.batches import Record
 from cursus.client.consumer.commit_on_close import CloseOutcome, CommitTracker, RecordOwner
@@ -252,7 +253,10 @@ class Page:
         return [] if records is None else records
 
 
-def check_max_records(limit: int | None) -> None:
-    """Raise ``ValueError`` unless ``limit`` is a limit for :meth:`Cursor.take_many`."""
+def read_max_records(limit: int | None) -> int | None:
+    """Return a limit for :meth:`Cursor.take_many`. Raises ``ValueError``."""
+    if type(limit) is not int:
+        limit = to_number(limit)
     if limit is not None and not (isinstance(limit, int) and limit > 0):
         raise ValueError(f"max_records must be a whole number above 0, not {limit!r}")
+    return limit

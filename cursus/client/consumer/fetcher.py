@@ -364,7 +364,7 @@ class Fetcher:
         """
         client = self._client
         loop = asyncio.get_running_loop()
-        started_at = loop.time()
+        outage_start = loop.time() + _LONG_POLL_SECONDS
         while True:
             try:
                 page = await source.read_page(
@@ -378,7 +378,9 @@ class Fetcher:
                 raise BrokerFailed(error.message, code=error.code, host=host) from error
             except CursusError as error:
                 is_transient = error.passing
-                if not is_transient or loop.time() - started_at > client.reconnect_timeout:
+                # The time in which a healthy broker held the long poll is no part of the outage.
+                outage_start = min(outage_start, loop.time())
+                if not is_transient or loop.time() - outage_start >= client.reconnect_timeout:
                     raise
                 pause = client.backoff.next_delay_after(error)
             await asyncio.sleep(pause)

@@ -17,12 +17,20 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from cursus.client.client import Client
-from cursus.client.errors import CursusError, Fenced, OutcomeUnknown
+from cursus.client.errors import (
+    BrokerFailed,
+    Conflict,
+    CursusError,
+    Fenced,
+    NotFound,
+    OutcomeUnknown,
+)
 from cursus.client.network import responses
-from cursus.client.network.requests import LazyConnection, resolve_name
+from cursus.client.network.requests import LazyConnection, resolve_name, run_pipelined
 from cursus.client.network.responses import Assignment
 from cursus.wire.arguments import format_offsets
 from cursus.wire.frame import Command
@@ -33,6 +41,9 @@ log = logging.getLogger("cursus.client")
 OnAssignment = Callable[[Sequence[int], bool], Awaitable[None]]
 #: If a heartbeat is late by more than this time, the application has blocked the event loop.
 _BLOCKED_SECONDS: Final = 2.0
+#: How long a member waits for the first commit of a group's creator, and how often it looks.
+_CREATOR_SECONDS: Final = 1.0
+_CREATOR_POLL_SECONDS: Final = 0.05
 _OLD_GENERATION: Final = "GEN_MISMATCH"
 
 
@@ -89,13 +100,34 @@ class Membership:
         assert self._assignment is not None, "the consumer has not joined its group"
         return self._assignment
 
-    async def start(self) -> None:
+    async def start(self, *, wait_for_creator: bool = False) -> None:
         """Join the group and start to send heartbeats."""
         group = await resolve_name(self._client, "group", self._group_fields["group"], None)
         is_new_group = group not in await self._client.groups()
+        if wait_for_creator and not is_new_group:
+            with suppress(NotFound, Conflict, BrokerFailed):  # the join reports what matters
+                await self._wait_for_first_commit(group)
         self._start_task(self._heartbeat_loop())
         await self.join(is_new_group)
         self._start_task(self._rejoin_loop())
+
+    async def _wait_for_first_commit(self, group: str) -> None:
+        """Give a member that may just have created the group time to commit where it starts.
+
+        If no commit comes, the group begins at 0. It must not count as new, because a recovered
+        group has no offsets either, and would skip its records.
+        """
+        client, topic = self._client, self._group_fields["topic"]
+        count = (await client.group(group)).partition_count
+        waiting = [item.partition for item in (await client.offsets(topic))[:count] if item.latest]
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _CREATOR_SECONDS
+        while loop.time() < deadline:
+            commits = await run_pipelined(partial(client.committed, group, topic), waiting)
+            waiting = [item for item, offset in zip(waiting, commits, strict=True) if not offset]
+            if not waiting:
+                return
+            await asyncio.sleep(_CREATOR_POLL_SECONDS)
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         self._tasks.append(asyncio.ensure_future(work))

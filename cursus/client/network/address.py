@@ -258,7 +258,10 @@ def _diagnose(
     if isinstance(error, ssl.SSLCertVerificationError):
         return _diagnose_certificate(address, error)
     if isinstance(error, socket.gaierror):
-        return "unknown_host", f"the host name {address.host} cannot be resolved"
+        text = f"the host name {address.host} cannot be resolved"
+        if "," in address.host or "/" in address.host:
+            text += '; address must be one "host:port", not a list or a URL'
+        return "unknown_host", text
     if isinstance(error, ConnectionRefusedError):
         return "connection_refused", "connection refused: nothing listens on this port"
     if isinstance(error, TimeoutError):

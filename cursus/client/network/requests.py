@@ -13,8 +13,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
+from cursus.arguments import read_seconds
 from cursus.client.errors import (
     ClientClosed,
     ConnectionFailed,
@@ -45,6 +47,8 @@ from cursus.wire.frame import Command
 #: new connection if the old one has been idle for this many seconds.
 _IDLE_SECONDS: Final = 45.0
 _GRACE_SECONDS: Final = 0.1
+#: The time that is left for the last attempt of a call.
+_LAST_ATTEMPT_SECONDS: Final = 0.25
 #: Maximum number of pipelined calls. The timeout of each includes the wait for those before it.
 _MAX_PIPELINED: Final = 128
 _Item = TypeVar("_Item")
@@ -187,7 +191,9 @@ class Attempts:
     def __init__(self, client: ClientProtocol, timeout: float | None) -> None:
         self._backoff = client.backoff
         self._loop = asyncio.get_running_loop()
-        self.deadline = self._loop.time() + (client.timeout if timeout is None else timeout)
+        self.deadline = self._loop.time() + (
+            client.timeout if timeout is None else read_seconds("timeout", timeout)
+        )
         self.unknown_outcome: OutcomeUnknown | None = None
 
     async def wait_to_retry(self, error: CursusError) -> bool:
@@ -196,11 +202,7 @@ class Attempts:
             self.unknown_outcome = error
         elif not error.passing:  # the error is not transient
             return False
-        pause = self._backoff.next_delay_after(error)
-        if self._loop.time() + pause >= self.deadline:
-            return False
-        await asyncio.sleep(pause)
-        return True
+        return await pause_before_retry(self._backoff.next_delay_after(error), self.deadline)
 
     async def send_with_retries(
         self, connection: LazyConnection, command: Command, payload: CommandPayload
@@ -214,8 +216,23 @@ class Attempts:
                     raise
 
 
+async def pause_before_retry(pause: float, deadline: float) -> bool:
+    """Sleep, and return whether there is time for another attempt.
+
+    A pause that would pass the deadline is shortened, so that a call uses all of its time.
+    """
+    remaining = deadline - asyncio.get_running_loop().time()
+    if remaining > _LAST_ATTEMPT_SECONDS:
+        pause = min(pause, remaining - _LAST_ATTEMPT_SECONDS + 0.001)  # a timer may be early
+    if remaining > 0:
+        await asyncio.sleep(min(pause, remaining))
+    return pause < remaining
+
+
 async def resolve_name(client: ClientProtocol, field: str, name: str, timeout: float | None) -> str:
     """Return what the client sends for the name of a ``topic`` or ``group``."""
+    if not isinstance(name, str | Enum):  # such as a number from JSON
+        return _format_field(Command.HELP, field, name)
     attempts = Attempts(client, timeout)
     while True:
         try:
@@ -293,7 +310,7 @@ def encode_command(command: Command, fields: Mapping[str, object]) -> CommandPay
         raise encoding_error(error) from error
 
 
-def to_bytes(value: bytes | str) -> bytes:
+def to_bytes(value: bytes | str, name: str = "value") -> bytes:
     """Return the bytes of a key or a value. Raises ``TypeError`` for a number or another object."""
     if isinstance(value, str):
         try:
@@ -306,7 +323,7 @@ def to_bytes(value: bytes | str) -> bytes:
         kind = type(value).__name__
         if value is None:
             kind = 'None; Cursus has no null values, so send b"" for an empty one'
-        raise TypeError(f"a key or value must be bytes or str, not {kind}") from None
+        raise TypeError(f"{name} must be bytes or str, not {kind}") from None
 
 
 def _format_field(command: Command, field: str, value: object) -> str:

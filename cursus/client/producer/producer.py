@@ -39,6 +39,8 @@ from types import CoroutineType, ModuleType, TracebackType
 from typing import Any, Final, Literal, Self
 from weakref import WeakSet
 
+from cursus.arguments import read_flag, read_number, read_seconds, warn
+from cursus.client.arguments import read_acks, read_interval, require_client
 from cursus.client.batches import Extras
 from cursus.client.client import Client, LazyConnection
 from cursus.client.errors import ClientClosed, CursusError, OutcomeUnknown, RecordsLost
@@ -117,6 +119,13 @@ class Producer:
         timeout: float | None = None,
         partitioner: Partitioner = by_hash,
     ) -> None:
+        require_client(client)
+        acks = read_acks(acks)
+        idempotent = acks == "all" if idempotent is None else read_flag("idempotent", idempotent)
+        linger = read_interval("linger", linger or 0.0, 0.0, needed=False)
+        seconds = read_interval("timeout", timeout, client.timeout)
+        if not (partitioner is None or callable(partitioner)):
+            warn("partitioner", partitioner, "a function", "records with a key will fail")
         if idempotent and acks != "all":
             raise ValueError("an idempotent producer needs acks='all'")
         self.client = client
@@ -140,17 +149,25 @@ class Producer:
             self._lazy_connection,
             producer=_new_producer_id(client),
             acks=acks,
-            idempotent=acks == "all" if idempotent is None else idempotent,
+            idempotent=idempotent,
             linger=linger,
-            timeout=client.timeout if timeout is None else timeout,
+            timeout=seconds,
             losses=self._losses,
             affinity=self._affinity,
             on_batch_done=self._on_batch_done,
         )
-        self._batch_records = min(batch_records, MAX_RECORDS)
-        self._batch_bytes = min(batch_bytes, MAX_RECORD_SIZE)
-        self._partitioner = partitioner
-        self._free_buffer_bytes = buffer_bytes
+        self._batch_records: int = min(
+            read_number("batch_records", batch_records, 10_000), MAX_RECORDS
+        )
+        self._batch_bytes: int = min(
+            read_number("batch_bytes", batch_bytes, 1 << 20), MAX_RECORD_SIZE
+        )
+        self._partitioner = by_hash if partitioner is None else partitioner
+        #: The topics with ``round_robin``, and whether the warning about their keys is still due.
+        self._round_robin_topics: dict[str, bool] = {}
+        self._free_buffer_bytes: int = read_number("buffer_bytes", buffer_bytes, 32 << 20)
+        if self._free_buffer_bytes <= 0:
+            warn("buffer_bytes", buffer_bytes, "above 0", "no record can be sent")
         #: Bytes reserved since other tasks last had a chance to run.
         self._bytes_since_yield = 0
         self._partition_senders: dict[tuple[str, int], PartitionSender] = {}
@@ -266,13 +283,21 @@ class Producer:
         if type(value) is not bytes:  # the application may change a buffer after the call
             value = value.encode() if isinstance(value, str) else to_bytes(value)
         size = len(value) + RECORD_OVERHEAD
-        if key or partition is not None:
-            if type(key) is not bytes:
-                key = key.encode() if isinstance(key, str) else to_bytes(key or b"")
-            size += len(key)
-            batch = self._find_newest_batch(topic, key, partition)
-        else:
-            batch = self._keyless_batches.get(topic)
+        try:
+            if key or partition is not None:
+                if type(key) is not bytes:
+                    key = key.encode() if isinstance(key, str) else to_bytes(key or b"", "key")
+                size += len(key)
+                batch = self._find_newest_batch(topic, key, partition)
+            else:
+                batch = self._keyless_batches.get(topic)
+        except TypeError:
+            if isinstance(topic, str):
+                raise
+            self._affinity.check_call()
+            return await self._enqueue(  # make_entry() converts or refuses a list of topics
+                make_entry(topic, value, key, partition, extras, WAIT_BATCH, caller=None)
+            )
         # Fast path: the batch has space, no record is queued, and the same task added the last one.
         if (
             batch is not None
@@ -311,7 +336,7 @@ class Producer:
             self._affinity.check_call()
             task = asyncio.current_task(self._affinity.loop)
         queue = self._record_queue
-        if queue.queued_bytes:
+        if queue.queued_bytes or isinstance(partition, str):  # make_entry() converts a text
             return None
         if batch is None or batch.free_bytes < size:
             must_wait = self._free_buffer_bytes <= 0 or self._bytes_since_yield >= _YIELD_BYTES
@@ -324,6 +349,8 @@ class Producer:
                 return None
             if partition is None and key:
                 partition = index(self._partitioner(key, partition_count))
+                if self._round_robin_topics:
+                    self._warn_of_round_robin(topic)
             batch = self._reserve_space(topic, partition, size)
         batch.free_bytes -= size
         _note_task(batch, task, self._caller_resolver)
@@ -369,6 +396,8 @@ class Producer:
         if key or partition is not None:
             if partition is None:
                 partition = index(self._partitioner(key, self._partition_counts[topic]))
+                if self._round_robin_topics:
+                    self._warn_of_round_robin(topic)
             sender = self._partition_senders.get((topic, partition))
             batch = None if sender is None else sender.batch
         else:
@@ -447,6 +476,18 @@ class Producer:
         definition = await self.client.topic(name, timeout=timeout)
         names[topic] = name
         self._partition_counts[topic] = definition.partitions
+        if definition.partitioner == "round_robin":
+            self._round_robin_topics.setdefault(topic, True)
+
+    def _warn_of_round_robin(self, topic: str) -> None:
+        if self._round_robin_topics.get(topic):
+            self._round_robin_topics[topic] = False
+            log.warning(
+                "%s has the partitioner round_robin, but a producer sends all records of a key to "
+                "one partition, to keep their order; to spread them, omit the key or choose the "
+                "partition",
+                self._sender_context.names[topic],
+            )
 
     async def _refresh_partition_counts(self) -> None:
         """Notice new partitions, so that all producers send a key to the same partition."""
@@ -516,7 +557,7 @@ class Producer:
         self._affinity.check_call()
         self._losses.begin_flush(flush)
         try:
-            async with asyncio.timeout(timeout):
+            async with asyncio.timeout(read_seconds("timeout", timeout)):
                 self._record_queue.drain()
                 while (
                     progress := self._record_queue.get_progress_future(flush.generation)

@@ -22,13 +22,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Awaitable, Callable, Hashable
+from functools import cache, partial
 from itertools import takewhile
 from typing import Final
 
 import msgspec
 
+from cursus.arguments import argument_error, read_number, warn
+from cursus.client.arguments import read_topic
 from cursus.client.batches import Extras
 from cursus.client.errors import ClientClosed, InvalidRequest, NotAccepted
 from cursus.client.network.requests import to_bytes
@@ -101,15 +103,30 @@ def make_entry(
     caller: object,
 ) -> Entry:
     """Copy a record, which the application may change after its call. Raises if it is invalid."""
+    if type(topic) is not str and not isinstance(topic := read_topic(topic), Hashable):
+        raise argument_error("topic", topic, "one name")
     if type(value) is not bytes:
         value = value.encode() if isinstance(value, str) else to_bytes(value)
     if type(key) is not bytes:
-        key = key.encode() if isinstance(key, str) else to_bytes(key or b"")
+        key = key.encode() if isinstance(key, str) else _convert_key(key)
+    if partition is not None and isinstance(partition, str):
+        partition = read_number("partition", partition)
     size = len(value) + len(key) + RECORD_OVERHEAD
     if size > MAX_RECORD_SIZE or len(key) > MAX_TEXT:
         text = f"a record of {size} bytes with a key of {len(key)} bytes is too large"
         raise InvalidRequest(text, code="record_too_large")
     return Entry(topic, value, key, partition, extras, size, wait_for, caller)
+
+
+def _convert_key(key: bytes | None) -> bytes:
+    if isinstance(key, int | float) and not key:
+        _warn_of_zero_key()
+    return to_bytes(key or b"", "key")
+
+
+@cache  # once, and not for each record
+def _warn_of_zero_key() -> None:
+    warn("key", 0, "bytes or str", "the record has no key")
 
 
 def make_invalid_entry(error: Exception, wait_for: int, caller: object) -> Entry:

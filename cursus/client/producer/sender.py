@@ -34,6 +34,7 @@ from cursus.client.client import Client, LazyConnection
 from cursus.client.errors import CursusError, NotAccepted, OutcomeUnknown, encoding_error
 from cursus.client.loop_affinity import NO_THREAD, LoopAffinity, cancel_and_wait
 from cursus.client.network import responses
+from cursus.client.network.requests import pause_before_retry
 from cursus.client.producer.delivery_failures import (
     CallerCounters,
     Loss,
@@ -45,8 +46,8 @@ from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
 from cursus.wire.reasons import needs_new_epoch
 
-#: A batch accepts records during this fraction of its timeout, so that its newest record still has
-#: the rest of the timeout to be delivered.
+#: A batch accepts records during this fraction of its timeout, so that its oldest record does not
+#: wait much longer than the timeout.
 _OPEN_FRACTION: Final = 0.25
 
 
@@ -410,14 +411,7 @@ class PartitionSender:
         """
         context, client = self._sender_context, self._sender_context.client
         count = len(batch.values)
-        # The timeout runs from the creation of the batch. If a blocked event loop has kept the
-        # batch open beyond _OPEN_FRACTION of the timeout, the excess is added.
-        deadline = (
-            max(batch.created_at, batch.closed_at - context.timeout * _OPEN_FRACTION)
-            + context.timeout
-        )
-        # Retry for at least half the timeout, even if the next pause would pass the deadline.
-        retry_until = batch.closed_at + context.timeout / 2
+        deadline = batch.closed_at + context.timeout  # the newest record gets the whole timeout
         unknown_outcome: CursusError | None = None
         failure: CursusError
         payload = self._encode(batch)
@@ -455,12 +449,8 @@ class PartitionSender:
                     if not context.idempotent:
                         raise unknown_outcome from error
             client.counters["cursus.producer.retries"] += 1
-            pause = client.backoff.next_delay_after(failure)
-            if (now := self.loop.time()) + pause >= deadline:
-                if now >= retry_until:
-                    raise unknown_outcome or failure
-                pause = retry_until - now + 0.001  # a timer may be a little early
-            await asyncio.sleep(pause)
+            if not await pause_before_retry(client.backoff.next_delay_after(failure), deadline):
+                raise unknown_outcome or failure
 
     def _start_new_epoch(self) -> None:
         self._epoch += 1

@@ -81,7 +81,8 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
             path for it in partitions for path in (it.doubtful_file, it.conflicting_file) if path
         )
         text = (
-            f"Left out {format_quantity(count, 'possibly corrupt record')}, which the salvage keeps"
+            f"Left out {format_quantity(count, 'record')} whose content or place is uncertain, "
+            "which the salvage keeps"
         )
         yield Missing("doubtful", count, text, tuple(files))
 
@@ -116,7 +117,10 @@ def _describe_left_out(
     )
     text = f"Left out {amounts}, which the salvage keeps"
     if lacking["record"]:
-        text += ". A backup in --fill-from may have the missing records before them"
+        text += (
+            ". The events after a lost one come back with a backup that has it, or with a "
+            "placeholder event, as the manual shows"
+        )
     return Missing("left_out", sum(lacking.values()), text, tuple(restore_plan.left_out))
 
 

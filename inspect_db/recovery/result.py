@@ -16,6 +16,7 @@ import msgspec
 
 from cursus.formats.json import user_json
 from cursus.formats.metadata.access_risks import Risk
+from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED, IncompleteTransaction
 from cursus.formats.recovery.salvage_report import Difference, LostKeys
 from inspect_db.check.assessment import Step
 
@@ -81,12 +82,16 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     #: The topics that may admit more clients than before, or whose settings are unknown.
     access: tuple[Risk, ...] = ()
+    #: The topics whose settings come from a manifest that is older than the logs.
+    outdated_settings: tuple[str, ...] = ()
     #: The logins that may read each protected topic in which groups have offsets.
     logins: dict[str, tuple[str, ...]] = {}
     #: What the comparison with the backups has found. The offsets are the old ones.
     differences: tuple[Difference, ...] = ()
     #: The keys of compacted topics that only a backup had.
     lost_keys: tuple[LostKeys, ...] = ()
+    #: As in the report of the salvage, with the old offsets.
+    incomplete_transactions: tuple[IncompleteTransaction, ...] = NOT_EXAMINED
 
 
 def encode(result: RecoveryReport) -> bytes:

@@ -19,6 +19,7 @@ import asyncio
 import os
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 from msgspec import structs
 
@@ -42,6 +43,7 @@ from inspect_db.bootstrap.definitions import derive_expectations
 from inspect_db.check.assessment import Step
 from inspect_db.check.scrub_result import describe_repairs
 from inspect_db.failure import Failure
+from inspect_db.incident import applications, causes, way_out
 from inspect_db.recovery import finalise, result
 from inspect_db.recovery.missing import list_missing
 from inspect_db.recovery.private_broker import PrivateBroker
@@ -55,9 +57,9 @@ from inspect_db.recovery.work_dir import (
     open_staging,
     write_durably,
 )
-from inspect_db.salvage import salvage_with_report
 from inspect_db.salvage.backfill import is_about_expiry
-from inspect_db.salvage.passed_records import warn_from_report
+from inspect_db.salvage.backups.passed_records import warn_from_report
+from inspect_db.salvage.directory import salvage_and_keep_open
 
 
 def recover(request: RecoveryRequest) -> RecoveryReport:
@@ -133,9 +135,73 @@ def _build(
     paths = request.paths
     in_use = _is_in_use(source)
     source_state = _read_source_state(source)
-    salvage_report = salvage_with_report(
-        source, staging.salvage, fill_from=request.fill_from, settings=request.settings
+    salvage_report, application_notes, is_manifest_outdated = _salvage(request, source, staging)
+    _require_space_to_restore(request, staging, salvage_report)
+    restore_plan = _restore(request, source, staging, broker, salvage_report)
+
+    with stage("validating the new directory"):
+        finalise.seal(staging.log_dir)
+        topics, groups = finalise.verify_and_count(staging.log_dir, restore_plan)
+    warnings = _hand_over_directory(staging, source, paths.new_dir)
+    _write_offset_files(staging, paths, salvage_report, restore_plan)
+    settings = _review_settings(
+        request, staging, salvage_report, restore_plan, is_manifest_outdated=is_manifest_outdated
     )
+    losses = tuple(list_missing(salvage_report, restore_plan, topics, settings.guessed_topics))
+    notes = [
+        text.replace(staging.salvage, paths.salvage)
+        for text in _list_notes(salvage_report, restore_plan)
+    ]
+    # An uncompressed tar archive has no checksum, and one topic is not a whole log directory.
+    may_source_be_partial = source.is_uncompressed_tar or source.kind == "topic"
+    in_use = in_use or _is_in_use(source)  # a broker may have started meanwhile
+    steps = _list_steps(
+        request, source, salvage_report, restore_plan, settings.logins, application_notes, in_use
+    )
+    return RecoveryReport(
+        complete=salvage_report.complete and not (losses or may_source_be_partial),
+        source=source.name,
+        new_dir=paths.new_dir,
+        salvage_dir=paths.salvage,
+        positions_file=None if restore_plan.positions is None else paths.positions,
+        records=sum(item.records for item in topics),
+        topics=topics,
+        groups=groups,
+        open_topics=settings.open_topics,
+        settings_file=settings.draft_file,
+        rerun_command=settings.draft_file and _format_rerun_command(request, settings.draft_file),
+        missing=losses,
+        notes=tuple(dict.fromkeys(notes)),
+        steps=tuple(steps),
+        request_digest=digest,
+        source_state=source_state,
+        backup_settings_notes=salvage_report.backup_settings_notes,
+        warnings=tuple(warnings),
+        checksum_list_digest=finalise.hash_checksum_list(staging.log_dir),
+        access=settings.risks,
+        outdated_settings=settings.outdated_topics,
+        logins=settings.logins,
+        differences=salvage_report.differences,
+        lost_keys=tuple(item for part in salvage_report.partitions for item in part.lost_keys),
+        incomplete_transactions=salvage_report.incomplete_transactions,
+    )
+
+
+def _salvage(
+    request: RecoveryRequest, source: sources.Source, staging: StagingDirectory
+) -> tuple[Report, list[str], bool]:
+    """Return the report, the notes for applications, and whether the manifest is outdated."""
+    with salvage_and_keep_open(
+        source, staging.salvage, fill_from=request.fill_from, settings=request.settings
+    ) as (salvage_report, directory):
+        application_notes = list(applications.list_notes_from_report(directory, salvage_report))
+        is_manifest_outdated = causes.is_manifest_outdated(causes.classify_findings(directory.plan))
+    return salvage_report, application_notes, is_manifest_outdated
+
+
+def _require_space_to_restore(
+    request: RecoveryRequest, staging: StagingDirectory, salvage_report: Report
+) -> None:
     # Backups and the journal can add any amount, which the first estimate does not know.
     files = (
         os.path.join(staging.salvage, item.file)
@@ -145,11 +211,24 @@ def _build(
     size = sum(map(os.path.getsize, files))
     request.require_free_space(size)
 
-    # A topic's definition comes from the salvage, or from the *expectations* that the user has
-    # passed with ``--expect``. Otherwise it is inferred.
+
+def _find_defined_topics(request: RecoveryRequest, salvage_report: Report) -> set[str]:
+    """Return the topics whose definition is in the salvage, or in the file of ``--expect``."""
+    saved = (item for item in salvage_report.topics if item.definition)
+    expected = request.expected.topics if request.expected else ()
+    return {item.topic for item in saved} | {item.topic for item in expected}
+
+
+def _restore(
+    request: RecoveryRequest,
+    source: sources.Source,
+    staging: StagingDirectory,
+    broker: PrivateBroker,
+    salvage_report: Report,
+) -> restore.Plan:
+    """Send the salvage to the private broker. A topic without a definition gets an inferred one."""
     user_expectations = request.expected or expectations.Expectations()
-    defined_topics = {item.topic for item in salvage_report.topics if item.definition}
-    defined_topics.update(item.topic for item in user_expectations.topics)
+    defined_topics = _find_defined_topics(request, salvage_report)
     undefined_topics = {item.topic for item in salvage_report.topics} - defined_topics
     inferred = infer_topics(source, salvage_report, undefined_topics)
     all_expectations = expectations.Expectations(
@@ -160,74 +239,58 @@ def _build(
         salvage = restore.Salvage(staging.salvage)
     except restore.RestoreError as error:
         raise Failure("; ".join(error.args)) from error
-    restore_plan = asyncio.run(restore_salvage(broker, salvage, all_expectations))
+    return asyncio.run(restore_salvage(broker, salvage, all_expectations))
 
-    with stage("validating the new directory"):
-        finalise.seal(staging.log_dir)
-        topics, groups = finalise.verify_and_count(staging.log_dir, restore_plan)
-    warnings = _hand_over_directory(staging, source, paths.new_dir)
-    _write_offset_files(staging, paths, salvage_report, restore_plan)
 
-    # Find the topics whose settings are guessed, or may admit more clients than before.
+class _SettingsReview(NamedTuple):
+    """What the operator must know about the new topics, and the file for correcting them."""
+
+    guessed_topics: list[str]
+    outdated_topics: tuple[str, ...]
+    open_topics: tuple[str, ...]
+    risks: tuple[access_risks.Risk, ...]
+    logins: dict[str, tuple[str, ...]]
+    draft_file: str | None
+
+
+def _review_settings(
+    request: RecoveryRequest,
+    staging: StagingDirectory,
+    salvage_report: Report,
+    restore_plan: restore.Plan,
+    *,
+    is_manifest_outdated: bool,
+) -> _SettingsReview:
+    """Find the topics whose settings may be wrong, and write a draft for correcting them."""
+    user_expectations = request.expected or expectations.Expectations()
     definitions = [item.definition for item in restore_plan.topics]
-    guessed_topics = to_expected_topics(
-        item for item in definitions if item.name not in defined_topics
-    )
-    guessed_names = sorted(item.topic for item in guessed_topics)
     policies = access_risks.policies_by_topic(definitions)
+    guessed = sorted(policies.keys() - _find_defined_topics(request, salvage_report))
     risks = salvage_report.find_access_risks(
         policies, {access_risks.EXPECTATIONS: user_expectations.policies}
     )
-    if risks:
-        _write_settings_draft(staging, paths, risks, definitions, user_expectations)
-
-    logins = _list_logins(restore_plan, policies)
-    losses = tuple(list_missing(salvage_report, restore_plan, topics, guessed_names))
-    notes = [
-        text.replace(staging.salvage, paths.salvage)
-        for text in _list_notes(salvage_report, restore_plan)
-    ]
-    # An uncompressed tar archive has no checksum, and one topic is not a whole log directory.
-    may_source_be_partial = source.is_uncompressed_tar or source.kind == "topic"
-    in_use = in_use or _is_in_use(source)  # a broker may have started meanwhile
-    return RecoveryReport(
-        complete=salvage_report.complete and not (losses or may_source_be_partial),
-        source=source.name,
-        new_dir=paths.new_dir,
-        salvage_dir=paths.salvage,
-        positions_file=None if restore_plan.positions is None else paths.positions,
-        records=sum(item.records for item in topics),
-        topics=topics,
-        groups=groups,
-        open_topics=tuple(
-            sorted(item.topic for item in guessed_topics if item.auth_policy == "open")
-        ),
-        settings_file=paths.settings_file if risks else None,
-        rerun_command=_format_rerun_command(request, paths.settings_file) if risks else None,
-        missing=losses,
-        notes=tuple(dict.fromkeys(notes)),
-        steps=tuple(_list_steps(request, source, salvage_report, restore_plan, logins, in_use)),
-        request_digest=digest,
-        source_state=source_state,
-        backup_settings_notes=salvage_report.backup_settings_notes,
-        warnings=tuple(warnings),
-        checksum_list_digest=finalise.hash_checksum_list(staging.log_dir),
-        access=risks,
-        logins=logins,
-        differences=salvage_report.differences,
-        lost_keys=tuple(item for part in salvage_report.partitions for item in part.lost_keys),
+    outdated = policies.keys() - user_expectations.policies if is_manifest_outdated else set()
+    if doubtful := outdated | {risk.topic for risk in risks}:
+        _write_settings_draft(staging, request.paths, doubtful, definitions, user_expectations)
+    return _SettingsReview(
+        guessed_topics=guessed,
+        outdated_topics=tuple(sorted(outdated.difference(guessed))),
+        open_topics=tuple(name for name in guessed if policies[name].auth_policy == "open"),
+        risks=risks,
+        logins=_list_logins(restore_plan, policies),
+        draft_file=request.paths.settings_file if doubtful else None,
     )
 
 
 def _write_settings_draft(
     staging: StagingDirectory,
     paths: cutover.RecoveryPaths,
-    risks: Collection[access_risks.Risk],
+    topics: set[str],
     definitions: list[TopicDefinition],
     user_expectations: expectations.Expectations,
 ) -> None:
     """Write an ``expected.json`` that the operator can correct, and pass to another run."""
-    names_to_draft = {risk.topic for risk in risks}.difference(user_expectations.policies)
+    names_to_draft = topics.difference(user_expectations.policies)
     drafted = to_expected_topics(item for item in definitions if item.name in names_to_draft)
     draft = expectations.Expectations(
         (*drafted, *user_expectations.topics), user_expectations.groups
@@ -369,6 +432,7 @@ def _list_steps(
     salvage_report: Report,
     restore_plan: restore.Plan,
     logins: Mapping[str, tuple[str, ...]],
+    application_notes: list[str],
     in_use: bool,
 ) -> Iterator[Step]:
     """Yield the steps that the operator must take to install the new directory."""
@@ -394,7 +458,7 @@ def _list_steps(
     if logins:  # only a finished recovery knows them
         described_logins = safe_text(access_risks.describe_logins(logins))
         offset_warnings += f" These topics need a login: {described_logins}."
-    for step in steps:
+    for step in way_out.add_application_notes(steps, list(map(safe_text, application_notes))):
         text = step.text + offset_warnings if step.restores_offsets else step.text
         # For an archive, the broker's directory is unknown, so no script can replace it. Make every
         # command an example, or a script would apply the new offsets to the old log.

@@ -19,6 +19,8 @@ from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.formats.metadata import access_risks
 from inspect_db.bootstrap.cutover import BUILT, STOP, RecoveryPaths
 from inspect_db.check.assessment import Step, split_sentences
+from inspect_db.check.transaction_text import describe_incomplete
+from inspect_db.incident.way_out import OUTDATED_MANIFEST
 from inspect_db.recovery.result import Missing, RecoveryReport
 
 _MOST_DETAILS: Final = 3
@@ -71,7 +73,9 @@ def _list_access_warnings(result: RecoveryReport) -> Iterator[str]:
         access_risks.Risk(name, "unknown_settings", open=name in result.open_topics)
         for name in unknown_topics
     ]
-    return (f"{safe_text(text)}." for text in access_risks.format_risk_warnings(risks))
+    yield from (f"{safe_text(text)}." for text in access_risks.format_risk_warnings(risks))
+    if result.outdated_settings:
+        yield f"WARNING: {OUTDATED_MANIFEST}"
 
 
 def _choose_headline(result: RecoveryReport) -> str:
@@ -110,6 +114,8 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
         yield f"{safe_text(item.text)}."
         if number < detailed_kinds:
             yield from _list_details(item, max_details)
+    if result.missing:
+        yield from map(safe_text, describe_incomplete(result.incomplete_transactions, "the report"))
     # The step that restores the offsets already says where the groups start.
     if result.groups and not any(step.restores_offsets for step in result.steps):
         yield "Consumer groups start at the first record."

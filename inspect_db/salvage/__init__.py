@@ -6,14 +6,14 @@ damaged part of a file, in deleted segments and in older formats. It is complete
 the directory shows a loss. Nothing is written to the log directory.
 
 Start with ``directory``. For each partition, ``log`` finds the records and gaps, ``backfill`` fills
-gaps from backups, ``scrub`` compares the records with the backups, and ``partition`` writes the
+gaps from backups, ``backups.scrub`` compares the records with them, and ``partition`` writes the
 lines. ``positions`` decides which consumer offsets are provably exact.
 
 Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, section 13.
 """
 
 from cursus.formats.recovery.salvage_report import FilledRange, Gap, Reason, Report, Salvaged
-from inspect_db.salvage.copies import Backup, open_backups
+from inspect_db.salvage.backups.copies import Backup, open_backups
 from inspect_db.salvage.directory import DirectorySalvage, salvage, salvage_with_report
 
 __all__ = [

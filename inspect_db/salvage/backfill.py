@@ -25,13 +25,17 @@ from cursus import layout
 from cursus.console.terminal import format_range
 from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats.record import Record
-from cursus.formats.recovery.salvage_report import FilledRange, Gap
+from cursus.formats.recovery.salvage_report import Gap
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.plan import Plan
 from inspect_db.check.scrub_result import Scrub
-from inspect_db.salvage.comparison import Comparison, find_first_difference, find_nearest_offsets
-from inspect_db.salvage.expiry import Expiry, find_expiry
+from inspect_db.salvage.backups.comparison import (
+    Comparison,
+    find_first_difference,
+    find_nearest_offsets,
+)
+from inspect_db.salvage.backups.expiry import Expiry, find_expiry
 from inspect_db.salvage.extents import (
     NO_EXTENTS,
     Extents,
@@ -39,7 +43,7 @@ from inspect_db.salvage.extents import (
     find_common_spans,
 )
 from inspect_db.salvage.frames import split_into_records
-from inspect_db.salvage.log import Log
+from inspect_db.salvage.log import Log, group_filled_ranges
 
 _END: Final = layout.MAX_OFFSET
 _MAY_HAVE_EXPIRED: Final = "retention may have removed them"
@@ -144,7 +148,7 @@ def apply_scrub(log: Log, scrub: Scrub, comparisons: Sequence[Comparison]) -> No
         if restored_offsets:
             log.key_source_end = max(log.key_source_end, backup_log.trusted_end)
         if replaced_offsets or restored_offsets:
-            log.filled_ranges += _group_ranges(
+            log.filled_ranges += group_filled_ranges(
                 log.replace_from_backup(backup_log, [*replaced_offsets, *restored_offsets]),
                 backup.name,
             )
@@ -242,8 +246,10 @@ class _GapFiller:
                 )
         if extents_by_gap:
             extents, superseded_gaps = self._drop_superseded_records(np.concatenate(extents_by_gap))
-            log.filled_ranges += _group_ranges(extents, self.backup_name)
-            log.add_backup_extents(self._backup_log, extents, compacted_gaps + superseded_gaps)
+            log.filled_ranges += group_filled_ranges(extents, self.backup_name)
+            log.add_backup_extents(
+                self._backup_log.segments, extents, compacted_gaps + superseded_gaps
+            )
         # Records beyond the log end fill no gap. They are only noted, for the report.
         backup_end = self._backup_log.trusted_end
         if backup_end > log.end and not self._explain_mismatch(log.end, _END):
@@ -405,7 +411,7 @@ class _GapFiller:
         surviving = np.concatenate([extents[~is_affected], single_records[~is_superseded]])
         gaps = [
             Gap(it.first, it.last, "compacted")
-            for it in _group_ranges(single_records[is_superseded], "")
+            for it in group_filled_ranges(single_records[is_superseded], "")
         ]
         return surviving[np.argsort(surviving["offset"], kind="stable")], gaps
 
@@ -413,19 +419,3 @@ class _GapFiller:
 def _supersedes(record: Record) -> bool:
     """Does this record let compaction remove the earlier values of its key?"""
     return bool(record.key) and not record.is_control and record.transaction_state != b"aborted"
-
-
-def _group_ranges(extents: Extents, origin: str) -> list[FilledRange]:
-    """Group ``extents`` into runs of consecutive offsets that come from the backup ``origin``."""
-    if not len(extents):
-        return []
-    extents = extents[np.unique(extents["offset"], return_index=True)[1]]
-    starts = np.flatnonzero(np.append(True, ~continues_previous(extents)))
-    sizes = np.add.reduceat(extents["record_count"].astype(np.int64), starts).tolist()
-    markers = np.add.reduceat(extents["marker_count"].astype(np.int64), starts).tolist()
-    return [
-        FilledRange(first, first + size - 1, size - count, origin)
-        for first, size, count in zip(
-            extents["offset"][starts].tolist(), sizes, markers, strict=True
-        )
-    ]

@@ -34,7 +34,7 @@ from cursus.formats.segment.columns import (
 )
 from cursus.formats.segment.text_column import Mask, TextColumn
 from inspect_db.salvage.extents import Extent, Extents
-from inspect_db.salvage.frames import LENGTH_BYTES, Segment
+from inspect_db.salvage.frames import LENGTH_BYTES, FrameSource
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import Entry
 
@@ -57,7 +57,7 @@ def read_sorted_columns(log: Log, extent: Extent) -> RecordColumns | None:
     return columns if np.array_equal(columns.offset, expected_offsets) else None
 
 
-def decode_columns(segment: Segment, extent: Extent) -> RecordColumns | None:
+def decode_columns(segment: FrameSource, extent: Extent) -> RecordColumns | None:
     """Decode the records of an extent in file order, without checking their offsets.
 
     Each record is stored as a *frame*: a length field, a prefix (magic, topic and partition), and
@@ -65,7 +65,7 @@ def decode_columns(segment: Segment, extent: Extent) -> RecordColumns | None:
     at once. It returns ``None`` if the format is unknown or the frames do not match the extent. The
     caller then reads the records one by one.
     """
-    with segment.evidence.open(segment.ref.path) as source:
+    with segment.open() as source:
         buffer = bytearray(source.pread(extent.length, extent.position))
     bytes_read = len(buffer)
     topic = os.fsencode(segment.ref.topic)
@@ -178,7 +178,7 @@ def read_transaction_entries(log: Log) -> Iterator[Entry]:
             entries = [
                 ((it.transactional_id, it.epoch), it.offset, it.transaction_marker)
                 for _, it in log.read_records(extents)
-                if it.transactional_id or it.transaction_state or it.transaction_marker
+                if has_transaction_field(it)
             ]
             yield from sorted(entries, key=_by_offset_with_markers_first)
 
@@ -186,6 +186,11 @@ def read_transaction_entries(log: Log) -> Iterator[Entry]:
 def _by_offset_with_markers_first(entry: Entry) -> tuple[int, bool]:
     _, offset, marker = entry
     return offset, not marker
+
+
+def has_transaction_field(record: Record) -> bool:
+    """Is this a record or a marker of a transaction?"""
+    return bool(record.transactional_id or record.transaction_state or record.transaction_marker)
 
 
 def is_in_transaction(columns: RecordColumns) -> Mask:

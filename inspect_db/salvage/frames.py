@@ -27,11 +27,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import reduce
 from itertools import groupby
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import numpy as np
 
@@ -52,7 +52,7 @@ from cursus.formats.segment.versions import decode_any
 from cursus.layout import MAX_OFFSET
 from cursus.replay import release
 from cursus.replay.batches import Batch
-from cursus.replay.interfaces import ByteSource, Evidence, RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.rows.records import ScannedRecord
 from inspect_db.failure import Failure
 from inspect_db.salvage.extents import (
@@ -88,6 +88,24 @@ class Hole(NamedTuple):
     is_later_format: bool
     position: int
     length: int
+
+
+class Readable(Protocol):
+    """The open bytes of a segment."""
+
+    def pread(self, length: int, position: int) -> bytes: ...
+
+
+class FrameSource(Protocol):
+    """What an extent points into: a :class:`Segment`, or records that are only in memory."""
+
+    ref: SegmentRef
+
+    def open(self) -> AbstractContextManager[Readable]: ...
+
+    def read_frames(
+        self, source: Readable, extent: Extent
+    ) -> Iterator[tuple[int, int, Record]]: ...
 
 
 class Segment:
@@ -148,7 +166,11 @@ class Segment:
             stop = int(good["offset"][index]) if index < len(good) else MAX_OFFSET + 1
             yield Hole(start, stop, end in self._later_format_hole_ends, position, end - position)
 
-    def read_frames(self, source: ByteSource, extent: Extent) -> Iterator[tuple[int, int, Record]]:
+    def open(self) -> AbstractContextManager[Readable]:
+        """Open the file."""
+        return self.evidence.open(self.ref.path)
+
+    def read_frames(self, source: Readable, extent: Extent) -> Iterator[tuple[int, int, Record]]:
         """The position, length and record of each frame of an extent, in file order."""
         data = source.pread(extent.length, extent.position)
         start = 0
@@ -437,7 +459,7 @@ class Segment:
 
 
 def read_extents(
-    segments: Sequence[Segment], extents: Extents
+    segments: Sequence[FrameSource], extents: Extents
 ) -> Iterator[tuple[Extent, list[Record]]]:
     """Read the records of each extent, ordered by offset.
 
@@ -448,7 +470,7 @@ def read_extents(
         part = map(Extent._make, extents[start : start + _ROWS_AT_ONCE].tolist())
         for number, segment_extents in groupby(part, attrgetter("segment")):
             segment = segments[number]
-            with segment.evidence.open(segment.ref.path) as source:
+            with segment.open() as source:
                 for extent in segment_extents:
                     records = [record for _, _, record in segment.read_frames(source, extent)]
                     records.sort(key=_OFFSET)
@@ -461,13 +483,13 @@ def read_extents(
 
 
 def split_into_records(
-    segments: Sequence[Segment] | Mapping[int, Segment], extents: Extents
+    segments: Sequence[FrameSource] | Mapping[int, FrameSource], extents: Extents
 ) -> Extents:
     """Replace each extent with one extent for each of its records."""
     arrays = [NO_EXTENTS]
     for extent in map(Extent._make, extents.tolist()):
         segment = segments[extent.segment]
-        with segment.evidence.open(segment.ref.path) as source:
+        with segment.open() as source:
             single_records = [
                 extent._replace(
                     offset=record.offset,

@@ -32,9 +32,9 @@ from cursus.formats.topic_pattern import is_subscribed_to
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db.salvage import definitions
-from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.from_copies import find_backup_offsets
-from inspect_db.salvage.offset_limits import Limits, lower_offsets
+from inspect_db.salvage.backups.comparison import Comparison
+from inspect_db.salvage.backups.from_copies import find_backup_offsets
+from inspect_db.salvage.backups.offset_limits import Limits, lower_offsets
 from inspect_db.salvage.positions import GroupEpoch, Positions
 
 _UNDATED: Final = "undated"

@@ -40,6 +40,7 @@ from inspect_db.salvage.extents import (
     Extent,
     Extents,
     begins_within,
+    continues_previous,
     covers_offsets,
     drop_marker_only,
     find_suspect_offsets,
@@ -48,8 +49,9 @@ from inspect_db.salvage.extents import (
     merge_adjacent,
     overlaps_another,
 )
-from inspect_db.salvage.frames import Hole, Segment, read_extents, split_into_records
+from inspect_db.salvage.frames import FrameSource, Hole, Segment, read_extents, split_into_records
 from inspect_db.salvage.gaps import GapClassifier
+from inspect_db.salvage.journal_segment import JournalSegment
 from inspect_db.salvage.problems import KnownEnd, list_known_ends, predates_manifests
 
 
@@ -88,8 +90,8 @@ class Log:
             )
             for number, item in enumerate(self.files.segments)
         ]
-        #: The directory's own segments, followed by those of backups.
-        self.segments = list(self.own_segments)
+        #: The directory's own segments, followed by those of backups and of the journal.
+        self.segments: list[FrameSource] = list(self.own_segments)
         # Live segments come first, so that the stable sort prefers their records.
         extents = np.concatenate(
             [self._collect_extents(deleted=deleted) for deleted in (False, True)]
@@ -201,21 +203,31 @@ class Log:
 
     # -- records of backups -----------------------------------------------------------------
 
-    def add_backup_extents(self, backup: Log, extents: Extents, compacted: list[Gap]) -> None:
+    def add_backup_extents(
+        self, segments: Sequence[FrameSource], extents: Extents, compacted: list[Gap]
+    ) -> None:
         """Add extents of a backup, and the offsets among them that compaction has removed."""
         extents = extents.copy()
         extents["segment"] += len(self.segments)
-        self.segments += backup.segments
+        self.segments += segments
         self.trusted_extents = self._sort_by_offset(np.concatenate([self.trusted_extents, extents]))
         self._compacted_gaps += compacted
         # Retention removes the oldest records first, and it has not removed these.
         self.rule_out_expiry(int(extents["offset"].min(initial=layout.MAX_OFFSET)))
 
+    def add_journal_records(self, records: Sequence[Record]) -> None:
+        """Fill lost offsets with the journal's copies, which then count like those of a backup."""
+        segment = JournalSegment(self.key, records)
+        self.add_backup_extents([segment], segment.extents, compacted=[])
+        self.filled_ranges += group_filled_ranges(segment.extents, layout.JOURNAL)
+        self.filled_ranges.sort(key=lambda item: item.first)
+        self.forget_repaired_damage()
+
     def replace_from_backup(self, backup: Log, offsets: Sequence[int]) -> Extents:
         """Replace the records at these offsets with the backup's, and return their extents."""
         extents, _ = backup.split_at(offsets)
         _, self.trusted_extents = self.split_at(extents["offset"].tolist())
-        self.add_backup_extents(backup, extents, compacted=[])
+        self.add_backup_extents(backup.segments, extents, compacted=[])
         return extents
 
     def select_backup_extents(self) -> Extents:
@@ -240,11 +252,13 @@ class Log:
         """
         backup_extents = self.select_backup_extents()
         lost_gaps = [gap for gap in self.gaps if gap.is_loss]
-        doubtful = self.doubtful_extents
+        doubtful, filled_earlier = self.doubtful_extents, set(self.filled_holes)
         is_replaced = covers_offsets(backup_extents, doubtful["offset"])
         for number, segment in enumerate(self.own_segments):
             next_base = None if segment.ref.deleted else segment.ref.following
             for hole in segment.list_holes():
+                if hole in filled_earlier:
+                    continue
                 stop = min(hole.stop_offset, next_base or layout.MAX_OFFSET)
                 replacements = backup_extents[
                     begins_within(backup_extents, hole.start_offset, stop)
@@ -325,6 +339,22 @@ class Log:
             return checkpoints.decode_any_hwm(data)
         except (FormatError, UnreadableError):
             return 0
+
+
+def group_filled_ranges(extents: Extents, origin: str) -> list[FilledRange]:
+    """Group ``extents`` into runs of consecutive offsets that come from ``origin``."""
+    if not len(extents):
+        return []
+    extents = extents[np.unique(extents["offset"], return_index=True)[1]]
+    starts = np.flatnonzero(np.append(True, ~continues_previous(extents)))
+    sizes = np.add.reduceat(extents["record_count"].astype(np.int64), starts).tolist()
+    markers = np.add.reduceat(extents["marker_count"].astype(np.int64), starts).tolist()
+    return [
+        FilledRange(first, first + size - 1, size - count, origin)
+        for first, size, count in zip(
+            extents["offset"][starts].tolist(), sizes, markers, strict=True
+        )
+    ]
 
 
 def _find_offset_after(extents: Extents) -> int:

@@ -33,7 +33,7 @@ from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_names, collect_suspects
-from inspect_db.salvage.copies import Backup
+from inspect_db.salvage.backups.copies import Backup
 from inspect_db.salvage.extents import (
     Extents,
     get_last_offsets,

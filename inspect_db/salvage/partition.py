@@ -44,11 +44,12 @@ from cursus.formats.segment.later_records import ExtendedRecord, checksum_matche
 from cursus.layout import FileKind
 from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
 from cursus.replay.finding_limits import format_names
-from inspect_db.check.scrub_result import describe_loss
+from inspect_db.check.scrub_result import Scrub, describe_loss
 from inspect_db.salvage import blocks, output
+from inspect_db.salvage.commits.history import CommitHistory
 from inspect_db.salvage.extents import Extent, Extents
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.transactions import Decisions, Journal
+from inspect_db.salvage.snapshots import drop_withdrawn, find_doubtful_positions
 
 #: The subdirectories of a salvage. The main files are at the top.
 _MAIN = ""
@@ -79,8 +80,9 @@ class PartitionSalvage:
     ``doubtful``, so that a restore does not bring back what was deleted on purpose.
     """
 
-    def __init__(self, log: Log, journal: Journal, *, trusted: bool) -> None:
+    def __init__(self, log: Log, history: CommitHistory, scrub: Scrub, *, trusted: bool) -> None:
         self._log = log
+        self._scrub = scrub
         self._evidence = log.evidence
         self._files = log.files
         self._startup_result = log.plan.partitions.get(log.key)
@@ -92,8 +94,8 @@ class PartitionSalvage:
         self._versions: dict[bytes, int] = {}
         self._trusted = trusted
         self._has_lost_offsets = any(gap.is_loss for gap in log.gaps)
-        # Knows the outcome of each transaction, from the log's markers and the journal.
-        self._decisions = Decisions(journal, log.key, blocks.read_transaction_entries(log))
+        self._decisions = history.decide_transactions(log)
+        self._unplaced_copies = history.list_unplaced_copies(log.key)
         self._report_vanished_segments()
 
     def _report_vanished_segments(self) -> None:
@@ -139,7 +141,7 @@ class PartitionSalvage:
         if count := counts[_DOUBTFUL_SNAPSHOTS]:
             self._add_problem(
                 f"{format_quantity(count, 'snapshot')} may be "
-                "damaged or newer than the saved events: "
+                "damaged, withdrawn or newer than the saved events: "
                 f"{paths[_DOUBTFUL_SNAPSHOTS]}"
             )
         self._check_log()
@@ -270,8 +272,8 @@ class PartitionSalvage:
 
     def _is_in_deleted_segment(self, extent: Extent) -> bool:
         """Is the extent in a segment of this directory that retention has marked as deleted?"""
-        segment = self._log.segments[extent.segment]
-        return segment.ref.deleted and segment.evidence is self._evidence
+        own_segments = self._log.own_segments
+        return extent.segment < len(own_segments) and own_segments[extent.segment].ref.deleted
 
     def _read_doubtful_and_journal_lines(self) -> _Lines:
         """Yield the possibly corrupt records, and those that only the journal has."""
@@ -334,12 +336,15 @@ class PartitionSalvage:
             if not record.is_control:
                 self._from_journal += 1
                 yield _MAIN, record, record.offset
-        # If retention or compaction explains all gaps, absent records are no loss.
+        copies = list(self._unplaced_copies)
+        # ``_decisions`` also sees a changed record, and the formats of other releases. But if
+        # retention or compaction explains all gaps, the records that it has not seen are no loss.
         if has_lost_records or (self._trusted and not self._log.gaps):
-            # Their place in the log is unknown. At its end, they could replace newer values.
-            for record in (*skipped_records, *self._decisions.list_lost_records()):
-                self._add_problem("the journal has committed records that the log has lost")
-                yield _DOUBTFUL, record, None
+            copies += (*skipped_records, *self._decisions.list_lost_records())
+        # Their place in the log is unknown. At its end, they could replace newer values.
+        for record in dict.fromkeys(copies):
+            self._add_problem("the journal has committed records that the log has lost")
+            yield _DOUBTFUL, record, None
         for record in self._decisions.list_unwritten():
             self._add_problem("it is unknown where a later release would write a decided commit")
             yield _DOUBTFUL, record, None
@@ -393,10 +398,19 @@ class PartitionSalvage:
             self._add_problem(f"the snapshots in {path} cannot be read from byte {valid_bytes} on")
         if not snapshots:
             return
+        differences = [it for it in self._scrub.snapshot_differences if it.path == path]
+        if differences:
+            self._add_problem(f"the snapshots in {path} differ from {differences[0].backup_path}")
+        doubtful = find_doubtful_positions(snapshots, differences)
+        # Where versions were used twice, a backup may have supplied the events of the other use.
+        withdrawn_keys = self._scrub.withdrawn_keys if self._log.filled_ranges else {}
+        snapshots = drop_withdrawn(snapshots, withdrawn_keys.get(self._log.key, ()))
         with self._evidence.open(path) as source:
             for snapshot in (snapshot for snapshot in snapshots if snapshot.key):
+                # Unreadable bytes can hide the withdrawal of any snapshot before them.
+                sound = valid_bytes == entry.size and snapshot.position not in doubtful
                 payload = source.pread(snapshot.payload_bytes, snapshot.payload_position)
-                yield self._classify_snapshot(snapshot, payload, sound=snapshot.is_intact)
+                yield self._classify_snapshot(snapshot, payload, sound=sound)
 
     def _classify_snapshot(self, snapshot: SnapshotRow, payload: bytes, *, sound: bool) -> _Line:
         """Make a snapshot's line. It is doubtful if damaged, or newer than the saved events."""

@@ -22,7 +22,7 @@ from cursus.formats.metadata.manifest import Policy
 from cursus.formats.recovery.salvage_report import Report
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.plan import Plan
-from inspect_db.salvage.comparison import Comparison
+from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.definitions import read_declared_topics
 
 _MANIFEST_BYTES: Final = 64 << 20

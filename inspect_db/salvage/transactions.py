@@ -20,7 +20,9 @@ Source: docs/spec/journal.md, sections 3.1, 4 and 5.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property
 from operator import attrgetter
 from typing import Final, Literal, NamedTuple
 
@@ -34,8 +36,13 @@ from cursus.formats.record import Record
 from cursus.formats.segment import control_record
 from cursus.replay.changes.commit import staged_records
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.checks.journal_scan import VERSIONS, Profile, find_transaction_problem
-from cursus.replay.checks.transactions import JournalReplay
+from cursus.replay.checks.journal_scan import (
+    VERSIONS,
+    JournalFrame,
+    Profile,
+    find_transaction_problem,
+)
+from cursus.replay.checks.transactions import NEVER, JournalReplay
 from cursus.replay.interfaces import Evidence
 
 #: Transactional ID and epoch.
@@ -54,6 +61,28 @@ class _UncommittedSpan(NamedTuple):
     marker: bytes | None
 
 
+class Commit(NamedTuple):
+    """A decided transaction, with its records by partition and sequence number."""
+
+    state: Transaction
+    records: dict[PartitionKey, dict[int, Record]]
+    #: Has the broker written all records and markers to the logs?
+    is_finished: bool
+    #: The broker wrote to the logs between this time and :attr:`finished_at`.
+    decided_at: int
+
+    @property
+    def finished_at(self) -> int:
+        """The time of the state ``committed``, or ``NEVER`` without that state."""
+        return self.state.updated_at if self.state.state == "committed" else NEVER
+
+    def precedes(self, other: Commit) -> bool:
+        """Is it certain that this commit was written before the other?"""
+        if self.state.id == other.state.id:
+            return self.state.epoch < other.state.epoch
+        return self.finished_at < other.decided_at
+
+
 class Journal:
     """The last readable state of each transactional ID, and the records of decided commits.
 
@@ -61,7 +90,10 @@ class Journal:
     ``events`` has the staged events, and ``sequences`` the last sequence in each partition.
     """
 
-    def __init__(self, evidence: Evidence, replay: JournalReplay) -> None:
+    def __init__(
+        self, evidence: Evidence, replay: JournalReplay, *, is_current_release: bool = False
+    ) -> None:
+        self._evidence, self._replay = evidence, replay
         self.states: dict[_TransactionKey, str] = {}
         self.staged: dict[PartitionKey, dict[_TransactionKey, list[Record]]] = {}
         self.events: dict[PartitionKey, dict[_TransactionKey, list[Record]]] = {}
@@ -69,14 +101,20 @@ class Journal:
         self.is_later_release = replay.later_complete
         # The rules for reading the journal: "A" for this release's format, and "B" for later ones.
         profile: Profile = "B" if replay.later_versions else "A"
+        last_frames = {frame.transactional_id: frame for frame in replay.frames_after_damage}
         self.latest = latest = replay.transactions | {
-            item.id: item for item in _read_states_after_damage(evidence, replay, profile)
+            item.id: item for item in _read_states(evidence, last_frames.values(), profile)
         }
         for name in sorted(latest, key=layout.name_sort_key):
             state = latest[name]
             if state.expired or find_transaction_problem(state, profile) is not None:
                 continue
             key = (name.encode("utf-8", "surrogateescape"), state.epoch)
+            # Here, only a commit writes to the logs. If they have records of a transaction that has
+            # not ended, the journal has lost its last frames, and contradicts no marker.
+            is_initialised = state.state == "aborted" and state.ready
+            if is_current_release and (state.state == "open" or is_initialised):
+                continue
             # In a damaged journal, a lost frame may have decided an open transaction.
             if replay.complete or replay.later_complete or state.state in COMMIT_STATES:
                 self.states[key] = state.state
@@ -85,6 +123,41 @@ class Journal:
                     self.staged.setdefault(partition, {})[key] = records
             if state.state == "prepare_commit":
                 self._add_unfinished(key, state)
+
+    @cached_property
+    def commits(self) -> dict[_TransactionKey, Commit]:
+        """The decided transactions of all frames, even if their ID has been used again since.
+
+        Compaction removes such frames, so a commit that is not here may still have happened.
+        """
+        if self._replay.later_versions:
+            return {}
+        last_frames, decided_at = {}, {}
+        for frame in (*self._replay.frames, *self._replay.frames_after_damage):
+            key = (frame.transactional_id.encode("utf-8", "surrogateescape"), frame.epoch)
+            if frame.state in COMMIT_STATES and key not in self.states:
+                last_frames[key] = frame
+            if frame.state == "committing":
+                decided_at[key] = frame.updated_at
+        states = [state for state in self.latest.values() if state.state in COMMIT_STATES]
+        with suppress(OSError):  # a running broker may have compacted the file
+            states += _read_states(self._evidence, last_frames.values(), "A")
+        commits = {}
+        for state in states:
+            key = (state.id.encode("utf-8", "surrogateescape"), state.epoch)
+            if key in self.states:
+                staged = {it: self.staged[it][key] for it in state.partitions()}
+            elif state.expired or find_transaction_problem(state, "A"):
+                continue
+            else:
+                staged = staged_records(state)
+            commits[key] = Commit(
+                state,
+                {partition: _index_by_sequence(it) for partition, it in staged.items()},
+                is_finished=self.states.get(key) != "committing",
+                decided_at=decided_at.get(key, state.created_at),
+            )
+        return commits
 
     def confirms(self, partition: PartitionKey, record: Record) -> bool:
         """Does a decided commit have a record with this sequence number, key and payload?"""
@@ -106,21 +179,30 @@ class Journal:
             self.events.setdefault(partition, {})[key] = records
 
 
-def _read_states_after_damage(
-    evidence: Evidence, replay: JournalReplay, profile: Profile
+def _index_by_sequence(records: Iterable[Record]) -> dict[int, Record]:
+    """Keep the first record of each sequence number, as the broker does when it commits."""
+    by_sequence: dict[int, Record] = {}
+    for record in records:
+        by_sequence.setdefault(record.sequence, record)
+    return by_sequence
+
+
+def _read_states(
+    evidence: Evidence, frames: Collection[JournalFrame], profile: Profile
 ) -> Iterator[Transaction]:
-    """The states after a damaged part of the journal. Their checksums are correct."""
-    # Only the last frame of each ID matters.
-    for frame in {frame.transactional_id: frame for frame in replay.frames_after_damage}.values():
-        with evidence.open(layout.JOURNAL) as source:
+    """Decode frames whose checksums are correct."""
+    if not frames:
+        return
+    with evidence.open(layout.JOURNAL) as source:
+        for frame in frames:
             # Read the payload, which follows the 4-byte length field.
             data = source.pread(frame.length - transaction_journal.OVERHEAD, frame.position + 4)
-        try:
-            state = transaction_journal.decode(data, versions=VERSIONS[profile]).transaction
-        except FormatError:
-            continue  # the damaged journal is reported anyway
-        if state is not None:
-            yield state
+            try:
+                state = transaction_journal.decode(data, versions=VERSIONS[profile]).transaction
+            except FormatError:
+                continue  # the damaged journal is reported anyway
+            if state is not None:
+                yield state
 
 
 class Decisions:
@@ -132,12 +214,19 @@ class Decisions:
     :meth:`classify_record` before you ask what the log lacks.
 
     ``entries`` are in offset order, with markers first if an offset is repeated.
-    ``possibly_committed`` counts the records that neither a marker nor the journal decides, and
-    whose commit may be lost.
+    ``proven`` are the transactions whose marker is lost, and whose commit other files show.
+    ``possibly_committed`` counts the records that nothing decides, and whose commit may be lost.
     """
 
-    def __init__(self, journal: Journal, partition: PartitionKey, entries: Iterable[Entry]) -> None:
+    def __init__(
+        self,
+        journal: Journal,
+        partition: PartitionKey,
+        entries: Iterable[Entry],
+        proven: Collection[_TransactionKey] = (),
+    ) -> None:
         self.possibly_committed = 0
+        self._proven = proven
         self._states = journal.states
         self._is_later_release = journal.is_later_release
         self._unseen_events = {
@@ -149,8 +238,7 @@ class Decisions:
         #: The sequence number of the last staged record that has been seen in the log.
         self._last_seen_sequence: dict[_TransactionKey, int] = {}
         for key, records in journal.staged.get(partition, {}).items():
-            for record in records:
-                self._staged_unseen.setdefault(key, {}).setdefault(record.sequence, record)
+            self._staged_unseen[key] = _index_by_sequence(records)
         #: The unsettled keys that have a marker.
         self._keys_with_marker: set[_TransactionKey] = set()
         self._uncommitted: dict[_TransactionKey, list[_UncommittedSpan]] = {}
@@ -224,6 +312,8 @@ class Decisions:
         if events := self._unseen_events.get(key):
             events[:] = (it for it in events if it.payload != record.payload)
         marker = self._find_next_marker(key, record.offset)
+        if marker is None and key in self._proven:
+            marker = b"commit"
         state = self._states.get(key)
         if marker == b"abort" or record.transaction_state == b"aborted":
             return "doubtful" if is_committed_by_journal else "undecided"

@@ -5,7 +5,7 @@ The verdict and ``recover`` add this warning to the step that restores the consu
 No file shows whether a group read those offsets before or after the damage. Moving it back would
 be a guess, so the operator decides.
 
-``list_filled`` returns the ranges of a partition's offsets that come from backups.
+``list_filled`` returns the ranges of a partition's offsets that come from backups or the journal.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def warn_of_passed_records(
         sorted(passed), {name: f" (in {format_names(passed[name])})" for name in passed}
     )
     return (
-        f" Groups have already passed records that a backup restores: {safe_text(names)}. "
+        f" Groups have already passed records that the recovery restores: {safe_text(names)}. "
         "If a group read there after the damage, it missed them or got a damaged version. "
         "To let it reread the partition, first set its `offset` in the file to 0."
     )

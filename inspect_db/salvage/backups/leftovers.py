@@ -18,8 +18,8 @@ from cursus.console.terminal import format_quantity
 from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.record_counts import count_readable_records
-from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.copies import Backup
+from inspect_db.salvage.backups.comparison import Comparison
+from inspect_db.salvage.backups.copies import Backup
 
 Kind = Literal["absent", "truncated", "other_history", "more_records", "settings", "group"]
 #: ``Comparison.find_relation`` says how a backup's topic relates to the directory's. These are the

@@ -31,8 +31,8 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.journal_commits import epoch_of_commit
 from cursus.replay.plan import Plan
 from inspect_db.salvage import definitions
-from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.copies import Backup
+from inspect_db.salvage.backups.comparison import Comparison
+from inspect_db.salvage.backups.copies import Backup
 
 
 class BackupDefinition(NamedTuple):

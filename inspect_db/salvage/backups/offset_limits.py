@@ -29,7 +29,7 @@ from cursus import layout
 from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
-from inspect_db.salvage.comparison import Comparison
+from inspect_db.salvage.backups.comparison import Comparison
 
 
 class OffsetLimit(NamedTuple):

@@ -24,7 +24,7 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import never_loses_log_start
 from cursus.settings.table import DEFAULTS
-from inspect_db.salvage.copies import Backup
+from inspect_db.salvage.backups.copies import Backup
 
 _HOUR_NS: Final = 3600 * 1_000_000_000
 

@@ -36,11 +36,12 @@ from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER, Difference,
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import select_faults
 from inspect_db.check.scrub_result import Compared, Scrub
-from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.from_copies import sort_newest_first
+from inspect_db.salvage.backups.comparison import Comparison
+from inspect_db.salvage.backups.from_copies import sort_newest_first
+from inspect_db.salvage.backups.lost_keys import find_lost_records
+from inspect_db.salvage.backups.shared_records import ENOUGH_ANCHORS, Change, ChangeRun
+from inspect_db.salvage.backups.snapshots import compare_snapshots
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.lost_keys import find_lost_records
-from inspect_db.salvage.shared_records import ENOUGH_ANCHORS, Change, ChangeRun
 from inspect_db.salvage.transactions import Journal
 
 _TEXT_FIELDS: Final = ("payload", "key", "event_type", "metadata", "producer_id")
@@ -59,7 +60,7 @@ def scrub(
     read_filled_log: Callable[[PartitionKey], Log],
     only: str | None,
 ) -> Scrub:
-    """Find the differing records and lost keys. There is one comparison for each backup.
+    """Find differing records and snapshots, and lost keys. Each backup has one comparison.
 
     The transaction ``journal`` has checksummed copies of the records of recent transactions, so it
     can show which version is right. ``read_filled_log`` returns a partition's log after backups
@@ -90,6 +91,8 @@ def scrub(
                 {comparison: lost[comparison] for comparison in newest_first if comparison in lost},
                 result,
             )
+    for comparison in comparisons:
+        compare_snapshots(comparison, only, result)
     return result
 
 

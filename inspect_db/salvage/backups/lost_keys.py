@@ -22,9 +22,9 @@ import numpy as np
 
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import SegmentScan
-from inspect_db.salvage.comparison import Comparison
+from inspect_db.salvage.backups.comparison import Comparison
+from inspect_db.salvage.backups.shared_records import read_chunks
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.shared_records import read_chunks
 
 
 def find_lost_records(

@@ -24,8 +24,6 @@ from cursus.replay.plan import Partition, Plan
 from cursus.replay.rows.records import aggregate_events
 
 _CHUNK = 1 << 20
-#: A larger file of keys is not read. Its keys are then known only from the log and the snapshots.
-_MAX_KEY_FILE_BYTES = 256 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,15 +144,7 @@ def _read_recorded_versions(
         if row.current and row.key:
             highest[row.key] = row.version
     keys_by_hash = {fnv1a64(key): key for key in (*keys, *highest)}
-    path = layout.aggregate_path(log.topic, log.partition, FileKind.AGGREGATE_KEYS)
-    with suppress(UnreadableError):
-        if (
-            (entry := evidence.get(path))
-            and entry.type == "file"
-            and entry.size <= _MAX_KEY_FILE_BYTES
-        ):
-            listed, _ = aggregate_files.decode_keys(evidence.read(path, _MAX_KEY_FILE_BYTES))
-            keys_by_hash |= {fnv1a64(item.key): item.key for item in listed if item.key}
+    keys_by_hash |= {fnv1a64(key): key for key in _read_keys(evidence, log.topic, log.partition)}
     indexed_versions: dict[int, int] = {}
     for key_hash, version in _read_stream_index(evidence, log.topic, log.partition):
         # The index lists every version, so an entry that skips one is damaged and proves nothing.
@@ -166,19 +156,36 @@ def _read_recorded_versions(
     return highest
 
 
+def _read_keys(evidence: Evidence, topic: str, partition: int) -> Iterator[bytes]:
+    """Yield the keys of the key file."""
+    path = layout.aggregate_path(topic, partition, FileKind.AGGREGATE_KEYS)
+    data = b""
+    for chunk in _read_chunks(evidence, path):
+        data += chunk
+        listed, end = aggregate_files.decode_keys(data)
+        yield from (item.key for item in listed if item.key)
+        data = data[end:]
+
+
 def _read_stream_index(evidence: Evidence, topic: str, partition: int) -> Iterator[tuple[int, int]]:
     """Yield the key hash and the version of each entry of the stream index."""
     path = layout.aggregate_path(topic, partition, FileKind.AGGREGATE_INDEX)
+    for chunk in _read_chunks(evidence, path):
+        entries = chunk[: len(chunk) - len(chunk) % aggregate_files.INDEX_ENTRY_BYTES]
+        for key_hash, version, _, _ in aggregate_files.INDEX_ENTRY.iter_unpack(entries):
+            yield key_hash, version
+
+
+def _read_chunks(evidence: Evidence, path: str) -> Iterator[bytes]:
+    """Yield the chunks of a file that are not all zeros. The startup check reports read errors."""
     entry = evidence.get(path)
     if entry is None or entry.type != "file":
         return
     with suppress(UnreadableError, OSError), evidence.open(path) as file:
-        for start in range(0, file.size, _CHUNK):
-            data = file.pread(_CHUNK, start)
-            complete_bytes = len(data) - len(data) % aggregate_files.INDEX_ENTRY_BYTES
-            if not any(data):
-                return  # the rest of the file can be a very large sparse region
-            for key_hash, version, _, _ in aggregate_files.INDEX_ENTRY.iter_unpack(
-                data[:complete_bytes]
-            ):
-                yield key_hash, version
+        position = 0
+        # ``data_from`` skips sparse regions, which can be very large.
+        while position < file.size and (position := file.data_from(position)) < file.size:
+            position -= position % _CHUNK
+            if (chunk := file.pread(_CHUNK, position)).strip(b"\0"):
+                yield chunk
+            position += _CHUNK

@@ -13,6 +13,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from cursus.formats.recovery.incomplete_transactions import IncompleteTransaction
+
 Kind = Literal[
     "crash",
     "other_release",
@@ -44,6 +46,10 @@ class Incident(msgspec.Struct, frozen=True):
 
     kind: Kind
     text: str
+    #: The file or directory that the sentence names, and the byte position of its finding. The
+    #: path of the log directory itself is empty.
+    path: str | None = None
+    position: int | None = None
 
 
 class Impact(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,6 +116,8 @@ class Assessment(msgspec.Struct, frozen=True):
     incidents: tuple[Incident, ...] = ()
     impact: tuple[Impact, ...] = ()
     way_out: tuple[Step, ...] = ()
+    #: As they are after the recovery steps.
+    incomplete_transactions: tuple[IncompleteTransaction, ...] = ()
 
     @property
     def recovery_steps(self) -> tuple[Step, ...]:

@@ -26,6 +26,12 @@ from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.location import Location
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
+from cursus.formats.recovery.incomplete_transactions import (
+    NOT_EXAMINED,
+    ConsumerOffset,
+    IncompleteTransaction,
+    SurvivingOffsets,
+)
 from cursus.replay import partial, release, verdict_text
 from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.openings import Action, FileOutcome
@@ -76,14 +82,14 @@ class Judgement:
     def of(cls, plan: Plan) -> Judgement:
         """Convert a startup plan to the result of a startup check."""
         return cls(
-            plan.log_dir,
-            plan.in_use,
-            plan.as_of,
-            plan.verdict,
-            plan.steps,
-            plan.actions,
-            plan.findings,
-            plan.holds_nothing,
+            log_dir=plan.log_dir,
+            in_use=plan.in_use,
+            as_of=plan.as_of,
+            verdict=plan.verdict,
+            steps=plan.steps,
+            actions=plan.actions,
+            findings=plan.findings,
+            holds_nothing=plan.holds_nothing,
         )
 
     @classmethod
@@ -174,8 +180,8 @@ def open_and_check(
 # -- a database ------------------------------------------------------------------------
 
 
-def read_judgement(connection: SqlConnection) -> Judgement:
-    """Read the result of the startup check from a database."""
+def read_judgement(connection: SqlConnection, *, transactions: bool = True) -> Judgement:
+    """Read the result of the startup check, with that of :func:`read_assessment`."""
     log_dir, in_use, as_of, verdict, built_at = connection.execute(
         "select log_dir, in_use, as_of, verdict, built_at from build"
     ).fetchone()
@@ -208,31 +214,36 @@ def read_judgement(connection: SqlConnection) -> Judgement:
         ),
         actions=tuple(
             Action(
-                step,
-                kind,
-                from_name(path),
-                position,
-                from_name(message),
-                _parse_changed_files(detail),
+                step=step,
+                kind=kind,
+                path=from_name(path),
+                position=position,
+                message=from_name(message),
+                files=_parse_changed_files(detail),
             )
             for step, kind, path, position, message, detail in actions
         ),
         findings=findings,
         holds_nothing=not holds_something,
         built_at=built_at,
-        assessment=read_assessment(connection),
+        assessment=read_assessment(connection, transactions=transactions),
     )
 
 
-def read_assessment(connection: SqlConnection) -> Assessment | None:
-    """Read the assessment. It is ``None`` before schema 6, and for a part of a directory."""
+def read_assessment(connection: SqlConnection, *, transactions: bool = False) -> Assessment | None:
+    """Read the assessment. It is ``None`` before schema 6, and for a part of a directory.
+
+    The incomplete transactions can be many, so they stay unknown without ``transactions``.
+    """
     if not _is_assessed(connection):
         return None
 
     def decode_optional(value: Any) -> str | None:
         return None if value is None else from_name(value)
 
-    incidents = connection.execute("select kind, text from incidents order by number").fetchall()
+    incidents = connection.execute(
+        "select kind, text, path, position from incidents order by number"
+    ).fetchall()
     impact = connection.execute(
         "select topic, partition, group_name, aggregate, measure, records, precision "
         "from impact order by number"
@@ -243,7 +254,10 @@ def read_assessment(connection: SqlConnection) -> Assessment | None:
         "select text, command, owner, without_it from way_out order by step"
     )
     return Assessment(
-        tuple(Incident(kind, from_name(text)) for kind, text in incidents),
+        tuple(
+            Incident(kind, from_name(text), decode_optional(path), position)
+            for kind, text, path, position in incidents
+        ),
         tuple(
             Impact(
                 topic=decode_optional(topic),
@@ -260,6 +274,30 @@ def read_assessment(connection: SqlConnection) -> Assessment | None:
             Step(from_name(text), command, bool(restores_offsets), decode_optional(if_skipped))
             for text, command, restores_offsets, if_skipped in recovery_steps
         ),
+        read_incomplete_transactions(connection) if transactions else NOT_EXAMINED,
+    )
+
+
+def read_incomplete_transactions(
+    connection: SqlConnection, where: str = "1", values: Sequence[Any] = (), limit: int = -1
+) -> tuple[IncompleteTransaction, ...]:
+    """Read the rows of the table ``incomplete_transactions`` that match an SQL condition."""
+    rows = connection.execute(
+        "select transactional_id, epoch, topic, partition, certainty, surviving_offsets, "
+        f"consumer_offsets from incomplete_transactions where {where} order by number limit ?",
+        (*values, limit),
+    )
+    return tuple(
+        IncompleteTransaction(
+            transactional_id=None if name is None else from_name(name),
+            epoch=epoch,
+            topic=None if topic is None else from_name(topic),
+            partition=partition,
+            certainty=certainty,
+            surviving_offsets=tuple(SurvivingOffsets(**it) for it in json.loads(surviving)),
+            consumer_offsets=tuple(ConsumerOffset(**it) for it in json.loads(committed)),
+        )
+        for name, epoch, topic, partition, certainty, surviving, committed in rows
     )
 
 

@@ -18,6 +18,7 @@ and faults are the findings of that check that show a problem.
 from __future__ import annotations
 
 import io
+import logging
 import os
 import re
 from collections import Counter
@@ -29,6 +30,8 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
+from cursus.console.display import safe_text
+from cursus.console.name_lists import format_names
 from cursus.evidence.fs.entry_findings import report_unusual_entries
 from cursus.evidence.fs.files import open_file
 from cursus.evidence.misplaced import first_record, read_topic_name
@@ -64,6 +67,7 @@ _MAX_UNPACKED_BYTES: Final = 4 << 30
 _CHUNK: Final = 1 << 20
 #: The most suffixes of rotated logs that are read. Each costs a startup check.
 _MAX_ROTATIONS: Final = 64
+_log: Final = logging.getLogger("inspect_db.sources")
 _REMOVED: Final = re.compile(r"\.(deleted|compacting)\b")
 _LOG_NAME: Final = re.compile(r"partition_[0-9]+_segment_[0-9]{20}\.log")
 #: Files that a broker does not read, because it does not know their names.
@@ -114,6 +118,13 @@ def with_rotated_logs(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str
     continues in the original. So neither is the whole log, and no rename helps.
     """
     renames_by_suffix = _find_rotated_logs(evidence, plan)
+    if unread_suffixes := list(renames_by_suffix)[_MAX_ROTATIONS:]:
+        _log.warning(
+            "note: only %d rotations of the logs are read. Keep the files that end in %s, because "
+            "they may hold records that are reported as lost",
+            _MAX_ROTATIONS,
+            safe_text(format_names(unread_suffixes)),
+        )
     with ExitStack() as stack:
         views: list[tuple[str, Evidence, Plan]] = []
         for candidates in islice(renames_by_suffix.values(), _MAX_ROTATIONS):
@@ -411,7 +422,14 @@ def _unpack(evidence: Evidence, rename: Rename, stack: ExitStack) -> str | None:
         with open(path, "xb") as file:
             while file.tell() <= _MAX_UNPACKED_BYTES and (data := stream.read(_CHUNK)):
                 file.write(data)
-            return path if file.tell() <= _MAX_UNPACKED_BYTES else None
+            if file.tell() <= _MAX_UNPACKED_BYTES:
+                return path
+        _log.warning(
+            "note: %s is not read, because it unpacks to more than %d GiB. Keep it, because it "
+            "may hold records that are reported as lost",
+            safe_text(rename.current_path),
+            _MAX_UNPACKED_BYTES >> 30,
+        )
     return None
 
 

@@ -9,6 +9,7 @@ takes the backup's record instead of the directory's.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -20,27 +21,61 @@ from cursus.replay.changes.storage_state import PartitionKey
 
 
 class Compared(msgspec.Struct, frozen=True):
-    """How many application records were compared with one backup, and how many were not."""
+    """How many application records or snapshots were compared with a backup, and how many not."""
 
     backup_path: str = msgspec.field(name="copy")
     compared: int
     unchecked: int
 
 
+class SnapshotDifference(msgspec.Struct, frozen=True):
+    """A snapshot that a backup shows to be wrong. ``aggregate`` and ``version`` are the backup's.
+
+    The snapshot begins at ``position`` of ``path``. If it is ``withdrawn``, its bytes are equal,
+    but only the backup has the withdrawal that follows it.
+    """
+
+    topic: str
+    partition: int
+    aggregate: str
+    version: int
+    path: str
+    position: int
+    backup_path: str = msgspec.field(name="copy")
+    withdrawn: bool
+
+    @property
+    def key(self) -> bytes:
+        """The key of the aggregate."""
+        return os.fsencode(self.aggregate)
+
+    def describe(self) -> str:
+        """Return one sentence without its full stop."""
+        verb = "is withdrawn in" if self.withdrawn else "differs from"
+        return (
+            f"The snapshot of {self.aggregate} at version {self.version} in "
+            f"{self.topic}/{self.partition} {verb} {self.backup_path}"
+        )
+
+
 @dataclass(slots=True)
 class Scrub:
-    """What the backups show about all partitions. ``inspect_db.salvage.scrub`` finds it."""
+    """What the backups show about all partitions. ``salvage.backups.scrub`` finds it."""
 
     comparisons: list[Compared] = field(default_factory=list)
     differences: list[Difference] = field(default_factory=list)
     lost_keys: list[LostKeys] = field(default_factory=list)
     #: The offsets of the lost records that a recovery restores, by partition and backup.
     restored: dict[PartitionKey, dict[str, list[int]]] = field(default_factory=dict)
+    snapshot_comparisons: list[Compared] = field(default_factory=list)
+    snapshot_differences: list[SnapshotDifference] = field(default_factory=list)
+    #: The aggregates with a withdrawn snapshot on any side, whose versions were used twice.
+    withdrawn_keys: dict[PartitionKey, set[bytes]] = field(default_factory=dict)
 
     @property
     def has_findings(self) -> bool:
-        """Does a record differ, or is a key lost?"""
-        return bool(self.differences or self.lost_keys)
+        """Does a record or snapshot differ, or is a key lost?"""
+        return bool(self.differences or self.lost_keys or self.snapshot_differences)
 
     @property
     def repaired(self) -> set[PartitionKey]:
@@ -49,7 +84,7 @@ class Scrub:
         return replaced | self.restored.keys()
 
     def describe_changes(self) -> Iterator[str]:
-        """Yield one sentence without its full stop, if the directory has damaged records."""
+        """Yield a sentence without its full stop for damaged records, and one for snapshots."""
         if replaced := [item for item in self.differences if item.replaced]:
             item = replaced[0]
             text = (
@@ -57,6 +92,21 @@ class Scrub:
                 f"since {item.backup_path} was made"
             )
             yield text + _describe_more(len(replaced) - 1, "more record")
+        if snapshots := self.snapshot_differences:
+            yield snapshots[0].describe() + _describe_more(len(snapshots) - 1, "more snapshot")
+
+    def describe_snapshot_counts(self) -> Iterator[str]:
+        """Say how many snapshots were compared with each backup, if the directory has any."""
+        for item in self.snapshot_comparisons:
+            if item.compared or item.unchecked:
+                equal = (
+                    ", and none differs" if item.compared and not self.snapshot_differences else ""
+                )
+                count = format_quantity(item.compared, "snapshot")
+                yield f"Compared {count} with {item.backup_path}{equal}."
+            if item.unchecked:
+                count = format_quantity(item.unchecked, "snapshot")
+                yield f"Not compared: {count}, which may have been saved since this backup."
 
     def describe_lost_keys(self) -> Iterator[str]:
         """Yield one sentence without its full stop, if a recovery restores keys."""

@@ -109,7 +109,7 @@ def describe_conflicts(conflicts: Sequence[Conflict]) -> Incident:
     """Return the incident that reports the conflict copies."""
     more = f" and {len(conflicts) - 1:,} more" if len(conflicts) > 1 else ""
     text = f"A sync tool has left conflict copies: {conflicts[0].path}{more}."
-    return Incident("conflict_copies", text)
+    return Incident("conflict_copies", text, conflicts[0].path)
 
 
 def compute_impact(conflicts: Sequence[Conflict]) -> Iterator[Impact]:

@@ -154,7 +154,7 @@ class Damage:
 
     @cached_property
     def _journal_commits(self) -> journal_commits.Commits:
-        return journal_commits.read_commits(self.salvage.evidence, self.plan)
+        return journal_commits.count_committed_records(self.salvage.journal)
 
     @cached_property
     def _stale_topics(self) -> set[str]:

@@ -134,7 +134,12 @@ def explain_denial(
         ),
         Step("Run `inspect-db verdict` again, because it could not check these files."),
     )
-    return Assessment((Incident("permissions", text),), assessment.impact, steps)
+    return Assessment(
+        (Incident("permissions", text),),
+        assessment.impact,
+        steps,
+        assessment.incomplete_transactions,
+    )
 
 
 def _list_unreadable(root: str, plan: Plan) -> Iterator[tuple[str, int]]:

@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 import os
 from bisect import bisect_left, bisect_right
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -94,6 +95,16 @@ class Loss:
     fill_refusals: tuple[str, ...] = ()
     #: The number of saved versions of each aggregate, and the highest one.
     versions: dict[bytes, tuple[int, int]] = field(default_factory=dict)
+    #: The version of each aggregate after a restore, which stops at the first missing one.
+    restored_versions: dict[bytes, int] = field(default_factory=dict)
+
+    def count_missing_versions(self, highest_versions: Mapping[bytes, int]) -> dict[bytes, int]:
+        """Count the lost events of each aggregate. ``highest_versions`` come from any file."""
+        missing = {}
+        for key in sorted({*self.versions, *highest_versions}):
+            count, highest = self.versions.get(key, (0, 0))
+            missing[key] = max(highest, highest_versions.get(key, 0)) - count
+        return missing
 
     def count_hole_offsets(self, start: int = 0) -> int:
         """The number of offsets in the holes from ``start`` on."""
@@ -203,6 +214,7 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
                 loss.blocked_events.append(offset)
 
     salvaged = directory.preview(log, visit_record)
+    loss.restored_versions = order.versions
     loss.salvaged_records = salvaged.records
     loss.backup_records = sum(item.records for item in salvaged.filled)
     loss.fill_refusals = salvaged.fill_refusals

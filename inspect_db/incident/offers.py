@@ -13,6 +13,8 @@ For each backup, :func:`list_offers` takes the first case that applies:
 * Otherwise, offer a recovery for the older records that one could put back, and a command for each
   remaining leftover.
 
+One offer needs no backup: :func:`offer_to_close_gaps`.
+
 ``backup_number`` is a backup's position on the command line, which keeps output paths apart.
 """
 
@@ -36,9 +38,9 @@ from inspect_db.incident.losses import count_loss
 from inspect_db.incident.replacement import RERUN_FOR_COMMAND
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import Backup, DirectorySalvage
-from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.from_copies import sort_newest_first
-from inspect_db.salvage.leftovers import Leftover
+from inspect_db.salvage.backups.comparison import Comparison
+from inspect_db.salvage.backups.from_copies import sort_newest_first
+from inspect_db.salvage.backups.leftovers import Leftover
 
 _SEND: Final = "`cursus produce --jsonl -f FILE`"
 _SAVE_RECORDS: Final = "Save the records that only a backup has."
@@ -186,15 +188,7 @@ def _offer_recovery(
     For any other loss that a backup can fill, the recovery is not optional.
     """
     records = sum(recoverable.values())
-    command = None
-    advice = "Stop the broker, run this command, and follow its steps:"
-    try:
-        new_dir = context.choose_recovery_paths(directory.evidence).new_dir
-        backups = [os.path.abspath(path) for path in context.fill_from]
-        source = directory.plan.log_dir
-        command = cutover.recover_command(source, new_dir, fill_from=backups, config=context.config)
-    except output_folder.NoOutputDirectory as error:
-        advice = f"{error} {RERUN_FOR_COMMAND}"
+    advice, command = _advise_recovery(directory, context)
     return Offer(
         "recovery",
         "Recover older records from a backup. "
@@ -206,6 +200,33 @@ def _offer_recovery(
         backup.name,
         records=records,
     )
+
+
+def offer_to_close_gaps(directory: DirectorySalvage, context: CommandContext) -> Offer:
+    """Offer a recovery for a directory that the steps keep, although its logs have gaps."""
+    advice, command = _advise_recovery(directory, context)
+    return Offer(
+        "kept_gap",
+        "Remove the gap with a recovery, so that new backups pass their validation. "
+        f"A recovery renumbers the records, and does not bring the lost ones back. {advice}",
+        command,
+    )
+
+
+def _advise_recovery(
+    directory: DirectorySalvage, context: CommandContext
+) -> tuple[str, str | None]:
+    """Return the last sentence of an offer to recover, and its command."""
+    command = None
+    advice = "Stop the broker, run this command, and follow its steps:"
+    try:
+        new_dir = context.choose_recovery_paths(directory.evidence).new_dir
+        backups = [os.path.abspath(path) for path in context.fill_from]
+        source = directory.plan.log_dir
+        command = cutover.recover_command(source, new_dir, fill_from=backups, config=context.config)
+    except output_folder.NoOutputDirectory as error:
+        advice = f"{error} {RERUN_FOR_COMMAND}"
+    return advice, command
 
 
 def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:
@@ -258,7 +279,15 @@ def _offer_leftover(
             advice = f"{error} {RERUN_FOR_COMMAND}"
         advice = " ".join([*_list_warnings(item, plan, context), advice])
     text = f"{_ACTIONS.get(item.kind, _SAVE_RECORDS)} {item}. {advice}"
-    return Offer(item.kind, text, command, item.backup.name, item.topic, item.group, item.records)
+    return Offer(
+        kind=item.kind,
+        text=text,
+        command=command,
+        backup_path=item.backup.name,
+        topic=item.topic,
+        group=item.group,
+        records=item.records,
+    )
 
 
 def _build_salvage_command(item: Leftover, context: CommandContext, backup_number: int) -> str:

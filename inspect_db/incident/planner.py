@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import NamedTuple
 
 from cursus import layout
@@ -23,6 +24,7 @@ from cursus.catalogue import Trait, codes_with
 from cursus.findings import Finding
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.metadata import access_risks
+from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED, IncompleteTransaction
 from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
@@ -33,14 +35,16 @@ from cursus.replay.suspects import (
 )
 from inspect_db import bootstrap
 from inspect_db.bootstrap.cutover import START, STOP, RestorableOffsets
-from inspect_db.check import aggregate_gaps
 from inspect_db.check.assessment import Impact, Step
 from inspect_db.check.renames import Rename
+from inspect_db.check.transaction_text import advise_on_incomplete
 from inspect_db.incident import (
+    applications,
     causes,
     impact,
     offset_mapping,
     output_folder,
+    snapshot_repair,
     way_out,
 )
 from inspect_db.incident.damage import OFFSET_OUT_OF_RANGE, Damage
@@ -50,7 +54,7 @@ from inspect_db.incident.losses import UNKNOWN, Count, Loss
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import definitions, policies
 from inspect_db.salvage.backfill import is_about_expiry
-from inspect_db.salvage.passed_records import warn_of_passed_records
+from inspect_db.salvage.backups.passed_records import warn_of_passed_records
 from inspect_db.salvage.problems import predates_manifests
 
 
@@ -60,6 +64,9 @@ class RecoveryPlan(NamedTuple):
     impact: tuple[Impact, ...]
     steps: tuple[Step, ...]
     rebuilds: bool
+    incomplete_transactions: tuple[IncompleteTransaction, ...] = ()
+    #: The topics in whose logs the steps leave a gap.
+    topics_with_gaps: Sequence[str] = ()
 
 
 class RecoveryPlanner:
@@ -105,8 +112,18 @@ class RecoveryPlanner:
             steps = way_out.add_start_steps(self._list_steps(rebuilds=rebuilds))
         except output_folder.NoOutputDirectory as error:
             steps = list(way_out.build_no_space_steps(error))
+        topics_with_gaps = [] if rebuilds else self._find_topics_with_gaps()
+        incomplete = self._list_incomplete_transactions(rebuilds=rebuilds)
+        if way_out.RERUN_VERDICT not in steps:
+            steps = self._add_consequences(steps, topics_with_gaps, incomplete, rebuilds=rebuilds)
         hints = [*self._suggest_first_backup(rows), *self._suggest_another_backup()]
-        return RecoveryPlan(rows, way_out.add_hints(hints, steps), rebuilds)
+        return RecoveryPlan(
+            rows,
+            way_out.add_hints(hints, steps),
+            rebuilds,
+            incomplete,
+            topics_with_gaps,
+        )
 
     def _needs_rebuild(self) -> bool:
         """Is a new directory the only way to start, or does it bring back more than this one?"""
@@ -114,7 +131,7 @@ class RecoveryPlanner:
         if self._plan.release.age == "older":
             return True  # this broker cannot read the format
         if any(loss.backup_records for loss in damage.losses.values()):
-            return True  # backups have lost records, which cannot be inserted into a log
+            return True  # backups or the journal have lost records, and no log is patched
         if self._salvage.scrub.repaired:
             return True  # backups replace corrupt records, perhaps those of consumer offsets
         if self._groups_skip_records:
@@ -184,6 +201,16 @@ class RecoveryPlanner:
                 losses[key] = replace(loss, holes=[], markers=Count(), lost_after_end=possibly_lost)
         return losses
 
+    def _list_incomplete_transactions(self, *, rebuilds: bool) -> tuple[IncompleteTransaction, ...]:
+        losses = self._find_remaining_losses(rebuilds=rebuilds)
+        short_logs = {key for key, loss in losses.items() if loss.lost_after_end}
+        return self._salvage.commit_history.list_incomplete(
+            self._partitions,
+            damaged=short_logs | {key for key, loss in losses.items() if loss.holes},
+            short_logs=short_logs,
+            may_lack_others=any(self._list_uncountable_losses()),
+        )
+
     def _count_records_by_partition(self, topic: str) -> dict[PartitionKey, int]:
         keys = (key for key in self._partitions if key[0] == topic)
         return {key: impact.count_unread(self._plan, key, start=0, loss=None) for key in keys}
@@ -237,13 +264,12 @@ class RecoveryPlanner:
 
     def _count_missing_versions(self, losses: dict[PartitionKey, Loss]) -> Iterator[Impact]:
         """Yield the lost versions of each aggregate in the event-sourced topics."""
-        if not self._damage.losses:
-            return
-        for result in aggregate_gaps.find_gaps(self._evidence, self._plan):
-            if (key := (result.topic, result.partition)) in self._damage.losses:
-                gaps = sorted(result.gaps, key=lambda gap: gap.last)
-                highest_versions = {gap.key: gap.last for gap in gaps}
-                yield from impact.make_aggregate_rows(losses[key], highest_versions)
+        for key, highest_versions in self._lost_versions.items():
+            yield from impact.make_aggregate_rows(losses[key], highest_versions)
+
+    @cached_property
+    def _lost_versions(self) -> applications.LostVersions:
+        return applications.find_lost_versions(self._salvage, self._damage.losses)
 
     def _list_uncountable_losses(self) -> Iterator[Impact]:
         """Yield rows of unknown size, for topics or log ends that may be lost without a trace."""
@@ -267,6 +293,49 @@ class RecoveryPlanner:
                 yield from impact.make_row("missing_versions", UNKNOWN)
 
     # -- the steps -------------------------------------------------------------------------
+
+    def _add_consequences(
+        self,
+        steps: list[Step],
+        topics_with_gaps: Sequence[str],
+        incomplete: Sequence[IncompleteTransaction],
+        *,
+        rebuilds: bool,
+    ) -> list[Step]:
+        """Say what the steps leave wrong: settings, the state of applications, and gaps."""
+        damage = self._damage
+        if causes.is_manifest_outdated(damage.findings_by_kind):
+            steps = way_out.add_manifest_warning(steps, rebuilds=rebuilds)
+        notes = applications.list_notes(
+            self._salvage,
+            damage.losses,
+            self._lost_versions,
+            rebuilds=rebuilds,
+            may_lack_others=damage.may_any_log_be_stale,
+        )
+        steps = way_out.add_application_notes(steps, [*notes, *advise_on_incomplete(incomplete)])
+        return way_out.add_gap_warning(steps, topics_with_gaps)
+
+    def _find_topics_with_gaps(self) -> list[str]:
+        """Return the topics whose loss the startup check will still report after a start.
+
+        A broker forgets a lost end, because it gives those offsets to new records.
+        """
+        damage = self._damage
+        if causes.find_live_archive(self._plan):
+            return []  # the broker's own directory may have no gap
+        topics = damage.name_suspects(
+            item for item in damage.faults if item.code == "segment_offsets_gap"
+        )
+        for key, loss in damage.losses.items():
+            partition = self._plan.partitions.get(key)
+            if partition and any(start < partition.log.log_end for start, _ in loss.holes):
+                topics.add(key[0])
+        # A loss that only a backup reveals does not fail a validation. Nor does one that only a
+        # compaction marker shows, because the start removes that marker.
+        lasting = (item for item in damage.faults if item.code != "compacted_log_missing")
+        topics &= damage.name_suspects(lasting)
+        return sorted(topic for topic in topics if not damage.is_orphan(topic))
 
     def _suggest_first_backup(self, rows: Sequence[Impact]) -> Iterator[Step]:
         """Ask for a backup if the user has passed none, and it could reduce the impact."""
@@ -311,7 +380,7 @@ class RecoveryPlanner:
 
     def _list_steps_to_keep(self) -> Iterator[Step]:
         """Yield the steps that repair the directory in place, start a broker and correct groups."""
-        repairs = list(self._list_repairs())
+        repairs = [*self._save_journal_copies(), *self._list_repairs()]
         if repairs:
             yield from (STOP, *repairs)
         out_of_range = (item for item in self._damage.faults if item.code == OFFSET_OUT_OF_RANGE)
@@ -333,6 +402,17 @@ class RecoveryPlanner:
                 spared_records=offsets.count_spared_records(),
             )
 
+    def _save_journal_copies(self) -> Iterator[Step]:
+        """Yield the step that saves the lost records which only the journal still has."""
+        history = self._salvage.commit_history
+        counts = {key: len(history.list_unplaced_copies(key)) for key in self._damage.losses}
+        if topics := sorted({topic for (topic, _), count in counts.items() if count}):
+            only_topic = topics[0] if len(topics) == 1 else None
+            size = output_folder.sum_file_sizes(self._evidence, only_topic)
+            yield way_out.build_save_copies_step(
+                self._context, sum(counts.values()), only_topic, size
+            )
+
     def _list_repairs(self) -> Iterator[Step]:
         """Yield the changes to files that are needed while the broker is stopped."""
         context = self._context
@@ -340,8 +420,7 @@ class RecoveryPlanner:
             yield way_out.build_rename_step(context, self._renames)
         if self._damage.undeclared_logs:
             yield way_out.build_remove_logs_step(context, self._damage.undeclared_logs)
-        for finding in causes.find_zeroed_snapshots(self._plan):
-            yield way_out.build_snapshot_repair_step(context, finding)
+        yield from snapshot_repair.build_steps(context, self._damage)
         for topic in self._plan.topics.undeclared:
             size = output_folder.sum_file_sizes(self._evidence, topic)
             if topic_copy := self._damage.topic_copies.get(topic):
@@ -415,4 +494,4 @@ def _plan_manual_fix(faults: Sequence[Finding]) -> RecoveryPlan:
     hides_nothing = all(item.code in codes_with(Trait.HIDES_NO_RECORDS) for item in faults)
     rows = () if hides_nothing else tuple(impact.make_row("possibly_missing", UNKNOWN))
     steps = (way_out.build_manual_fix_step(faults[0]), way_out.RERUN_VERDICT)
-    return RecoveryPlan(rows, steps, rebuilds=False)
+    return RecoveryPlan(rows, steps, rebuilds=False, incomplete_transactions=NOT_EXAMINED)

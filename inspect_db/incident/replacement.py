@@ -23,20 +23,21 @@ from cursus import layout
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import find_backup_change
+from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.replay.finding_limits import format_names
 from cursus.replay.losses import select_faults
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap import cutover
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Step
-from inspect_db.incident import impact, output_folder
+from inspect_db.incident import applications, impact, output_folder
 from inspect_db.incident.losses import UNKNOWN, Count
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import Backup, DirectorySalvage
-from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.expiry import find_expiry
-from inspect_db.salvage.from_copies import sort_newest_first
-from inspect_db.salvage.leftovers import Leftover
+from inspect_db.salvage.backups.comparison import Comparison
+from inspect_db.salvage.backups.expiry import find_expiry
+from inspect_db.salvage.backups.from_copies import sort_newest_first
+from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.sources.file_types import detect_file_type
 
 RERUN_FOR_COMMAND: Final = "Then run `inspect-db verdict` again to get the command."
@@ -96,7 +97,7 @@ def assess_empty_directory(
         *([Step("Unpack the backup.", unpack)] if unpack else []),
         Step(f"Install the backup in the log directory.{warning}", replace_command),
         cutover.START,
-        cutover.START_APPLICATIONS,
+        Step(f"{cutover.START_APPLICATIONS.text} {applications.REBUILD_PROJECTIONS}"),
     ]
     text = (
         f"Data is missing. The directory is empty, but {backup.label} has "
@@ -115,7 +116,7 @@ def assess_empty_directory(
         "read_again", Count.at_most(sum(item.records or 0 for item in leftovers))
     )
     rows += impact.make_row("never_read", UNKNOWN)
-    return backup, Assessment((Incident("missing", text),), tuple(rows), tuple(steps))
+    return backup, Assessment((Incident("missing", text),), tuple(rows), tuple(steps), NOT_EXAMINED)
 
 
 def offer_replacement(

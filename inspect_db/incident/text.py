@@ -16,6 +16,7 @@ from typing import Final
 from cursus.console.display import safe_text
 from cursus.console.terminal import Command, display_width, format_quantity, pad_to_width
 from inspect_db.check.assessment import Assessment, Impact, Offer, split_sentences
+from inspect_db.check.transaction_text import describe_incomplete, summarize_incomplete
 
 MEASURES: Final[Mapping[str, str]] = {
     "destroyed": "records known to be lost",
@@ -47,7 +48,7 @@ _TOTALS: Final = {
 }
 _HOST_FIXES: Final = {
     "space": "free some disk space",
-    "permissions": "correct the permissions",
+    "permissions": "correct the permissions or the mount",
     "unfinished_replace": "finish the interrupted `cursus replace`",
 }
 _OVERDUE: Final = "Overdue segments"
@@ -217,6 +218,10 @@ def _format_impact(
         if not everything and len(rows) > ROWS:
             yield f"  … and {len(rows) - ROWS:,} more (--all shows them)"
         yield f"  {_COUNTED}"
+        for sentence in describe_incomplete(
+            assessment.incomplete_transactions, "--json", everything=everything
+        ):
+            yield f"  {safe_text(sentence)}"
     elif is_harmless(assessment):
         yield from ("", result_heading, f"  {NO_IMPACT}")
         if damaged:
@@ -287,7 +292,10 @@ def summarize_impact(assessment: Assessment) -> str:
     offsets_step = _find_offsets_step(assessment)
     if is_harmless(assessment) and not offsets_step:
         return NO_IMPACT
-    sentences = [format_totals(assessment.impact)]
+    sentences = [
+        format_totals(assessment.impact),
+        summarize_incomplete(assessment.incomplete_transactions),
+    ]
     if is_harmless(assessment):
         sentences = ["No lost records detected."]
     has_redeliveries = any(item.measure == "read_again" for item in assessment.impact)

@@ -17,14 +17,19 @@ The JSON format is stable::
      "findings": [{"code", "severity", "effect", "step", "path", "position", "length",
                    "message", "lost": {"bytes", "records", "first_offset", "last_offset"} | null,
                    "action"}],
-     "incidents": [{"kind", "text"}],
+     "incidents": [{"kind", "text", "path", "position"}],
      "impact": [{"topic", "partition", "group", "aggregate", "measure", "records", "precision"}],
      "way_out": [{"text", "command", "owner", "without"}],
+     "incomplete_transactions": [{"transactional_id", "epoch", "topic", "partition", "certainty",
+                                  "surviving_offsets", "consumer_offsets"}],
      "data_may_be_missing",
      "offers": [{"kind", "text", "command", "copy", "topic", "group", "records"}],
      "comparisons": [{"copy", "compared", "unchecked"}],
      "differences": [{"topic", "partition", "offset", "path", "position", "copy", "replaced",
                       "reason"}],
+     "snapshot_comparisons": [{"copy", "compared", "unchecked"}],
+     "snapshot_differences": [{"topic", "partition", "aggregate", "version", "path", "position",
+                               "copy", "withdrawn"}],
      "lost_keys": [{"topic", "partition", "keys", "records", "first", "last", "copy", "restored",
                     "reason"}]}
 
@@ -53,6 +58,7 @@ from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
+from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.replay import verdict_text
 from cursus.replay.losses import may_hide_loss
 from cursus.replay.openings import Action, FileOutcome
@@ -198,7 +204,7 @@ def _assess_safely(
         )
         unknown = Impact(measure="possibly_missing", records=None, precision="unknown")
         incident = Incident("unknown", f"{message}. Please report it.")
-        return Assessment((incident,), (unknown,)), (), False, Scrub()
+        return Assessment((incident,), (unknown,), (), NOT_EXAMINED), (), False, Scrub()
 
 
 # -- JSON ----------------------------------------------------------------------------
@@ -291,7 +297,13 @@ def verdict_json(judgement: Judgement | Plan) -> dict[str, Any]:
         "findings": [finding_json(item) for item in judgement.findings],
         **{
             name: list(map(msgspec.to_builtins, getattr(judgement.scrub, name)))
-            for name in ("comparisons", "differences", "lost_keys")
+            for name in (
+                "comparisons",
+                "differences",
+                "lost_keys",
+                "snapshot_comparisons",
+                "snapshot_differences",
+            )
         },
         **assessment_json(judgement.assessment),
         "data_may_be_missing": judgement.data_may_be_missing,
@@ -300,7 +312,7 @@ def verdict_json(judgement: Judgement | Plan) -> dict[str, Any]:
 
 
 def assessment_json(assessment: Assessment | None) -> dict[str, Any]:
-    """The fields ``incidents``, ``impact`` and ``way_out``. They are null if they are unknown."""
+    """The fields of the assessment, such as ``impact``. They are null if they are unknown."""
     if assessment is None:
         return dict.fromkeys(Assessment.__struct_encode_fields__)
     return {name: list(items) for name, items in msgspec.to_builtins(assessment).items()}
@@ -426,7 +438,11 @@ def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator
         )
         for item in scrub.lost_keys
     ]
-    for lines in (differences, losses):
+    snapshots = [
+        f"{item.describe()}. It begins at byte {item.position} of {item.path}."
+        for item in scrub.snapshot_differences
+    ]
+    for lines in (differences, losses, snapshots):
         shown = lines if everything else lines[:_DIFFERENCES]
         yield from (f"  {safe_text(line)}" for line in shown)
         if len(lines) > len(shown):
@@ -448,3 +464,4 @@ def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator
         if item.unchecked:
             unchecked = format_quantity(item.unchecked, "application record")
             yield f"  Not compared: {unchecked}, newer than this backup or not in it."
+    yield from (f"  {safe_text(line)}" for line in scrub.describe_snapshot_counts())

@@ -39,8 +39,8 @@ from inspect_db.check.assessment import Step
 from inspect_db.check.renames import UNPACK_COMMANDS, Rename
 from inspect_db.incident import output_folder
 from inspect_db.incident.output_folder import SpaceNeeded
+from inspect_db.salvage.backups.passed_records import warn_from_report
 from inspect_db.salvage.orphans import Orphan
-from inspect_db.salvage.passed_records import warn_from_report
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +101,9 @@ SUGGEST_BACKUP: Final = Step(
     "Look for a backup, which may contain the missing data. If you have one, run "
     "`inspect-db verdict` again with `--fill-from BACKUP` before you continue."
 )
+OUTDATED_MANIFEST: Final = (
+    "The manifest is older than the logs, so the ACLs and retention of any topic may be outdated."
+)
 #: Exit code 3 of ``inspect-db salvage`` means that it has saved what it could.
 _ACCEPT_INCOMPLETE: Final = "|| [ $? -eq 3 ]"
 
@@ -114,6 +117,52 @@ def add_to_offsets_step(steps: Iterable[Step], warning: str) -> Iterator[Step]:
     """Append a warning to the step that restores the consumer offsets."""
     for step in steps:
         yield structs.replace(step, text=step.text + warning) if step.restores_offsets else step
+
+
+def _append_text(steps: Sequence[Step], index: int, text: str) -> list[Step]:
+    result = list(steps)
+    result[index] = structs.replace(steps[index], text=f"{steps[index].text} {text}")
+    return result
+
+
+def _add_before_start(steps: Sequence[Step], text: str) -> list[Step]:
+    """Insert a step before the broker starts, because clients may then connect at once."""
+    index = next((n for n, it in enumerate(steps) if it in {START, START_APPLICATIONS}), len(steps))
+    return [*steps[:index], Step(text), *steps[index:]]
+
+
+def add_manifest_warning(steps: Sequence[Step], *, rebuilds: bool) -> list[Step]:
+    """Warn that topics get the settings of an outdated manifest."""
+    if not rebuilds:
+        return _add_before_start(
+            steps,
+            f"Check the settings of all topics. {OUTDATED_MANIFEST} A broker applies them at once, "
+            "so take a backup and keep clients away before you start it. Then correct them with "
+            "`cursus topic alter`.",
+        )
+    build_step = 1 if _is_recovery(steps) else 0  # an archive has no broker to stop
+    return _append_text(steps, build_step, f"{OUTDATED_MANIFEST} `recover` says how to set them.")
+
+
+def add_application_notes(steps: Sequence[Step], notes: Sequence[str]) -> list[Step]:
+    """Add the sentences of ``applications``. The steps of a recovery keep their numbers."""
+    if not notes:
+        return list(steps)
+    text = " ".join(notes)
+    if _is_recovery(steps):
+        return _append_text(steps, steps.index(START_APPLICATIONS), text)
+    return _add_before_start(steps, f"Prepare the applications before they continue. {text}")
+
+
+def add_gap_warning(steps: Sequence[Step], topics: Sequence[str]) -> list[Step]:
+    """Warn that the steps leave gaps in the logs of ``topics``, if there are any."""
+    if not topics:
+        return list(steps)
+    return _add_before_start(
+        steps,
+        f"Decide whether to keep the gap in {format_names(topics)}. While it remains, new backups "
+        "fail their validation, and the nightly check fails too. A recovery removes the gap.",
+    )
 
 
 def add_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]:
@@ -184,19 +233,6 @@ def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> Ste
     )
 
 
-def build_snapshot_repair_step(context: CommandContext, item: Finding) -> Step:
-    """Return the step that truncates trailing zeros in a file of event-sourcing snapshots.
-
-    A broker never repairs this itself.
-    """
-    if not item.detail["only_zeros_follow"]:
-        return build_manual_fix_step(item)  # a person must decide about the later snapshots
-    return Step(
-        "Remove the damaged snapshots. Applications then read the events instead.",
-        f"truncate -c -s '<{item.position}' {context.quote_path(item.path)}",
-    )
-
-
 def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> Step:
     """Return the step that reverts renames. Files with swapped names are moved aside first."""
     swapped_names = {item.current_path for item in renames} & {item.original for item in renames}
@@ -214,6 +250,21 @@ def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> Ste
             moves.append(f"mv -T {staged_path} {context.quote_path(item.original)}")
     return Step(
         "Undo the rename. The startup check then passes.", " && ".join(preparations + moves)
+    )
+
+
+def build_save_copies_step(
+    context: CommandContext, records: int, topic: str | None, size: int
+) -> Step:
+    """Return the step that salvages one topic or all, of ``size`` bytes, before a start."""
+    output = context.choose_new_path("saved", SpaceNeeded(cutover.estimate_salvage_bytes(size)))
+    only_topic = f" --topic {quote(topic)}" if topic else ""
+    return Step(
+        f"Save the transaction journal's copies of {format_quantity(records, 'lost record')}. "
+        "A running broker soon removes them. Their place in the log is unknown, so the command "
+        "puts them into its directory doubtful/, for the application's team.",
+        f"inspect-db salvage {quote(context.log_dir)}{only_topic} -o {quote(output)} "
+        + _ACCEPT_INCOMPLETE,
     )
 
 
@@ -475,12 +526,14 @@ def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Itera
     if source is None or _probe_file(paths.report) == "absent":
         yield from (STOP, finish, START, START_APPLICATIONS)
     else:
-        yield from (
+        steps = (
             STOP,
             Step("Continue with step 3, because the recovered directory is already built."),
             finish,
             *cutover.list_steps_after_replace(_list_offset_steps(context, paths)),
         )
+        note = f"First read this step in {paths.text_report}, which may have warnings for them."
+        yield from add_application_notes(steps, [note])
 
 
 def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) -> Iterator[Step]:

@@ -1,0 +1,103 @@
+"""Build the steps that repair damaged snapshot files in a directory that is kept.
+
+Truncating a file at the damage is not enough. The lost part may have withdrawn an earlier snapshot
+(see ``salvage.snapshots``), which a broker would then serve again. So the steps empty the file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from cursus import layout
+from cursus.console.shell import quote
+from cursus.console.terminal import format_quantity
+from cursus.findings import Finding
+from cursus.replay.finding_limits import format_names
+from cursus.replay.interfaces import Evidence
+from cursus.replay.plan import Partition
+from inspect_db.check.assessment import Step
+from inspect_db.incident.causes import find_zeroed_snapshots
+from inspect_db.incident.damage import Damage
+from inspect_db.incident.output_folder import SpaceNeeded
+from inspect_db.incident.way_out import CommandContext
+
+_VERSION_ZERO: Final = bytes(8)
+_PIECE_BYTES: Final = 1 << 20
+
+
+def build_steps(context: CommandContext, damage: Damage) -> Iterator[Step]:
+    """Yield the steps that copy the damaged files out of the log directory, and empty them."""
+    if not (damaged := _find_damaged_files(damage)):
+        return
+    size = sum(entry.size for entry in map(damage.salvage.evidence.get, damaged) if entry)
+    target = context.choose_new_path("snapshots", SpaceNeeded(written=size))
+    copies = {path: quote(f"{target}/{path}") for path in damaged}
+    folders = " ".join(quote(f"{target}/{path.rpartition('/')[0]}") for path in damaged)
+    # A rerun keeps a finished copy, which it would otherwise overwrite with an emptied file.
+    unfinished = quote(f"{target}/unfinished")
+    copy_commands = (
+        f"([ -e {copy} ] || (cp {context.quote_path(path)} {unfinished} && mv {unfinished} {copy}))"
+        for path, copy in copies.items()
+    )
+    yield Step(
+        f"Copy {format_quantity(len(damaged), 'damaged snapshot file')} out of the log directory.",
+        " && ".join([f"mkdir -p -m 700 {quote(target)}", f"mkdir -p {folders}", *copy_commands]),
+    )
+    if with_events := {path: item for path, item in damaged.items() if not item.log.log_start}:
+        yield Step(
+            "Remove the snapshots that you have copied. Applications then read the events instead. "
+            "The readable snapshots must go too, because the damage can hide that the broker has "
+            f"withdrawn one.{_warn_of_initial_states(list(with_events.values()))}",
+            " && ".join(
+                f"([ ! -s {context.quote_path(path)} ] || "
+                f"cmp {context.quote_path(path)} {copies[path]}) && "
+                f"truncate -c -s 0 {context.quote_path(path)}"
+                for path in with_events
+            ),
+        )
+    for path in sorted(damaged.keys() - with_events.keys()):
+        yield Step(
+            f"Have the application's owner check the snapshots in {path}. A broker may serve a "
+            "damaged or withdrawn one, but the log has lost its first events and cannot replace "
+            "them. Empty the file only if the application can save the right states again."
+        )
+
+
+def _find_damaged_files(damage: Damage) -> dict[str, Partition]:
+    """Return the partition of each damaged file. A write that a crash has torn is no damage."""
+    torn = (item for item in damage.faults if item.code == "snapshot_record_torn")
+    paths = {item.path for item in torn if _may_hide_withdrawal(damage.salvage.evidence, item)}
+    paths.update(item.path for item in find_zeroed_snapshots(damage.plan))
+    paths.update(item.path for item in damage.salvage.scrub.snapshot_differences)
+    return {
+        path: partition
+        for key, partition in sorted(damage.plan.partitions.items())
+        if (path := layout.aggregate_path(*key, layout.FileKind.AGGREGATE_SNAPSHOTS)) in paths
+        and not damage.is_orphan(key[0])
+    }
+
+
+def _may_hide_withdrawal(evidence: Evidence, torn: Finding) -> bool:
+    """Do the bytes that a broker would truncate contain the version of a withdrawal?
+
+    After a damaged length field, the whole rest of a file looks like one torn snapshot.
+    """
+    with evidence.open(torn.path) as file:
+        return any(
+            _VERSION_ZERO in file.pread(_PIECE_BYTES + len(_VERSION_ZERO), start)
+            for start in range(torn.position or 0, file.size, _PIECE_BYTES)
+        )
+
+
+def _warn_of_initial_states(partitions: Sequence[Partition]) -> str:
+    """Name the aggregates that have a snapshot of version 0, after a space."""
+    rows = (row for partition in partitions for row in partition.aggregates.snapshots)
+    keys = {row.key for row in rows if row.key and row.payload_bytes and not row.version}
+    if not keys:
+        return ""
+    names = format_names(sorted(key.decode(errors="replace") for key in keys))
+    return (
+        f" No events can rebuild a snapshot of version 0, so save the state of {names} again after "
+        "the start. `inspect-db dump` shows the snapshots in a copy."
+    )

@@ -6,6 +6,7 @@ must report for them. :mod:`inspect_db.fixtures` does the work.
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -56,6 +57,13 @@ def command() -> None:
     "and one fault of each incident, and gets no new error.",
 )
 @click.option(
+    "--keep-sql",
+    multiple=True,
+    metavar="SQL",
+    help="Record the rows of this statement in case.json, and let --reduce keep them. "
+    "Can be repeated.",
+)
+@click.option(
     "--time-limit",
     default=30,
     show_default=True,
@@ -75,6 +83,7 @@ def new(
     name: str,
     into: str,
     reduce: bool,
+    keep_sql: tuple[str, ...],
     time_limit: int,
     redact: bool,
     as_of: int,
@@ -89,8 +98,9 @@ def new(
     result. Check and correct every line of the draft, because the current output may be wrong.
 
     \b
-    Example:
+    Examples:
       inspect-db fixture new /var/lib/cursus lost-commits --reduce --redact
+      inspect-db fixture new logs losses --reduce --keep-sql "select cause from offset_losses"
     """
     from inspect_db.check import judgement
     from inspect_db.fixtures import capture
@@ -108,12 +118,12 @@ def new(
             config=config,
             reduce_seconds=time_limit if reduce else None,
             redact=redact,
+            keep_sql=keep_sql,
             notify=print_message,
         )
-    click.echo(safe_text(str(folder)))
-    print_message(
-        'drafted; now confirm every line of case.json, and write its "title", "kind" and "why"'
-    )
+    if not sys.stdout.isatty():  # for scripts; a person has just read the path
+        click.echo(safe_text(str(folder)))
+    print_message('Next, review every line of case.json, and write its "title", "kind" and "why".')
 
 
 @command.command("check")
@@ -179,8 +189,8 @@ def _print_outcome(outcome: Outcome) -> None:
     # What case.json has but no code checks: ``must_not`` sentences, and other keys.
     for text in outcome.unchecked_sentences:
         click.echo(f"  not checked: must_not {safe_text(repr(text))}")
-    if outcome.unchecked_members:
-        click.echo(f"  not checked: {safe_text(', '.join(outcome.unchecked_members))}")
+    if outcome.unchecked_expectations:
+        click.echo(f"  not checked: {safe_text(', '.join(outcome.unchecked_expectations))}")
 
 
 def _outcome_to_json(outcome: Outcome, *, with_changes: bool) -> dict[str, object]:

@@ -31,6 +31,12 @@ if TYPE_CHECKING:
     type=PATH,
     help="Read payloads from this log directory or archive.",
 )
+@click.option(
+    "--compare-with",
+    metavar="DATABASE",
+    type=PATH,
+    help="Also serve this database of a backup, and show what a restore would change.",
+)
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option(
     "--port",
@@ -60,6 +66,7 @@ def command(
     port: int,
     base_url: str,
     allowed_names: tuple[str, ...] = (),
+    compare_with: str | None = None,
 ) -> None:
     """Show a database in a browser, with Datasette.
 
@@ -69,6 +76,7 @@ def command(
     \b
     Examples:
       inspect-db serve broker.db --evidence /var/lib/cursus
+      inspect-db serve broker.db --compare-with monday.db
       inspect-db serve /var/lib/cursus
 
     Instead of DATABASE, you can pass anything that `inspect-db build` accepts, from which the
@@ -90,6 +98,9 @@ def command(
     host_rules = allowed_hosts.HostRules(
         frozenset(map(allowed_hosts.allowed_name, allowed_names)), print_message
     )
+    if compare_with is not None:
+        server.check(compare_with, evidence=None)
+        compare_with = os.path.abspath(compare_with)
     # Payloads reach other machines only if the user has asked for that.
     is_local = host in {"127.0.0.1", "::1", "localhost"} and base_url == "/"
     local_payloads_only = evidence is None and is_local and server.has_records(database)
@@ -111,6 +122,7 @@ def command(
             base_url,
             host_rules,
             local_payloads_only,
+            compare_with,
         )
 
 
@@ -123,21 +135,24 @@ def _serve(
     base_url: str,
     host_rules: HostRules,
     local_payloads_only: bool,
+    compare_with: str | None,
 ) -> None:
     """Run the server until Ctrl-C."""
     from inspect_db.datasette import server
 
     directory, name = os.path.split(os.path.abspath(database))
     os.chdir(directory)  # Datasette then shows only the name of the file, not its path
+    if compare_with is not None:
+        compare_with = compare_with.removeprefix(directory + os.sep)
     server.limit_memory()
     sys.setswitchinterval(0.0005)  # switch threads often, so that pages do not wait long
-    datasette = server.instance(name, evidence, base_url)
+    datasette = server.instance(name, evidence, base_url, compare_with)
     # Remote requests go to a second instance. It does not know the log directory, so none of its
     # pages can reveal a payload.
     remote_application = None
     if local_payloads_only:
         remote_application = server.make_application(
-            server.instance(name, evidence=None, base_url=base_url)
+            server.instance(name, evidence=None, base_url=base_url, compare_with=compare_with)
         )
     application = host_rules.guard(server.make_application(datasette), remote_application)
     import uvicorn

@@ -48,7 +48,7 @@ def render(
     link = _LINKS.get(column)
     url = link(_Row(row), value, urls) if link else None
     if url is not None:
-        return _render_link(url, _to_printable(value, MAX_NAME_LENGTH))
+        return _render_link(url, to_printable(value, MAX_NAME_LENGTH))
     if isinstance(value, bytes):
         if column in _DIGEST_COLUMNS:
             return Markup("<code>{}</code>").format(value.hex())
@@ -58,6 +58,13 @@ def render(
     if isinstance(value, int):
         return _render_number(column, value)
     return _render_text(value, limit) if isinstance(value, str) else None
+
+
+def has_invisible_characters(value: Any) -> bool:
+    """Is this text with characters that could deceive a reader? Line breaks and tabs are fine."""
+    if not isinstance(value, str) or value.isprintable():
+        return False
+    return not value.replace("\r\n", "").replace("\n", "").replace("\t", "").isprintable()
 
 
 def _render_blob(row: _Row, value: bytes, column: str, urls: PageUrls) -> Markup:
@@ -89,7 +96,8 @@ def format_file_time(nanoseconds: int) -> str:
     return f"{whole:%Y-%m-%d %H:%M:%S}.{nanoseconds % 10**9:09d}Z"
 
 
-def _to_printable(value: Any, limit: int | None) -> str:
+def to_printable(value: Any, limit: int | None) -> str:
+    """Convert a value to one line of visible text, shortened to ``limit`` characters."""
     if isinstance(value, bytes):
         # A character has at most four bytes.
         return safe_bytes(value if limit is None else value[: 4 * limit], limit)
@@ -97,7 +105,7 @@ def _to_printable(value: Any, limit: int | None) -> str:
 
 
 def _render_text(value: str | bytes, limit: int | None) -> Markup:
-    return escape(_to_printable(value, limit))
+    return escape(to_printable(value, limit))
 
 
 def _render_link(url: str, text: str) -> Markup:
@@ -112,10 +120,10 @@ def _render_foreign_key(
     if column == "file_id" and isinstance(target, int):
         # The label is the path, which must not be in the row twice.
         return _render_link(
-            urls.file(target), _to_printable(target if row["path"] else label, MAX_NAME_LENGTH)
+            urls.file(target), to_printable(target if row["path"] else label, MAX_NAME_LENGTH)
         )
     if column == "code" and isinstance(target, str):
-        return _render_link(urls.code(target), _to_printable(label, MAX_NAME_LENGTH))
+        return _render_link(urls.code(target), to_printable(label, MAX_NAME_LENGTH))
     return None
 
 
@@ -186,6 +194,14 @@ def _offset_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
     return urls.offset(row["topic"], row["partition"], value)
 
 
+def _unread_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
+    """Link to the next record of a row of the query ``stalled_partitions``."""
+    offset = row["committed_offset"] or 0
+    if row["commits_since"] is None or not _partition_url(row, row["partition"], urls):
+        return None
+    return urls.offset(row["topic"], row["partition"], offset) if isinstance(offset, int) else None
+
+
 def _code_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
     return urls.code(value) if isinstance(value, str) else None
 
@@ -212,6 +228,7 @@ _LINKS: Final[dict[str, Callable[[_Row, Any, PageUrls], str | None]]] = {
     "topic": _topic_url,
     "partition": _partition_url,
     "first_offset": _offset_url,
+    "unread": _unread_url,
     "code": _code_url,
     "finding_id": _finding_url,
     "transactional_id": _transaction_url,

@@ -46,7 +46,7 @@ from datasette.utils.asgi import BadRequest
 
 from inspect_db.datasette import csv_files, permissions, queries
 from inspect_db.datasette.metadata import LABELS
-from inspect_db.datasette.urls import QUERY_PREFIX
+from inspect_db.datasette.urls import QUERY_PREFIX, PageUrls
 from inspect_db.db.database import DatabaseFileError, read_only_uri, readable_path
 from inspect_db.schema import hidden_tables
 from inspect_db.schema.coverage import missing_evidence_message
@@ -109,7 +109,9 @@ class RequestState:
     #: Does the client ask for data, such as JSON or CSV, instead of HTML?
     export: bool = False
     database: str | None = None
+    urls: PageUrls | None = None
     is_single_row: bool = False
+    has_facets: bool = False
     #: Datasette's ``_shape`` of JSON. It is empty for the default.
     shape: str | None = None
     #: Counts towards :data:`MAX_UNSENT_BYTES` until the request has ``ended``.
@@ -326,6 +328,16 @@ class _ClientQuery:
         if options.is_main_query and is_client_sql:
             queries.require_available_columns(connection, self.database_path, self.sql)
         return results
+
+
+def _note_missing_facet(request: RequestState | None, seconds: float) -> None:
+    """Say that a requested facet has timed out, which Datasette 0.65 leaves out of its JSON."""
+    note = (
+        f"a facet is missing, because counting its values took more than {seconds * 1000:,.0f} ms. "
+        "Filter the rows first, or count them with inspect-db query, which has no time limit."
+    )
+    if request is not None and request.has_facets and note not in request.response.notes:
+        request.response.notes.append(note)
 
 
 # -- connections ---------------------------------------------------------------------------
@@ -573,13 +585,22 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                     check_tables=check_tables,
                 )
             may_read_files = truncate and await self._may_search_files(request)
-            query = _ClientQuery(str(self.path), sql, params, request, options, may_read_files)
+            query = _ClientQuery(
+                database_path=str(self.path),
+                sql=sql,
+                params=params,
+                request=request,
+                options=options,
+                may_read_files=may_read_files,
+            )
             results = await self.execute_fn(query.run, options.seconds, check_tables=check_tables)
             if options.is_main_query:
                 await self._attach_notes(query, results)
             return results
         except (sqlite3.Error, QueryError) as error:
             if error.args == ("interrupted",):
+                if not truncate and custom_time_limit == self.ds.setting("facet_time_limit_ms"):
+                    _note_missing_facet(request, options.seconds)
                 raise QueryInterrupted(error, sql, params) from None
             message = add_column_suggestions(str(error), sql)
             if request is not None and request.csv:

@@ -127,6 +127,12 @@ def evidence_of(datasette: Any, name: str) -> str | None:
     return str(evidence) if evidence else None
 
 
+def backup_of(datasette: Any, name: str) -> str | None:
+    """The name of the database with which this one is to be compared, or ``None``."""
+    other = (datasette.plugin_config(PLUGIN, database=name) or {}).get("compare_with")
+    return str(other) if other and other != name else None
+
+
 def reader_of(datasette: Any, name: str) -> EvidenceReader | None:
     """Create a reader for the log directory or archive of this database, if one is configured."""
     evidence = evidence_of(datasette, name)

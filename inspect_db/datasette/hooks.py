@@ -44,6 +44,7 @@ __all__ = [
     "prepare_connection",
     "register_routes",
     "render_cell",
+    "render_cell_last",
     "startup",
 ]
 
@@ -117,11 +118,37 @@ def canned_queries(datasette: Any, database: str) -> Any:
 def render_cell(
     row: Any, value: Any, column: str, table: str | None, database: str, datasette: Any
 ) -> Any:
-    """Render links and units, and escape unsafe names, in the tables of our databases."""
-    if not databases.is_ours(datasette, database):
+    """Escape text with invisible characters, before a general formatter can display them."""
+    if not cells.has_invisible_characters(value):
         return None
+    return _render_our_cell(row, value, column, table, database, datasette)
+
+
+@hookimpl(specname="render_cell", hookwrapper=True)
+def render_cell_last(
+    row: Any, value: Any, column: str, table: str | None, database: str, datasette: Any
+) -> Generator[None, Any, None]:
+    """Render links, units and text in the cells that no other plugin has formatted.
+
+    Datasette takes the first result. Only a wrapper is sure to follow the plugins with ``trylast``.
+    """
+    outcome = yield
+    if outcome.excinfo is None:
+        ours = _render_our_cell(row, value, column, table, database, datasette)
+        outcome.force_result([*outcome.get_result(), ours])
+
+
+def _render_our_cell(
+    row: Any, value: Any, column: str, table: str | None, database: str, datasette: Any
+) -> Any:
+    request = current_request()
+    # A page has thousands of cells, so use what the middleware has already found out.
+    urls = request.urls if request is not None and request.database == database else None
+    if urls is None:
+        if not databases.is_ours(datasette, database):
+            return None
+        urls = page_urls(datasette, datasette.databases[database])
     limit = datasette.setting("truncate_cells_html") or None
-    urls = page_urls(datasette, datasette.databases[database])
     return cells.render(row, value, column, table, urls, limit)
 
 
@@ -165,6 +192,7 @@ def extra_template_vars(
 _FOR_TEMPLATES: Final[dict[str, Any]] = {
     "arrange_columns": table_pages.arrange_columns,
     "choose_first_query": table_list.choose_first_query,
+    "escape_facets": table_pages.escape_facets,
     "fill_editor": table_pages.fill_editor,
     "format_descriptions": table_pages.format_descriptions,
     "from_first_row": csv_files.from_first_row,

@@ -87,7 +87,7 @@ def draw_offsets(timeline: JsonObject, urls: PageUrls, *, by_time: bool) -> Mark
         bands=Markup("").join(_draw_bands(timeline, axes)),
         grid=Markup("").join(_draw_grid(axes)),
         lines=Markup("").join(_draw_lines(timeline, axes)),
-        labels=Markup("").join(_draw_labels(axes)),
+        labels=Markup("").join(_draw_labels(axes, points[0])),
         restarts=Markup("").join(_draw_restarts(timeline, axes)),
         marks=Markup("").join(_draw_marks(timeline, axes, urls)),
     )
@@ -128,10 +128,20 @@ def _compute_axes(timeline: JsonObject, *, by_time: bool) -> _Axes:
             _to_chart_percent((time - begin) / (end - begin)) for time in times[: len(points)]
         ]
         ticks = [begin + (end - begin) * share / 4 for share in range(5)]
-        return _Axes(positions, ticks, begin, end, step, highest)
+        return _Axes(
+            positions=positions, ticks=ticks, begin=begin, end=end, step=step, highest=highest
+        )
     count = len(points)
     positions = [_to_chart_percent(index / count) for index in range(count)]
-    return _Axes(positions, [], None, None, step, highest, (100 - 2 * MARGIN) / count)
+    return _Axes(
+        positions=positions,
+        ticks=[],
+        begin=None,
+        end=None,
+        step=step,
+        highest=highest,
+        commit_width=(100 - 2 * MARGIN) / count,
+    )
 
 
 def _draw_bands(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
@@ -198,10 +208,13 @@ def _draw_grid(axes: _Axes) -> Iterator[Markup]:
         )
 
 
-def _draw_labels(axes: _Axes) -> Iterator[Markup]:
+def _draw_labels(axes: _Axes, oldest: JsonObject) -> Iterator[Markup]:
     for offset in range(axes.step, axes.highest + 1, axes.step):
         yield Markup('<text x="2" y="{:.1f}">{}</text>').format(axes.y(offset) - 4, f"{offset:,}")
-    texts = ["first commit", "", "", "", "last commit"]
+    # Compaction can have removed earlier revisions, and whole epochs.
+    epoch, revision = oldest["epoch"], oldest["revision"]
+    start = f"revision {revision:,}" + (f" of epoch {epoch:,}" if epoch != 1 else "")
+    texts = ["first commit" if epoch == revision == 1 else start, "", "", "", "last commit"]
     if axes.ticks:
         span = max(axes.ticks) - min(axes.ticks)
         form = "%b, %H:%M:%S" if span < timedelta(minutes=10) else "%b, %H:%M"

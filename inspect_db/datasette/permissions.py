@@ -31,8 +31,18 @@ from inspect_db.sql.functions import FUNCTIONS
 EVIDENCE: Final = "the evidence"
 #: This table has keys and payloads, so it is as private as ``records``.
 _STAGED: Final = "staged_records"
-#: Internal tables with sums for each row of a listed table.
-_TOTALS: Final = {"_group_totals": {"consumer_groups"}, "_topic_totals": {"topics"}}
+#: Internal tables that summarise listed tables.
+_TOTALS: Final = {
+    "_group_totals": {"consumer_groups"},
+    "_topic_totals": {"topics"},
+    "_stalls": {
+        "consumer_groups",
+        "committed_offsets",
+        "group_partitions",
+        "snapshots",
+        "snapshot_offsets",
+    },
+}
 
 
 @dataclass
@@ -135,6 +145,16 @@ async def require(datasette: Any, database: str, reads: Iterable[str]) -> None:
             if not await may_view(datasette, actor, database, table):
                 raise Forbidden(f"This needs permission to view the table {table}")
             state.allowed[database].add(table)
+
+
+async def require_whole_database(datasette: Any, database: str) -> None:
+    """Raise ``Forbidden`` unless the current user may view a database and all its tables."""
+    state = _state.get()
+    actor = state.request.actor if state and state.request is not None else None
+    with checking_as(None):
+        if not await may_view(datasette, actor, database):
+            raise Forbidden("view-database")
+    await require(datasette, database, [EVIDENCE])
 
 
 async def _prefetch_allowed(datasette: Any, actor: Any, database: str) -> set[str]:

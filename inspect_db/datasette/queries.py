@@ -27,6 +27,7 @@ from typing import Any, Final
 from cursus.console.display import safe_text, strict_json
 from inspect_db.datasette import metadata
 from inspect_db.datasette.csv_files import Send
+from inspect_db.datasette.note_cache import run_cached
 from inspect_db.datasette.urls import QUERY_PREFIX
 from inspect_db.db.database import read_connection
 from inspect_db.schema import SqlConnection
@@ -36,6 +37,7 @@ from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries,
 from inspect_db.sql.parameters import AdaptedStatement, resolve_and_adapt
 from inspect_db.values import SqlValue
 
+_MAX_NOTE_HEADERS: Final = 8
 _TRUNCATED: Final = "only the first {:,} rows are included. `inspect-db query` prints all rows."
 #: A search uses this share of the time limit. It needs the rest to end its last step, and to sort.
 _SEARCHING: Final = 0.7
@@ -137,10 +139,7 @@ def list_note_finders(
     The caller runs each one separately, because the user may lack permission for some of them.
     """
     if not response.is_named_query:
-        return [
-            partial(_find_sql_notes, note, sql)
-            for note in (notes.notes_on_statement, notes.notes_on_committed)
-        ]
+        return [partial(_find_sql_notes, check, sql) for check in notes.STATEMENT_CHECKS]
     if response.executed is None:
         return []
     query, parameters = response.executed
@@ -158,8 +157,13 @@ def list_note_finders(
 def _check_completeness(
     check: limit_notes.Check, query: NamedQuery, response: ResponseNotes, connection: SqlConnection
 ) -> tuple[str, ...]:
+    return _run_check(lambda: check(connection, query, response.values))
+
+
+def _run_check(check: Callable[[], tuple[str, ...]]) -> tuple[str, ...]:
+    """Return the notes of a check. If it exceeds the time limit, the result is still shown."""
     try:
-        return check(connection, query, response.values)
+        return check()
     except sqlite3.OperationalError as error:
         if error.args != ("interrupted",):
             raise
@@ -237,7 +241,7 @@ def require_available_columns(connection: SqlConnection, path: str, sql: str) ->
 def _find_sql_notes(
     note: Callable[[SqlConnection, str], tuple[str, ...]], sql: str, connection: SqlConnection
 ) -> tuple[str, ...]:
-    return note(connection, sql) if _is_ours(connection) else ()
+    return _run_check(lambda: run_cached(note, connection, sql)) if _is_ours(connection) else ()
 
 
 def _is_ours(connection: SqlConnection) -> bool:
@@ -262,7 +266,9 @@ def add_notes_to_download(send: Send, response: ResponseNotes, *, in_body: bool,
             headers = [
                 item for item in message["headers"] if not in_body or item[0] != b"content-length"
             ]
-            texts = [safe_text(text, 1000) for text in response.notes[:8]]
+            texts = [safe_text(text, 1000) for text in response.notes[:_MAX_NOTE_HEADERS]]
+            if len(response.notes) > _MAX_NOTE_HEADERS:
+                texts.append(f"the headers have only {len(texts)} of {len(response.notes)} notes.")
             if response.truncated_at is not None:
                 texts.append(_TRUNCATED.format(response.truncated_at))
             if csv and (file := _incomplete_file_name(response)):

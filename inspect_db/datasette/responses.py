@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 import sqlite3
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import closing, nullcontext, suppress
 from functools import cache
 from typing import Any, Final
@@ -35,7 +35,12 @@ from inspect_db.datasette.connections import EvidenceDatabase
 from inspect_db.datasette.filters import FILTERS, finalize, truncate
 from inspect_db.datasette.urls import PageUrls, decode, page_urls, unescape_form_name
 from inspect_db.db.record_reader import EvidenceReader, SqlConnection
-from inspect_db.pages import JsonObject, is_manifest_missing, read_partial_note
+from inspect_db.pages import (
+    JsonObject,
+    is_built_from_reports,
+    is_manifest_missing,
+    read_partial_note,
+)
 from inspect_db.pages.legacy_keys import add_old_keys
 from inspect_db.pages.pagination import ListOptions, ParameterError
 from inspect_db.pages.suggestions import find_similar_names
@@ -90,6 +95,8 @@ class Page:
 
     #: May the user view the tables that this page can do without?
     may_view_optional_tables = False
+    #: Those of these tables that the user may view.
+    viewable_tables: Collection[str] = ()
 
     def __init__(
         self,
@@ -187,6 +194,7 @@ class Page:
             changed=self.url_with,
             asked=self.query,
             lacks_manifest=cache(lambda: is_manifest_missing(self.connection)),
+            from_reports=cache(lambda: is_built_from_reports(self.connection)),
             **more,
         )
 
@@ -266,13 +274,15 @@ def create_handler(
     """
 
     async def handle(datasette: Any, request: Any) -> Any:
-        urls, may_view_optional_tables = None, False
+        urls = None
+        viewable: set[str] = set()
 
         def run_view(connection: SqlConnection) -> Any:
             reader = databases.reader_of(datasette, database.name) if reads_log_dir else None
             with nullcontext() if reader is None else closing(reader):
                 page = Page(datasette, database, request, connection, reader)
-                page.may_view_optional_tables = may_view_optional_tables
+                page.may_view_optional_tables = bool(viewable) and viewable == set(optional)
+                page.viewable_tables = viewable
                 return view(page)
 
         try:
@@ -282,10 +292,10 @@ def create_handler(
             unchecked = not isinstance(database, EvidenceDatabase)
             if unchecked or (reads_log_dir and databases.evidence_of(datasette, database.name)):
                 await permissions.require(datasette, database.name, [permissions.EVIDENCE])
-            if optional:
+            for table in optional:
                 with suppress(Forbidden):
-                    await permissions.require(datasette, database.name, optional)
-                    may_view_optional_tables = True
+                    await permissions.require(datasette, database.name, [table])
+                    viewable.add(table)
             urls = page_urls(datasette, database)
             return await database.execute_fn(run_view)
         except PageNotFound as absent:

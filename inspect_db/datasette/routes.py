@@ -18,6 +18,7 @@ from difflib import get_close_matches
 from typing import Any, Final
 
 from datasette import Forbidden
+from datasette.utils import tilde_decode
 from datasette.utils.asgi import Response
 
 from cursus.console.display import safe_text
@@ -51,6 +52,7 @@ from inspect_db.pages import (
     record_list,
     records,
     search,
+    stalls,
     topic_history,
     topics,
     transactions,
@@ -58,6 +60,7 @@ from inspect_db.pages import (
 from inspect_db.pages.pagination import require_choice
 from inspect_db.sql import checks, name_lookup, notes
 from inspect_db.sql.catalogue import QueryError, named_queries
+from inspect_db.sql.table_limits import MISSING_COMMITS
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, to_sql_number
 
 
@@ -83,18 +86,22 @@ async def _list_databases(datasette: Any, request: Any) -> Any:
 
 def _show_overview(page: Page) -> Any:
     document = overview.build_overview(page.connection)
+    if page.may_view_optional_tables:
+        document |= stalls.list_stalls(page.connection)
     evidence = databases.evidence_of(page.datasette, page.database.name)
     return page.respond(
         "overview.html",
         document,
         evidence=evidence,
+        has_backup=databases.backup_of(page.datasette, page.database.name) is not None,
         log_bytes=overview.log_bytes(page.connection),
         unreachable=topics.count_unreachable(page.connection),
     )
 
 
 def _show_verdict(page: Page) -> Any:
-    return json_response(verdict.verdict_json(read_judgement(page.connection)))
+    judgement = read_judgement(page.connection, transactions=page.may_view_optional_tables)
+    return json_response(verdict.verdict_json(judgement))
 
 
 def _show_queries(page: Page) -> Any:
@@ -130,6 +137,31 @@ def _show_timeline(page: Page) -> Any:
         failure = {"ok": False, "error": str(error), "files": options.files}
         return page.respond("timeline.html", failure, status=400)
     return page.respond("timeline.html", document)
+
+
+async def _handle_comparison(datasette: Any, request: Any) -> Any:
+    """Wait for the comparison without occupying a connection, and then show it."""
+    # These import the whole build, which no other page needs.
+    from inspect_db.datasette.comparison import get_comparison
+    from inspect_db.pages.comparison import describe_comparison
+
+    route = tilde_decode(request.url_vars["database"])
+    database = {item.route: item for _, item in databases.list_ours(datasette)}.get(route)
+    try:
+        result = await get_comparison(datasette, database.name) if database else None
+    except PageNotFound as error:
+        urls = page_urls(datasette, database)
+        return error_response(datasette, request.path, str(error), error.status, urls)
+
+    def show(page: Page) -> Any:
+        if result is None:
+            message = "This server has no backup to compare this database with."
+            return page.respond("compare.html", {"ok": False, "error": message})
+        document = describe_comparison(result, page.list_options)
+        backup = page_urls(datasette, datasette.databases[result.b])
+        return page.respond("compare.html", document, backup=backup)
+
+    return await create_handler(show)(datasette, request)
 
 
 # -- findings ----------------------------------------------------------------------------------
@@ -241,7 +273,7 @@ def _show_groups(page: Page) -> Any:
         "recovered": are_groups_recovered(page.connection),
         "later_records": groups.count_later_records(page.connection),
     }
-    document |= {"historical": groups.list_historical_groups(page.connection)}
+    document |= groups.list_historical_groups(page.connection)
     partitions = (
         groups.count_partitions(page.connection, document["items"])
         if page.may_view_optional_tables
@@ -259,11 +291,21 @@ def _show_group(page: Page) -> Any:
     if axis and "axis" in page.query:
         axis = require_choice("axis", page.query["axis"], {"time": "time", "commits": "commits"})
     image = offset_chart.draw_offsets(document["timeline"], page.urls, by_time=axis == "time")
-    causes = None
-    if page.may_view_optional_tables:
+    if set(stalls.TABLES).issubset(page.viewable_tables):
+        document |= stalls.list_stalls(page.connection, name)
+    causes = missing_commits = None
+    if {*missed_records.TABLES, *topic_history.TABLES}.issubset(page.viewable_tables):
         document |= missed_records.list_missed_records(page.connection, name)
         causes = topic_history.find_loss_causes(page.connection, name, document["losses"] or [])
-    return page.respond("group.html", document, image=image, axis=axis, causes=causes)
+        missing_commits = MISSING_COMMITS.describe(page.connection, group=name)
+    return page.respond(
+        "group.html",
+        document,
+        image=image,
+        axis=axis,
+        causes=causes,
+        missing_commits=missing_commits,
+    )
 
 
 def _show_transactions(page: Page) -> Any:
@@ -273,6 +315,8 @@ def _show_transactions(page: Page) -> Any:
         if page.list_options.only == "aborted"
         else 0
     )
+    if page.may_view_optional_tables:
+        document |= transactions.list_incomplete(page.connection)
     return page.respond("transactions.html", document, earlier_aborts=earlier)
 
 
@@ -283,10 +327,12 @@ def _show_transaction(page: Page) -> Any:
         page.reader,
         name,
         page.list_options.page,
-        records=page.may_view_optional_tables,
+        records="staged_records" in page.viewable_tables,
     )
     if document is None:
         raise page.unknown_name_error("transaction", name, page.urls.transaction)
+    if "incomplete_transactions" in page.viewable_tables:
+        document |= transactions.list_incomplete(page.connection, name)
     return page.respond("transaction.html", document, form=_payload_format(page))
 
 
@@ -356,7 +402,7 @@ def _show_partition(page: Page) -> Any:
             document, topics.read_diagram_data(page.connection, *topic_partition)
         )
     )
-    return page.respond("partition.html", document, image=image)
+    return page.respond("partition.html", document, image=image, max_drawn=topics.MAX_DRAWN)
 
 
 def _payload_format(page: Page) -> str:
@@ -491,9 +537,12 @@ def _make_route(path: str, view: View, **needs: Any) -> tuple[str, Callable[...,
 
 ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     (r"^/-/cursus/?$", _list_databases),
-    (rf"{_BASE}/?$", create_handler(_show_overview)),
-    (rf"{_BASE}/verdict\.json$", create_handler(_show_verdict)),
-    (rf"{_BASE}/overview(?P<json>\.json)$", create_handler(_show_overview)),
+    (rf"{_BASE}/?$", create_handler(_show_overview, optional=stalls.TABLES)),
+    (
+        rf"{_BASE}/verdict\.json$",
+        create_handler(_show_verdict, optional=["incomplete_transactions"]),
+    ),
+    (rf"{_BASE}/overview(?P<json>\.json)$", create_handler(_show_overview, optional=stalls.TABLES)),
     (rf"{_BASE}/inventory\.json$", create_handler(_show_manifest_report)),
     (rf"{_BASE}/consumer-records\.json$", create_handler(_show_consumer_report)),
     (rf"{_BASE}/orphans\.json$", create_handler(_show_orphan_report)),
@@ -510,14 +559,14 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _make_route(
         r"group/(?P<group>[^/.]+)",
         _show_group,
-        optional=(*missed_records.TABLES, *topic_history.TABLES),
+        optional=(*missed_records.TABLES, *topic_history.TABLES, *stalls.TABLES),
     ),
-    _make_route("transactions", _show_transactions),
+    _make_route("transactions", _show_transactions, optional=["incomplete_transactions"]),
     _make_route(
         r"transaction/(?P<transaction>[^/.]+)",
         _show_transaction,
         reads_log_dir=True,
-        optional=["staged_records"],
+        optional=["staged_records", "incomplete_transactions"],
     ),
     _make_route("topics", _show_topics),
     _make_route(_TOPIC, _show_topic, optional=(*topic_history.TABLES, "orphan_contents")),
@@ -532,6 +581,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _make_route("search", _show_search, reads_log_dir=True, optional=["damage"]),
     _make_route("timeline", _show_timeline, optional=["damage"]),
     _make_route("queries", _show_queries),
+    (rf"{_BASE}/compare(?P<json>\.json)?$", _handle_comparison),
     (rf"{_BASE}/(?P<rest>.+)$", create_handler(_suggest_section)),
     (r"^/-/cursus/", _not_found),
 ]

@@ -15,6 +15,7 @@ import sqlite3
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 from typing import Any, Final
 
 from cursus.formats import timestamps
@@ -106,27 +107,38 @@ def limit_memory() -> None:
         connection.execute(f"pragma hard_heap_limit = {MAX_SQLITE_MEMORY}")
 
 
-def instance(database: str, evidence: str | None, base_url: str = "/") -> Any:
-    """Create a Datasette application that serves one database. Raises :class:`Failure`.
+def instance(
+    database: str, evidence: str | None, base_url: str = "/", compare_with: str | None = None
+) -> Any:
+    """Create a Datasette application that serves a database. Raises :class:`Failure`.
 
     Datasette shows every visitor the path in ``database``, and the configuration of its plugins.
     The path in ``evidence`` is stored in an environment variable, so that Datasette shows only the
-    name of the variable.
+    name of the variable. The database ``compare_with`` is served too, but without the evidence.
     """
     require_datasette()
     application = importlib.import_module("datasette.app")
     from inspect_db.datasette.databases import PLUGIN
 
-    plugins = {}
+    config: dict[str, Any] = {}
     if evidence is not None:
         os.environ[EVIDENCE] = os.path.abspath(evidence)
-        plugins = {PLUGIN: {"evidence": {"$env": EVIDENCE}}}
+        config["evidence"] = {"$env": EVIDENCE}
+    files = [database]
+    metadata: dict[str, Any] = {"plugins": {PLUGIN: config} if config else {}}
+    if compare_with is not None:
+        files.append(compare_with)
+        # Datasette names a database after its file, and numbers equal names.
+        name, other = (Path(file).stem for file in files)
+        config["compare_with"] = f"{other}_2" if other == name else other
+        metadata = {"databases": {name: {"plugins": {PLUGIN: config}}}}
     return application.Datasette(
-        files=[database],
-        metadata={"title": "Cursus storage", "plugins": plugins},
+        files=files,
+        metadata={"title": "Cursus storage", **metadata},
         settings={
             "base_url": base_url,
             "sql_time_limit_ms": TIME_LIMIT_MS,
+            "facet_time_limit_ms": TIME_LIMIT_MS,
             "suggest_facets": False,
             "allow_download": False,
         },

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from datasette.utils import path_with_added_args
 from markupsafe import Markup, escape
 
+from inspect_db.datasette.cells import MAX_NAME_LENGTH, to_printable
 from inspect_db.datasette.filters import render_prose
 from inspect_db.pages import JsonObject
 from inspect_db.schema import SchemaObject, schema_objects
@@ -89,6 +90,15 @@ def format_descriptions(metadata: Mapping[str, Any], hidden: Sequence[str]) -> d
         name: render_prose(text) for name, text in columns.items() if name not in hidden
     }
     return formatted
+
+
+def escape_facets(facets: Sequence[JsonObject]) -> list[JsonObject]:
+    """Shorten the values of facets, and escape their invisible characters, as in a cell."""
+
+    def escape_label(value: JsonObject) -> JsonObject:
+        return value | {"label": to_printable(value["label"], MAX_NAME_LENGTH)}
+
+    return [facet | {"results": list(map(escape_label, facet["results"]))} for facet in facets]
 
 
 def list_tables(tables: Sequence[Any], views: Sequence[Any], show_hidden: Any) -> list[JsonObject]:

@@ -91,6 +91,24 @@ def read_if_available(read: Callable[[], _T]) -> _T | None:
         return None
 
 
+def fetch_list(
+    connection: SqlConnection,
+    key: str,
+    sql: str,
+    values: Sequence[Any] = (),
+    limit: int = LIST_LIMIT,
+) -> JsonObject:
+    """Return the first rows of a query as ``key``, and the number of all rows as ``key_total``.
+
+    Both are ``None`` if the build could not load the data.
+    """
+    items = read_if_available(lambda: fetch_all(connection, f"{sql} limit {limit}", values))
+    total = None if items is None else len(items)
+    if total == limit:
+        total = fetch_int(connection, f"select count(*) from ({sql})", values)
+    return {key: items, f"{key}_total": total}
+
+
 def read_partial_note(connection: SqlConnection) -> JsonObject:
     """Return the key ``partial`` if the database was not built from a whole log directory."""
     coverage = coverage_of(connection)
@@ -101,6 +119,13 @@ def is_manifest_missing(connection: SqlConnection) -> bool:
     """Is the manifest missing? Then no topic is declared, and none can be called an orphan."""
     sql = "select count(*) from findings where code = 'manifest_missing_with_persisted_topics'"
     return bool(fetch_int(connection, sql))
+
+
+def is_built_from_reports(connection: SqlConnection) -> bool:
+    """Was the database built from JSON reports? They have no records to link to."""
+    # Among partial databases, only those that were built from reports lack the table ``damage``.
+    coverage = coverage_of(connection)
+    return coverage is not None and "damage" not in coverage.tables
 
 
 def are_groups_recovered(connection: SqlConnection) -> bool | None:

@@ -13,7 +13,15 @@ from typing import Final
 
 from cursus.formats.metadata import aggregate_files
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused, SqlConnection, read
-from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one, payloads
+from inspect_db.pages import (
+    LIST_LIMIT,
+    JsonObject,
+    fetch_all,
+    fetch_int,
+    fetch_list,
+    fetch_one,
+    payloads,
+)
 from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.record_list import RecordLocation, RecordSelection, list_records
 from inspect_db.values import SqlName, SqlNumber, from_name
@@ -70,9 +78,10 @@ def describe_aggregate(
         "key": from_name(key),
         "version": current and current["version"],
         "events": list_records(connection, reader, topic, partition, selection),
-        "gaps": fetch_all(
+        **fetch_list(
             connection,
-            f"select expected, found from aggregate_gaps {_WHERE_AGGREGATE} limit {LIST_LIMIT}",
+            "gaps",
+            f"select expected, found from aggregate_gaps {_WHERE_AGGREGATE}",
             aggregate_id,
         ),
         "snapshots": [

@@ -27,6 +27,16 @@ from inspect_db.pages.pagination import Listing, ListOptions
 
 #: Maximum number of locations that are shown for similar findings or actions.
 _MAX_LOCATIONS: Final = 3
+#: The ID of the finding to show first, as in the verdict's text. The verdict on JSON reports is
+#: decided by ``only_reports``, but a problem that the reports show matters more to the reader.
+LEADING_FINDING: Final = """(
+    select coalesce(iif(c.code = 'only_reports', (
+        select finding_id from findings
+        where effect in ('refuses', 'unknown') and code <> 'only_reports'
+        order by effect <> 'refuses', finding_id limit 1
+    ), null), c.finding_id)
+    from build join findings as c on c.finding_id = build.first_cause
+)"""
 _OF_CODE: Final = Listing(
     FINDING_COLUMNS,
     "findings as f",
@@ -60,7 +70,7 @@ def describe_finding(connection: SqlConnection, finding_id: int) -> JsonObject |
     item = fetch_one(
         connection,
         f"select {FINDING_COLUMNS}, c.meaning, p.topic, p.partition, "
-        "f.finding_id is (select first_cause from build) as first_cause "
+        f"f.finding_id is {LEADING_FINDING} as first_cause "
         "from findings as f join finding_codes as c on c.code = f.code "
         "left join files as p on p.file_id = f.file_id where f.finding_id = ?",
         (finding_id,),

@@ -27,6 +27,7 @@ from inspect_db.pages import (
     are_groups_recovered,
     fetch_all,
     fetch_int,
+    fetch_list,
     fetch_one,
     list_findings_where,
     list_uncommitted,
@@ -113,20 +114,19 @@ def describe_group(connection: SqlConnection, name: SqlName) -> JsonObject | Non
     snapshots = fetch_int(
         connection, "select count(*) from snapshots where group_name = ?", (name,)
     )
-    historical_offsets = read_if_available(
-        lambda: fetch_all(
-            connection,
-            "select topic, partition, committed_offset, unread from historical_offsets "
-            f"where group_name = ? order by topic, partition limit {LIST_LIMIT}",
-            (name,),
-        )
+    historical = fetch_list(
+        connection,
+        "historical_offsets",
+        "select topic, partition, committed_offset, unread from historical_offsets "
+        "where group_name = ? order by topic, partition",
+        (name,),
     )
     later_records = list_later_records(connection, name)
     if (
         state is None
         and not lifecycle_records
         and not snapshots
-        and not historical_offsets
+        and not historical["historical_offsets"]
         and not later_records
     ):
         return None
@@ -151,7 +151,7 @@ def describe_group(connection: SqlConnection, name: SqlName) -> JsonObject | Non
             connection, "select max(count(*) - 1, 0) from group_lives where group_name = ?", (name,)
         ),
         "revisions_total": snapshots,
-        "historical_offsets": historical_offsets,
+        **historical,
         "later_records": later_records,
         **list_findings_where(connection, _OF_GROUP, (name, name)),
     }
@@ -166,14 +166,13 @@ def count_partitions(connection: SqlConnection, groups: list[JsonObject]) -> dic
     return {item["topic"]: item["partitions_on_disk"] for item in topics or ()}
 
 
-def list_historical_groups(connection: SqlConnection) -> list[JsonObject] | None:
+def list_historical_groups(connection: SqlConnection) -> JsonObject:
     """List the groups that only an older upstream release stored, with the lag that they had."""
-    return read_if_available(
-        lambda: fetch_all(
-            connection,
-            "select group_name, topic, sum(unread) as unread from historical_partitions "
-            f"group by group_name, topic order by unread desc, group_name limit {LIST_LIMIT}",
-        )
+    return fetch_list(
+        connection,
+        "historical",
+        "select group_name, topic, sum(unread) as unread from historical_partitions "
+        "group by group_name, topic order by unread desc, group_name",
     )
 
 

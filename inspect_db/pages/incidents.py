@@ -4,9 +4,9 @@ The build stores an *assessment* of the log directory. Its *incidents* are sente
 happened. Its *impact* is a table that counts the lost or redelivered records. Neither has row IDs,
 so this module looks up what the page can link to.
 
-For an incident, it searches the sentence for the path, position or message of each *finding* (a
-problem that the startup check has reported). For example, a sentence with "orders/0.log at byte
-96:" links to the finding with that path and position. Such a link target has the key ``place``.
+An incident links to the *finding* (a problem that the startup check has reported) at its path and
+position, or else to that file. Such a link target has the key ``place``. Databases before schema 10
+have only the sentence, which is searched for the path, position or message of each finding.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from typing import Final
 import msgspec
 
 from cursus.catalogue import INCIDENTS, Trait, codes_with
-from inspect_db.check.assessment import Assessment, Impact
+from inspect_db.check.assessment import Assessment, Impact, Incident
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.incident import text
 from inspect_db.incident.verdict import assessment_json
-from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_one
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one
 from inspect_db.values import to_sql_name, to_sql_number
 
 #: SQL that tests whether the sentence ``?1`` contains the path ``f.path``, followed by ``{}``.
@@ -79,9 +79,15 @@ def list_damaged_logs(connection: SqlConnection) -> JsonObject:
 def describe_assessment(connection: SqlConnection, stored: Assessment | None) -> JsonObject:
     """Return the assessment as JSON, with labels and link targets for each row."""
     document = assessment_json(stored)
+    del document["incomplete_transactions"]  # the pages of transactions have them
     if stored is not None:
-        for incident in document["incidents"]:
-            incident["place"] = _find_location(connection, incident["text"])
+        has_paths = fetch_int(connection, "select schema_version from build") >= 10
+        for entry, incident in zip(document["incidents"], stored.incidents, strict=True):
+            entry["place"] = (
+                _find_location(connection, incident)
+                if has_paths
+                else _search_sentence(connection, incident.text)
+            )
         # Show the same rows, in the same words, as the verdict in the terminal.
         shown = text.pick_largest_impacts(stored.impact, text.ROWS)
         document["impact"] = [
@@ -97,10 +103,30 @@ def describe_assessment(connection: SqlConnection, stored: Assessment | None) ->
     }
 
 
-def _find_location(connection: SqlConnection, sentence: str) -> JsonObject | None:
+def _find_location(connection: SqlConnection, incident: Incident) -> JsonObject | None:
+    """Find the most serious finding at the place of an incident, or else its file."""
+    if incident.path is None:
+        return None
+    path = to_sql_name(incident.path)
+    finding = fetch_one(
+        connection,
+        "select f.finding_id, f.path, f.file_id, f.position, p.type from findings as f "
+        "left join files as p using (file_id) where f.path = ? and f.position is ? "
+        "order by f.severity <> 'error', f.severity = 'info', f.finding_id limit 1",
+        (path, incident.position),
+    )
+    return finding or fetch_one(
+        connection,
+        "select null as finding_id, path, file_id, null as position, type "
+        "from files where path = ?",
+        (path,),
+    )
+
+
+def _search_sentence(connection: SqlConnection, sentence: str) -> JsonObject | None:
     """Find the finding that an incident quotes, or else the file that it mentions.
 
-    A database stores only the sentence, which has the path, the position and the message.
+    An older database stores only the sentence, which has the path, the position and the message.
     """
     data = (sentence.encode("utf-8", "surrogateescape"),)
     # SQL that tests whether the sentence contains the beginning of the finding's message.

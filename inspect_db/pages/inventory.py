@@ -28,14 +28,16 @@ from inspect_db.pages import (
     JsonObject,
     fetch_all,
     fetch_int,
+    fetch_list,
     fetch_one,
+    is_built_from_reports,
     is_manifest_missing,
     list_findings_where,
     read_if_available,
 )
 from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.topics import TOPICS, TORN_TAIL, list_missing_partitions
-from inspect_db.schema.coverage import coverage_of
+from inspect_db.pages.typed_rows import fetch_rows, to_json_rows
 from inspect_db.values import SqlName, from_name, to_sql_name, to_sql_number
 
 #: Maximum number of topics on a page, of their partitions, and of the segments of each partition.
@@ -74,23 +76,138 @@ _FILES: Final = Listing(
 )
 
 
+class Segment(msgspec.Struct):
+    """A segment file.
+
+    ``ends`` says how the file ends (such as ``clean`` or ``torn``), and ``seam`` how its offsets
+    follow those of the previous segment (such as ``contiguous`` or ``gap``). An *unreachable*
+    record is intact, but follows damage at which a broker stops reading.
+    """
+
+    file_id: int
+    base_offset: int
+    state: str
+    active: int
+    compacted: int | None
+    size: int
+    first_offset: int | None
+    last_offset: int | None
+    records: int
+    unreachable_records: int
+    ends: str | None
+    seam: str | None
+    control_records: int | None
+
+
+class Partition(msgspec.Struct):
+    """A partition with its newest ``segments``.
+
+    ``data_records`` excludes transaction markers. ``torn_tail`` is 1 if the only damage is an
+    unfinished last record.
+    """
+
+    partition: int
+    log_start: int
+    log_end: int | None
+    live_records: int
+    segments_total: int
+    damaged_offsets: int | None
+    missing_offsets: int | None
+    unreachable_records: int | None
+    torn_tail: int | None
+    data_records: int | None
+    unreachable_data_records: int | None
+    bytes: int
+    segments: list[Segment] = []
+
+
+class _TopicTotals(msgspec.Struct):
+    """What the manifest says about a topic, and the sums of its directory.
+
+    ``lifecycle_epoch`` counts the truncations of the topic according to the manifest, and
+    ``marker_epoch`` according to the epoch file in its directory.
+    """
+
+    topic: str
+    state: str
+    declared: int | None
+    declared_partitions: int | None
+    partitions_on_disk: int
+    missing_partitions: int | None
+    undeclared_partitions: int | None
+    segments: int
+    lifecycle_epoch: int | None
+    marker_epoch: int | None
+    bytes: int
+    records: int
+    data_records: int
+    last_activity: str | None
+
+
+class Topic(_TopicTotals):
+    """A row of ``TOPICS``, with its first partitions (``parts``) and the first ``missing`` ones."""
+
+    cleanup_policy: str | None
+    groups: int
+    lag: int | None
+    damaged: int
+    torn_tail: int
+    parts: list[Partition] = []
+    parts_total: int = 0
+    missing: list[int] = []
+
+
+class Stray(msgspec.Struct):
+    """A topic that does not match the manifest. ``contents`` is its row of ``orphan_contents``."""
+
+    topic: str
+    declared: int
+    declared_partitions: int | None
+    partitions_on_disk: int
+    missing_partitions: int | None
+    segments: int
+    bytes: int
+    contents: JsonObject | None = None
+
+
+class Directory(_TopicTotals):
+    """A topic's directory. ``only_segments`` is set for reports, which list no other files."""
+
+    unreachable_records: int
+    unreachable_data_records: int
+    only_segments: bool = False
+    contents: JsonObject | None = None
+    missing: list[int] = []
+
+
 def list_inventory(connection: SqlConnection, options: ListOptions) -> JsonObject:
-    """A page of topics, each with its first partitions and their newest segments."""
+    """A page of topics, each with its first partitions and their newest segments.
+
+    ``outgrown`` lists the topics with undeclared partitions, which can be on any page.
+    """
     listing = replace(TOPICS, size=_MAX_TOPICS).read(connection, options)
-    for topic in listing["items"]:
-        topic |= _list_partitions(connection, to_sql_name(topic["topic"]))
-        topic["missing"] = (
-            list_missing_partitions(connection, to_sql_name(topic["topic"]))[:_MAX_PARTITIONS]
-            if topic["missing_partitions"]
-            else []
+    topics = [Topic(**row) for row in listing["items"]]
+    for topic in topics:
+        name = to_sql_name(topic.topic)
+        topic.parts = _list_partitions(connection, name)
+        topic.parts_total = fetch_int(
+            connection, "select count(*) from partitions where topic = ?", (name,)
         )
+        if topic.missing_partitions:
+            topic.missing = list_missing_partitions(connection, name)[:_MAX_PARTITIONS]
     return {
         **listing,
+        "items": msgspec.to_builtins(topics),
         **list_strays(connection),
+        **fetch_list(connection, "outgrown", _OUTGROWN),
         **(fetch_one(connection, _AVAILABLE_REPORTS) or {}),
     }
 
 
+_OUTGROWN: Final = (
+    "select topic, declared_partitions, undeclared_partitions from topics "
+    "where declared and undeclared_partitions > 0 order by topic"
+)
 #: Which reports of ``cursus-storage`` the page can offer, and the size of the largest topic.
 _AVAILABLE_REPORTS: Final = (
     f"select {HAS_MANIFEST_REPORT}, inventory_error, "
@@ -99,37 +216,26 @@ _AVAILABLE_REPORTS: Final = (
 )
 
 
-def _list_partitions(connection: SqlConnection, topic: SqlName) -> JsonObject:
-    """List the first partitions (``parts``) of a topic, each with its newest segments.
-
-    ``data_records`` excludes transaction markers. An *unreachable* record is intact, but follows
-    damage at which a broker stops reading. ``torn_tail`` is 1 if the only damage is an unfinished
-    last record.
-
-    Of a segment, ``ends`` says how the file ends (such as ``clean`` or ``torn``), and ``seam`` how
-    its offsets follow those of the previous segment (such as ``contiguous`` or ``gap``).
-    """
-    partitions = fetch_all(
+def _list_partitions(connection: SqlConnection, topic: SqlName) -> list[Partition]:
+    """List the first partitions of a topic, each with its newest segments."""
+    partitions = fetch_rows(
         connection,
-        "select partition, log_start, log_end, live_records, live_segments + deleted_segments "
-        "as segments_total, damaged_offsets, missing_offsets, unreachable_records, "
-        f"{TORN_TAIL} as torn_tail, "
-        "data_records, unreachable_data_records, (select coalesce(sum(size), 0) from segments as s "
-        "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes "
-        f"from partitions as p where topic = ? order by partition limit {_MAX_PARTITIONS}",
+        Partition,
+        f"(select *, live_segments + deleted_segments as segments_total, {TORN_TAIL} as torn_tail, "
+        "(select coalesce(sum(size), 0) from segments as s "
+        "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes from partitions as p) "
+        f"where topic = ? order by partition limit {_MAX_PARTITIONS}",
         (topic,),
     )
     for partition in partitions:
-        partition["segments"] = fetch_all(
+        partition.segments = fetch_rows(
             connection,
-            "select file_id, base_offset, state, active, compacted, size, first_offset, "
-            "last_offset, records, records - reachable_records as unreachable_records, ends, seam, "
-            "control_records from segments where topic = ? and partition = ? "
+            Segment,
+            "segments where topic = ? and partition = ? "
             f"order by base_offset desc limit {_MAX_SEGMENTS}",
-            (topic, to_sql_number(partition["partition"])),
+            (topic, to_sql_number(partition.partition)),
         )[::-1]
-    count = fetch_int(connection, "select count(*) from partitions where topic = ?", (topic,))
-    return {"parts": partitions, "parts_total": count}
+    return partitions
 
 
 def list_strays(connection: SqlConnection, limit: int = LIST_LIMIT) -> JsonObject:
@@ -139,21 +245,20 @@ def list_strays(connection: SqlConnection, limit: int = LIST_LIMIT) -> JsonObjec
     """
     # Without a manifest, every directory would look like an orphan.
     condition = "false" if is_manifest_missing(connection) else _STRAY
-    source = f"from topics as t join _topic_totals as s using (topic) where {condition}"
+    source = f"topics as t join _topic_totals as s using (topic) where {condition}"
 
-    def fetch_ordered(*by: str) -> list[JsonObject]:
-        return fetch_all(
-            connection,
-            "select t.topic, t.declared, t.declared_partitions, t.partitions_on_disk, "
-            f"t.missing_partitions, t.segments, s.bytes {source} "
-            f"order by {', '.join((*by, 's.bytes desc', 't.topic'))} limit {limit}",
-        )
+    def fetch_ordered(*by: str) -> list[Stray]:
+        order = ", ".join((*by, "s.bytes desc", "t.topic"))
+        return fetch_rows(connection, Stray, f"{source} order by {order} limit {limit}")
 
     # A partial database can lack ``orphan_contents``. Then sort by size only.
     topics = read_if_available(lambda: fetch_ordered(_KEEP_PRIORITY)) or fetch_ordered()
     for item in topics:
-        item["contents"] = orphan_contents(connection, to_sql_name(item["topic"]))
-    return {"strays": topics, "strays_total": fetch_int(connection, f"select count(*) {source}")}
+        item.contents = orphan_contents(connection, to_sql_name(item.topic))
+    return {
+        "strays": to_json_rows(topics),
+        "strays_total": fetch_int(connection, f"select count(*) from {source}"),
+    }
 
 
 def orphan_contents(connection: SqlConnection, topic: SqlName) -> JsonObject | None:
@@ -168,15 +273,11 @@ def orphan_contents(connection: SqlConnection, topic: SqlName) -> JsonObject | N
 def describe_directory(
     connection: SqlConnection, topic: SqlName, options: ListOptions
 ) -> JsonObject | None:
-    """Describe the files and missing partitions of a topic. Return ``None`` if it is unknown.
-
-    ``lifecycle_epoch`` counts the truncations of the topic according to the manifest, and
-    ``marker_epoch`` according to the epoch file in its directory.
-    """
-    summary = fetch_one(
+    """Describe the files and missing partitions of a topic. Return ``None`` if it is unknown."""
+    rows = fetch_rows(
         connection,
-        "select topic, declared, state, declared_partitions, partitions_on_disk, "
-        "missing_partitions, segments, lifecycle_epoch, marker_epoch, bytes, "
+        Directory,
+        "(select topics.*, bytes, "
         "(select coalesce(sum(records), 0) from segments where topic = ?1) as records, "
         "(select coalesce(sum(records - reachable_records), 0) from segments where topic = ?1) "
         "as unreachable_records, "
@@ -184,30 +285,24 @@ def describe_directory(
         "where topic = ?1) as data_records, "
         "(select coalesce(sum(coalesce(unreachable_data_records, unreachable_records)), 0) "
         "from partitions where topic = ?1) as unreachable_data_records, "
-        "last_activity from topics join _topic_totals using (topic) where topic = ?1",
+        "last_activity from topics join _topic_totals using (topic) where topic = ?1)",
         (topic,),
     )
-    if summary is None:
+    if not rows:
         return None
+    directory = rows[0]
+    directory.only_segments = is_built_from_reports(connection)
+    directory.contents = orphan_contents(connection, topic)
+    if directory.missing_partitions:
+        directory.missing = list_missing_partitions(connection, topic)
     prefix = _path_prefix(topic)
-    groups_sql = "select group_name from consumer_groups where topic = ? order by 1 limit ?"
+    groups_sql = "select group_name from consumer_groups where topic = ? order by 1"
     return {
-        **summary,
+        **msgspec.structs.asdict(directory),
         **_FILES.read(connection, options, (topic, prefix)),
-        "only_segments": _is_built_from_reports(connection),  # reports list no other files
-        "contents": orphan_contents(connection, topic),
-        "missing": list_missing_partitions(connection, topic)
-        if summary["missing_partitions"]
-        else [],
-        "groups": read_if_available(lambda: fetch_all(connection, groups_sql, (topic, LIST_LIMIT))),
+        **fetch_list(connection, "groups", groups_sql, (topic,)),
         **list_findings_where(connection, _IN_DIRECTORY, (topic, prefix)),
     }
-
-
-def _is_built_from_reports(connection: SqlConnection) -> bool:
-    # Among partial databases, only those that were built from reports lack the table ``damage``.
-    coverage = coverage_of(connection)
-    return coverage is not None and "damage" not in coverage.tables
 
 
 def _path_prefix(topic: SqlName) -> bytes:

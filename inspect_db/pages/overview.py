@@ -104,7 +104,7 @@ def build_overview(connection: SqlConnection) -> JsonObject:
             )
         ),
         # Groups that are stored only in the format of an older broker.
-        "historical": list_historical_groups(connection),
+        **list_historical_groups(connection),
         "troubled_groups": read_if_available(
             lambda: _read_top_rows(connection, replace(GROUPS, where=GROUPS.filters["troubled"]))
         ),
@@ -179,8 +179,8 @@ def _count_totals(connection: SqlConnection) -> JsonObject:
 def _read_first_cause(connection: SqlConnection) -> JsonObject | None:
     return fetch_one(
         connection,
-        f"select {FINDING_COLUMNS}, c.meaning from build as b join findings as f "
-        "on f.finding_id = b.first_cause join finding_codes as c on c.code = f.code",
+        f"select {FINDING_COLUMNS}, c.meaning from findings as f join finding_codes as c "
+        f"on c.code = f.code where f.finding_id = {findings.LEADING_FINDING}",
     )
 
 

@@ -108,7 +108,8 @@ def list_records(
         "key": None if selection.key is None else from_name(selection.key),
         "transaction": None if selection.transaction is None else from_name(selection.transaction),
         "items": shown_records,
-        "lost": lost_ranges,
+        "lost": lost_ranges and lost_ranges[:_MAX_LOST_RANGES],
+        "more_lost": len(lost_ranges or ()) > _MAX_LOST_RANGES,
         "next": next_location and {"file_id": next_location[0], "position": next_location[1]},
         "searched_all": next_location is None or len(items) > LIST_LIMIT,
         "has_evidence": reader is not None,
@@ -142,7 +143,7 @@ def _list_lost_ranges(
         "select kind, first_offset, last_offset, records from damage "
         "where topic = ? and partition = ? and kind <> 'unreachable' "
         "and coalesce(last_offset >= ?, 1) and coalesce(first_offset <= ?, 1) "
-        f"order by first_offset {'desc' if selection.newest else ''} limit {_MAX_LOST_RANGES}",
+        f"order by first_offset {'desc' if selection.newest else ''} limit {_MAX_LOST_RANGES + 1}",
         (
             *topic_partition,
             *(None if bound is None else to_sql_number(bound) for bound in (low, high)),

@@ -39,6 +39,7 @@ from inspect_db.sql import limit_notes
 from inspect_db.sql import search as searching
 from inspect_db.sql.catalogue import QueryError, named_queries
 from inspect_db.sql.notes import notes_on_losses, notes_on_unread_folders
+from inspect_db.sql.table_limits import REMOVED_APPLICATION_RECORDS
 from inspect_db.values import to_sql_name, to_sql_number
 
 #: Each query stops after this many rows.
@@ -177,6 +178,8 @@ def _describe_scope(query: str, parameter: str) -> str:
 def _list_loss_notes(connection: SqlConnection) -> Iterator[str]:
     """Warn of lost data in the logs and the journal, which no search can find."""
     yield from notes_on_losses(connection)
+    if removed := REMOVED_APPLICATION_RECORDS.describe(connection):
+        yield removed
     for query in ("payload_search", _JOURNAL_QUERY):
         yield from limit_notes.notes_on_gaps(connection, named_queries()[query], {})
 

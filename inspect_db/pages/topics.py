@@ -60,7 +60,8 @@ _PARTITION: Final = (
 #: manifest, and ``marker_epoch`` according to the epoch file in its directory.
 TOPICS: Final = Listing(
     "t.topic, t.state, t.declared, t.declared_partitions, t.partitions_on_disk, "
-    "t.missing_partitions, t.segments, t.lifecycle_epoch, t.marker_epoch, t.cleanup_policy, "
+    "t.missing_partitions, t.undeclared_partitions, "
+    "t.segments, t.lifecycle_epoch, t.marker_epoch, t.cleanup_policy, "
     "s.bytes, s.records, s.data_records, s.groups, s.lag, s.last_activity, "
     f"exists (select 1 {_DAMAGED_PARTITIONS}) as damaged, "
     f"(select coalesce(min({TORN_TAIL}), 0) {_DAMAGED_PARTITIONS}) as torn_tail",
@@ -102,7 +103,7 @@ def describe_topic(connection: SqlConnection, name: SqlName, page: int = 1) -> J
     definition = fetch_one(
         connection,
         "select declared, state, lifecycle_epoch, marker_epoch, revision, declared_partitions, "
-        "missing_partitions, "
+        "missing_partitions, undeclared_partitions, "
         "partitions_on_disk, replication_factor, idempotent, event_sourcing, cleanup_policy, "
         "partitioner, auth_policy, retention_hours, retention_bytes, read_acl, write_acl, "
         "min_in_sync_replicas, instance_id, truncate_revision, truncate_epoch, aggregate_replay, "

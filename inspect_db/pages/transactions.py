@@ -10,9 +10,12 @@ follows a damaged part of the journal, so that no broker reads it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Final, TypeVar
 
+import msgspec
+
+from inspect_db.check.judgement import read_incomplete_transactions
 from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.pages import (
     LIST_LIMIT,
@@ -24,6 +27,7 @@ from inspect_db.pages import (
     staged_records,
 )
 from inspect_db.pages.pagination import Listing, ListOptions, locate_page
+from inspect_db.pages.typed_rows import fetch_rows, list_columns, to_json_rows
 from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name, to_sql_number
 
 #: Consumers that read only committed records stop at the first record with such an outcome.
@@ -31,13 +35,95 @@ _BLOCKS: Final = "outcome in ('undecided', 'committing')"
 _UNFINISHED: Final = "state not in ('committed', 'aborted')"
 #: What the last frame has decided. An initialisation is stored as an abort, but is seldom one.
 _OUTCOME: Final = "(select outcome from journal_frames where position = transactions.position)"
-_STATE: Final = (
-    "transactional_id, producer, producer_epoch, revision, state, expired, began_at, changed_at, "
-    f"after_damage, staged_records, staged_offsets, initialisation, {_OUTCOME} as outcome"
-)
+_LAST_STATES: Final = f"(select *, {_OUTCOME} as outcome from transactions)"
+_OF_ID: Final = "where transactional_id = ?"
+_MAX_WAITING_GROUPS: Final = 5
+
+
+class LastState(msgspec.Struct):
+    """The last frame of a transactional ID."""
+
+    transactional_id: str
+    producer: str
+    producer_epoch: int
+    revision: int
+    state: str
+    expired: int
+    began_at: str | None
+    changed_at: str | None
+    after_damage: int
+    staged_records: int
+    staged_offsets: int
+    initialisation: int | None
+    outcome: str | None
+
+
+class Frame(msgspec.Struct):
+    """A frame of the journal. ``content`` has its staged records, or why they are not shown."""
+
+    file_id: int
+    position: int
+    length: int
+    kind: str
+    state: str
+    producer_epoch: int
+    revision: int
+    updated_at: str | None
+    after_damage: int
+    initialisation: int | None
+    outcome: str | None
+    content: JsonObject = {}
+
+
+class PartitionPart(msgspec.Struct):
+    """What one epoch has written to a partition, or has staged for it."""
+
+    producer_epoch: int
+    topic: str
+    partition: int
+    outcome: str
+    written_records: int
+    first_offset: int | None
+    last_offset: int | None
+    marker: str | None
+    marker_offset: int | None
+    staged_records: int | None
+    staged_offsets: int | None
+
+
+class StagedOffset(msgspec.Struct):
+    """An offset that counts when its transaction commits."""
+
+    group_name: str
+    topic: str
+    partition: int
+    committed_offset: int
+
+
+class BlockingRecords(msgspec.Struct):
+    """The records of an undecided transaction in one partition."""
+
+    transactional_id: str
+    producer_epoch: int
+    topic: str
+    partition: int
+    outcome: str
+    first_offset: int
+    written_records: int
+
+
+class BlockedPartition(BlockingRecords):
+    """The same, with the first groups that have not passed these records."""
+
+    log_end: int | None = None
+    groups: list[JsonObject] = []
+    more_groups: bool = False
+
+
+_Blocking = TypeVar("_Blocking", bound=BlockingRecords)
 _LIST: Final = Listing(
-    _STATE,
-    "transactions",
+    list_columns(LastState),
+    _LAST_STATES,
     searched="transactional_id",
     key="changed_at desc, transactional_id",
     sorts={
@@ -49,7 +135,7 @@ _LIST: Final = Listing(
     filters={
         "unfinished": _UNFINISHED,
         "committed": "state = 'committed'",
-        "aborted": f"state = 'aborted' and (initialisation is not 1 or {_OUTCOME} is not null)",
+        "aborted": "state = 'aborted' and (initialisation is not 1 or outcome is not null)",
         "initialised": "initialisation = 1",
     },
 )
@@ -58,6 +144,21 @@ _LIST: Final = Listing(
 def list_transactions(connection: SqlConnection, options: ListOptions) -> JsonObject:
     """A page of transactional IDs, and the partitions that are blocked."""
     return _LIST.read(connection, options) | list_blocking(connection)
+
+
+def list_incomplete(
+    connection: SqlConnection, transactional_id: SqlName | None = None
+) -> JsonObject:
+    """The transactions of one ID, or of all, that have lost records. Others may be ``unknown``."""
+    where, values = "transactional_id = coalesce(?, transactional_id)", (transactional_id,)
+    count = "select count(*) from incomplete_transactions where"
+    named = read_incomplete_transactions(connection, where, values, LIST_LIMIT)
+    return {
+        "incomplete": list(map(msgspec.to_builtins, named)),
+        "incomplete_total": fetch_int(connection, f"{count} {where}", values),
+        "incomplete_unknown": bool(fetch_int(connection, f"{count} certainty = 'unknown'")),
+        "incomplete_examined": fetch_int(connection, "select schema_version from build") >= 10,
+    }
 
 
 def count_earlier_aborts(connection: SqlConnection) -> int:
@@ -73,17 +174,18 @@ def list_blocking(
     connection: SqlConnection, where: str = "1", values: Iterable[SqlName | SqlNumber] = ()
 ) -> JsonObject:
     """The records of transactions at which read-committed consumers have to wait."""
-    source = f"from transaction_partitions where {_BLOCKS} and {where}"
-    values = tuple(values)
-    return {
-        "blocking": fetch_all(
-            connection,
-            "select transactional_id, producer_epoch, topic, partition, outcome, first_offset, "
-            f"written_records {source} order by topic, partition, first_offset limit {LIST_LIMIT}",
-            values,
-        ),
-        "blocking_total": fetch_int(connection, f"select count(*) {source}", values),
-    }
+    rows, total = _read_blocking(connection, BlockingRecords, where, tuple(values))
+    return {"blocking": to_json_rows(rows), "blocking_total": total}
+
+
+def _read_blocking(
+    connection: SqlConnection, row_type: type[_Blocking], where: str, values: Sequence[object]
+) -> tuple[list[_Blocking], int]:
+    """Return the first rows, and the number of all."""
+    source = f"transaction_partitions where {_BLOCKS} and {where}"
+    first = f"{source} order by topic, partition, first_offset limit {LIST_LIMIT}"
+    total = fetch_int(connection, f"select count(*) from {source}", values)
+    return fetch_rows(connection, row_type, first, values), total
 
 
 def describe_transaction(
@@ -106,49 +208,37 @@ def describe_transaction(
     if not frame_count and not partition_count:
         return None
     page_info = locate_page(page, frame_count, LIST_LIMIT)
-    history = fetch_all(
+    frames = _read_frames(connection, reader, transactional_id, skip=page_info["skipped"])
+    last = fetch_rows(connection, LastState, f"{_LAST_STATES} {_OF_ID}", key)
+    parts = fetch_rows(
         connection,
-        "select file_id, position, length, kind, state, producer_epoch, revision, updated_at, "
-        "after_damage, initialisation, outcome from journal_frames where transactional_id = ? "
-        f"order by position desc limit {LIST_LIMIT} offset {page_info['skipped']}",
+        PartitionPart,
+        f"transaction_partitions {_OF_ID} "
+        f"order by producer_epoch desc, topic, partition limit {LIST_LIMIT}",
         key,
     )
-    bytes_left = staged_records.MAX_DECODED_BYTES
-    for item in history:
-        item["content"] = staged_records.describe_frame_content(
-            connection, reader, item, max_bytes=bytes_left
-        )
-        bytes_left -= item["length"] if "records" in item["content"] else 0
-        item["content"].pop("json", None)
-    blocked = list_blocking(connection, "transactional_id = ?", key)
+    offsets = fetch_rows(
+        connection, StagedOffset, f"staged_offsets {_OF_ID} order by item limit {LIST_LIMIT}", key
+    )
+    blocked, blocked_count = _read_blocking(
+        connection, BlockedPartition, "transactional_id = ?", key
+    )
+    for partition in blocked:
+        _add_waiting_groups(connection, partition)
     return {
         "transactional_id": from_name(transactional_id),
-        "last": fetch_one(
-            connection, f"select {_STATE} from transactions where transactional_id = ?", key
-        ),
+        "last": to_json_rows(last)[0] if last else None,
         "staged": staged_records.list_staged_records(connection, reader, transactional_id)
         if records
         else None,
-        "frames": history,
+        "frames": to_json_rows(frames),
         "frames_total": frame_count,
         **page_info,
-        "parts": fetch_all(
-            connection,
-            "select producer_epoch, topic, partition, outcome, written_records, first_offset, "
-            "last_offset, marker, marker_offset, staged_records, staged_offsets "
-            "from transaction_partitions where transactional_id = ? "
-            f"order by producer_epoch desc, topic, partition limit {LIST_LIMIT}",
-            key,
-        ),
+        "parts": to_json_rows(parts),
         "parts_total": partition_count,
-        "offsets": fetch_all(
-            connection,
-            "select group_name, topic, partition, committed_offset from staged_offsets "
-            f"where transactional_id = ? order by item limit {LIST_LIMIT}",
-            key,
-        ),
-        **blocked,
-        "blocking": [item | _find_waiting_groups(connection, item) for item in blocked["blocking"]],
+        "offsets": to_json_rows(offsets),
+        "blocking": to_json_rows(blocked),
+        "blocking_total": blocked_count,
         **list_findings_where(
             connection,
             "json_valid(f.detail) and json_extract(f.detail, '$.transactional_id') = ?",
@@ -157,18 +247,32 @@ def describe_transaction(
     }
 
 
-def _find_waiting_groups(connection: SqlConnection, blocked: JsonObject) -> JsonObject:
-    """The end of a blocked partition, and the groups that have not passed the blocking record."""
-    topic_partition = (to_sql_name(blocked["topic"]), to_sql_number(blocked["partition"]))
-    end = fetch_one(
-        connection,
-        "select log_end from partitions where topic = ? and partition = ?",
-        topic_partition,
-    )
+def _read_frames(
+    connection: SqlConnection, reader: EvidenceReader | None, transactional_id: SqlName, skip: int
+) -> list[Frame]:
+    """Read one page of frames, the newest first. They share one limit of decoded bytes."""
+    source = f"journal_frames {_OF_ID} order by position desc limit {LIST_LIMIT} offset {skip}"
+    frames = fetch_rows(connection, Frame, source, (transactional_id,))
+    bytes_left = staged_records.MAX_DECODED_BYTES
+    for frame in frames:
+        frame.content = staged_records.describe_frame_content(
+            connection, reader, msgspec.structs.asdict(frame), max_bytes=bytes_left
+        )
+        bytes_left -= frame.length if "records" in frame.content else 0
+        frame.content.pop("json", None)
+    return frames
+
+
+def _add_waiting_groups(connection: SqlConnection, blocked: BlockedPartition) -> None:
+    """Add the end of the log, and the groups that have not passed the blocking record."""
+    key = (to_sql_name(blocked.topic), to_sql_number(blocked.partition))
+    where = "where topic = ? and partition = ?"
+    if partition := fetch_one(connection, f"select log_end from partitions {where}", key):
+        blocked.log_end = partition["log_end"]
     groups = fetch_all(
         connection,
-        "select group_name from committed_offsets where topic = ? and partition = ? "
-        "and committed_offset <= ? limit 6",
-        (*topic_partition, to_sql_number(blocked["first_offset"])),
+        f"select group_name from committed_offsets {where} and committed_offset <= ? limit ?",
+        (*key, to_sql_number(blocked.first_offset), _MAX_WAITING_GROUPS + 1),
     )
-    return (end or {"log_end": None}) | {"groups": groups[:5], "more_groups": len(groups) > 5}
+    blocked.groups = groups[:_MAX_WAITING_GROUPS]
+    blocked.more_groups = len(groups) > _MAX_WAITING_GROUPS

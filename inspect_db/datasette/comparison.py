@@ -1,0 +1,75 @@
+"""Compare two served databases in the background, and cache the result until a file changes.
+
+The plugin's setting ``compare_with`` names another database of the same Datasette, so no request
+names a path, and both databases have permissions. :func:`inspect_db.diff.compare` opens its own
+connections. It can read every record, which may take longer than a request should wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from dataclasses import dataclass, replace
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import apsw
+
+from cursus.formats import timestamps
+from cursus.host.threads import call_in_thread
+from inspect_db import diff
+from inspect_db.datasette import databases, permissions
+from inspect_db.datasette.connections import Signature, signature
+from inspect_db.datasette.responses import PageNotFound
+from inspect_db.failure import Failure
+
+
+@dataclass(frozen=True, slots=True)
+class _Job:
+    signatures: tuple[Signature | None, Signature | None]
+    task: asyncio.Task[diff.Comparison]
+
+
+#: The latest comparison of each database.
+_jobs: Final[WeakKeyDictionary[Any, _Job]] = WeakKeyDictionary()
+
+
+async def get_comparison(datasette: Any, name: str) -> diff.Comparison | None:
+    """Compare a database with its ``compare_with``. Return ``None`` if it has no such setting.
+
+    Raises ``Forbidden`` unless the user may view all tables of both, and :class:`PageNotFound` if
+    there is no result within the time limit.
+    """
+    other = databases.backup_of(datasette, name)
+    if other is None:
+        return None
+    await permissions.require_whole_database(datasette, name)
+    if not databases.is_ours(datasette, other):
+        raise PageNotFound("the database to compare with is missing, or cannot be read", 503)
+    await permissions.require_whole_database(datasette, other)
+    a, b = datasette.databases[name], datasette.databases[other]
+    signatures = signature(a.path), signature(b.path)
+    job = _jobs.get(a)
+    # An outdated job must end first, so that frequent builds cannot pile up threads.
+    if job is None or (job.task.done() and (job.signatures != signatures or _has_failed(job))):
+        job = _jobs[a] = _Job(signatures, asyncio.create_task(call_in_thread(_compare, a, b)))
+    await asyncio.wait([job.task], timeout=datasette.setting("sql_time_limit_ms") / 1000)
+    if not job.task.done() or job.signatures != signatures:
+        raise PageNotFound("the comparison is still running; reload this page in a moment", 503)
+    return job.task.result()
+
+
+def _has_failed(job: _Job) -> bool:
+    return job.task.cancelled() or job.task.exception() is not None
+
+
+def _compare(a: Any, b: Any) -> diff.Comparison:
+    """Compare two databases. The result and any error have their names instead of their paths."""
+    first, second = os.path.abspath(a.path), os.path.abspath(b.path)
+    try:
+        result = diff.compare(first, second, timestamps.from_unix_ns(time.time_ns()))
+    except (Failure, apsw.Error) as error:
+        reason = str(error).replace(first, a.name).replace(second, b.name)
+        raise PageNotFound(f"the databases cannot be compared: {reason}", 503) from None
+    return replace(result, a=a.name, b=b.name)

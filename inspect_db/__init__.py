@@ -14,7 +14,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -35,13 +34,14 @@ def build(log_dir: Path | Sequence[Path], database: Path, **options: Any) -> Bui
 
     ``log_dir`` can also be an archive, a topic directory, a JSON report, or a list of reports.
     ``options`` are fields of :class:`inspect_db.load.BuildOptions`. ``as_of`` defaults to
-    the current time. Raises :class:`inspect_db.failure.Failure`.
+    the current time, and can be a ``datetime`` with a time zone. ``config`` can be the path of a
+    broker's configuration file. The result has the ``verdict`` and the number of ``records``.
+    Raises :class:`inspect_db.failure.Failure`.
     """
-    from cursus.formats import timestamps
     from inspect_db import load
+    from inspect_db.load.arguments import read_build_options
 
-    now = timestamps.from_unix_ns(time.time_ns())
-    build_options = load.BuildOptions(**{"as_of": now} | options)
+    build_options = read_build_options(options)
     paths = [log_dir] if isinstance(log_dir, str | os.PathLike) else log_dir
     return load.build([os.fspath(path) for path in paths], os.fspath(database), build_options)
 

@@ -10,10 +10,11 @@ from html import escape
 from types import TracebackType
 from typing import Any, Final, Self
 
+from cursus.arguments import argument_error
 from cursus.console.display import safe_bytes, safe_text
 from cursus.console.terminal import format_quantity
 from inspect_db.check.judgement import Judgement, read_judgement
-from inspect_db.sql.catalogue import get_query_or_table
+from inspect_db.sql.catalogue import QueryError, get_query_or_table
 from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.python_values import convert_for_query, convert_for_statement
 from inspect_db.sql.session import QueryResult, open_for_queries, run_query
@@ -96,11 +97,15 @@ class Database:
     def __init__(
         self, path: str, evidence: str | None = None, attached: Mapping[str, str] | None = None
     ) -> None:
+        if attached and not hasattr(attached, "items"):
+            raise argument_error("attached", attached, "a mapping from SQL names to paths")
         self._resources = ExitStack()
         self._connection = self._resources.enter_context(open_for_queries(path, evidence, attached))
 
     def query(self, name: str, /, **parameters: object) -> Answer:
         """Run a named query with parameters, or read a table with values of its columns."""
+        if " " in name.strip():
+            raise QueryError(f"no query {name!r}; to run a statement, call sql() instead")
         converted = {key: convert_for_query(key, value) for key, value in parameters.items()}
         values = {key: value for key, value in converted.items() if value is not None}
         return _fetch_result(run_query(self._connection, get_query_or_table(name), values))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from cursus.console.name_lists import join_with_and
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import (
     as_of_option,
@@ -106,12 +107,11 @@ def command(
                 print_message(f"note: {coverage.note}")
         breakdown = _describe_records(connection, result.records)
     if rebuild_reason := result.full:
-        print_message(f"{output}: rebuilt from scratch, because {rebuild_reason}")
-    records_read = format_quantity(result.records, "record")
-    bytes_read = f", {result.scanned:,} bytes of logs read" if update else ""
+        print_message(f"{output} was rebuilt from scratch, because {rebuild_reason}.")
+    bytes_read = f"; {result.scanned:,} bytes of logs read" if update else ""
     print_message(
-        f"{output}: {result.verdict}, {records_read}, "
-        f"{format_quantity(result.bytes, 'byte')}{bytes_read}"
+        f"Loaded {format_quantity(result.records, 'record')} into {output} "
+        f"({format_quantity(result.bytes, 'byte')}{bytes_read})."
     )
     if breakdown:
         print_message(breakdown)
@@ -149,4 +149,4 @@ def _describe_records(connection: SqlConnection, total: int) -> str | None:
         kinds.append(format_quantity(internal, "internal record"))
     if deleted:
         kinds.append(f"{format_quantity(deleted, 'record')} in deleted segments")
-    return f"That is {', '.join(kinds[:-1])} and {kinds[-1]}." if len(kinds) > 1 else None
+    return f"That is {join_with_and(kinds)}." if len(kinds) > 1 else None

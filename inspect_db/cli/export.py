@@ -103,10 +103,11 @@ def command(
         f"{format_quantity(len(result.rows), 'table')}"
     )
     startup_check = result.judgement
-    state: str = startup_check.verdict
-    if state == "starts_clean" and startup_check.holds_nothing:
-        state = "empty (no manifest and no topics)"
-    print_message(f"{folder}: {result.broker}, {state}, {rows}")
+    print_message(f"Exported {rows} of the broker {result.broker} to {folder}.")
+    if startup_check.verdict == "starts_clean" and startup_check.holds_nothing:
+        print_message("The source is empty: it has no manifest and no topics.")
+    else:
+        print_message(f"Its verdict is {startup_check.verdict}.")
     if incomplete_tables := result.omissions:
         tables = format_quantity(len(incomplete_tables), "table")
         print_message(f"note: data is missing from {tables}; see the table exports")

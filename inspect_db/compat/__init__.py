@@ -1,4 +1,4 @@
-"""Keep the databases and the SQL of earlier releases working. See docs/upgrading.md.
+"""Keep the databases and the SQL of earlier releases working. See docs/compatibility.md.
 
 - ``copies.py`` holds the temporary copies through which older databases are read.
 - ``convert.py`` brings such a copy to the current schema, with one step for each older schema.

@@ -52,6 +52,10 @@ def _migrate_from_7(copy: apsw.Connection) -> None:
         copy.execute(read_sql_script("compat", "from_7.sql"))
 
 
+def _migrate_from_9(copy: apsw.Connection) -> None:
+    copy.execute(read_sql_script("compat", "from_9.sql"))
+
+
 #: The step that leaves each released schema. Schemas 1 and 3 were never released, and schemas 5
 #: and 8 need no step, because their successors only add to them.
 _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
@@ -59,6 +63,7 @@ _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
     4: _migrate_from_4,
     6: _migrate_from_6,
     7: _migrate_from_7,
+    9: _migrate_from_9,
 }
 
 
@@ -90,6 +95,7 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
                 copy.execute(statement)
     copy.execute(read_sql_script("compat", "columns.sql"))
     copy.execute(read_sql_script("load", "totals.sql"))
+    copy.execute(read_sql_script("load", "stalls.sql"))
     copy.execute("commit")
     if coverage := coverage_of(copy):
         # The tables that partial evidence could not fill were recreated above, as empty tables.

@@ -140,14 +140,14 @@ def find_file(connection: SqlConnection, file_id: int) -> KnownFile | None:
     path, kind, size, ctime_ns, device, inode, segment = row
     try:
         return KnownFile(
-            file_id,
-            from_name(path),
-            str(kind),
-            size,
-            from_number(ctime_ns),
-            from_number(device),
-            from_number(inode),
-            bool(segment),
+            file_id=file_id,
+            path=from_name(path),
+            kind=str(kind),
+            size=size,
+            ctime_ns=from_number(ctime_ns),
+            device=from_number(device),
+            inode=from_number(inode),
+            segment=bool(segment),
         )
     except (AttributeError, TypeError, ValueError):
         raise ReadRefused(

@@ -135,7 +135,14 @@ def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
         if numbered := parse_numbered_segment(path):
             ref = replace(ref, number=numbered[1], estimated=bool(after_loss))
         segments[topic, partition].append(
-            _Segment(path, digest, file_id, undecoded_bytes, self_contained, ref)
+            _Segment(
+                path=path,
+                digest=digest,
+                file_id=file_id,
+                undecoded_bytes=undecoded_bytes,
+                self_contained=self_contained,
+                ref=ref,
+            )
         )
     return segments
 

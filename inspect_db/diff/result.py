@@ -9,10 +9,11 @@ from itertools import groupby
 from typing import Any, Final, Literal
 
 from cursus.console.display import safe_text
+from cursus.console.name_lists import join_with_and
 from cursus.console.terminal import format_quantity
 
 #: The heading of each subject, in the order of the output.
-_HEADINGS: Final = {
+HEADINGS: Final = {
     "problem": "Problems",
     "topic": "Topics",
     "records": "Records",
@@ -32,7 +33,7 @@ _NOUNS_IN_TOTALS: Final = {
     "offset": "committed offset",
     "transaction": "transactional id",
 }
-SUBJECTS: Final = tuple(_HEADINGS)
+SUBJECTS: Final = tuple(HEADINGS)
 EXIT_CODES: Final = {"equal": 0, "different": 3, "undetermined": 6}
 _HEADLINES: Final = {
     "equal": "EQUAL: A and B have the same files with the same content.",
@@ -42,7 +43,7 @@ _HEADLINES: Final = {
 _BOTH_EMPTY: Final = "EQUAL, BUT BOTH ARE EMPTY: check the paths, and that the volumes are mounted."
 #: The maximum number of lines under each heading, and their maximum length, unless everything is
 #: requested.
-_MAX_LINES, _MAX_CHARACTERS = 10, 400
+_MAX_LINES, _MAX_CHARACTERS = 10, 1000
 
 Values = Mapping[str, Any]
 
@@ -81,43 +82,58 @@ class Comparison:
             return "different"
         return "undetermined" if self.not_compared else "equal"
 
+    @property
+    def headline(self) -> str:
+        """The result, as a sentence."""
+        caveat = " Not everything could be compared." if self.changes and self.not_compared else ""
+        both_empty = self.result == "equal" and self.empty
+        return _BOTH_EMPTY if both_empty else _HEADLINES[self.result] + caveat
+
     def as_json(self) -> dict[str, Any]:
         """Return the whole comparison as a JSON object."""
         return {"result": self.result, **asdict(self)}
 
-    def _format_totals(self) -> str:
-        """Summarize the changes, as in "3 records lost, 1 topic gained"."""
-        counts: Counter[tuple[str, str]] = Counter()
+    def list_totals(self) -> Iterator[str]:
+        """Summarize the changes in sentences, such as "B lacks 1 topic and 2 groups."."""
+        return (f"B {verb} {amounts}." for verb, amounts in self.sum_changes().items())
+
+    def sum_changes(self) -> dict[str, str]:
+        """Return what B ``lacks``, ``adds`` and ``differs in``, such as "1 topic and 2 groups"."""
+        counts: dict[str, Counter[str]] = {
+            verb: Counter() for verb in ("lacks", "adds", "differs in")
+        }
         for change in self.changes:
             a, b = change.a, change.b
             if b is None:
-                verb = "lost"
+                amounts = counts["lacks"]
             elif a is None:
-                verb = "gained"
+                amounts = counts["adds"]
             else:
-                verb = "changed"
+                amounts = counts["differs in"]
             if change.subject == "records":
-                counts["record", verb] += (a or b or {})["records"]
+                values = a or b or {}
+                amounts["application record"] += values["data_records"]
+                amounts["transaction marker"] += values["records"] - values["data_records"]
             elif change.subject in _NOUNS_IN_TOTALS:
-                counts[_NOUNS_IN_TOTALS[change.subject], verb] += 1
-        return ", ".join(
-            f"{format_quantity(count, noun)} {verb}" for (noun, verb), count in counts.items()
-        )
+                amounts[_NOUNS_IN_TOTALS[change.subject]] += 1
+        totals = {}
+        for verb, amounts in counts.items():
+            if texts := [format_quantity(count, noun) for noun, count in amounts.items() if count]:
+                totals[verb] = join_with_and(texts)
+        return totals
 
     def page(self, *, everything: bool = False) -> Iterator[str]:
         """Yield the comparison as lines that are safe to print. ``everything`` lifts the limits."""
-        caveat = " Not everything could be compared." if self.changes and self.not_compared else ""
-        both_empty = self.result == "equal" and self.empty
-        yield _BOTH_EMPTY if both_empty else _HEADLINES[self.result] + caveat
+        yield self.headline
         yield ""
         for label, name in (("A", self.a), ("B", self.b)):
             remark = " (empty: no manifest and no topics)" if label in self.empty else ""
             yield f"  {label}  {safe_text(name)}{remark}"
-        if totals := self._format_totals():
+        if totals := list(self.list_totals()):
             yield ""
-            yield f"In short: {totals}."
+            yield from totals
         sections = [
-            (_HEADINGS[subject], [change.message for change in changes])
+            (HEADINGS[subject], [change.message for change in changes])
             for subject, changes in groupby(self.changes, lambda change: change.subject)
         ]
         if self.not_compared:
@@ -126,8 +142,13 @@ class Comparison:
             yield ""
             yield heading
             shown = lines if everything else lines[:_MAX_LINES]
-            yield from (
-                f"  {safe_text(line, None if everything else _MAX_CHARACTERS)}" for line in shown
-            )
+            yield from (f"  {safe_text(line if everything else _shorten(line))}" for line in shown)
             if len(shown) < len(lines):
                 yield f"  and {len(lines) - len(shown):,} more (--all shows them)"
+
+
+def _shorten(line: str) -> str:
+    """Shorten a very long line after a whole word, because half a number would mislead."""
+    if len(line) <= _MAX_CHARACTERS:
+        return line
+    return f"{line[:_MAX_CHARACTERS].rsplit(' ', 1)[0]} … (--all shows the rest)"

@@ -23,6 +23,7 @@ import time
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 import apsw
@@ -123,12 +124,19 @@ def fill_database(
     with stage("building"), DigestingDirectory.at(log_dir) as evidence:
         evidence.hashes = options.hashes
         _wait_for_clock_tick(evidence.entries)
+        begin_attempt = partial(
+            _BuildAttempt,
+            evidence=evidence,
+            target=target,
+            temp_path=temp_path,
+            options=options,
+            progress=progress,
+            check_attempts=check_attempts,
+        )
         full_build_reason = ""
         if options.update:
             try:
-                return _BuildAttempt(
-                    evidence, target, temp_path, options, progress, check_attempts
-                ).update()
+                return begin_attempt().update()
             except NotUpdatable as reason:
                 full_build_reason = str(reason)
             except _DAMAGED_DATABASE_ERRORS as error:
@@ -138,9 +146,7 @@ def fill_database(
                         _UPDATE_FAILED_NOTE, exc_info=True
                     )
             os.truncate(temp_path, 0)
-        result = _BuildAttempt(
-            evidence, target, temp_path, options, progress, check_attempts
-        ).build_all()
+        result = begin_attempt().build_all()
         return replace(result, full=full_build_reason)
 
 
@@ -217,6 +223,7 @@ class _BuildAttempt:
         # Fill the deprecated columns, and then the totals.
         connection.execute(read_sql_script("compat", "columns.sql"))
         connection.execute(read_sql_script("load", "totals.sql"))
+        connection.execute(read_sql_script("load", "stalls.sql"))
         connection.execute("commit")
         _gather_statistics(connection)
         return BuildResult(

@@ -25,8 +25,9 @@ end;
 -- still exists, rules out both.
 update offset_losses as o
 -- A topic's lifecycle_epoch begins at 1, and rises with each truncation. At 1, an intact log that
--- ends before the old commit suggests that the topic was deleted and created again.
-set cause = iif(t.lifecycle_epoch > 1, 'topic_truncated', 'topic_recreated')
+-- ends before the old commit suggests that the topic was deleted and created again. If the manifest
+-- is older than a truncation, only marker_epoch shows it.
+set cause = iif(t.lifecycle_epoch > 1 or t.marker_epoch > 1, 'topic_truncated', 'topic_recreated')
 from topics as t
 left join (
     select topic, min(began) as began from group_lives where state = 'current' group by topic
@@ -34,7 +35,7 @@ left join (
 where t.topic = o.topic
   and o.cause = 'group_deleted'
   and coalesce(oldest.began > o.committed_before, 1)
-  and (t.lifecycle_epoch > 1 or t.lifecycle_epoch = 1 and exists (
+  and (t.lifecycle_epoch > 1 or t.marker_epoch > 1 or t.lifecycle_epoch = 1 and exists (
       select 1 from partitions as p
       where (p.topic, p.partition) = (o.topic, o.partition)
         and p.log_end < o.offset_before and p.damaged_offsets = 0 and p.missing_offsets = 0
@@ -95,6 +96,24 @@ set began_again = o.cause <> 'moved_back',
 from bounds as b
 where (o.group_name, o.topic, o.partition, o.epoch_before, o.offset_before, o.epoch_after)
     = (b.group_name, b.topic, b.partition, b.epoch_before, b.offset_before, b.epoch_after);
+
+-- A group that came back only on other topics gets no record of this one, whatever it had committed.
+update offset_losses as o
+set repeated_at_most = 0,
+    explanation = 'The group was registered again for another topic, so it gets no record of this '
+        || 'topic in that epoch.'
+where (
+      select min(
+          l.state <> 'conflict' and coalesce(l.topic, '') not in ('', o.topic)
+          and o.topic not glob replace(substr(l.topic, 1, 10000), '[', '[[]')
+      )
+      from group_lives as l
+      where l.group_name = o.group_name and l.epoch > o.epoch_before and l.epoch <= o.epoch_after
+  )
+  and not exists (
+      select 1 from _histories as h
+      where (h.group_name, h.topic, h.epoch) = (o.group_name, o.topic, o.epoch_after)
+  );
 
 -- Part 2 stores sums for each topic and group, which would take too long for each page request.
 -- `sizes` has the bytes of each partition, and the mean size of its records.

@@ -300,7 +300,17 @@ class _OldDatabase:
             )
             stamp = (kind, from_number(device), from_number(inode), size, mtime, ctime)
             content = FileDigests(*digests)
-            yield from_name(path), _OldFile(file_id, stamp, kind, size, bool(changed), content)
+            yield (
+                from_name(path),
+                _OldFile(
+                    file_id=file_id,
+                    stamp=stamp,
+                    type=kind,
+                    size=size,
+                    changed_during_build=bool(changed),
+                    digests=content,
+                ),
+            )
 
     def plan_scans(self, survey: Survey) -> ScanPlan:
         """Decide for each segment whether its stored scan is reused, continued or replaced."""

@@ -162,5 +162,12 @@ class RunCollector:
                 after_damage[is_run_start],
             )
         return OffsetRuns(
-            list(self._kinds), first, last, position, kind, epoch, after_damage, self._end
+            kinds=list(self._kinds),
+            first=first,
+            last=last,
+            position=position,
+            kind=kind,
+            epoch=epoch,
+            after_damage=after_damage,
+            end=self._end,
         )

@@ -6,7 +6,8 @@
 --   registered again (`began_again` is 1). Then `offset_after` is its first commit on disk, which
 --   can be higher than `offset_before`, or null. Do not subtract the two offsets:
 --   `repeated_at_most` is the maximum number of records that the group can process twice, based on
---   its highest commit in any earlier epoch. If it is null, `explanation` says why. A deleted group
+--   its highest commit in any earlier epoch. It is 0 if the group came back on another topic.
+--   If it is null, `explanation` says why. A deleted group
 --   that was never registered again has no row; `topic_history` shows where it stood. Groups with
 --   two offset histories are not included. The `disputed_offsets` query shows these groups. If the
 --   `cause` is `moved_back` or `unexplained`, no deletion of the group explains the loss. With any

@@ -14,11 +14,13 @@
 -- parameter topic: Name of the topic. (required)
 with definition as materialized (
     select
-        t.lifecycle_epoch - 1 as truncations,
-        'The manifest counts ' || (t.lifecycle_epoch - 1)
-            || iif(t.lifecycle_epoch = 2, ' truncation.', ' truncations.') as counted,
+        t.epoch - 1 as truncations,
+        t.counter,
+        'The ' || t.counter || ' counts ' || (t.epoch - 1)
+            || iif(t.epoch = 2, ' truncation.', ' truncations.') as counted,
         t.revision - t.lifecycle_epoch as changes,
-        t.declared_partitions,
+        t.declared_partitions + coalesce(t.undeclared_partitions, 0) as present_partitions,
+        t.declared and t.undeclared_partitions > 0 as outgrown,
         case
             when t.declared then 'declared'
             when not exists (select 1 from topics where declared) then 'unknown'
@@ -30,11 +32,18 @@ with definition as materialized (
         (
             select min(modified_at) from files
             where topic = :topic and mtime_ns > 0
-              and kind = iif(t.lifecycle_epoch > 1, 'lifecycle_epoch', 'segment_log')
-              and (t.lifecycle_epoch = 1 or t.marker_epoch = t.lifecycle_epoch)
+              and kind = iif(t.epoch > 1, 'lifecycle_epoch', 'segment_log')
+              and (t.epoch = 1 or t.marker_epoch = t.epoch)
         ) as log_existed
     from (select 1)
-    left join topics as t on t.topic = :topic
+    -- If the manifest is older than the logs, the directory has the present epoch and partitions.
+    left join (
+        select topic, declared, segments, revision, lifecycle_epoch, marker_epoch,
+            declared_partitions, undeclared_partitions,
+            max(lifecycle_epoch, coalesce(marker_epoch, 1)) as epoch,
+            iif(marker_epoch > lifecycle_epoch, 'marker file', 'manifest') as counter
+        from topics
+    ) as t on t.topic = :topic
 ),
 traces as (
     select group_name, epoch - (type = 'group_tombstone') as epoch,
@@ -74,7 +83,7 @@ last_offsets as (
 -- A group that does not fit the present log has read an earlier one.
 endings as materialized (
     select l.*, o.stood_at,
-        coalesce(o.beyond_end or l.partition_count > d.declared_partitions, 0) as misfit
+        coalesce(o.beyond_end or l.partition_count > d.present_partitions, 0) as misfit
     from lives as l
     cross join definition as d
     left join (
@@ -199,18 +208,18 @@ sizes as (
     from (
         select began as at, partition_count as partitions from lives where partition_count
         union all
-        select '9', declared_partitions from definition where state = 'declared'
+        select '9', present_partitions from definition where state = 'declared'
     )
     window by_time as (order by at, partitions)
 ),
 growths as (
-    select s.*, max(r.at <= s.at and not r.marked) as interrupted
+    select s.*, d.outgrown, max(r.at <= s.at and not r.marked) as interrupted
     from sizes as s
     cross join definition as d
     left join restarts as r on r.at > s.since
     where partitions > before
     group by s.at, s.partitions
-    having d.changes is not 0 or count(r.at)
+    having d.changes is not 0 or d.outgrown or count(r.at)
 ),
 present as materialized (
     select min(seen) as since from lives where state = 'current'
@@ -232,12 +241,14 @@ history (place, batch, at, event, certainty, group_name, epoch, stood_at, came_b
         coalesce(upper(substr(sign, 1, 1)) || substr(sign, 2), 'No group was left') || '. ' || case
             when marked then d.counted
             when sign is null and d.truncations and m.at is null then 'This may be a truncation '
-                || 'that the manifest counts, or only a deletion of the group.'
+                || 'that the ' || d.counter || ' counts, or only a deletion of the group.'
             when sign is null then 'The files do not show whether the topic was truncated or '
                 || 'deleted, or only the group.'
             when event = 'deleted' then 'The manifest no longer has the topic.'
-            when event = 'truncated' then 'This fits the number of truncations in the manifest.'
-            when event = 'recreated' then 'The manifest counts no truncation that explains this.'
+            when event = 'truncated' then 'This fits the number of truncations in the '
+                || d.counter || '.'
+            when event = 'recreated' then 'The ' || d.counter
+                || ' counts no truncation that explains this.'
             else 'The files do not show which of the two it was.'
         end || iif(marked or sign is null, '', ' Deleting only the groups then would look the same.')
     from restarts as r
@@ -276,7 +287,8 @@ history (place, batch, at, event, certainty, group_name, epoch, stood_at, came_b
     select since, null, null, iif(interrupted, 'grown_or_recreated', 'grown'), 'probably', null,
         null, null, null, null, since, nullif(at, '9'),
         'From ' || before || ' to ' || partitions || ' partitions: a group was registered for '
-        || before || iif(at = '9', ', and the manifest has ', ', and a later one for ')
+        || before || ', and '
+        || iif(at = '9', iif(outgrown, 'the directory has ', 'the manifest has '), 'a later one for ')
         || partitions || '.'
     from growths
     union all

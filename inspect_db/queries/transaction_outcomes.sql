@@ -5,7 +5,8 @@
 -- how to read: Read-committed consumers receive only records whose `outcome` is `committed`.
 --   `committing` means that the broker finishes the commit at startup, if the journal is undamaged.
 --   `undecided` means that neither the journal nor a marker shows whether the transaction was
---   committed.
+--   committed. This describes what a broker serves from one partition: after damage, a recovery
+--   also uses the markers of other partitions, and `incomplete_transactions` lists what is left.
 -- needs in schema 2: records
 -- parameter transaction: Transactional id; all transactions if omitted.
 select

@@ -8,7 +8,7 @@ create table consumer_recovery ( -- What a broker would report about the recover
     replayed_records integer not null, -- Number of records that the broker reads.
     registration_records integer not null, -- Number of registrations and tombstones that the broker reads.
     offset_records integer not null, -- Number of offset snapshots that the broker reads.
-    orphan_records integer not null, -- Number of records that the broker reads but does not use.
+    orphan_records integer not null, -- Number of records that the broker reads but does not use. The query `orphan_consumer_records` lists them.
     corrupt_records integer not null -- Number of invalid records. A broker stops at the first invalid record.
 ) strict;
 
@@ -315,7 +315,7 @@ create table offset_losses ( -- Committed offsets that a group lost. Either a la
     committed_after text, -- Timestamp of the later commit, in UTC, or null.
     cause text, -- Why: `moved_back` (a lower commit in the same epoch), `unexplained` (a new epoch, but the group was not deleted), or `group_deleted`. If the topic suggests why the group was deleted, the cause is `topic_truncated` or `topic_recreated`.
     began_again integer, -- 1 if the group was registered again, and so began without its offsets; 0 if it moved back within an epoch.
-    repeated_at_most any, -- Maximum number of records that the group can process again in `epoch_after`, which is its highest commit in any earlier epoch; null if the files do not show this.
+    repeated_at_most any, -- Maximum number of records that the group can process again in `epoch_after`, which is its highest commit in any earlier epoch; 0 if it was registered for another topic; null if the files do not show this.
     explanation text, -- What `repeated_at_most` counts, or why it is null. Both are null in a database built from JSON reports.
     primary key (group_name, topic, partition, epoch_before, offset_before, epoch_after)
 ) strict, without rowid;

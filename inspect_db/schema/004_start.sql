@@ -47,7 +47,9 @@ create table recovery_actions ( -- Changes that a broker would make to the direc
 create table incidents ( -- What happened to the log directory. The table is empty if no file shows an incident, or if `build.schema_version` is below 6.
     number integer primary key, -- Order of the rows.
     kind text not null, -- `crash`, `other_release`, `damaged_bytes`, `renamed`, `missing`, `different_times`, `orphan`, `conflict_copies`, `unfinished_replace`, or `unknown`.
-    text any not null -- What happened, and the evidence for it.
+    text any not null, -- What happened, and the evidence for it.
+    path any, -- Path of the file or directory that the text names; null if it names none, or if `build.schema_version` is below 10.
+    position integer -- Byte position of the quoted finding in that file.
 ) strict;
 
 create table impact ( -- The records that are lost or redelivered after the recovery steps, if no backup is used. Markers are not records. The table is empty if `build.schema_version` is below 6.
@@ -67,6 +69,17 @@ create table way_out ( -- The recovery steps that lose the fewest records, for t
     command text, -- One line for a POSIX shell; null if the step has no command.
     owner integer not null, -- 1 for the step that restores the consumer offsets.
     without_it any -- What happens if the step that restores the consumer offsets is skipped; null for other steps.
+) strict;
+
+create table incomplete_transactions ( -- The transactions that lack records after the recovery steps, if no backup is used, with one row for each damaged partition. The table is empty only if no file shows such a loss. If `build.schema_version` is below 10, it has one row with the certainty `unknown`.
+    number integer primary key, -- Order of the rows.
+    transactional_id any, -- Transactional id; null if the certainty is `unknown`.
+    epoch any, -- Producer epoch of the transaction; null if the certainty is `unknown`.
+    topic any, -- Topic of the damaged partition; null if it can be any.
+    partition integer, -- Number of the damaged partition; null if it can be any.
+    certainty text not null, -- `certain`: the transaction has lost records. `possible`: it may have had records at the lost offsets. `unknown`: further transactions, which the files do not name, may be incomplete.
+    surviving_offsets text not null, -- The records that still exist in any partition, as a JSON array of objects with `topic`, `partition`, `first` and `last`.
+    consumer_offsets text not null -- The offsets that the transaction has committed, as a JSON array of objects with `group`, `topic`, `partition` and `offset`; empty if the journal no longer has them.
 ) strict;
 
 create view events ( -- All events with a timestamp. These are offset commits, registrations and tombstones of groups, and changes to transactions.

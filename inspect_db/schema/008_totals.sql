@@ -21,6 +21,22 @@ create table _group_totals ( -- Sums for each row of `consumer_groups`.
     lost integer not null -- Number of partitions of the group that should have a log, but have none.
 ) strict, without rowid;
 
+-- The overview sorts these rows too. `load/stalls.sql` fills the table.
+
+create table _stalls ( -- Partitions with unread records, unless the offset is known to have moved in the last commit.
+    group_name any not null, -- Name of the group.
+    topic any not null, -- Name of the topic.
+    partition any not null, -- Number of the partition.
+    unread integer, -- Number of reachable records that the group has not read yet; null if unknown.
+    moved_at text, -- Timestamp of `moved_revision`, in UTC.
+    moved_revision any, -- Revision from which on all snapshots have the current offset; null if there is no offset.
+    commits_since any not null, -- Number of later revisions.
+    at_least integer not null, -- 1 if the revision before `moved_revision` is not on disk.
+    primary key (group_name, topic, partition)
+) strict, without rowid;
+
+create index _stalls_by_length on _stalls (commits_since desc);
+
 create index transaction_partitions_unfinished on transaction_partitions (topic, partition)
 where outcome in ('undecided', 'committing');
 

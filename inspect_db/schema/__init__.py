@@ -39,7 +39,7 @@ def _expand_minus(a: str, b: str) -> str:
     """Return SQL for the exact value of ``a - b``, where each is an integer or a 20-digit text.
 
     SQLite's own result is used unless it overflows to a real. The result must equal that of
-    :func:`inspect_db.values.difference`.
+    :func:`inspect_db.values.to_sql_difference`.
     """
     # Numbers that do not fit in 64 signed bits are subtracted in two halves of ten digits.
     half = 10**10

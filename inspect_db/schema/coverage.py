@@ -70,7 +70,8 @@ _TOPIC_FILES: Final = _Provided(
 _GROUPS: Final = _Provided(
     "consumer_recovery _histories _consumer_records _base_offsets lifecycle_records "
     "initial_offsets consumer_groups group_lives committed_offsets offset_losses _group_totals",
-    "backup_offsets disputed_offsets group_lives ignored_commits offset_history offset_losses",
+    "backup_offsets disputed_offsets group_lives ignored_commits offset_history offset_losses "
+    "orphan_consumer_records",
     (
         ("consumer_recovery", "ready phase failure failure_code corrupt_records"),
         ("consumer_groups", "recovered"),
@@ -184,9 +185,13 @@ class Coverage:
 
     def explain_unavailable_query(self, query: str) -> str | None:
         """Why a named query cannot run, or ``None`` if it can."""
-        return (
-            None if query in self.queries else self.explain_missing(f"data for the query {query}")
-        )
+        if query in self.queries:
+            return None
+        message = self.explain_missing(f"data for the query {query}")
+        has_lag = "lag" not in self.unknown.get("group_partitions", {"lag"})
+        if query == "unread" and has_lag and "committed_offsets" in self.tables:
+            return f"{message} The view consumer_lag has the lag in offsets."
+        return message
 
 
 def _list_provided_by_reports(detail: Mapping[str, Any]) -> list[_Provided]:

@@ -31,6 +31,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.console.display import safe_text
+from cursus.console.name_lists import join_first
 from cursus.evidence.fs.files import names_in
 from cursus.evidence.fs.location import Location
 from cursus.system import UNIX, require_unix
@@ -246,7 +247,7 @@ def _follow_archives(candidate: Candidate, stack: ExitStack) -> Candidate:
     if missing_suffix and candidate.archive is not None:
         if reason := _describe_skipped_member(candidate):
             raise Failure(f"{candidate.archive} {reason}")
-        names = ", ".join(sorted(os.listdir(path))[:10]) if os.path.isdir(path) else ""
+        names = join_first(sorted(os.listdir(path)), limit=10) if os.path.isdir(path) else ""
         missing = missing_suffix.split("/")[1]
         raise Failure(f"{name} contains no {missing}" + (f"; it has {names}" if names else ""))
     return candidate

@@ -40,6 +40,12 @@ _MANIFEST_STEP: Final = 1
 _TOPIC_FILES_STEP: Final = 2
 _CONSUMER_STEP: Final = 3
 _BATCH_RECORDS: Final = 10_000
+#: The usual advice depends on a comparison of records, which reports do not have.
+_ORPHAN_ADVICE: Final = (
+    "Keep the directory, because reports do not show whether its records exist anywhere else. "
+    "The query `orphan_directories` gives its size. For the recovery steps, run "
+    "`inspect-db verdict` on the whole log directory, or on an archive of it."
+)
 _SEGMENT_KEY: Final = attrgetter("log_partition", "segment_state", "segment_base")
 
 
@@ -100,7 +106,9 @@ def _list_reported_findings(combined: Reports) -> Iterator[Finding]:
             yield finding("reported_problem", layout.MANIFEST, message=text, step=_MANIFEST_STEP)
     else:
         for name in sorted(topics_with_logs.difference(combined.declared or ())):
-            yield finding("undeclared_persisted_topic", name, topic=name)
+            text = f'the reports list logs in "{name}", but the manifest does not declare the topic'
+            orphan = finding("undeclared_persisted_topic", name, message=text, topic=name)
+            yield replace(orphan, action=_ORPHAN_ADVICE)
     for name in sorted(set(combined.declared or ()) - topics_with_logs):
         text = f'the manifest declares topic "{name}", but the inventory lists no log of it'
         yield finding("reported_problem", name, message=text)

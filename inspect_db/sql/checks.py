@@ -17,7 +17,12 @@ from typing import Final, NamedTuple
 from inspect_db.schema import SqlConnection, schema_objects
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql import name_lookup
-from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
+from inspect_db.sql.catalogue import (
+    NamedQuery,
+    QueryError,
+    deprecated_queries,
+    named_queries,
+)
 from inspect_db.sql.lexer import tables_of, words_of
 from inspect_db.values import SqlName, SqlValue
 
@@ -166,7 +171,12 @@ def _check_names(connection: SqlConnection, names: Mapping[str, SqlValue]) -> No
 
 
 def add_column_suggestions(message: str, sql: str) -> str:
-    """Add to SQLite's "no such column" the most similar columns of the statement's tables."""
+    """Add to SQLite's "no such column" the most similar columns of the statement's tables.
+
+    If a missing table is a named query, say that instead.
+    """
+    if message.removeprefix("no such table: ") in named_queries():
+        return f"{message}; that is a named query, which SQL cannot select from. Run it by its name"
     if not (missing := _NO_COLUMN.match(message)):
         return message
     missing_column = missing[1].lower().rpartition(".")[2]

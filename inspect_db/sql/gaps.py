@@ -65,6 +65,10 @@ _DESCRIBING_FILES: Final = _split_names(
     "files damage topics partitions segments checkpoints inventory orphan_directories "
     "orphan_contents aggregate_gaps producer_gaps"
 )
+#: These tables describe the problems themselves.
+_ASSESSMENT: Final = _split_names("incidents impact way_out incomplete_transactions")
+#: These tables have nothing from the internal topic.
+_OF_APPLICATIONS: Final = _split_names("committed_records aggregates aggregate_snapshots")
 #: These tables keep their rows if a log loses records, but their columns count or find them.
 _COUNTING_RECORDS: Final = _split_names(
     "group_partitions historical_partitions transaction_partitions staged_records"
@@ -112,7 +116,7 @@ class Gap:
         record in ``orders`` affects ``records`` for ``orders``. It does not affect ``records`` for
         ``payments``, or ``segments``, which correctly describes the torn file.
         """
-        affected = tables & self.tables
+        affected = (tables & self.tables) - _ASSESSMENT
         if self.topic is None:
             return bool(affected)
         # A table that describes the files is complete if they were read, even if they are damaged.
@@ -122,6 +126,8 @@ class Gap:
         # removes none of their rows, but changes record counts such as a lag.
         if self.topic != layout.INTERNAL_TOPIC:
             affected = (affected - _GROUP_TABLES) | (tables & _COUNTING_RECORDS)
+        else:
+            affected -= _OF_APPLICATIONS
         if topic not in {None, self.topic}:
             # A gap in another topic matters only if that topic has the commits of groups.
             affected &= _group_tables_of(self.topic)

@@ -64,18 +64,19 @@ def literals_of(sql: str) -> list[str]:
 
 def tables_of(words: Sequence[str]) -> list[tuple[str, str]]:
     """The schema and name of each documented table or view in a ``from`` clause."""
-    tables = []
     documented_tables = schema_objects()
+    return [(schema, name) for schema, name in sources_of(words) if name in documented_tables]
+
+
+def sources_of(words: Sequence[str]) -> list[tuple[str, str]]:
+    """The schema and name of everything that a ``from`` clause names."""
+    tables = []
     in_from = [False]  # for each open bracket
     expects_table = False
     for index, word in enumerate(words):
         if expects_table and words[index + 1 : index + 2] == ["."]:
-            tables += [
-                (word, table)
-                for table in words[index + 2 : index + 3]
-                if table in documented_tables and word.isidentifier()
-            ]
-        elif expects_table and word in documented_tables:
+            tables += [(word, name) for name in words[index + 2 : index + 3] if word.isidentifier()]
+        elif expects_table and word not in {"(", "select"}:
             tables.append(("main", word))
         if word == "(":
             in_from.append(expects_table)

@@ -23,10 +23,11 @@ from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
 from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import coverage_of
-from inspect_db.sql import gaps, notes
+from inspect_db.sql import notes
 from inspect_db.sql.catalogue import NamedQuery, named_queries
 from inspect_db.sql.lexer import tables_of, words_of
 from inspect_db.sql.notes import IncompleteNote
+from inspect_db.sql.table_limits import OUTDATED_MANIFEST, REWRITTEN_JOURNAL, UNKNOWN_CAUSES
 from inspect_db.values import SIGNED_MAX, SqlValue, from_name
 
 Values = Mapping[str, SqlValue]
@@ -46,6 +47,10 @@ _UNLIMITED_SQL: Final = {
 _QUERIES_WITH_LOSS_NOTE: Final = frozenset(("records_of_key", "payload_search"))
 #: The queries that list topic directories.
 _DIRECTORY_QUERIES: Final = frozenset(("orphan_contents", "orphan_directories", "copies"))
+#: The queries that take the manifest for the truth.
+_MANIFEST_QUERIES: Final = frozenset(
+    (*OUTDATED_MANIFEST.tables, "groups_of_missing_topics", "topic_history")
+)
 #: The notes on events that leave no trace in a log directory, by query.
 _UNRECORDED: Final = {
     "forward_steps": (
@@ -56,14 +61,6 @@ _UNRECORDED: Final = {
     ),
     "topic_history": "only tombstones of groups show a deletion, so events can be missing.",
 }
-#: The transactional IDs whose first revisions are no longer in the journal.
-_COMPACTED_IDS: Final = """
-select transactional_id from journal_frames
-where kind <> 'watermark' and (:id is null or transactional_id = :id)
-group by transactional_id
-having min(revision) > 1 and coalesce(:since < min(updated_at), true)
-order by transactional_id
-"""
 #: The partitions without a commit at the time of the query ``offsets_at``. A row has the group, the
 #: topic, the number of partitions and those with a commit. A group that did not exist has only its
 #: name.
@@ -144,28 +141,39 @@ def notes_on_gaps(connection: SqlConnection, query: NamedQuery, values: Values) 
     """The notes on data that the query would have read, but that is lost or unreadable."""
     topic = values.get("topic")
     tables_read = tables_of(words_of(named_queries().get(query.name, query).sql))
+    if query.name == "stalled_partitions":  # a hidden table has its lags and its history
+        tables_read.append(("main", "group_partitions"))
     losses_already_noted = query.name in _QUERIES_WITH_LOSS_NOTE and notes.notes_on_losses(
         connection, topic
     )
-    messages = []
-    for schema in dict.fromkeys(schema for schema, _ in tables_read):
-        tables = frozenset(table for table_schema, table in tables_read if table_schema == schema)
-        relevant_gaps = [
-            gap
-            for gap in gaps.find_gaps(connection, schema)
-            if gap.affects(tables, topic if isinstance(topic, str) else None)
-            if gap.is_unreadable or not losses_already_noted
-        ]
-        if relevant_gaps:
-            contents, *others = {gap.lost_data_noun for gap in relevant_gaps}
-            prefix = "" if schema == "main" else f"{schema}: "
-            messages.append(
-                f"{prefix}this list may be incomplete. It may be missing "
-                f"{'data' if others else contents}, "
-                f"because of a problem in the log directory: {gaps.summarise_gaps(relevant_gaps)}. "
-                "See the query findings_by_code."
-            )
-    return tuple(map(IncompleteNote, messages))
+    tables_by_schema = {
+        schema: frozenset(table for owner, table in tables_read if owner == schema)
+        for schema, _ in tables_read
+    }
+    return notes.notes_on_damage(
+        connection,
+        tables_by_schema,
+        topic if isinstance(topic, str) else None,
+        only_unreadable=bool(losses_already_noted),
+    )
+
+
+def notes_on_outdated_manifest(
+    connection: SqlConnection, query: NamedQuery, _: Values
+) -> tuple[str, ...]:
+    """The note on a result that relies on the manifest, if the logs are newer."""
+    note = query.name in _MANIFEST_QUERIES and OUTDATED_MANIFEST.describe(connection)
+    return (note,) if note else ()
+
+
+def notes_on_unknown_causes(
+    connection: SqlConnection, query: NamedQuery, values: Values
+) -> tuple[str, ...]:
+    """The note on lost offsets, if the evidence cannot show what happened to their topics."""
+    if query.name != "offset_losses":
+        return ()
+    note = UNKNOWN_CAUSES.describe(connection, group=values.get("group"))
+    return (note,) if note else ()
 
 
 def notes_on_compaction(
@@ -191,12 +199,8 @@ def notes_on_rewritten_journal(
         return ()
     # In the timeline, ``who`` is a group name or a transactional ID.
     filters = {"id": values.get("transaction", values.get("who")), "since": values.get("since")}
-    names = [from_name(name) for (name,) in connection.execute(_COMPACTED_IDS, filters)]
-    note = (
-        f"the journal no longer has the earlier states of {format_names(names)}, usually because "
-        "compaction has removed them."
-    )
-    return (IncompleteNote(note),) if names else ()
+    note = REWRITTEN_JOURNAL.describe(connection, "main", **filters)
+    return (IncompleteNote(note),) if note else ()
 
 
 def notes_on_unsearched(connection: SqlConnection, query: NamedQuery, _: Values) -> tuple[str, ...]:
@@ -294,7 +298,7 @@ def notes_on_lost_partitions(
     """The note on a lag, if a partition of a group has lost its log."""
     return (
         notes.notes_on_lost_partitions(connection, values.get("group"))
-        if query.name == "unread"
+        if query.name in {"unread", "stalled_partitions"}
         else ()
     )
 
@@ -329,6 +333,8 @@ def notes_on_unrecorded(
 CHECKS: Final[tuple[Check, ...]] = (
     notes_on_limit,
     notes_on_gaps,
+    notes_on_outdated_manifest,
+    notes_on_unknown_causes,
     notes_on_compaction,
     notes_on_rewritten_journal,
     notes_on_unsearched,

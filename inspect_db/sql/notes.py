@@ -6,9 +6,9 @@ such cause, and returns sentences to show with the result: the build omitted dat
 the result has records that no consumer receives.
 
 For a built-in query, the front ends call :func:`notes_on_query`; ``limit_notes`` and ``search``
-call the functions for particular queries. For a user's SQL, they call :func:`notes_on_statement`,
-:func:`notes_on_escapes` and :func:`notes_on_committed`. These do not parse the SQL, but look for
-tables and columns among its lower-case tokens (``words``).
+call the functions for particular queries. For a user's SQL, they call :func:`notes_on_statement`
+and :func:`notes_on_escapes`. These do not parse the SQL, but look for tables and columns among its
+lower-case tokens (``words``). ``table_limits`` and ``gaps`` know what each table can lack.
 
 A database that was built from only a part of a log directory lacks some tables. So several checks
 first ask ``coverage_of``, which lists the available ones, or returns ``None`` if all are.
@@ -17,7 +17,8 @@ first ask ``coverage_of``, which lists the available ones, or returns ``None`` i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import pairwise, takewhile
 from typing import Final
 
@@ -26,48 +27,15 @@ from cursus.formats.record import MAX_RECORD_BYTES
 from cursus.layout import INTERNAL_TOPIC, parse_log_partition
 from cursus.replay.finding_limits import format_names
 from inspect_db.db.record_reader import DEFAULT_LIMIT
-from inspect_db.schema import RECORD_VIEWS, SqlConnection
+from inspect_db.schema import RECORD_VIEWS, SqlConnection, schema_objects
 from inspect_db.schema.coverage import coverage_of, why_no_staged_records
+from inspect_db.sql import gaps
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
-from inspect_db.sql.lexer import tables_of, tokens_of, words_of
+from inspect_db.sql.lexer import sources_of, tables_of, tokens_of, words_of
+from inspect_db.sql.table_limits import LIMITS, MISSING_COMMITS, Limit
 from inspect_db.values import SqlValue, from_name
 
-#: The groups with missing commits. The revisions of a group, topic and epoch are consecutive, and
-#: so are the epochs of a group. So a gap shows that commits are gone, and the records around the
-#: gap show when they were made. Without a span of time, every gap counts. An unknown time never
-#: rules out a gap. A row of ``snapshot_runs`` summarises commits with consecutive revisions.
-_GROUPS_WITH_GAPS: Final = """
-with runs as (
-    select *, max(last_revision) over (
-        partition by group_name, topic, epoch order by first_revision
-        rows between unbounded preceding and 1 preceding
-    ) as previous
-    from snapshot_runs
-    where (:group is null or group_name = :group) and (:topic is null or topic = :topic)
-)
-select group_name from runs as r
-where first_revision - 1 > coalesce(previous, 0)
-  and first_revision - 1 > (
-    select coalesce(max(i.revision), 0)
-    from lifecycle_records as l
-    join initial_offsets as i using (file_id, position)
-    where (l.group_name, i.topic, l.epoch) = (r.group_name, r.topic, r.epoch)
-  )
-  and coalesce(:since < first_committed_at, true)
-  and coalesce(:until >= coalesce(
-    (select min(committed_at) from snapshots
-     where (group_name, topic, epoch, revision) = (r.group_name, r.topic, r.epoch, r.previous)),
-    (select min(written_at) from lifecycle_records
-     where (group_name, epoch) = (r.group_name, r.epoch))
-  ), true)
-union
-select group_name from lifecycle_records
-where :group is null or group_name = :group
-group by group_name
-having min(epoch) > 1 and coalesce(:since < min(written_at), true)
-order by group_name
-"""
 #: The largest value of ``--payload-bytes``.
 MAX_STORED_PAYLOAD_BYTES: Final = 1 << 20
 #: A statement can be much cheaper than a count of all records, so its note counts only this many.
@@ -289,7 +257,7 @@ def _read_schema_version(connection: SqlConnection) -> int:
     return int(version)
 
 
-def notes_on_committed(connection: SqlConnection, sql: str) -> tuple[str, ...]:
+def _notes_on_committed(connection: SqlConnection, sql: str) -> tuple[str, ...]:
     """The notes on a statement that takes ``committed_records`` for what consumers receive."""
     schemas = [schema for schema, table in tables_of(words_of(sql)) if table == "committed_records"]
     known = {"main", *map(str.lower, _attached_schemas(connection))} if schemas else ()
@@ -322,6 +290,86 @@ def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
 
 def notes_on_statement(connection: SqlConnection, sql: str) -> tuple[str, ...]:
     """The notes on the result of any statement."""
+    return tuple(note for check in STATEMENT_CHECKS for note in check(connection, sql))
+
+
+def _find_tables_read(connection: SqlConnection, sql: str) -> dict[str, frozenset[str]]:
+    """The documented tables and views that a statement reads, by schema.
+
+    A deprecated view, or one that the user has added, stands for the tables that it reads.
+    """
+    words = words_of(sql)
+    documented = schema_objects().keys()
+    by_schema = {}
+    for schema in ("main", *sorted({*map(str.lower, _attached_schemas(connection))} & {*words})):
+        names = {name for owner, name in sources_of(words) if owner == schema}
+        if pending := names - documented:
+            views = _read_views(connection, schema)
+            while pending:
+                inner = {name for _, name in sources_of(words_of(views.get(pending.pop(), "")))}
+                pending |= inner - names - documented
+                names |= inner
+        # Wherever the column ``unread`` stands, it depends on the logs as it does in this view.
+        if names & _WITH_UNREAD and (_has_star(words) or {"unread", "lag"} & {*words}):
+            names.add("group_partitions")
+        if tables := names & documented:
+            by_schema[schema] = frozenset(tables)
+    return by_schema
+
+
+def _read_views(connection: SqlConnection, schema: str) -> dict[str, str]:
+    sql = f"select lower(name), sql from \"{schema}\".sqlite_schema where type = 'view'"
+    return dict(connection.execute(sql).fetchall())
+
+
+def _label_incomplete(schema: str, note: str) -> IncompleteNote:
+    return IncompleteNote(note if schema == "main" else f"{schema}: {note}")
+
+
+def _notes_on_limit(limit: Limit, connection: SqlConnection, sql: str) -> tuple[str, ...]:
+    """The notes on a statement that reads a table with this limit."""
+    return tuple(
+        _label_incomplete(schema, note)
+        for schema, tables in _find_tables_read(connection, sql).items()
+        if not tables.isdisjoint(limit.tables) and (note := limit.describe(connection, schema))
+    )
+
+
+def _notes_on_damaged_tables(connection: SqlConnection, sql: str) -> tuple[str, ...]:
+    return notes_on_damage(connection, _find_tables_read(connection, sql))
+
+
+def notes_on_damage(
+    connection: SqlConnection,
+    tables_by_schema: Mapping[str, frozenset[str]],
+    topic: str | None = None,
+    *,
+    only_unreadable: bool = False,
+) -> tuple[str, ...]:
+    """The notes on data that a statement would have read, but that is lost or unreadable.
+
+    ``topic`` is the only topic that the statement asks about, if that is known.
+    """
+    messages = []
+    for schema, tables in tables_by_schema.items():
+        relevant_gaps = [
+            gap
+            for gap in gaps.find_gaps(connection, schema)
+            if gap.affects(tables, topic) and (gap.is_unreadable or not only_unreadable)
+        ]
+        if relevant_gaps:
+            contents, *others = {gap.lost_data_noun for gap in relevant_gaps}
+            note = (
+                f"this list may be incomplete. It may be missing {'data' if others else contents}, "
+                f"because of a problem in the log directory: {gaps.summarise_gaps(relevant_gaps)}. "
+                "See the query findings_by_code."
+            )
+            messages.append(_label_incomplete(schema, note))
+    return tuple(messages)
+
+
+def _notes_on_build(connection: SqlConnection, sql: str) -> tuple[str, ...]:
+    """The notes on a statement that reads what the build left out, or never had."""
     words = words_of(sql)
     attached = _attached_schemas(connection)
     other_schemas = sorted(name for name in attached if name.lower() in words)
@@ -363,13 +411,8 @@ def note_on_missing_commits(
     # A query has either a span of time or one ``moment``, and a ``group`` or a ``who``.
     filters = {key: values.get(key, values.get("moment")) for key in ("since", "until")}
     filters |= {"group": values.get("group", values.get("who")), "topic": values.get("topic")}
-    cursor = connection.execute(_GROUPS_WITH_GAPS, filters)
-    if not (groups := [from_name(name) for (name,) in cursor]):
-        return None
-    return (
-        f"earlier revisions of {format_groups(groups)} are no longer on "
-        f"disk, usually because compaction has removed them. {query.if_commits_are_missing}"
-    )
+    note = MISSING_COMMITS.describe(connection, "main", **filters)
+    return note and f"{note} {query.if_commits_are_missing}"
 
 
 def _notes_on_partial_evidence(
@@ -516,3 +559,13 @@ def _describe_long_payloads(
         return ""
     text = format_quantity(count, "payload")
     return f"at least {text}" if count == count_limit else text
+
+
+#: The parts of :func:`notes_on_statement`. Like ``limit_notes.CHECKS``, they are separate for a
+#: front end with permissions per table.
+STATEMENT_CHECKS: Final[tuple[Callable[[SqlConnection, str], tuple[str, ...]], ...]] = (
+    _notes_on_build,
+    _notes_on_committed,
+    _notes_on_damaged_tables,
+    *(partial(_notes_on_limit, limit) for limit in LIMITS),
+)

@@ -70,6 +70,7 @@ _TEXT_FUNCTIONS: Final = frozenset(
     ("date", "datetime", "time", "strftime", "substr", "substring", "lower", "upper", "trim")
 )
 _TIME_FORMATTERS: Final = frozenset(("datetime", "strftime", "replace"))
+_TIME_FUNCTIONS: Final = frozenset(("date", "datetime", "strftime", "unixepoch", "julianday"))
 #: After these words, a bracket is no call of a function.
 _BEFORE_BRACKET: Final = frozenset(
     ("and", "or", "not", "is", "where", "on", "having", "when", "then", "else", "select", "between")
@@ -81,6 +82,19 @@ _NAME_KINDS: Final = frozenset(("name", "bytes"))
 _NOT_A_TIME_NOTE: Final = (
     "parameter {} is compared with times, but {!r} is not a time like {}. It was compared as it "
     "is, so the result may not cover the period that you meant."
+)
+_TIME_FORMS_NOTE: Final = (
+    "the statement compares times in two different forms, so the result can be wrong. Times are "
+    "stored as text in UTC, with a T before the hour and nine decimals. Compare the column itself "
+    "with a time that has no Z, like "
+    "'2026-09-15T12:00:00' or strftime('%Y-%m-%dT%H:%M:%f', 'now', '-1 minute')."
+)
+#: Lower-case tokens for a time that sorts like the stored ones, and for one that does not.
+_TIME_WITH_T: Final = re.compile(r"'\d{4}-\d\d-\d\dt\d.*")
+_TIME_IN_OTHER_FORM: Final = re.compile(
+    r"current_timestamp|\d{9,}|'\d{4}-\d\d-\d\d( \d.*|t[\d:.]+[+-](?!00:?00)[\d:]+'"
+    # Stored times have nine decimals. After fewer, a Z sorts behind the rest of that second.
+    r"|t[\d:]+(\.\d{0,8})?z')"
 )
 #: Columns that always contain blobs, even if the bytes are valid text.
 _BLOBS: Final = frozenset(("canonical", "content"))
@@ -128,6 +142,8 @@ def resolve_and_adapt(
     lookups = name_lookup.build_lookups(words_of(sql))
     notes = list(name_lookup.notes_on_literals(connection, lookups, literals_of(sql)))
     notes += dict.fromkeys(name_lookup.notes_on_comparisons(connection, lookups, words_of(sql)))
+    if _compares_time_forms(sql):
+        notes.append(_TIME_FORMS_NOTE)
     uses = _find_uses(sql)
     for key in uses:
         label, value = f"parameter {key}", values.get(key)
@@ -149,6 +165,54 @@ def resolve_and_adapt(
             values[key] = text if text and not text.lstrip("-").isdigit() else as_number(value)
     statement = adapt_statement(sql, values, entered_as_text=entered_as_text)
     return replace(statement, notes=(*notes, *statement.notes)), values
+
+
+def _compares_time_forms(sql: str) -> bool:
+    """Is a stored time compared with one in another form, such as that of ``datetime()``?
+
+    A space sorts before ``T``, and a number before any text, so SQLite compares only the dates, or
+    nothing. The statement is not rewritten, because it must give the same rows in every client.
+    """
+    words, _ = _padded_words(sql)
+    return _is_compared_with(words, _TIME_WITH_T, "datetime") or _is_compared_with(
+        _collapse_time_calls(words), _TIME_IN_OTHER_FORM, "time"
+    )
+
+
+def _is_compared_with(words: Sequence[str], value: re.Pattern[str], kind: OperandKind) -> bool:
+    aliases = _find_aliases(words)
+    indexes = [index for index, word in enumerate(words) if value.fullmatch(word)]
+    return any(
+        _infer_operand_kind(words, index, aliases) == kind for index in indexes[:_MAX_LOOKAROUND]
+    )
+
+
+def _collapse_time_calls(words: Sequence[str]) -> list[str]:
+    """Replace each call of a time function, or subquery for one, by a single token.
+
+    That is ``current_timestamp`` if the result has a space or is a number, else ``current_date``.
+    """
+    collapsed, index = [], 0
+    while index < len(words):
+        word = words[index]
+        is_subquery = word == "(" and words[index + 1] == "select"
+        call = index + 2 if is_subquery else index
+        if (
+            words[call] in _TIME_FUNCTIONS
+            and words[call + 1] == "("
+            and (last := _find_closing(words, index if is_subquery else call + 1)) > 0
+            and (not is_subquery or words[index - 1] in _COMPARISON)
+        ):
+            function, form = words[call], words[call + 2]
+            sorts_as_stored = function == "date" or (
+                function == "strftime" and " " not in form and form != "'%s'"
+            )
+            word, index = "current_date" if sorts_as_stored else "current_timestamp", last
+            while words[index + 1] in _ARITHMETIC and words[index + 2].isdigit():
+                index += 2
+        collapsed.append(word)
+        index += 1
+    return collapsed
 
 
 def _find_uses(sql: str) -> dict[str, set[Literal["compared", "searched"]]]:
@@ -192,7 +256,11 @@ def _padded_words(sql: str) -> tuple[list[str], dict[str, int]]:
     """The words of a statement, and for each alias the index of what it names."""
     # The empty words are the neighbours of the last tokens and, by negative index, of the first.
     words = words_of(sql) + [""] * 8
-    return words, {words[index + 1]: index - 1 for index, word in enumerate(words) if word == "as"}
+    return words, _find_aliases(words)
+
+
+def _find_aliases(words: Sequence[str]) -> dict[str, int]:
+    return {words[index + 1]: index - 1 for index, word in enumerate(words) if word == "as"}
 
 
 def adapt_statement(

@@ -131,6 +131,8 @@ def run_each_statement(
 ) -> Iterator[QueryResult]:
     """Like :func:`run_query`, but yield the result of each statement, and at least one."""
     try:
+        if isinstance(query, NamedQuery) and _hides_table(connection, query):
+            query = Table(query.name)
         if isinstance(query, NamedQuery):
             yield _run_named_query(connection, query, arguments)
             return
@@ -155,6 +157,14 @@ def run_each_statement(
             yield result
     except apsw.Error as error:
         raise _to_query_error(error) from None
+
+
+def _hides_table(connection: apsw.Connection, query: NamedQuery) -> bool:
+    """Is this a deprecated query that cannot run here, and has the name of a table?"""
+    return (
+        query.name in schema_objects().keys() - named_queries().keys()
+        and checks.why_unanswerable(connection, query) is not None
+    )
 
 
 def _run_named_query(
@@ -198,7 +208,6 @@ def _run_statement(
         *notes.notes_on_escapes(sql, values),
         *notes.notes_on_statement(connection, sql),
     )
-    messages += notes.notes_on_committed(connection, sql)
     # If a table has a named query of the same name, take the important columns from that query.
     same_named_queries = (named_queries().get(table) for _, table in tables_of(words_of(sql)))
     key_columns = tuple(column for query in same_named_queries if query for column in query.answer)

@@ -174,14 +174,14 @@ def decode_scan(data: object) -> CachedScan:
 def encode_rows(batch: RowBatch) -> bytes:
     """Encode the rows of a batch."""
     rows = CachedRows(
-        batch.reachable,
-        batch.count,
-        batch.consumers,
-        batch.transactions,
-        batch.producers,
-        batch.aggregates,
-        batch.unreachable_markers,
-        batch.settled,
+        reachable=batch.reachable,
+        count=batch.count,
+        consumers=batch.consumers,
+        transactions=batch.transactions,
+        producers=batch.producers,
+        aggregates=batch.aggregates,
+        unreachable_markers=batch.unreachable_markers,
+        settled=batch.settled,
     )
     return _pack((_INTERNAL_ENCODER if batch.segment.internal else _ENCODER).encode(rows))
 

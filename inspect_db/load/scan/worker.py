@@ -78,9 +78,6 @@ class WorkerFailed:
     errno: int | None = None
 
 
-WorkerMessage = BytesScanned | ShardReady | ScanDone | WorkerFailed
-
-
 class _Worker:
     def __init__(self, setup: WorkerSetup, parent: Channel) -> None:
         self.setup = setup

@@ -61,7 +61,7 @@ def load_findings(writer: Writer, plan: CheckResult) -> None:
 
 
 def load_assessment(writer: Writer, assessment: Assessment) -> None:
-    """Write the incidents, their impact and the recovery steps."""
+    """Write the incidents, their impact, the recovery steps and the incomplete transactions."""
     # The fields whose columns have other names, because SQL reserves these words.
     columns = {"group": "group_name", "without": "without_it"}
     for table, items in assessment_json(assessment).items():
@@ -71,7 +71,12 @@ def load_assessment(writer: Writer, assessment: Assessment) -> None:
             table,
             (
                 {order_column: number}
-                | {columns.get(key, key): value for key, value in item.items()}
+                | {
+                    columns.get(key, key): json.dumps(value)
+                    if isinstance(value, tuple | list)
+                    else value
+                    for key, value in item.items()
+                }
                 for number, item in enumerate(items, 1)
             ),
         )

@@ -20,7 +20,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.replay.plan import Plan
 from inspect_db.failure import Failure
 from inspect_db.load.writer import Row, Writer
-from inspect_db.salvage.copies import Backup, find_copied_topics
+from inspect_db.salvage.backups.copies import Backup, find_copied_topics
 from inspect_db.salvage.orphans import compare_orphan
 
 #: The unit of ``st_blocks``.

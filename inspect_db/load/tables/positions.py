@@ -74,12 +74,12 @@ def verify_group_offsets(
                     (name, epoch), {}
                 )
                 groups[name] = GroupState(
-                    name,
-                    salvaged.topic,
-                    salvaged.partitions,
-                    epoch,
-                    salvaged.offsets,
-                    last_revisions,
+                    name=name,
+                    topic=salvaged.topic,
+                    partition_count=salvaged.partitions,
+                    epoch=epoch,
+                    offsets=salvaged.offsets,
+                    revisions=last_revisions,
                 )
                 # The replayed commit times belong to the offsets that were just replaced.
                 for topic in salvaged.offsets:

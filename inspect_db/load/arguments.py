@@ -1,0 +1,77 @@
+"""Apply the rule of :mod:`cursus.arguments` to the options of :func:`inspect_db.build`."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from cursus.arguments import (
+    ArgumentError,
+    argument_error,
+    log,
+    read_flag,
+    read_number,
+    to_word,
+    warn,
+)
+from cursus.formats import timestamps
+from cursus.replay.startup_config import StartupConfig
+from cursus.settings.load import load_to_predict
+from cursus.settings.table import ConfigError
+from inspect_db.failure import Failure
+from inspect_db.load.options import BuildOptions
+
+_TIME: Final = "a datetime with a time zone, or nanoseconds since the year 1"
+
+
+def read_build_options(given: Mapping[str, Any]) -> BuildOptions:
+    """Return the options of a build. Raises ``TypeError`` for an unknown one."""
+    options = dict(given)
+    options["as_of"] = _read_time(given.get("as_of"))
+    options["config"] = _read_config(given.get("config"))
+    options["payload_bytes"] = read_number(
+        "payload_bytes", given.get("payload_bytes"), 0, needed=False
+    )
+    options["jobs"] = read_number("jobs", given.get("jobs"), needed=False)
+    for name in ("hashes", "update", "force"):
+        options[name] = read_flag(name, given.get(name))
+    # Rows have the keys of records, so only the exact words ask for them.
+    options["records"] = records = to_word(given.get("records", "all"), ["none"])
+    if records not in ("all", "internal", "none"):
+        warn("records", records, '"all", "internal" or "none"', "no record gets a row")
+    return BuildOptions(**options)
+
+
+def _read_time(as_of: Any) -> Any:
+    if as_of is None:
+        return timestamps.from_unix_ns(time.time_ns())
+    if isinstance(as_of, datetime) and as_of.tzinfo is not None:
+        return (as_of - datetime(1, 1, 1, tzinfo=UTC)) // timedelta(microseconds=1) * 1000
+    if not hasattr(as_of, "__float__"):
+        raise argument_error("as_of", as_of, _TIME)
+    if as_of < timestamps.from_unix_ns(0):  # probably a Unix time
+        warn("as_of", as_of, _TIME, "the build assumes a startup before 1970")
+    return as_of
+
+
+def _read_config(config: Any) -> StartupConfig:
+    if not config:
+        return StartupConfig()
+    if isinstance(config, StartupConfig):
+        return config
+    if not isinstance(config, str | os.PathLike):
+        raise argument_error("config", config, "the path of a broker's configuration file")
+    try:
+        loaded = load_to_predict(os.fspath(config))
+    except ConfigError as error:
+        raise _UnreadableConfig(f"config cannot be used: {error}") from None
+    for text in loaded.warnings:
+        log.warning("config: %s", text)
+    return StartupConfig.from_config(loaded.config)
+
+
+class _UnreadableConfig(Failure, ArgumentError):
+    """A failure of the build that the handlers of a wrong argument catch too."""

@@ -43,6 +43,7 @@ GROUPS: Final = (
     "aged",
     "cases",
     "peer",
+    "streams",
     "bad_day",
     "backup",
     "fleet",

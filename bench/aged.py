@@ -57,7 +57,11 @@ def benchmarks() -> list[Benchmark]:
         Benchmark(
             "tenfold aged transactions", partial(transactions, size=10), [*tenfold_memory, *zeroed]
         ),
-        Benchmark("tenfold aged events", partial(events, size=10), of_events),
+        Benchmark(
+            "tenfold aged events",
+            partial(events, size=10),
+            [*of_events, Goal("first_key_mib", at_most=350)],
+        ),
     ]
 
 

@@ -12,6 +12,7 @@ import argparse
 import hashlib
 import random
 import time
+import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -43,7 +44,7 @@ class _Partition:
         self.folder, self.number = folder, number
         self.end = self._size = self._indexed = 0
         self._log = files.enter_context((folder / layout.segment_log(number, 0)).open("wb"))
-        self._encoder = FrameEncoder(TOPIC.encode(), number)
+        self._encoder = FrameEncoder(folder.name.encode(), number)
         self._entries: list[tuple[int, int]] = []
         self._last: dict[bytes, Record] = {}
 
@@ -71,12 +72,17 @@ class _Partition:
 
 
 @contextmanager
-def _topic(log_dir: Path, *, events: bool = False) -> Iterator[list[_Partition]]:
-    (log_dir / TOPIC).mkdir(parents=True)
-    declared = topic_manifest.TopicDefinition(TOPIC, 1, 1, PARTITIONS, 3, event_sourcing=events)
-    (log_dir / layout.MANIFEST).write_bytes(topic_manifest.encode([declared]))
+def _topic(
+    log_dir: Path, topic: str, *, events: bool = False, count: int = PARTITIONS
+) -> Iterator[list[_Partition]]:
+    """Add a topic with ``count`` partitions. Topics must be added in the order of their names."""
+    (log_dir / topic).mkdir(parents=True)
+    manifest = log_dir / layout.MANIFEST
+    others = topic_manifest.decode(manifest.read_bytes()).definitions if manifest.exists() else ()
+    declared = topic_manifest.TopicDefinition(topic, 1, 1, count, 3, event_sourcing=events)
+    manifest.write_bytes(topic_manifest.encode([*others, declared]))
     with ExitStack() as files:
-        partitions = [_Partition(log_dir / TOPIC, number, files) for number in range(PARTITIONS)]
+        partitions = [_Partition(log_dir / topic, number, files) for number in range(count)]
         yield partitions
     for partition in partitions:
         partition.write_checkpoints()
@@ -88,11 +94,11 @@ def _value(number: int, size: int) -> bytes:
     return _TEXT[at : at + size - 8 + at % 16]
 
 
-def _records(log_dir: Path, count: int) -> None:
+def _records(log_dir: Path, count: int, topic: str = TOPIC, width: int = PARTITIONS) -> None:
     """Keyed records of about 200 bytes from one producer."""
-    with _topic(log_dir) as partitions:
+    with _topic(log_dir, topic, count=width) as partitions:
         keys = [b"key-%06d" % number for number in range(min(count, 50_000))]
-        homes = [partitions[fnv1a64(key) % PARTITIONS] for key in keys]
+        homes = [partitions[fnv1a64(key) % width] for key in keys]
         for number in range(count):
             key, home = keys[number % len(keys)], homes[number % len(keys)]
             value = _value(number, 84)
@@ -101,16 +107,32 @@ def _records(log_dir: Path, count: int) -> None:
 
 def _events(log_dir: Path, count: int) -> None:
     """Events of about 200 bytes, in aggregates of twenty."""
-    with _topic(log_dir, events=True) as partitions, ExitStack() as files:
-        keys = [b"account-%d" % number for number in range(count // EVENTS_OF_AGGREGATE)]
+    keys = [b"account-%d" % number for number in range(count // EVENTS_OF_AGGREGATE)]
+    write_events(log_dir, keys, EVENTS_OF_AGGREGATE)
+
+
+def make_uuids(count: int) -> list[uuid.UUID]:
+    """Return the same random UUIDs in each run."""
+    chance = random.Random(count)
+    return [uuid.UUID(int=chance.getrandbits(128), version=4) for _ in range(count)]
+
+
+def _streams(log_dir: Path, count: int) -> None:
+    """Events in aggregates of four, whose keys are UUIDs."""
+    write_events(log_dir, [str(key).encode() for key in make_uuids(count // 4)], 4)
+
+
+def write_events(log_dir: Path, keys: Sequence[bytes], versions: int, topic: str = TOPIC) -> None:
+    """Write the first event of every key, then the second, and so on, so all are interleaved."""
+    with _topic(log_dir, topic, events=True) as partitions, ExitStack() as files:
         hashes = [fnv1a64(key) for key in keys]
         indexes, names = [], []
         for number in range(PARTITIONS):
-            stem = log_dir / TOPIC / f"partition_{number}" / f"partition_{number}_stream"
+            stem = log_dir / topic / f"partition_{number}" / f"partition_{number}_stream"
             stem.parent.mkdir()
             indexes.append(files.enter_context(open(f"{stem}.idx", "wb")))
             names.append(files.enter_context(open(f"{stem}_keys.dat", "wb")))
-        for version in range(1, EVENTS_OF_AGGREGATE + 1):
+        for version in range(1, versions + 1):
             for key, hashed in zip(keys, hashes, strict=True):
                 home = partitions[hashed % PARTITIONS]
                 if version == 1:
@@ -134,7 +156,7 @@ def _transactions(log_dir: Path, count: int) -> None:
     names = [f"writer-{number}" for number in range(IDS)]
     producers = [f"txn-{hashlib.sha256(name.encode()).hexdigest()[:16]}" for name in names]
     last: dict[str, tuple[int, list[Record]]] = {}
-    with _topic(log_dir) as partitions:
+    with _topic(log_dir, TOPIC) as partitions:
         for number in range(count):
             epoch, owner = divmod(number, IDS)
             key, name = b"key-%d" % (number * 7919 % 50_021), names[owner]
@@ -183,6 +205,22 @@ def _committed(partition: int, records: list[Record]) -> tj.Transaction:
     )
 
 
+def write_mixed(log_dir: Path, count: int) -> None:
+    """Write ``count`` plain records into 100 partitions, and a quarter as many bytes of others.
+
+    Half of those are events, with a snapshot for each aggregate. The rest are transactions.
+    """
+    keys = [str(key).encode() for key in make_uuids(count // 8 // EVENTS_OF_AGGREGATE)]
+    write_events(log_dir, keys, EVENTS_OF_AGGREGATE, "accounts")
+    for number in range(PARTITIONS):
+        own_keys = (key for key in keys if fnv1a64(key) % PARTITIONS == number)
+        snapshots = (aggregate_files.encode_snapshot(key, 10, _value(0, 100)) for key in own_keys)
+        path = layout.aggregate_path("accounts", number, layout.FileKind.AGGREGATE_SNAPSHOTS)
+        (log_dir / path).write_bytes(b"".join(snapshots))
+    _transactions(log_dir, count // 25)
+    _records(log_dir, count, "visits", width=100)
+
+
 def append_record(log_dir: Path) -> None:
     """Append a plain record to the smallest partition. The largest may have a zeroed sector."""
     logs = [log_dir / TOPIC / layout.segment_log(number, 0) for number in range(PARTITIONS)]
@@ -198,6 +236,7 @@ def append_record(log_dir: Path) -> None:
 KINDS: Final[dict[str, Callable[[Path, int], None]]] = {
     "records": _records,
     "events": _events,
+    "streams": _streams,
     "transactions": _transactions,
 }
 

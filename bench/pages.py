@@ -217,6 +217,7 @@ def make(folder: Path, records: int) -> tuple[Path, Path]:
             used = {name: value for name, value in names.items() if f":{name}" in statement}
             connection.execute(statement, used)
     connection.executescript(read_sql_script("load", "totals.sql"))
+    connection.executescript(read_sql_script("load", "stalls.sql"))
     connection.executescript("pragma analysis_limit = 1000; analyze; pragma journal_mode = delete")
     connection.close()
     return index, log_dir
@@ -266,6 +267,7 @@ PAGES: Final = {
     "place": "at/nowhere",
     "datasette_records": "/index/records",
     "datasette_segment": "/index/records?file_id={middle}",
+    "datasette_stalled_partitions": "/index/query-stalled_partitions",
     "datasette_files": "/index/files",
 }
 #: This page reads all records, because keys and payloads have no index.

@@ -25,8 +25,8 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from bench import written_data
-from bench.harness import Benchmark, Figures, Goal, Scale, ratio
+from bench import aged_data, written_data
+from bench.harness import Benchmark, Figures, Goal, Scale, ratio, seconds
 from bench.index import Command
 from bench.server import served
 from cursus import layout
@@ -62,6 +62,7 @@ def benchmarks() -> list[Benchmark]:
             )
             for kind in ("records", "events")
         ),
+        Benchmark("tenfold downtime mixed", partial(downtime, "mixed", 8_000_000, runs=1)),
     ]
 
 
@@ -138,7 +139,11 @@ def downtime(kind: str, count: int, scale: Scale, runs: int = 3) -> Figures:
     """Compare the wall time of ``recover`` and ``replace`` with that of writing the records."""
     done: dict[str, list[Command]] = {"recover": [], "replace": []}
     with scale.place() as place:
-        writing = written_data.write(place / "damaged", kind, 800 if scale.quick else count)
+        count = 800 if scale.quick else count
+        if kind == "mixed":  # a broker would need too long for its transactions
+            writing = seconds(partial(aged_data.write_mixed, place / "damaged", count))
+        else:
+            writing = written_data.write(place / "damaged", kind, count)
         written_data.zero_a_sector(place / "damaged")
         size = sum(path.stat().st_size for path in place.glob("damaged/*/*.log"))
         for _ in range(min(scale.runs, runs)):

@@ -20,7 +20,7 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test quick test-slow test-full next-datasette coverage test-deps lint docs site fuzz incidents crash simulate programs soak survive bench dependencies clean
+.PHONY: setup demo browse test quick test-slow test-full next-datasette coverage mutants test-deps lint docs site fuzz incidents crash simulate programs soak survive bench dependencies clean
 
 setup: $(VENV)/.ready
 
@@ -76,6 +76,16 @@ coverage:
 	@$(TRACED)/bin/coverage html --directory build/coverage/html
 	@echo "$$($(TRACED)/bin/coverage report --format total) % of the lines ran."
 
+# How many of 100 wrong comparisons and conditions the fast tests catch, in a copy of the checkout.
+# MUTANTS="--seed 2 --count 200" draws others, and MUTANTS=--help lists the options.
+mutants: MUTATING := $(abspath $(VENV))/mutants
+mutants:
+	@$(MAKE) --no-print-directory setup VENV=$(MUTATING)
+	@$(MUTATING)/bin/python $(INSTALL) --constraint constraints.txt cosmic-ray coverage
+	@rm -rf build/mutants && mkdir -p build/mutants
+	@cp -a $(filter-out build,$(wildcard *)) build/mutants
+	@cd build/mutants && PYTHONPATH="$$PWD:$$PWD/tools" $(MUTATING)/bin/python -u -m mutants $(MUTANTS)
+
 # System packages for Debian, as root. strace proves that nothing is written below a log directory,
 # Chromium walks through the pages, nginx is their proxy, promtool checks the alert rules, and
 # bubblewrap and bindfs imitate containers and shares. Without them, `make test-slow` skips these tests
@@ -130,12 +140,13 @@ fuzz: setup
 		tests/inspector/diff tests/inspector/fleet -n $(JOBS) --full-size --accidents 500
 
 # The salvage of 2,000 directories after accidents, and the verdict's advice for 500 of them and
-# for 500 with two backups; an hour.
+# for 500 with two backups. Then what a bank sees after two incidents, 300 times; over an hour.
 incidents: setup
 	@$(CAMPAIGN) -m campaigns.incidents.campaign
 	@$(CAMPAIGN) -m campaigns.incidents.advice
 	@$(CAMPAIGN) -m campaigns.incidents.advice --first 1000000
 	@$(CAMPAIGN) -m campaigns.incidents.pairs
+	@$(CAMPAIGN) -m campaigns.incidents.bank.campaign
 
 # Ratios inside one run on this machine; minutes. BENCH="scan --runs 3 --json" picks and shapes.
 bench: setup

@@ -101,7 +101,9 @@ def _query(query: NamedQuery) -> list[str]:
             default = "required" if item.required else (item.default or "none")
             lines.append(f"| `{item.name}` | {_cell(item.help)} | {default} |")
         lines.append("")
-    lines.append(f"```sql\n{query.sql.strip()}\n```\n")
+    lines.append(
+        f"<details><summary>SQL</summary>\n\n```sql\n{query.sql.strip()}\n```\n\n</details>\n"
+    )
     return lines
 
 

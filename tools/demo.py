@@ -39,7 +39,7 @@ SAMPLES = {
     "v010-clean": "written by upstream Cursus 0.1.0",
 }
 OFFSET_LOSSES = """inspect-db query shop.db --sql "
-    select group_name, partition, offset_before, offset_after, cause from offset_losses\""""
+    select group_name, partition, offset_before as lost_offset, cause from offset_losses\""""
 #: The variables that commands inherit. Others, such as LOG_DIR or CURSUS_PROFILE, could point the
 #: demonstration at the user's own data or broker.
 INHERITED = ("HOME", "LANG", "LC_", "LD_", "NO_COLOR", "PYTHON", "TMPDIR")

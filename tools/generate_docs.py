@@ -4,7 +4,7 @@
     python tools/generate_docs.py --check    exit 1 and list the pages that differ
 
 Findings come from the catalogue, commands from ``--help``, tables and columns from the comments in
-the schema, and queries from their headers.
+the schema, queries from their headers, and the Python API from its docstrings.
 """
 
 from __future__ import annotations
@@ -271,8 +271,10 @@ def pages() -> dict[str, Callable[[], str]]:
         "protocol.md": protocol_page,
         "broker-reference.md": broker_page,
     }
+    import api_reference
     import database_reference
 
+    generators["api.md"] = lambda: api_reference.api_page(NOTE)
     generators["schema.md"] = lambda: database_reference.schema_page(NOTE)
     generators["queries.md"] = lambda: database_reference.queries_page(NOTE)
     return generators

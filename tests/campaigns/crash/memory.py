@@ -1,7 +1,7 @@
 """An in-memory ``FileSystem`` for the engine, used by the crash and simulation campaigns.
 
 It does what :class:`cursus.storage.disk.durable.Durable` does on a real one, with
-the same errors, and writes down every durable effect in a :class:`Trace`: which
+the same errors, and writes down every durable effect as an :class:`Event`: which
 inode, which name in which directory, which bytes. Paths are not enough for
 that: a file that was renamed is still written to through its open handle. From
 the trace ``tests/campaigns/crash/model.py`` rebuilds what a crash could have left.

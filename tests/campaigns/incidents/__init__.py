@@ -18,4 +18,6 @@ only the verdicts::
     cd tests && python -m campaigns.incidents.advice --first 0 --count 500
     cd tests && python -m campaigns.incidents.advice --first 1000000 --count 500
     cd tests && python -m campaigns.incidents.pairs --first 0 --count 300
+
+The package ``bank`` follows the advice in the same way, and checks transactions and aggregates.
 """

@@ -85,7 +85,7 @@ def run(seeds, show=False, only=WEIGHTS, log=None) -> tuple[Counter, list[str]]:
     return total, broken
 
 
-def _logged(log, seeds):
+def read_results(log, seeds):
     """The last result of each of the seeds that an earlier run has written to ``log``."""
     lines = map(json.loads, log.read_text().splitlines() if log and log.exists() else ())
     return {line["seed"]: line for line in lines if line["seed"] in seeds}
@@ -216,7 +216,7 @@ def main() -> int:
     parser.add_argument("--log", type=Path, help="append each result, and skip the seeds it has")
     options = parser.parse_args()
     seeds = options.seeds or range(options.first, options.first + options.count)
-    done = _logged(options.log, seeds)
+    done = read_results(options.log, seeds)
     left = (seed for seed in seeds if seed not in done)
     parts = [list(part) for _, part in groupby(left, lambda seed: seed // PER_HISTORY)]
     counts = sum((Counter(line["counts"]) for line in done.values()), Counter())

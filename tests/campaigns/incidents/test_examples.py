@@ -53,7 +53,7 @@ def save(logs, capsys):
         """The exit code, the messages, and the good values of the topic t."""
         status = run(["salvage", str(logs), "-o", str(logs.parent / "saved")])
         output = " ".join(capsys.readouterr().err.split())
-        assert ("complete:" in output) == (status == 0 and "consumer offsets" not in output)
+        assert ("COMPLETELY" in output) == (status == 0 and "consumer offsets" not in output)
         return status, output, values_in(logs.parent / "saved")
 
     return saved

@@ -22,7 +22,7 @@ from campaigns.simulation.bank_audit import BankLedger, read_committed_data
 from campaigns.simulation.bank_clients import open_bank
 from campaigns.simulation.campaign import format_violation
 from campaigns.simulation.mutants import Mutant
-from campaigns.simulation.test_bank_processes import SETTINGS, Worker, ask
+from campaigns.simulation.worker_processes import SETTINGS, Worker, ask
 from cursus.backup import copy_files
 from cursus.backup.staging import back_up
 from cursus.client.sync import Client, Producer

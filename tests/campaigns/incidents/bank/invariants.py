@@ -1,0 +1,218 @@
+"""What must hold for the bank after an incident. Each function yields its violations.
+
+``delivered`` is what consumers read after the recovery steps, or what a salvage has saved.
+``listed`` is a list ``incomplete_transactions``.
+"""
+
+import re
+from collections import Counter
+from dataclasses import dataclass
+
+from campaigns.incidents.advice_invariants import bounds
+from campaigns.incidents.application import Entry
+from campaigns.incidents.bank.application import Commit, Ledger, View
+from campaigns.incidents.bank.damage import IntactFrames
+
+
+@dataclass
+class Truth:
+    """The ledger and the view just before the damage, and the frames that have survived it."""
+
+    ledger: Ledger
+    before: View
+    intact: IntactFrames
+    #: The records in the backup, if it is passed and belongs to the present history.
+    in_backup: set[Entry]
+    #: The lost records that retention could have removed.
+    lost_heads: set[Entry]
+
+    @property
+    def untraceable(self) -> set[Entry]:
+        """Only a backup that has some of a lost head shows that it has not expired."""
+        shown = {entry[:2] for entry in self.lost_heads & self.in_backup}
+        return {entry for entry in self.lost_heads if entry[:2] not in shown}
+
+    def is_current(self, commit: Commit) -> bool:
+        """A recovery removes the IDs and markers, so no file shows an earlier commit."""
+        return commit.history == self.ledger.history
+
+    def find_losses(self, delivered):
+        """Yield each commit with each partition in which this incident has cost it records."""
+        lost = set(self.before.records) - set(delivered) - self.untraceable
+        for commit in self.ledger.commits:
+            for partition in sorted({it[:2] for it in lost.intersection(commit.entries)}):
+                yield commit, partition
+
+
+def _name_of(row):
+    return row["transactional_id"], row["epoch"]
+
+
+def _partition_of(row):
+    return row["topic"], row["partition"]
+
+
+def _is_partial(commit, delivered):
+    return 0 < len(set(commit.entries).intersection(delivered)) < len(commit.entries)
+
+
+def _label(entries):
+    return sorted(f"{it.value.partition('/')[0]} in partition {it.partition}" for it in entries)
+
+
+def only_committed_records_are_delivered(truth, delivered):
+    if aborted := truth.ledger.uncommitted.intersection(delivered):
+        yield f"records of aborted or open transactions are delivered: {_label(aborted)}"
+    if invented := set(delivered) - set(truth.ledger.written) - aborted:
+        yield f"records that nobody wrote are delivered: {sorted(invented)}"
+    if repeated := [entry for entry, times in Counter(delivered).items() if times > 1]:
+        yield f"records are delivered twice: {_label(repeated)}"
+
+
+def records_keep_their_order(truth, delivered):
+    common = set(delivered).intersection(truth.before.records)
+    for partition in sorted({entry[:2] for entry in common}):
+        old, new = (
+            [entry for entry in records if entry[:2] == partition and entry in common]
+            for records in (truth.before.records, delivered)
+        )
+        if old != new:
+            yield f"the records of {partition} have another order"
+
+
+def no_intact_record_of_a_proven_commit_is_dropped(truth, delivered):
+    for commit in truth.ledger.commits:
+        lost = set(commit.entries).difference(delivered)
+        is_proven = not truth.is_current(commit) or truth.intact.prove(commit)
+        if is_proven and (dropped := lost & truth.intact.offsets.keys()):
+            yield f"intact records of the commit {commit.name} are dropped: {_label(dropped)}"
+        if dropped := lost & truth.in_backup.intersection(truth.before.records):
+            yield f"the backup has lost records of {commit.name}: {_label(dropped)}"
+
+
+def each_loss_is_named_or_admitted(truth, delivered, listed):
+    """The list names what the files show. For any other loss, it has an ``unknown`` entry."""
+    named = {(_name_of(row), _partition_of(row)) for row in listed}
+    unknown = {_partition_of(row) for row in listed if row["certainty"] == "unknown"}
+    for commit, partition in truth.find_losses(delivered):
+        is_current = truth.is_current(commit)
+        if is_current and (commit.name, partition) in named:
+            continue
+        is_partial = _is_partial(commit, delivered)
+        what = f"the {'incomplete' if is_partial else 'absent'} transaction {commit.name}"
+        if is_current and is_partial and truth.intact.show_loss(commit, partition):
+            yield f"the files show {what} in {partition}, but it is not named"
+        elif unknown.isdisjoint({partition, (None, None)}):
+            what += "" if is_current else " of an earlier history"
+            yield f"no entry covers {what} in {partition}"
+
+
+def untraceable_losses_are_admitted(truth, delivered, findings):
+    """A finding names each topic in which a transaction has lost records without a trace."""
+    lost = truth.untraceable.difference(delivered)
+    topics = {it.topic for commit in truth.ledger.commits for it in commit.entries if it in lost}
+    text = "".join(it["message"] for it in findings if it["code"] == "early_transactions_unchecked")
+    if silent := sorted(topic for topic in topics if topic not in text):
+        yield f"no finding says that early transactions of {silent} may be incomplete"
+
+
+def each_entry_is_true(truth, delivered, listed):
+    """A ``certain`` entry has lost records, and the surviving offsets are those of the ledger."""
+    delivered = set(delivered)
+    for row in listed:
+        name, partition = _name_of(row), _partition_of(row)
+        commits = [it for it in truth.ledger.commits if it.name == name and truth.is_current(it)]
+        entries = {entry for commit in commits for entry in commit.entries}
+        if row["certainty"] == "certain" and all(it[:2] != partition for it in entries - delivered):
+            yield f"{name} is listed as certain, but has lost nothing in {partition}"
+        claimed = {
+            (*_partition_of(run), offset)
+            for run in row["surviving_offsets"]
+            for offset in range(run["first"], run["last"] + 1)
+        }
+        covered = {it for it, at in truth.intact.offsets.items() if (*it[:2], at) in claimed}
+        if foreign := covered - entries:
+            yield f"the surviving offsets of {name} include other records: {_label(foreign)}"
+        if omitted := (entries & delivered & truth.intact.offsets.keys()) - covered:
+            yield f"the surviving offsets of {name} omit {_label(omitted)}"
+
+
+def copies_in_the_journal_are_saved(truth, delivered, saved_text):
+    for commit, partition in truth.find_losses(delivered):
+        lost = [it for it in commit.entries if it[:2] == partition and it not in delivered]
+        unsaved = [
+            entry for entry in set(lost) - truth.untraceable if entry.value not in saved_text
+        ]
+        if unsaved and truth.is_current(commit) and commit.name in truth.intact.in_journal:
+            yield f"no step saves the journal's copies of {commit.name}: {_label(unsaved)}"
+
+
+def find_announced_without_first_events(view, steps) -> set[str]:
+    """Return the aggregates that do not begin at version 1, if a step says so.
+
+    Their events cannot give the state of their snapshots. A step names three, and counts the rest.
+    """
+    events = view.select("accounts")
+    keys = {it.key for it in events} - {it.key for it in events if it.version == 1}
+    text = " ".join(step["text"] for step in steps)
+    names = "".join(re.findall(r"The first events of (.*?) are lost", text))
+    unnamed = {key for key in keys if f'"{key}"' not in names}
+    return keys if f" {len(unnamed)} more" in names else keys - unnamed
+
+
+def snapshots_agree_with_events(view, without_first_events):
+    for key, (with_snapshot, without) in view.states.items():
+        if with_snapshot != without and key not in without_first_events:
+            yield f"the aggregate {key} has another state with its snapshot than without"
+
+
+def older_values_are_announced(truth, view, damaged_topics, steps):
+    old, new = ({it.key: it for it in each.select("limits")} for each in (truth.before, view))
+    if "limits" not in damaged_topics and not old.items() <= new.items():
+        yield "the compacted table has changed, although it had no damage"
+    reverted = sorted(key for key in old.keys() & new.keys() if old[key] != new[key])
+    if reverted and not any("older value" in step["text"] for step in steps):
+        yield f"no step says that keys have older values again: {reverted}"
+
+
+def each_order_is_processed_once(truth, written, view, impact):
+    """After the worker has caught up, it has skipped nothing and repeated only what was announced.
+
+    A receipt that was written and then lost belongs to the list of incomplete transactions.
+    """
+    processed = {entry.key for entry in written if entry.topic == "receipts"}
+    if skipped := [entry for entry in view.select("orders") if entry.key not in processed]:
+        yield f"the worker skips orders: {_label(skipped)}"
+    old, new = (Counter(it.key for it in each.select("receipts")) for each in (truth.before, view))
+    repeated = sum(times > max(old[key], 1) for key, times in new.items())
+    announced = sum(bounds(row)[1] for row in impact if row["measure"] == "read_again")
+    if repeated > announced:
+        yield f"{repeated} orders get a second receipt, but {announced} were announced"
+
+
+def count_transactions(truth, delivered, listed) -> Counter:
+    """Count those that this incident has left incomplete, and those in the list."""
+    hit = {commit for commit, _ in truth.find_losses(delivered)}
+    incomplete = {commit for commit in hit if _is_partial(commit, delivered)}
+    current = list(filter(truth.is_current, incomplete))
+    names = {_name_of(row) for row in listed if row["certainty"] != "unknown"}
+    certain = {_name_of(row) for row in listed if row["certainty"] == "certain"}
+    untraceable = truth.untraceable.difference(delivered)
+    return Counter(
+        {
+            "lost as if by retention, only covered by a finding": sum(
+                not untraceable.isdisjoint(commit.entries) for commit in truth.ledger.commits
+            ),
+            "absent": len(hit - incomplete),
+            "really incomplete": len(current),
+            "really incomplete, only covered by unknown": sum(
+                commit.name not in names for commit in current
+            ),
+            "incomplete, from before a recovery, only covered by unknown": (
+                len(incomplete) - len(current)
+            ),
+            "listed": len(names),
+            "listed as certain": len(certain),
+            "listed as possible": len(names - certain),
+        }
+    )

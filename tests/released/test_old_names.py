@@ -46,7 +46,8 @@ def test_old_paths_give_the_same_objects_as_new_paths():
 @pytest.mark.parametrize("package", sorted({name.rpartition(".")[0] for name in MOVED}))
 def test_an_old_path_can_be_the_first_import(package):
     name = next(name for name in MOVED if name.startswith(package))
-    program = f"import sys, {name}; assert {MOVED[name]!r} not in sys.modules"
+    loaded = package == "cursus.client"  # that package imports all its classes
+    program = f"import sys, {name}; assert ({MOVED[name]!r} in sys.modules) is {loaded}"
     subprocess.run([sys.executable, "-c", program], check=True)
 
 

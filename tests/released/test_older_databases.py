@@ -32,13 +32,20 @@ from inspect_db.schema import schema_objects
 every_schema = pytest.mark.parametrize("schema", SCHEMAS)
 #: These depend on the checks of the release, or on the copy of the log directory.
 OF_THE_BUILD = {"build", "files", "findings", "finding_codes", "recovery_steps", "recovery_actions"}
-OF_THE_BUILD |= {"incidents", "impact", "way_out"}
+OF_THE_BUILD |= {"incidents", "impact", "way_out", "incomplete_transactions"}
 NOT_IN_SCHEMA_2 = {"metadata", "control_key", "control_value", "content", "seam"}
 SETTINGS_OF_SCHEMA_9 = {"read_acl", "write_acl", "min_in_sync_replicas", "retention_time"}
 
 
 def test_every_released_schema_has_stored_databases():
     assert {*SCHEMAS, SCHEMA_VERSION} == set(READABLE_VERSIONS)
+
+
+@pytest.mark.parametrize("schema", [2, 9])
+def test_its_incomplete_transactions_are_unknown(schema):
+    with inspect_db.open(released_database(schema, "damaged-older-offsets")) as database:
+        answer = database.sql("select transactional_id, certainty from incomplete_transactions")
+    assert answer.rows == [(None, "unknown")]
 
 
 @every_schema
@@ -64,6 +71,8 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
                 assert not list(old.execute(f"select * from {table}"))
                 continue
             if table == "staged_records" and schema < 7:
+                continue
+            if table == "incomplete_transactions" and schema < 10:
                 continue
             if table in OF_THE_BUILD:
                 sql = f"select count(*) from {table}"

@@ -9,8 +9,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from support.replaced_directories import LOG, WHOLE, files, here, made, refused, replace
 
-from backup.test_replace import LOG, WHOLE, files, here, made, refused, replace
 from cursus import layout
 from cursus.backup import trees
 from cursus.backup.staging import back_up

@@ -7,8 +7,8 @@ import subprocess
 import sys
 
 import pytest
+from support.replaced_directories import files, here, made
 
-from backup.test_replace import files, here, made
 from cursus.evidence.fs.identity import is_inside
 
 __all__ = ["here", "made"]

@@ -54,7 +54,7 @@ def test_a_member_means_its_value_unless_only_its_old_name_exists(tmp_path, capl
             runtime.storage.register_group(group, topic, 1)
             runtime.storage.inner.coordinator.initialise(name)
         use_members(runtime.storage)
-    warnings = sorted(record.getMessage().split("'")[1] for record in caplog.records)
+    warnings = sorted(text.split("'")[1] for text in caplog.messages if "is used instead" in text)
     assert warnings == ([group, name, topic] if old else [])
     with BlockingRuntime.start(tmp_path) as runtime:
         storage = runtime.storage

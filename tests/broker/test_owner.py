@@ -11,14 +11,17 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 from support.forks import Child, fork_from_c, outcome
 
-from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.broker.coordinator.transaction_coordinator import Owner
 from cursus.broker.runtime import Runtime
+from cursus.formats import timestamps
 from cursus.formats.record import Record
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.disk.durable import real_file_system
@@ -27,7 +30,7 @@ from cursus.storage.disk.locks import StorageLockedError
 REFUSED = "storage_not_owned"
 ONE = [Record(payload=b"one")]
 EVENT = Record(key=b"k", aggregate_version=2)
-TIME = 2 * 10**18 + 62_135_596_800 * 10**9
+TIME = timestamps.parse("2033-05-18T03:33:20Z")
 DECIDED = {"id": "tx", "producer": "p", "revision": 1, "state": "committing"}
 DECIDED |= {"created_at": TIME, "updated_at": TIME}
 #: The arguments of every public method that needs some.
@@ -68,63 +71,68 @@ ARGUMENTS = {
     "BlockingLog.enqueue": (ONE,),
 }
 #: These make an object, or are tested below.
-APART = {"start", "open", "close", "run", "__enter__", "__aenter__"}
-#: What the storage hands out, beyond the record.
-HANDED_OUT = {
-    "create": lambda it: it.lifecycle.create_topic("new", {}),
-    "delete": lambda it: it.lifecycle.delete_group("g"),
-    "commit": lambda it: it.groups.commit("g", "t", [(0, 1)]),
-    "initialise": lambda it: it.coordinator.initialise("new"),
-    "abort": lambda it: it.coordinator.abort(Owner("tx", "p", 0)),
-    "finish": lambda it: it.transactions.finish("tx"),
-    "add": lambda it: it.transactions.add({**DECIDED, "id": "other"}),
-    "journal": lambda it: it.transactions.journal.compact(),
-    "accept": lambda it: it.topics.partition("t", 0).accept(ONE),
-    "roll": lambda it: it.topics.partition("t", 0).log.roll(),
-    "read": lambda it: it.topics.partition("t", 0).log.read(0),
-    "event": lambda it: it.topics.partition("carts", 0).append_event(EVENT),
+NOT_CALLED = {"start", "open", "close", "run", "__enter__", "__aenter__"}
+#: Calls of the storage's components, which the recorded interface does not list.
+COMPONENT_CALLS = {
+    "create": lambda storage: storage.lifecycle.create_topic("new", {}),
+    "delete": lambda storage: storage.lifecycle.delete_group("g"),
+    "commit": lambda storage: storage.groups.commit("g", "t", [(0, 1)]),
+    "initialise": lambda storage: storage.coordinator.initialise("new"),
+    "abort": lambda storage: storage.coordinator.abort(Owner("tx", "p", 0)),
+    "finish": lambda storage: storage.transactions.finish("tx"),
+    "add": lambda storage: storage.transactions.add({**DECIDED, "id": "other"}),
+    "journal": lambda storage: storage.transactions.journal.compact(),
+    "accept": lambda storage: storage.topics.partition("t", 0).accept(ONE),
+    "roll": lambda storage: storage.topics.partition("t", 0).log.roll(),
+    "read": lambda storage: storage.topics.partition("t", 0).log.read(0),
+    "event": lambda storage: storage.topics.partition("carts", 0).append_event(EVENT),
 }
 
 
-def recorded():
+@cache
+def read_public_members():
     """The members of each class of the engine that has state, from the newest record."""
-    record = max(Path(__file__).parents[1].glob("released/*.*.*/interface.txt"))
-    found = {}
+    records = Path(__file__).parents[1].glob("released/*.*.*/interface.txt")
+    record = max(records, key=lambda path: [int(part) for part in path.parent.name.split(".")])
+    members_by_class = {}
     for line in record.read_text().splitlines():
         if line.startswith(("class cursus.broker.", "class cursus.storage.")):
             _, place, *members = line.split()
             kind = pkgutil.resolve_name(place.rstrip(":"))
             if not issubclass(kind, Exception | tuple) and not dataclasses.is_dataclass(kind):
-                found[kind.__name__] = [name for name in members if name not in APART]
-    return found
+                members_by_class[kind.__name__] = [
+                    name for name in members if name not in NOT_CALLED
+                ]
+    return members_by_class
 
 
-def calls(objects):
+def bind_calls(objects):
     """A function for each recorded member of ``objects``, by name."""
 
     def call(target, name, member):
-        found = getattr(target, member)
-        if not inspect.ismethod(found):
-            return found
-        found = found(*ARGUMENTS.get(name, ARGUMENTS.get(member, ())))
-        return list(found) if inspect.isgenerator(found) else found
+        returned = getattr(target, member)
+        if not inspect.ismethod(returned):
+            return returned
+        returned = returned(*ARGUMENTS.get(name, ARGUMENTS.get(member, ())))
+        return list(returned) if inspect.isgenerator(returned) else returned
 
-    return {
-        f"{kind}.{member}": lambda it=(it, f"{kind}.{member}", member): call(*it)
-        for it in objects
-        for kind in [type(it).__name__]
-        for member in recorded()[kind]
-    }
+    calls_by_name = {}
+    for target in objects:
+        class_name = type(target).__name__
+        for member in read_public_members()[class_name]:
+            name = f"{class_name}.{member}"
+            calls_by_name[name] = partial(call, target, name, member)
+    return calls_by_name
 
 
-def files(log_dir):
-    found = [path for path in log_dir.rglob("*") if path.is_file()]
-    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in found}
+def stat_files(log_dir):
+    paths = [path for path in log_dir.rglob("*") if path.is_file()]
+    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in paths}
 
 
 def payloads(log_dir):
     with BlockingRuntime.start(log_dir) as runtime:
-        assert runtime.plan.verdict in {"starts_clean", "starts_after_recovery"}
+        assert runtime.plan.verdict == "starts_clean"
         return [record.payload for record in runtime.storage.partition("t", 0).records()]
 
 
@@ -134,16 +142,23 @@ def put(storage, text):
 
 @pytest.fixture
 def runtime(tmp_path):
-    with BlockingRuntime.start(tmp_path) as found:
-        found.storage.create_topic("t", {"partitions": 1})
-        put(found.storage, "first")
-        yield found
+    with BlockingRuntime.start(tmp_path) as started:
+        started.storage.create_topic("t", {"partitions": 1})
+        put(started.storage, "first")
+        yield started
 
 
 @pytest.fixture(params=["from Python", "from C"])
 def both_forks(request, monkeypatch):
     if request.param == "from C":
         monkeypatch.setattr(os, "fork", fork_from_c)
+
+
+class BlockingObjects(NamedTuple):
+    runtime: BlockingRuntime
+    storage: BlockingStorage
+    log: BlockingLog
+    aggregates: object
 
 
 @pytest.fixture
@@ -155,123 +170,152 @@ def objects(runtime):
     for name in ("g", "unused"):
         storage.register_group(name, "t", 1)
     storage.journal_append(DECIDED)
-    return [runtime, storage, storage.partition("t", 0), storage.aggregates("carts", 0)]
+    return BlockingObjects(
+        runtime, storage, storage.partition("t", 0), storage.aggregates("carts", 0)
+    )
 
 
-def done(work):
+def attempt(work):
     """Run ``work``, on a new event loop if it is a coroutine, and say how it has ended."""
 
     def run():
-        if inspect.iscoroutine(found := work()):
-            asyncio.run(found)
+        if inspect.iscoroutine(returned := work()):
+            asyncio.run(returned)
         return "works"
 
     return outcome(run)
 
 
+def attempt_all(works):
+    return {name: attempt(work) for name, work in works.items()}
+
+
 def test_every_recorded_class_is_tested(objects):
-    assert set(recorded()) == {"Runtime", "Storage", *(type(it).__name__ for it in objects)}
+    assert set(read_public_members()) == {
+        "Runtime",
+        "Storage",
+        *(type(it).__name__ for it in objects),
+    }
 
 
 def test_every_blocking_call_works_from_another_thread_after_the_running_one(objects, tmp_path):
-    storage, waiting = objects[1], []
+    storage, waiting = objects.storage, []
     with ThreadPoolExecutor(100) as pool:
 
         async def long_call():
-            before = files(tmp_path)
-            waiting.extend(pool.submit(done, work) for work in calls(objects).values())
+            before = stat_files(tmp_path)
+            waiting.extend(pool.submit(attempt, work) for work in bind_calls(objects).values())
             threading.Event().wait(0.1)
-            assert (files(tmp_path), objects[2].inner.next) == (before, 1)
+            assert (stat_files(tmp_path), objects.log.inner.next) == (before, 1)
 
         storage.run(long_call())
-    assert {found.result() for found in waiting} == {"works"}
-    objects[0].close()
+    assert {future.result() for future in waiting} == {"works"}
+    objects.runtime.close()
     assert payloads(tmp_path)[0] == b"first"
 
 
 def test_a_blocking_call_inside_an_event_loop_works_or_changes_nothing(objects, tmp_path):
     async def main():
-        found = {name: done(work) for name, work in calls(objects).items()}
-        return found | {"close": done(objects[0].close)}
+        outcomes = attempt_all(bind_calls(objects))
+        return outcomes | {"close": attempt(objects.runtime.close)}
 
-    before, found = files(tmp_path), asyncio.run(main())
-    assert set(found.values()) == {"works", REFUSED}
-    assert (found["BlockingStorage.publish"], found["close"]) == (REFUSED, REFUSED)
-    assert files(tmp_path) == before
-    assert put(objects[1], "last") == 3  # after the two records that were enqueued
+    before, outcomes = stat_files(tmp_path), asyncio.run(main())
+    assert set(outcomes.values()) == {"works", REFUSED}
+    assert (outcomes["BlockingStorage.publish"], outcomes["close"]) == (REFUSED, REFUSED)
+    assert stat_files(tmp_path) == before
+    assert put(objects.storage, "last") == 3  # after the two records that were enqueued
 
 
 @pytest.mark.usefixtures("both_forks")
 def test_every_blocking_call_works_in_a_child_that_goes_on_alone(objects, tmp_path):
-    works = calls(objects)
-    with Child(lambda: {name: done(work) for name, work in works.items()}) as child:
+    works = bind_calls(objects)
+    with Child(partial(attempt_all, works)) as child:
         assert child() == dict.fromkeys(works, "works")
-    assert "new" in objects[1].topics
-    objects[0].close()
+    assert "new" in objects.storage.topics
+    objects.runtime.close()
     assert payloads(tmp_path)[0] == b"first"
 
 
 @pytest.mark.usefixtures("both_forks")
 def test_a_child_writes_nothing_beside_a_parent_that_writes(objects, tmp_path):
-    works = calls(objects) | {"close a log": objects[2].close, "close": objects[0].close}
-    with Child(lambda: {name: done(work) for name, work in works.items()}) as child:
-        put(objects[1], "second")
-        before, found = files(tmp_path), child()
-        assert files(tmp_path) == before
-    assert set(found.values()) == {"works", REFUSED}
-    assert [found[f"BlockingLog.{name}"] for name in ("records", "enqueue")] == ["works", REFUSED]
-    assert found["close"] == "works"
+    works = bind_calls(objects) | {"close a log": objects.log.close, "close": objects.runtime.close}
+    with Child(partial(attempt_all, works)) as child:
+        put(objects.storage, "second")
+        before, outcomes = stat_files(tmp_path), child()
+        assert stat_files(tmp_path) == before
+    assert set(outcomes.values()) == {"works", REFUSED}
+    assert outcomes["BlockingLog.records"] == "works"
+    assert outcomes["BlockingLog.enqueue"] == REFUSED
+    assert outcomes["close"] == "works"
     with pytest.raises(StorageLockedError):
         BlockingRuntime.start(tmp_path)
-    assert put(objects[1], "third") == 2
+    assert put(objects.storage, "third") == 2
 
 
-@pytest.mark.parametrize("where", ["thread", "loop", "process", "process from C"])
-def test_an_engine_on_a_loop_refuses_others(objects, tmp_path, where, monkeypatch):
-    if where == "process from C":
-        where = "process"
-        monkeypatch.setattr(os, "fork", fork_from_c)
-    objects[0].close()
+async def attempt_in_a_thread(works):
+    return await asyncio.to_thread(attempt_all, works)
 
-    async def in_a_loop(work):
-        if inspect.iscoroutine(found := work()):
-            await found
+
+async def attempt_on_another_loop(works):
+    async def call(work):
+        if inspect.iscoroutine(returned := work()):
+            await returned
+
+    return await attempt_in_a_thread({name: partial(call, work) for name, work in works.items()})
+
+
+async def attempt_in_a_child(works):
+    # These two are allowed, because they close only the child's copy of the engine.
+    closing = {name: works.pop(name) for name in ("Storage.abandon", "close")}
+
+    def leave_loop_and_attempt():
+        # After a fork from C, Python 3.12 and later still see the parent's loop and task
+        # as running, and asyncio.run() would refuse before the engine is asked.
+        if (loop := asyncio._get_running_loop()) is not None:
+            asyncio.tasks._leave_task(loop, asyncio.current_task())
+            asyncio._set_running_loop(None)
+        return attempt_all(works)
+
+    with Child(leave_loop_and_attempt, partial(attempt_all, closing)) as child:
+        outcomes = child(0)
+        assert child(1) == {"Storage.abandon": "works", "close": "works"}
+    return outcomes
+
+
+@pytest.mark.parametrize(
+    ("attempt_elsewhere", "fork"),
+    [
+        pytest.param(attempt_in_a_thread, os.fork, id="thread"),
+        pytest.param(attempt_on_another_loop, os.fork, id="loop"),
+        pytest.param(attempt_in_a_child, os.fork, id="process"),
+        pytest.param(attempt_in_a_child, fork_from_c, id="process from C"),
+    ],
+)
+def test_asyncio_engine_refuses_other_threads_loops_and_processes(
+    objects, tmp_path, attempt_elsewhere, fork, monkeypatch
+):
+    monkeypatch.setattr(os, "fork", fork)
+    objects.runtime.close()
 
     async def main():
         async with await Runtime.start(tmp_path, upkeep=False) as runtime:
             storage = runtime.storage
             await storage.publish("t", 0, ONE).durable()
-            works = calls([runtime, storage]) | {"close": runtime.close}
-            works |= {name: lambda it=it: it(storage) for name, it in HANDED_OUT.items()}
-            if where == "process":  # these close its copy
-                closing = [works.pop(name) for name in ("Storage.abandon", "close")]
-            if where == "loop":
-                works = {name: lambda it=it: in_a_loop(it) for name, it in works.items()}
-
-            def every_call():
-                return {name: done(work) for name, work in works.items()}
-
-            def every_call_in_child():
-                # After a fork from C, Python 3.12 and later still see the parent's loop and task
-                # as running, and asyncio.run() would refuse before the engine is asked.
-                if (loop := asyncio._get_running_loop()) is not None:
-                    asyncio.tasks._leave_task(loop, asyncio.current_task())
-                    asyncio._set_running_loop(None)
-                return every_call()
-
-            before = files(tmp_path)
-            if where == "process":
-                with Child(every_call_in_child, lambda: [done(work) for work in closing]) as child:
-                    found = child(0)
-                    assert child(1) == ["works", "works"]
-            else:
-                found = await asyncio.to_thread(every_call)
+            works = bind_calls([runtime, storage]) | {"close": runtime.close}
+            works |= {name: partial(call, storage) for name, call in COMPONENT_CALLS.items()}
+            before = stat_files(tmp_path)
+            outcomes = await attempt_elsewhere(works)
             await asyncio.sleep(0.01)
-            assert files(tmp_path) == before
-            assert {name for name, result in found.items() if result != REFUSED} == {
+            assert stat_files(tmp_path) == before
+            assert {name for name, result in outcomes.items() if result != REFUSED} == {
                 "Runtime.ready",
-                *(f"Storage.{name}" for name in ("decision", "step", "topics", "groups")),
-                *(f"Storage.{name}" for name in ("lifecycle", "transactions", "coordinator")),
+                "Storage.coordinator",
+                "Storage.decision",
+                "Storage.groups",
+                "Storage.lifecycle",
+                "Storage.step",
+                "Storage.topics",
+                "Storage.transactions",
             }
             with pytest.raises(StorageLockedError):
                 await Runtime.start(tmp_path)
@@ -282,8 +326,8 @@ def test_an_engine_on_a_loop_refuses_others(objects, tmp_path, where, monkeypatc
 
 def test_an_engine_whose_loop_has_ended_releases_its_directory(tmp_path):
     runtime = asyncio.run(Runtime.start(tmp_path))
-    assert done(lambda: runtime.storage.lifecycle.create_topic("t", {})) == REFUSED
-    assert done(runtime.close) == REFUSED
+    assert attempt(lambda: runtime.storage.lifecycle.create_topic("t", {})) == REFUSED
+    assert attempt(runtime.close) == REFUSED
     with BlockingRuntime.start(tmp_path) as again:
         assert "t" not in again.storage.topics
 
@@ -336,15 +380,15 @@ def test_an_engine_that_a_child_has_started_is_its_own(tmp_path):
 @pytest.mark.usefixtures("both_forks")
 def test_closing_a_child_leaves_the_waiting_records_to_the_parent(runtime, tmp_path):
     runtime.storage.enqueue("t", 0, ONE)
-    before = files(tmp_path)
+    before = stat_files(tmp_path)
     with Child(runtime.close, lambda: put(runtime.storage, "x")) as child:
-        assert (child(0), files(tmp_path)) == (None, before)
+        assert (child(0), stat_files(tmp_path)) == (None, before)
         runtime.close()
         assert payloads(tmp_path) == [b"first", b"one"]  # the child has no lock any more
 
 
 @pytest.mark.usefixtures("both_forks")
-def test_a_process_hears_of_enqueued_records_that_may_be_lost(runtime):
+def test_flush_in_a_child_fails_after_the_parent_has_taken_over(runtime):
     storage = runtime.storage
     log = storage.partition("t", 0)
     with Child(lambda: storage.enqueue("t", 0, ONE), log.flush) as child:
@@ -361,7 +405,7 @@ def test_an_idle_child_does_not_keep_a_partition_locked(runtime):
 
 
 @pytest.mark.usefixtures("both_forks")
-def test_a_copy_from_the_middle_of_a_call_is_refused(runtime):
+def test_child_forked_during_a_call_is_refused_until_the_parent_closes(runtime):
     inside, leave = threading.Event(), threading.Event()
 
     async def long_call():
@@ -386,7 +430,7 @@ def test_the_threaded_interface_refuses_a_child(runtime, tmp_path):
 
 
 @pytest.mark.usefixtures("both_forks")
-def test_a_log_of_its_own_has_one_writer(tmp_path):
+def test_standalone_blocking_log_lets_only_one_child_write(tmp_path):
     log = BlockingLog.open(real_file_system(), tmp_path, "t", 0)
     with Child(lambda: log.append(ONE[0])) as one, Child(lambda: log.append(ONE[0])) as two:
         log.close()
@@ -408,7 +452,7 @@ with BlockingRuntime.start(sys.argv[1], upkeep=True) as runtime:
 
 
 @pytest.mark.slow
-def test_a_daemon_goes_on_however_its_parents_end(runtime, tmp_path):
+def test_daemon_can_publish_after_a_double_fork(runtime, tmp_path):
     runtime.close()
     ended = subprocess.run(
         [sys.executable, "-c", DAEMON, os.fspath(tmp_path)], capture_output=True, check=True
@@ -420,16 +464,21 @@ def test_a_daemon_goes_on_however_its_parents_end(runtime, tmp_path):
 def test_a_block_calls_the_close_of_a_subclass(tmp_path):
     closed = []
 
-    def noting(base):
-        return type("Own", (base,), {"close": lambda it: closed.append(base) or base.close(it)})
+    def make_subclass(base):
+        class Subclass(base):
+            def close(self):
+                closed.append(base)
+                return super().close()
+
+        return Subclass
 
     async def main():
-        async with await noting(Runtime).start(tmp_path):
+        async with await make_subclass(Runtime).start(tmp_path):
             pass
 
     asyncio.run(main())
-    with noting(BlockingRuntime).start(tmp_path):
+    with make_subclass(BlockingRuntime).start(tmp_path):
         pass
-    with noting(BlockingLog).open(real_file_system(), tmp_path, "t", 0):
+    with make_subclass(BlockingLog).open(real_file_system(), tmp_path, "t", 0):
         pass
     assert closed == [Runtime, BlockingRuntime, BlockingLog]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import shutil
@@ -11,13 +12,14 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec import structs
+from support.forks import Child
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
@@ -54,22 +56,21 @@ runtime.close()
 
 def at_the_time_of(case: Mapping[str, Any]) -> Machine:
     """This machine, with the clock of the case."""
-    now = timestamps.parse(case["as_of"]) - timestamps.from_unix_ns(0) if "as_of" in case else 0
-    machine = this_machine()
-    return replace(machine, now_ns=lambda: now) if now else machine
+    if "as_of" not in case:
+        return this_machine()
+    now = timestamps.parse(case["as_of"]) - timestamps.from_unix_ns(0)
+    return replace(this_machine(), now_ns=lambda: now)
 
 
 def settings_of(case: Mapping[str, Any]) -> Settings:
-    known = {key: value for key, value in case.get("settings", {}).items() if hasattr(_LOG, key)}
-    return Settings(log=LogSettings(**known))
-
-
-_LOG = LogSettings()
+    names = {field.name for field in fields(LogSettings)}
+    log_settings = {key: value for key, value in case.get("settings", {}).items() if key in names}
+    return Settings(log=LogSettings(**log_settings))
 
 
 def tree(log_dir: Path) -> dict[str, tuple[object, ...]]:
     """Every entry as it stands, the lock file of the directory left out."""
-    found: dict[str, tuple[object, ...]] = {}
+    entries: dict[str, tuple[object, ...]] = {}
     for folder, folders, files in os.walk(log_dir):
         for name in [*folders, *files]:
             path = Path(folder, name)
@@ -80,13 +81,13 @@ def tree(log_dir: Path) -> dict[str, tuple[object, ...]]:
             if stat.S_ISREG(status.st_mode):
                 # The index of an active segment is cut and filled up at each opening.
                 moment = 0 if name.endswith(".index") else status.st_mtime_ns
-                found[where] = (status.st_mode, moment, path.read_bytes())
+                entries[where] = (status.st_mode, moment, path.read_bytes())
             else:
-                found[where] = (status.st_mode,)
-    return found
+                entries[where] = (status.st_mode,)
+    return entries
 
 
-def judged(log_dir: Path, machine: Machine, settings: Settings | None = None) -> Plan:
+def plan_startup(log_dir: Path, machine: Machine, settings: Settings | None = None) -> Plan:
     config = (settings or Settings()).startup
     with LogDirectory.at(str(log_dir), holds_lock=True) as evidence:
         return plan(evidence, config, machine.moment())
@@ -114,19 +115,19 @@ def cases(*wanted: str) -> list[Any]:
 @pytest.mark.parametrize(("log_dir", "name"), cases("refuses"), indirect=["log_dir"])
 def test_a_directory_that_refuses_is_left_as_it_was(log_dir: Path, name: str) -> None:
     case = FIXTURES[name].case
-    foreseen = judged(log_dir, at_the_time_of(case))
+    predicted = plan_startup(log_dir, at_the_time_of(case))
     before, truth = tree(log_dir), case["broker"]
     with BlockingRuntime.start(str(log_dir), settings_of(case), at_the_time_of(case)) as runtime:
         assert not runtime.ready
-        told = runtime.diagnostics
-        assert told is not None
-        assert (told.step, told.path) == (truth["step"], truth["path"])
+        diagnostics = runtime.diagnostics
+        assert diagnostics is not None
+        assert (diagnostics.step, diagnostics.path) == (truth["step"], truth["path"])
         # The plan is held to codes and positions of the ground truth by test_fixtures.
-        first = foreseen.first_refusal
+        first = predicted.first_refusal
         assert first is not None
-        assert (told.code, told.position) == (first.code, first.position)
-        assert told.reason
-        assert told.action
+        assert (diagnostics.code, diagnostics.position) == (first.code, first.position)
+        assert diagnostics.reason
+        assert diagnostics.action
         with pytest.raises(StorageLockedError):
             BlockingRuntime.start(str(log_dir))
     assert tree(log_dir) == before
@@ -138,17 +139,17 @@ def test_a_directory_that_refuses_is_left_as_it_was(log_dir: Path, name: str) ->
     cases("starts", "starts_with_repairs", "starts_with_damage"),
     indirect=["log_dir"],
 )
-def test_a_directory_that_starts_does_what_was_foreseen_and_then_nothing(
+def test_startup_makes_the_planned_repairs_and_a_restart_changes_nothing(
     log_dir: Path, name: str
 ) -> None:
     case = FIXTURES[name].case
     machine, settings = at_the_time_of(case), settings_of(case)
-    foreseen = judged(log_dir, machine, settings)
+    predicted = plan_startup(log_dir, machine, settings)
     before, effect = tree(log_dir), case["broker"]["effect"]
     with BlockingRuntime.start(str(log_dir), settings, machine) as runtime:
         assert runtime.diagnostics is None
-        assert runtime.plan.verdict == foreseen.verdict == EFFECTS.get(effect, effect)
-        assert runtime.plan.actions == foreseen.actions
+        assert runtime.plan.verdict == predicted.verdict == EFFECTS.get(effect, effect)
+        assert runtime.plan.actions == predicted.actions
     for repair in case["broker"].get("repairs", ()):
         whole, at = before[repair["path"]][2], repair["position"]
         repaired = (log_dir / repair["path"]).read_bytes()
@@ -158,7 +159,7 @@ def test_a_directory_that_starts_does_what_was_foreseen_and_then_nothing(
     after = tree(log_dir)
     gone = {path for path in before.keys() - after.keys() if path.endswith(".log")}
     assert not gone, "a start removed a log"
-    again = judged(log_dir, machine, settings)
+    again = plan_startup(log_dir, machine, settings)
     assert again.actions == ()
     assert again.verdict in {"starts_clean", "starts_with_damage"}
     with BlockingRuntime.start(str(log_dir), settings, machine) as runtime:
@@ -190,12 +191,12 @@ def test_a_capture_is_read_back_whole(log_dir: Path, name: str) -> None:
             for field in ("revision", "lifecycle_epoch", "idempotent", "event_sourcing"):
                 assert getattr(definition, field) == facts["definition"][field]
             for truth in facts["partitions"]:
-                _read_back(storage, topic, truth, log_dir, logs, committing)
-        _groups(storage, expected)
-        _transactions(storage, expected)
+                _check_partition(storage, topic, truth, log_dir, logs, committing)
+        _check_groups(storage, expected)
+        _check_transactions(storage, expected)
 
 
-def _read_back(
+def _check_partition(
     storage: BlockingStorage,
     topic: str,
     truth: Mapping[str, Any],
@@ -206,17 +207,18 @@ def _read_back(
     partition = truth["partition"]
     log = storage.partition(topic, partition)
     assert log.log_start == truth["log_start_base"]
-    found = list(log.records())
-    there = [record for record in found if record.offset < truth["log_end"]]
-    assert len(there) == truth["records"]
+    stored = list(log.records())
+    captured = [record for record in stored if record.offset < truth["log_end"]]
+    added_at_startup = stored[len(captured) :]
+    assert len(captured) == truth["records"]
     files = [
         logs[log_dir / topic / layout.segment_log(partition, item["base_offset"])][: item["bytes"]]
         for item in truth["segments"]
     ]
-    assert b"".join(map(encode_frame, there)) == b"".join(files)
-    for record in found[len(there) :]:  # what this start has finished
+    assert b"".join(map(encode_frame, captured)) == b"".join(files)
+    for record in added_at_startup:
         assert record.transactional_id.decode() in committing
-    if not found[len(there) :]:
+    if not added_at_startup:
         assert log.leo == log.hwm == truth["log_end"]
     states = storage.producers(topic, partition).state
     for producer, item in truth["producers_after_start"].items():
@@ -232,7 +234,7 @@ def _read_back(
             assert (snapshot[0], len(snapshot[1])) == (item["version"], item["payload_bytes"])
 
 
-def _groups(storage: BlockingStorage, expected: Mapping[str, Any]) -> None:
+def _check_groups(storage: BlockingStorage, expected: Mapping[str, Any]) -> None:
     live = {k: v for k, v in expected["consumer_groups"].items() if v["state"] == "live"}
     assert storage.groups.keys() == live.keys()
     for name, truth in expected["consumer_groups"].items():
@@ -248,7 +250,7 @@ def _groups(storage: BlockingStorage, expected: Mapping[str, Any]) -> None:
         assert group.revisions == truth["revisions"]
 
 
-def _transactions(storage: BlockingStorage, expected: Mapping[str, Any]) -> None:
+def _check_transactions(storage: BlockingStorage, expected: Mapping[str, Any]) -> None:
     assert storage.transactions.keys() == expected["transactions"].keys()
     for name, truth in expected["transactions"].items():
         state = storage.transactions[name]
@@ -264,7 +266,7 @@ def _transactions(storage: BlockingStorage, expected: Mapping[str, Any]) -> None
 
 
 @pytest.mark.parametrize("name", [case.values[1] for case in cases("undetermined")])
-def test_what_may_not_be_read_is_not_opened(name: str) -> None:
+def test_unreadable_file_leads_to_diagnostics_mode(name: str) -> None:
     if os.geteuid() != 0:
         pytest.skip("this account cannot become another one; as root everything may be read")
     with tempfile.TemporaryDirectory() as folder:
@@ -273,23 +275,15 @@ def test_what_may_not_be_read_is_not_opened(name: str) -> None:
         for path in [log_dir, *log_dir.rglob("*")]:
             if path.is_dir() or path.stat().st_mode & 0o400:  # what is closed stays closed
                 os.chown(path, NOBODY, NOBODY)
-        reading, writing = os.pipe()
-        child = os.fork()
-        if child == 0:
+
+        def start_as_nobody() -> object:
             os.setgroups([])
             os.setgid(NOBODY)
             os.setuid(NOBODY)
-            try:
-                runtime = BlockingRuntime.start(str(log_dir))
-                told = runtime.diagnostics.code if runtime.diagnostics else "running"
-            except BaseException as error:
-                told = repr(error)
-            os.write(writing, told.encode())
-            os._exit(0)
-        os.close(writing)
-        with open(reading, encoding="utf-8") as pipe:
-            assert pipe.read() == FIXTURES[name].case["broker"]["code"]
-        os.waitpid(child, 0)
+            return BlockingRuntime.start(str(log_dir)).diagnostics
+
+        with Child(start_as_nobody) as child:
+            assert child().code == FIXTURES[name].case["broker"]["code"]
 
 
 # -- two processes ---------------------------------------------------------------------------
@@ -308,14 +302,14 @@ def _hold(log_dir: Path) -> tuple[subprocess.Popen[str], str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("log_dir", "says"),
-    [("small-healthy", "running"), ("empty-manifest", "manifest_json_invalid")],
+    ("log_dir", "state", "ready"),
+    [("small-healthy", "running", True), ("empty-manifest", "manifest_json_invalid", False)],
     indirect=["log_dir"],
 )
-def test_a_second_process_is_refused_at_once(log_dir: Path, says: str) -> None:
-    first, word = _hold(log_dir)
+def test_a_second_process_is_refused_at_once(log_dir: Path, state: str, ready: bool) -> None:
+    first, printed = _hold(log_dir)
     try:
-        assert word == says
+        assert printed == state
         before = tree(log_dir)
         with pytest.raises(StorageLockedError) as refused:
             BlockingRuntime.start(str(log_dir))
@@ -330,14 +324,14 @@ def test_a_second_process_is_refused_at_once(log_dir: Path, says: str) -> None:
         first.communicate("")
     assert first.returncode == 0
     with BlockingRuntime.start(str(log_dir)) as runtime:
-        assert runtime.ready == (says == "running")
+        assert runtime.ready is ready
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("log_dir", ["small-healthy"], indirect=True)
 def test_the_lock_of_a_killed_process_is_free(log_dir: Path) -> None:
-    first, word = _hold(log_dir)
-    assert word == "running"
+    first, printed = _hold(log_dir)
+    assert printed == "running"
     first.kill()
     first.communicate()
     with BlockingRuntime.start(str(log_dir)) as runtime:
@@ -356,7 +350,7 @@ def test_a_start_whose_repair_fails_ends_in_diagnostics_and_the_next_one_goes_on
 
     def full(operation: Operation) -> None:
         if operation.kind == "truncate" and operation.path.endswith(".log"):
-            raise OSError(28, os.strerror(28), operation.path)
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), operation.path)
 
     case = FIXTURES["shop-killed"].case
     machine = at_the_time_of(case)
@@ -378,7 +372,7 @@ def test_a_fresh_directory_has_the_internal_topic_and_an_empty_journal(tmp_path:
         assert runtime.storage.topics.keys() == {layout.INTERNAL_TOPIC}
     assert stat.S_IMODE(log_dir.stat().st_mode) & 0o777 == 0o750 & ~_umask()
     assert (log_dir / layout.JOURNAL).stat().st_size == 0
-    assert judged(log_dir, this_machine()).verdict == "starts_clean"
+    assert plan_startup(log_dir, this_machine()).verdict == "starts_clean"
 
 
 def test_a_lock_that_is_no_file_refuses_before_everything_else(tmp_path: Path) -> None:
@@ -395,12 +389,12 @@ def test_an_internal_topic_of_two_partitions_is_grown_as_foreseen(tmp_path: Path
     manifest.write_text(manifest.read_text().replace('"partitions": 4', '"partitions": 2'))
     for path in (tmp_path / layout.INTERNAL_TOPIC).glob("partition_[23]*"):
         path.unlink()
-    foreseen = judged(tmp_path, this_machine())
-    assert [action.kind for action in foreseen.actions] == ["grow_internal_topic"]
+    predicted = plan_startup(tmp_path, this_machine())
+    assert [action.kind for action in predicted.actions] == ["grow_internal_topic"]
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         assert runtime.storage is not None
         assert runtime.storage.topics[layout.INTERNAL_TOPIC].partitions == 4
-    assert judged(tmp_path, this_machine()).actions == ()
+    assert plan_startup(tmp_path, this_machine()).actions == ()
 
 
 def test_a_link_to_the_directory_is_accepted(tmp_path: Path) -> None:
@@ -441,9 +435,9 @@ def test_operations_that_are_refused_change_nothing(tmp_path: Path) -> None:
         }
         before = tree(tmp_path)
         for code, act in refused.items():
-            with pytest.raises(StoreError) as told:
+            with pytest.raises(StoreError) as caught:
                 act()
-            assert told.value.code == code
+            assert caught.value.code == code
         assert tree(tmp_path) == before
 
 
@@ -462,9 +456,9 @@ def test_a_group_that_outlived_its_topic_blocks_a_new_one_of_that_name(tmp_path:
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         storage = runtime.storage
         assert storage is not None
-        with pytest.raises(StoreError) as told:
+        with pytest.raises(StoreError) as refused:
             storage.create_topic("orders", {"partitions": 1})
-        assert told.value.code == "topic_lifecycle_cleanup_pending"
+        assert refused.value.code == "topic_lifecycle_cleanup_pending"
         storage.delete_group("g")
         storage.create_topic("orders", {"partitions": 1})
 
@@ -508,9 +502,19 @@ def decide_offsets(storage: BlockingStorage, group: str, topic: str) -> None:
     storage.journal_append({**values, "state": "committing", "revision": 2})
 
 
-@pytest.mark.parametrize("how", ["group", "deleted", "truncated"])
-def test_a_group_of_a_decided_commit_is_not_deleted(how: str, tmp_path: Path) -> None:
-    """Its life would be over, and every later start refuse to carry the commit out."""
+@pytest.mark.parametrize(
+    ("remove_group", "code", "path"),
+    [
+        (lambda storage: storage.delete_group("all"), "group_referenced", "__consumer_offsets"),
+        (lambda storage: storage.delete_topic("ordinary"), "topic_referenced", "ordinary"),
+        (lambda storage: storage.truncate_topic("ordinary", 1), "topic_referenced", "ordinary"),
+    ],
+    ids=["delete_group", "delete_topic", "truncate_topic"],
+)
+def test_a_group_of_a_decided_commit_is_not_deleted(
+    remove_group: Callable[[BlockingStorage], object], code: str, path: str, tmp_path: Path
+) -> None:
+    """Without the group, no later startup could finish the commit."""
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         storage = runtime.storage
         assert storage is not None
@@ -521,20 +525,9 @@ def test_a_group_of_a_decided_commit_is_not_deleted(how: str, tmp_path: Path) ->
         storage.commit_offsets("all", "ordinary", {0: 1})
         decide_offsets(storage, "all", "orders")
 
-        def end() -> object:
-            if how == "group":
-                return storage.delete_group("all")
-            if how == "deleted":
-                return storage.delete_topic("ordinary")
-            return storage.truncate_topic("ordinary", storage.topics["ordinary"].revision)
-
-        with pytest.raises(StoreError) as told:
-            end()
-        code, path = told.value.code, told.value.path
-        if how == "group":
-            assert (code, path) == ("group_referenced", layout.INTERNAL_TOPIC)
-        else:
-            assert (code, path) == ("topic_referenced", "ordinary")
+        with pytest.raises(StoreError) as refused:
+            remove_group(storage)
+        assert (refused.value.code, refused.value.path) == (code, path)
         assert {"all", "unconcerned"} <= set(storage.groups)
         assert "ordinary" in storage.topics
         storage.delete_group("unconcerned")
@@ -546,7 +539,7 @@ def test_a_group_of_a_decided_commit_is_not_deleted(how: str, tmp_path: Path) ->
         assert storage.transactions["pay"].state == "committed"
 
 
-def test_a_commit_beside_another_producer_is_not_forgotten(tmp_path: Path) -> None:
+def test_commit_during_another_publish_keeps_its_producer_sequence(tmp_path: Path) -> None:
     """A commit is carried out while a batch of somebody else is on its way to the disk."""
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         storage = runtime.storage
@@ -564,33 +557,39 @@ def test_a_commit_beside_another_producer_is_not_forgotten(tmp_path: Path) -> No
 
         storage.run(beside())
         log = storage.partition("orders", 0)
-        found = [record.producer_id[:4] for record in log.records()]
-        assert sorted(found) == [b"desk"] + [b"txn-"] * 4
+        producer_prefixes = [record.producer_id[:4] for record in log.records()]
+        assert sorted(producer_prefixes) == [b"desk"] + [b"txn-"] * 4
         again = Record(producer_id=b"txn-pay", sequence=1, epoch=1)
         assert not storage.publish("orders", 0, [again])
         assert log.leo == 5
 
 
-@pytest.mark.parametrize("how", ["truncated", "deleted"])
-def test_records_of_a_topic_that_is_gone_are_no_state_of_the_next_one(
-    tmp_path: Path, how: str
+IDEMPOTENT = {"partitions": 1, "idempotent": True}
+
+
+async def truncate_orders(lifecycle: Any) -> None:
+    await lifecycle.truncate_topic("orders", 1)
+
+
+async def recreate_orders(lifecycle: Any) -> None:
+    await lifecycle.delete_topic("orders")
+    await lifecycle.create_topic("orders", IDEMPOTENT)
+
+
+@pytest.mark.parametrize("empty_topic", [truncate_orders, recreate_orders])
+def test_truncated_or_recreated_topic_forgets_the_sequence_of_a_batch_in_flight(
+    tmp_path: Path, empty_topic: Callable[[Any], Any]
 ) -> None:
-    """The topic goes between the write of a batch and its acknowledgement."""
-    given = {"partitions": 1, "idempotent": True}
+    """The topic is emptied between the write of a batch and its acknowledgement."""
     record = Record(payload=b"x", producer_id=b"desk", sequence=1)
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         storage = runtime.storage
         assert storage is not None
-        revision = storage.create_topic("orders", given).definition.revision
+        storage.create_topic("orders", IDEMPOTENT)
 
         async def meanwhile() -> None:
-            lifecycle = storage.inner.lifecycle
             published = storage.inner.publish("orders", 0, [record])
-            if how == "truncated":
-                await lifecycle.truncate_topic("orders", revision)
-            else:
-                await lifecycle.delete_topic("orders")
-                await lifecycle.create_topic("orders", given)
+            await empty_topic(storage.inner.lifecycle)
             assert await published.durable() == range(1), "it was answered before its log closed"
 
         storage.run(meanwhile())
@@ -606,15 +605,15 @@ def test_an_empty_batch_waits_for_the_records_before_it(tmp_path: Path) -> None:
         storage.create_topic("orders", {"partitions": 1})
 
         async def both() -> None:
-            ends = [storage.inner.publish("orders", 0, found).end for found in ([Record()], [])]
+            ends = [storage.inner.publish("orders", 0, batch).end for batch in ([Record()], [])]
             assert ends == [1, 1]
 
         storage.run(both())
 
 
-def test_a_topic_that_is_about_to_go_is_refused(tmp_path: Path) -> None:
+def test_publish_and_commit_are_refused_during_topic_deletion(tmp_path: Path) -> None:
     """From the first moment of its deletion; others are used as before."""
-    told: list[str] = []
+    outcomes: list[str] = []
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         storage = runtime.storage
         assert storage is not None
@@ -634,14 +633,14 @@ def test_a_topic_that_is_about_to_go_is_refused(tmp_path: Path) -> None:
                     try:
                         accepted = ask()
                     except StoreError as error:
-                        told.append(error.code)
+                        outcomes.append(error.code)
                     else:
                         await accepted.durable()
                 await inner.publish("orders", 0, [Record()]).durable()
 
         storage.run(meanwhile())
-    assert set(told) >= {"topic_lifecycle_in_progress"}
-    assert set(told) <= {"topic_lifecycle_in_progress", "topic_not_found", "group_not_found"}
+    assert set(outcomes) >= {"topic_lifecycle_in_progress"}
+    assert set(outcomes) <= {"topic_lifecycle_in_progress", "topic_not_found", "group_not_found"}
 
 
 def test_an_event_that_is_published_counts_in_its_aggregate(tmp_path: Path) -> None:
@@ -674,8 +673,8 @@ def test_an_event_under_a_sequence_that_was_used_is_refused(tmp_path: Path) -> N
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         storage = runtime.storage
         assert storage is not None
-        given = {"partitions": 1, "event_sourcing": True, "idempotent": True}
-        storage.create_topic("carts", given)
+        topic_settings = {"partitions": 1, "event_sourcing": True, "idempotent": True}
+        storage.create_topic("carts", topic_settings)
         first = Record(key=b"c", aggregate_version=1, producer_id=b"desk", sequence=1)
         assert storage.append_event("carts", 0, first) == 0
         with pytest.raises(StoreError) as refused:
@@ -687,12 +686,12 @@ def test_an_event_under_a_sequence_that_was_used_is_refused(tmp_path: Path) -> N
 
 def test_a_producer_is_remembered_when_retention_takes_its_records(tmp_path: Path) -> None:
     """A process that is killed right after a retention pass has written no other checkpoint."""
-    given = {"partitions": 1, "idempotent": True, "retention_bytes": 1}
+    topic_settings = {"partitions": 1, "idempotent": True, "retention_bytes": 1}
     record = Record(payload=b"x", producer_id=b"desk", sequence=1)
     with BlockingRuntime.start(str(tmp_path / "log")) as runtime:
         storage = runtime.storage
         assert storage is not None
-        storage.create_topic("orders", given)
+        storage.create_topic("orders", topic_settings)
         assert storage.publish("orders", 0, [record]) == range(1)
         storage.partition("orders", 0).roll()
         storage.publish("orders", 0, [Record(producer_id=b"other", sequence=1)])
@@ -708,7 +707,7 @@ def test_retention_waits_for_a_checkpoint_that_cannot_be_written(tmp_path: Path)
 
     def observer(operation: Operation) -> None:
         if refused and ".producers" in operation.path:
-            raise OSError(28, "no space", operation.path)
+            raise OSError(errno.ENOSPC, "no space", operation.path)
 
     machine = this_machine(real_file_system(observer))
     with BlockingRuntime.start(str(tmp_path), machine=machine) as runtime:
@@ -723,7 +722,7 @@ def test_retention_waits_for_a_checkpoint_that_cannot_be_written(tmp_path: Path)
         assert storage.retain("orders", 0).removed == (0,)
 
 
-def test_events_of_aggregates_are_kept_whatever_the_broker_keeps(tmp_path: Path) -> None:
+def test_retention_removes_nothing_from_an_event_sourcing_topic(tmp_path: Path) -> None:
     """docs/spec/manifest.md, section 2.4: an aggregate is built from all of its events."""
     log = LogSettings(log_segment_bytes=1024, log_retention_hours=1, log_retention_bytes=1)
     years = replace(this_machine(), now_ns=lambda: time.time_ns() + 10**17)
@@ -763,12 +762,12 @@ def decided(epoch: int = 0, **more: Any) -> dict[str, Any]:
     }
 
 
-def markers(storage: BlockingStorage) -> int:
-    found = storage.partition("orders", 0).records()
-    return sum(1 for record in found if record.transaction_marker == b"commit")
+def count_commit_markers(storage: BlockingStorage) -> int:
+    stored = storage.partition("orders", 0).records()
+    return sum(1 for record in stored if record.transaction_marker == b"commit")
 
 
-def test_no_client_can_take_the_place_of_a_marker(tmp_path: Path) -> None:
+def test_producer_id_of_a_transaction_marker_is_reserved(tmp_path: Path) -> None:
     """docs/spec/README.md, decision 60; an older build let it in."""
     marker = Record(producer_id=b"txn-marker:a:commit", sequence=1, payload=b"x")
     with BlockingRuntime.start(str(tmp_path)) as runtime:
@@ -784,10 +783,10 @@ def test_no_client_can_take_the_place_of_a_marker(tmp_path: Path) -> None:
         assert storage is not None
         storage.journal_append(decided())
         storage.finish_transaction("a")
-        assert markers(storage) == 1
+        assert count_commit_markers(storage) == 1
 
 
-def test_a_commit_is_asked_for_before_it_is_decided(tmp_path: Path) -> None:
+def test_require_possible_commit_rejects_bad_topics_and_the_last_revision(tmp_path: Path) -> None:
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         storage = runtime.storage
         assert storage is not None
@@ -804,7 +803,7 @@ def test_a_commit_is_asked_for_before_it_is_decided(tmp_path: Path) -> None:
             with pytest.raises((StoreError, FormatError)) as refused:
                 storage.require_possible_commit(decided(**more))
             assert refused.value.code == code
-        assert markers(storage) == 0
+        assert count_commit_markers(storage) == 0
 
 
 def test_the_next_epoch_is_above_those_of_the_logs(tmp_path: Path) -> None:

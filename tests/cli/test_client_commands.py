@@ -40,10 +40,7 @@ def test_topics(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("group", "register", "g", "a.b")
     refused = cursus("topic", "delete", "a.b")
     assert (refused.status, refused.out) == (2, b"")
-    assert (
-        "up to 0 records will be gone, and the groups default-group, g with their offsets"
-        in refused.err
-    )
+    assert "will lose no records and 2 groups (default-group, g)." in refused.err
     assert cursus("topic", "delete", "a.b", "--yes").status == 0
     assert b"axb" in cursus("topic", "list").out, "a name is no pattern"
     missing = cursus("topic", "describe", "nothing")
@@ -130,7 +127,7 @@ def test_groups_and_offsets(broker: BrokerProcess, cursus: Cursus) -> None:
     assert cursus("offset", "get", "g", "--json").json[0]["committed"] == "unknown"
     plan = cursus("offset", "reset", "g", "--to", "latest")
     assert (plan.status, plan.rows[0]["new"]) == (0, "3")
-    assert "nothing was changed" in plan.err
+    assert "Nothing was changed" in plan.err
     assert cursus("offset", "get", "g", "--json").json[0]["offset"] == 0
     beyond = cursus("offset", "reset", "g", "--to", "4", "--execute")
     assert (beyond.status, "partition 0 ends at 3" in beyond.err) == (1, True)

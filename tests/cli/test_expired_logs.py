@@ -91,7 +91,7 @@ def test_a_consumer_begins_where_start_says(log, client, address, read, caplog):
 
 def test_an_existing_group_at_offset_0_follows_reset(log, client, address, caplog):
     offsets, _ = log
-    with pytest.raises(Conflict, match="requested=0"):
+    with pytest.raises(Conflict, match="offset 0 is out of range"):
         read_sync(client, address, group="old", reset="error")
     assert read_sync(client, address, group="old", reset="latest", commit=None) == []
     assert read_sync(client, address, group="old", commit=None) == offsets
@@ -236,7 +236,7 @@ def test_only_expired_records_reset_a_consumer(tmp_path, group, push, missed):
         send(writer, 3)
     with RunningBroker(tmp_path, broker_port=broker.port), client, reader:
         if missed:
-            with pytest.raises(Conflict, match="requested=2"):
+            with pytest.raises(Conflict, match="offset 2 is out of range"):
                 reader.get(60)
         else:
             assert [record.offset for record in islice(reader, 3)] == [2, 3, 4]

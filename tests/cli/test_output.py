@@ -97,7 +97,7 @@ class Terminal(io.StringIO):
 @pytest.mark.parametrize(
     ("columns", "expected"),
     [
-        ("80", "topic  policy\nbills  delete\n"),
+        ("80", "topic  policy\n-----  ------\nbills  delete\n"),
         ("10", "topic   bills\npolicy  delete\n"),
     ],
 )
@@ -136,4 +136,9 @@ def test_wide_and_combining_characters_keep_columns_aligned(
 ) -> None:
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     print_table(["group", "lag"], [["注文処理", 1], ["cafe\u0301", 2]])
-    assert capsys.readouterr().out == "group     lag\n注文処理  1\ncafe\u0301      2\n"
+    assert capsys.readouterr().out.splitlines() == [
+        "group     lag",
+        "--------  ---",
+        "注文処理    1",
+        "cafe\u0301        2",
+    ]

@@ -166,7 +166,7 @@ def test_a_closed_topic_is_named_with_its_login(cursus, restore_to_new_broker, p
         result = reset(cursus, "saved")
         assert result.status == 1
         assert f'moving group auditor, watch needs access to "audit" ({need})\n' in result.err
-        assert "moved 1 of 3 groups" in result.err
+        assert "Moved 1 of 3 groups" in result.err
         assert [client.committed(group, "orders", 0) for group in ("billing", "watch")] == [5, 5]
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from cli.conftest import Cursus
-from client.network.test_causes import certificate
 from server.running import RunningBroker
+from support.certificates import certificate
 
 
 @pytest.mark.parametrize(

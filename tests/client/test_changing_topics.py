@@ -237,7 +237,7 @@ def test_a_member_warns_once_of_partitions_that_its_group_does_not_read(broker, 
         return [record.getMessage() for record in caplog.records if record.name == "cursus.client"]
 
     run(main())
-    (warning,) = ours()
+    (warning,) = (text for text in ours() if "changed the existing topic" not in text)
     assert "group g does not read partitions 1 to 2 of t" in warning
     assert "--from-group g" in warning
 

@@ -59,7 +59,7 @@ def test_events_and_snapshots(served: BrokerProcess) -> None:
         assert store.read("é", 2).snapshot is None
         assert store.read("é", snapshot=False).events == [one, two]
         assert store.read("é", 9).version == 2
-        with pytest.raises(Conflict, match="snapshot version exceeds"):
+        with pytest.raises(Conflict, match="has only reached version 2"):
             store.save_snapshot("é", "state", version=3)
 
 

@@ -1,9 +1,9 @@
 """The client without asyncio refuses work that its thread would never do."""
 
 import pytest
+from support.client_programs import python
 from support.forks import BY_PROCESS_ID, FROM_C
 
-from client.producer.test_producers import python
 from cursus.client import ClientClosed, sync
 
 FORKING = """

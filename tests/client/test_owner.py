@@ -13,32 +13,50 @@ import msgspec
 import pytest
 from record_interface import read
 from support.broker_process import BrokerProcess
+from support.client_programs import python, read_records
 from support.forks import FROM_C
 
 from client.help import run
-from client.producer.test_producers import python, read_records
 from client.visiting import RECIPES, WAITING, topic_for
 from cursus.client import Client, Consumer, InvalidRequest, Producer, sync
 
 RELEASED = Path(__file__).parent.parent / "released"
 ASYNC = {name for name in RECIPES if "Async" in name or name.startswith("cursus.client:")}
 #: Their state would be lost with their connections.
-STAYING = {"cursus.client:Consumer", "cursus:AsyncConsumer", "cursus.client:Transaction"}
+STATEFUL = {"cursus.client:Consumer", "cursus:AsyncConsumer", "cursus.client:Transaction"}
 #: These connect for each call, or again in a child.
 CONNECTING = {
     f"cursus:{name}"
     for name in ("AdminClient", "OffsetClient", "EventStore", "TransactionalProducer")
 }
 THREADED = set(RECIPES) - ASYNC - CONNECTING
-REFUSING = {
-    "thread": ASYNC,
-    "idle loop": ASYNC,
-    "closed loop": STAYING,
-    "child": STAYING | THREADED,
-    "closing child": set(),
-    "daemon": THREADED,
+CONSUMERS = {name for name in RECIPES if "Consumer" in name}
+TOPIC_CREATORS = {"cursus.client:Client", "cursus.client.sync:Client", "cursus:AdminClient"}
+TRANSACTIONS = {"cursus.client:Transaction", "cursus.client.sync:Transaction"}
+WRITERS = set(RECIPES) - CONSUMERS - TOPIC_CREATORS - TRANSACTIONS - {"cursus:OffsetClient"}
+
+
+class Calls(typing.NamedTuple):
+    """The outcome of the calls that ``client.visiting`` makes on one object."""
+
+    accepted: list[str]
+    refused: list[str]
+    committed: list[str]  # if the object is a transaction, which the call "last" commits
+
+
+GUEST_ACCEPTED = Calls(["first", "guest", "last"], [], ["first", "guest", "last"])
+GUEST_REFUSED = Calls(["first", "last"], ["guest"], ["first", "last"])
+LAST_ACCEPTED = Calls(["first", "last"], [], ["first", "last"])
+LAST_REFUSED = Calls(["first"], ["last"], [])
+#: For each way to visit an object: the usual outcome, and the classes with another one.
+EXPECTED_CALLS = {
+    "thread": (GUEST_ACCEPTED, dict.fromkeys(ASYNC, GUEST_REFUSED)),
+    "idle loop": (GUEST_ACCEPTED, dict.fromkeys(ASYNC, GUEST_REFUSED)),
+    "closed loop": (LAST_ACCEPTED, dict.fromkeys(STATEFUL, LAST_REFUSED)),
+    "child": (GUEST_ACCEPTED, dict.fromkeys(STATEFUL | THREADED, GUEST_REFUSED)),
+    "closing child": (LAST_ACCEPTED, {}),
+    "daemon": (LAST_ACCEPTED, dict.fromkeys(THREADED, LAST_REFUSED)),
 }
-REFUSING |= {f"{way} from C": REFUSING[way] for way in ("child", "closing child", "daemon")}
 both_forks = pytest.mark.parametrize("fork", ["", FROM_C], ids=["Python", "C"])
 
 
@@ -57,45 +75,67 @@ def is_value(kind):
 def test_every_released_class_of_the_clients_has_a_recipe():
     subjects = {subject for path in RELEASED.glob("*/interface.txt") for subject in read(path)}
     places = ("class cursus:", "class cursus.client:", "class cursus.client.sync:")
-    classes = {resolve_name(item[6:]) for item in subjects if item.startswith(places)}
+    classes = {
+        resolve_name(item.removeprefix("class ")) for item in subjects if item.startswith(places)
+    }
     missing = {kind for kind in classes if not is_value(kind)} - set(map(resolve_name, RECIPES))
     # The first has only counters, and the second is the thread of each client without asyncio.
     assert {kind.__name__ for kind in missing} == {"ClientMetrics", "Portal"}
 
 
+VISIT = "import runpy; runpy.run_module('client.visiting', run_name='__main__')"
+
+
+def select_calls(outcomes, wanted):
+    """Map each call with the ``wanted`` outcome to its result or error message."""
+    return {call: text for call, (outcome, text) in outcomes.items() if outcome == wanted}
+
+
+def read_values(client, name):
+    return [record.value.decode() for record in read_records(client, topic_for(name))]
+
+
 @pytest.mark.slow
 @pytest.mark.sample(every=2)
-@pytest.mark.parametrize("way", REFUSING)
-def test_a_visitor_is_served_or_refused_and_the_owner_goes_on(served, way):
+@pytest.mark.parametrize(
+    ("way", "fork"),
+    [
+        *(pytest.param(way, "", id=way) for way in EXPECTED_CALLS),
+        pytest.param("child", FROM_C, id="child from C"),
+        pytest.param("closing child", FROM_C, id="closing child from C"),
+        pytest.param("daemon", FROM_C, id="daemon from C"),
+    ],
+)
+def test_a_visitor_is_served_or_refused_and_the_owner_goes_on(served, way, fork):
+    usual, exceptions = EXPECTED_CALLS[way]
+    expected = dict.fromkeys(RECIPES, usual) | exceptions
     with sync.Client(served.address) as client, sync.Producer(client) as producer:
         for name in RECIPES:
             client.create_topic(topic_for(name), 1, event_sourcing="EventStore" in name)
-            for value in WAITING if "Consumer" in name else ():
+        for name in CONSUMERS:
+            for value in WAITING:
                 producer.put(topic_for(name), value)
         producer.flush()
-        way, from_c, _ = way.partition(" from C")
-        program = "import runpy; runpy.run_module('client.visiting', run_name='__main__')"
-        done = python("-W", "ignore", "-c", FROM_C * bool(from_c) + program, served.address, way)
+
+        done = python("-W", "ignore", "-c", fork + VISIT, served.address, way)
         assert (done.returncode, done.stderr) == (0, "")
-        topics, refusing = client.topics(), set()
-        for name, said in json.loads(done.stdout).items():
-            topic = topic_for(name)
-            worked = [value for value, (outcome, _) in said.items() if outcome == "ok"]
-            for value in said.keys() - worked:
-                refusing.add(name)
-                assert value == ("last" if way in {"closed loop", "daemon"} else "guest"), name
-                assert "; create a " in said[value][1], name
-            if "Consumer" in name:
-                assert [said[value][1] for value in worked] == WAITING[: len(worked)], name
-            elif name.endswith((":Client", "AdminClient")):
-                assert [value for value in said if f"{topic}.{value}" in topics] == worked, name
-            elif "Offset" not in name:
-                if name.endswith(":Transaction") and "last" not in worked:
-                    worked = []
-                assert [
-                    record.value.decode() for record in read_records(client, topic)
-                ] == worked, name
-        assert refusing == REFUSING[way]
+        outcomes, topics = json.loads(done.stdout), client.topics()
+
+        for name in RECIPES:
+            assert list(select_calls(outcomes[name], "ok")) == expected[name].accepted, name
+            refusals = select_calls(outcomes[name], "refused")
+            assert list(refusals) == expected[name].refused, name
+            assert all("; create a " in message for message in refusals.values()), name
+        for name in CONSUMERS:
+            received = list(select_calls(outcomes[name], "ok").values())
+            assert received == WAITING[: len(expected[name].accepted)], name
+        for name in TOPIC_CREATORS:
+            created = [call for call in outcomes[name] if f"{topic_for(name)}.{call}" in topics]
+            assert created == expected[name].accepted, name
+        for name in WRITERS:
+            assert read_values(client, name) == expected[name].accepted, name
+        for name in TRANSACTIONS:
+            assert read_values(client, name) == expected[name].committed, name
 
 
 PRELOADED = """
@@ -118,7 +158,7 @@ for number in range(3):
 
 
 @pytest.mark.slow
-def test_workers_of_a_preloaded_application_have_their_own_names(served):
+def test_forked_workers_get_their_own_producer_and_member_ids(served):
     with sync.Client(served.address) as client:
         client.create_topic("t", 1)
         assert python("-c", PRELOADED, served.address).stderr == ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import pytest
@@ -35,16 +36,17 @@ def test_topics_are_created_changed_and_deleted(served: BrokerProcess) -> None:
                 await client.truncate_topic("bills", 99)
             assert conflict.value.code == "topic_revision_conflict"
             truncated = await client.truncate_topic("bills", changed.revision)
-            assert truncated.revision > changed.revision
+            assert (changed.revision, truncated.revision) == (2, 3)
             assert (await client.delete_topic("bills")).deleted
             assert not (await client.delete_topic("bills", missing_ok=True)).deleted
-            with pytest.raises(NotFound, match="topic not found"):
+            with pytest.raises(NotFound) as missing:
                 await client.topic("bills")
+            assert missing.value.code == "topic_not_found"
 
     run(main())
 
 
-def test_what_the_broker_would_misread_is_not_sent(served: BrokerProcess) -> None:
+def test_group_name_with_a_space_is_rejected(served: BrokerProcess) -> None:
     async def main() -> None:
         async with Client(served.address, tls=served.tls) as client:
             with pytest.raises(InvalidRequest) as error:
@@ -68,13 +70,13 @@ def test_records_come_back_as_they_were_sent(served: BrokerProcess, compression:
                 receipts = [await delivery for delivery in sent]
             assert [r.offset for r in receipts] == list(range(len(values)))
             async with Consumer(client, "t", until="end") as consumer:
-                found: dict[int, list[Record]] = {0: [], 1: []}
+                by_partition: dict[int, list[Record]] = {0: [], 1: []}
                 async for record in consumer:
-                    found[record.partition].append(record)
-            assert [(r.offset, r.value, r.key) for r in found[0]] == [
+                    by_partition[record.partition].append(record)
+            assert [(r.offset, r.value, r.key) for r in by_partition[0]] == [
                 (n, v, v) for n, v in enumerate(values)
             ]
-            (text,) = found[1]
+            (text,) = by_partition[1]
             assert (text.value, text.offset) == (b"text", receipt.offset)
             assert (text.event_type, text.schema_version, text.metadata) == (
                 "Opened",
@@ -93,17 +95,17 @@ def test_records_of_a_key_stay_in_order_in_one_partition(served: BrokerProcess) 
                 for n in range(400):
                     await producer.put("t", str(n), key=f"k{n % 5}")
             async with Consumer(client, "t", until="end") as consumer:
-                found = [record async for record in consumer]
+                consumed = [record async for record in consumer]
             by_key: dict[bytes, list[int]] = {}
-            for record in found:
+            for record in consumed:
                 by_key.setdefault(record.key, []).append(int(record.value))
             assert by_key == {f"k{k}".encode(): list(range(k, 400, 5)) for k in range(5)}
-            assert len({(r.key, r.partition) for r in found}) == 5
+            assert len({(r.key, r.partition) for r in consumed}) == 5
 
     run(main())
 
 
-def test_a_group_goes_on_after_its_last_commit(served: BrokerProcess) -> None:
+def test_a_group_resumes_at_its_committed_offset(served: BrokerProcess) -> None:
     async def main() -> None:
         async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
@@ -161,12 +163,12 @@ def test_members_share_the_partitions_and_take_over(served: BrokerProcess) -> No
                 with pytest.raises(TimeoutError):  # and no error
                     await one.get(0.05)
             assert (await client.group("g")).member_count == 0
-            assert [len(lost) - len(won) for lost, won in changes] == [-4, 2, -2]
+            assert [(len(lost), len(won)) for lost, won in changes] == [(0, 4), (2, 0), (0, 2)]
 
     run(main())
 
 
-def test_reading_alone_leaves_nothing_at_the_broker(served: BrokerProcess) -> None:
+def test_consumer_without_a_group_registers_no_group(served: BrokerProcess) -> None:
     async def main() -> None:
         async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
@@ -201,31 +203,34 @@ def test_a_new_group_that_begins_at_the_end_skips_nothing_later(served: BrokerPr
     run(main())
 
 
-def test_closing_ends_who_waits(served: BrokerProcess) -> None:
+async def expect_end_of_iteration(consumer: Consumer) -> None:
+    assert [record async for record in consumer] == []
+
+
+async def expect_client_closed_from_get(consumer: Consumer) -> None:
+    with pytest.raises(ClientClosed):
+        await consumer.get()
+
+
+@pytest.mark.parametrize("read", [expect_end_of_iteration, expect_client_closed_from_get])
+def test_consumer_close_wakes_a_waiting_reader(
+    served: BrokerProcess, read: Callable[[Consumer], Awaitable[None]]
+) -> None:
     async def main() -> None:
         async with Client(served.address, tls=served.tls) as client:
             await client.create_topic("t", 1)
-
-            async def iterate(consumer: Consumer) -> int:
-                return len([record async for record in consumer])
-
-            for wait, outcome in ((iterate, 0), (Consumer.get, ClientClosed)):
-                consumer = Consumer(client, "t")
-                await consumer.start()
-                waiting = asyncio.ensure_future(wait(consumer))
-                await asyncio.sleep(0.05)
-                async with asyncio.timeout(15):  # less than a long poll
-                    await consumer.close()
-                    if outcome == 0:
-                        assert await waiting == 0
-                    else:
-                        with pytest.raises(ClientClosed):
-                            await waiting
+            consumer = Consumer(client, "t")
+            await consumer.start()
+            reader = asyncio.ensure_future(read(consumer))
+            await asyncio.sleep(0.05)
+            async with asyncio.timeout(15):  # less than a long poll
+                await consumer.close()
+                await reader
 
     run(main())
 
 
-def test_a_batch_never_has_more_records_than_it_may(served: BrokerProcess) -> None:
+def test_no_batch_exceeds_batch_records(served: BrokerProcess) -> None:
     """Also when records of all sizes come, with keys and without, and the buffer is small."""
     sizes: list[int] = []
 
@@ -238,15 +243,15 @@ def test_a_batch_never_has_more_records_than_it_may(served: BrokerProcess) -> No
                     key = b"k" if n % 3 else b""
                     await producer.put("t", str(n).ljust(n * 37 % 300), key=key)
             async with Consumer(client, "t", until="end") as consumer:
-                found = [(int(record.value), record.key) async for record in consumer]
-        assert found == [(n, b"k" if n % 3 else b"") for n in range(500)]
+                consumed = [(int(record.value), record.key) async for record in consumer]
+        assert consumed == [(n, b"k" if n % 3 else b"") for n in range(500)]
 
     run(main())
     assert sum(sizes) == 500
     assert max(sizes) == 7
 
 
-def test_keys_count_in_the_size_of_a_batch(served: BrokerProcess) -> None:
+def test_keys_count_towards_batch_bytes(served: BrokerProcess) -> None:
     """Otherwise a batch of short values with long keys exceeds every limit."""
     sizes: list[int] = []
 

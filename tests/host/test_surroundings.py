@@ -9,8 +9,18 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from backup.test_replace import LOCK, LOG, WHOLE, files, here, made, publish, refused, replace
 from support.broker_process import BrokerProcess
+from support.replaced_directories import (
+    LOCK,
+    LOG,
+    WHOLE,
+    files,
+    here,
+    made,
+    publish,
+    refused,
+    replace,
+)
 
 from cursus import layout
 from cursus.backup import trees

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import cursus.client
 from cursus.broker.settings import UpkeepSettings
 from cursus.catalogue import FINDINGS, REFUSALS, FindingCode, Refusal
 from cursus.catalogue.traits import ACTION_KINDS
@@ -122,3 +123,9 @@ def test_every_member_of_the_json_is_documented() -> None:
         document = verdict_json(plan(evidence))
     assert tables["The document"] == set(document)
     assert tables["A step"] == set(document["steps"][0])
+
+
+def test_the_api_reference_has_every_name_of_the_client() -> None:
+    page = (ROOT / "docs" / "api.md").read_text("utf-8")
+    described = set(re.findall(r"^(?:### | *- \*\*`)(\w+)", page, re.M))
+    assert set(cursus.client.__all__) <= described

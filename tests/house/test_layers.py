@@ -77,6 +77,9 @@ ALLOWED["cursus.console"] = set()
 #: What differs between operating systems is below everything.
 ALLOWED = {part: below | {"cursus.system"} for part, below in ALLOWED.items()}
 ALLOWED["cursus.system"] = set()
+#: So is the rule for the arguments of public functions.
+ALLOWED = {part: below | {"cursus.arguments"} for part, below in ALLOWED.items()}
+ALLOWED["cursus.arguments"] = set()
 #: Old names. These two modules import by name, and only when a program uses an old name. So their
 #: imports do not count, and every part may import them.
 FORWARDING = {"cursus.compatibility", "cursus.compatibility.starting"}

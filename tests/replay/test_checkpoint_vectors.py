@@ -27,7 +27,6 @@ from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.record import Record
 from cursus.layout import FileKind
-from cursus.replay.checks import aggregates as aggregates_module
 from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex
 from cursus.replay.checks.checkpoints import HwmCheckpoint, check_hwm
 from cursus.replay.checks.idempotence import Idempotence, is_rejection
@@ -56,41 +55,60 @@ def hwm_of(tmp_path: Path, data: bytes | None, log: CheckedLog) -> HwmCheckpoint
         return check_hwm(evidence, log, openable=True)
 
 
-@pytest.mark.parametrize("vector", VECTORS["hwm_checkpoints"], ids=lambda v: str(v["data_hex"]))
-def test_high_watermark(vector: dict[str, Any], tmp_path: Path) -> None:
-    data = None if vector["data_hex"] is None else bytes.fromhex(vector["data_hex"])
-    stored, tail = vector["decoded"], vector["durable_tail"]
-    found = hwm_of(tmp_path, data, log_of(tail))
-    assert found.stored == stored
-    departs = OVERRIDES.get((stored, tail))
-    assert found.effective == (departs["value"] if departs else vector["effective_hwm"])
-    expected = vector.get("problem")
-    if departs:
-        expected = departs["finding"]
-    elif data is None:
-        expected = "hwm_checkpoint_missing"
-    assert codes(found.findings) == ([expected] if expected else [])
+def read_hwm_vector(vector: dict[str, Any]) -> Any:
+    """Return the arguments of the test below, with the values of overrides.json applied."""
+    stored, log_end = vector["decoded"], vector["durable_tail"]
+    effective, code = vector["effective_hwm"], vector.get("problem")
+    if vector["data_hex"] is None:
+        data, code = None, "hwm_checkpoint_missing"
+    else:
+        data = bytes.fromhex(vector["data_hex"])
+    if override := OVERRIDES.get((stored, log_end)):
+        effective, code = override["value"], override["finding"]
+    expected = {"stored": stored, "effective": effective, "codes": [code] if code else []}
+    return pytest.param(data, log_end, expected, id=str(vector["data_hex"]))
 
 
-def test_every_override_is_met() -> None:
-    given = {(v["decoded"], v["durable_tail"]) for v in VECTORS["hwm_checkpoints"]}
-    assert OVERRIDES.keys() <= given
+@pytest.mark.parametrize(
+    ("data", "log_end", "expected"),
+    [read_hwm_vector(vector) for vector in VECTORS["hwm_checkpoints"]],
+)
+def test_hwm_checkpoint_gives_the_effective_high_watermark(
+    data: bytes | None, log_end: int, expected: dict[str, Any], tmp_path: Path
+) -> None:
+    hwm = hwm_of(tmp_path, data, log_of(log_end))
+    assert hwm.stored == expected["stored"]
+    assert hwm.effective == expected["effective"]
+    assert codes(hwm.findings) == expected["codes"]
 
 
-def test_internal_topic_above_its_log_is_refused(tmp_path: Path) -> None:
-    (found,) = hwm_of(tmp_path, b"42\n", log_of(40, internal=True)).findings
-    assert (found.code, found.effect, found.step) == ("internal_metadata_tail_lost", "refuses", 5)
-    assert found.lost is not None
-    assert (found.lost.records, found.lost.first_offset, found.lost.last_offset) == (2, 40, 41)
+def test_every_hwm_override_matches_a_vector() -> None:
+    covered = {(v["decoded"], v["durable_tail"]) for v in VECTORS["hwm_checkpoints"]}
+    assert OVERRIDES.keys() <= covered
 
 
-def test_a_lead_that_follows_from_a_cut_is_ordinary_recovery(tmp_path: Path) -> None:
+def test_hwm_above_the_internal_log_prevents_startup(tmp_path: Path) -> None:
+    (finding,) = hwm_of(tmp_path, b"42\n", log_of(40, internal=True)).findings
+    assert (finding.code, finding.effect, finding.step) == (
+        "internal_metadata_tail_lost",
+        "refuses",
+        5,
+    )
+    assert finding.lost is not None
+    assert (finding.lost.records, finding.lost.first_offset, finding.lost.last_offset) == (
+        2,
+        40,
+        41,
+    )
+
+
+def test_hwm_above_a_torn_tail_is_ordinary_recovery(tmp_path: Path) -> None:
     cut = replace(log_of(40), torn_tail=("t/partition_0_segment_00000000000000000000.log", 10, 5))
-    (found,) = hwm_of(tmp_path, b"42\n", cut).findings
-    assert (found.code, found.effect) == ("hwm_checkpoint_ahead_of_log", "recovers")
+    (finding,) = hwm_of(tmp_path, b"42\n", cut).findings
+    assert (finding.code, finding.effect) == ("hwm_checkpoint_ahead_of_log", "recovers")
 
 
-def test_what_is_not_a_file_is_refused(tmp_path: Path) -> None:
+def test_checkpoint_that_is_not_a_regular_file_prevents_startup(tmp_path: Path) -> None:
     (tmp_path / "t").mkdir()
     os.mkfifo(tmp_path / "t" / layout.hwm_file_name(0))
     (tmp_path / "t" / layout.producers_file_name(0)).mkdir()
@@ -109,13 +127,13 @@ def test_what_is_not_a_file_is_refused(tmp_path: Path) -> None:
     [b"42" + b" " * 300 + b"x", b"1" * 5000, b"\x1c42", "٤٢".encode(), b"\xff42"],
     ids=["long", "digits", "separator", "other digits", "bytes"],
 )
-def test_numbers_that_are_none(data: bytes) -> None:
+def test_decode_hwm_rejects_invalid_numbers(data: bytes) -> None:
     with pytest.raises(FormatError) as error:
         checkpoints.decode_hwm(data)
     assert error.value.code == "hwm_checkpoint_invalid"
 
 
-def test_written_numbers_are_read() -> None:
+def test_hwm_checkpoint_round_trip() -> None:
     for number in (0, 42, 2**64 - 1):
         assert checkpoints.decode_hwm(checkpoints.encode_hwm(number)) == number
     assert checkpoints.encode_hwm(42) == b"42\n"
@@ -138,8 +156,8 @@ def producer_expectation(vector: dict[str, Any]) -> dict[str, Any]:
         name = "unversioned_reader"
     else:
         name = "v4_reader" if "v4_reader" in vector else "v2_reader"
-    found: dict[str, Any] = vector[name]
-    return found
+    expectation: dict[str, Any] = vector[name]
+    return expectation
 
 
 def producers_of(
@@ -153,33 +171,51 @@ def producers_of(
         return index.finish(evidence, log, openable=True)
 
 
-@pytest.mark.parametrize(
-    "vector", VECTORS["producer_checkpoints"], ids=lambda v: str(v["description"])
-)
-def test_producer_checkpoint(vector: dict[str, Any], tmp_path: Path) -> None:
-    expected = producer_expectation(vector)
-    # Of a log that retention has shortened, where the checkpoint may know more.
-    log = log_of(expected.get("log_tail", 100), log_start=expected.get("log_first") or 1)
-    found = producers_of(tmp_path, vector["data"].encode(), log)
-    if expected["outcome"] == "ignored":
-        assert codes(found.findings) == [expected["problem"]]
-        assert FINDINGS[expected["problem"]].effect == "recovers"
-        assert (found.checkpoint, found.effective) == (None, {})
-        return
-    assert found.findings == ()
-    assert found.checkpoint is not None
+def each_producer_checkpoint(*, ignored: bool) -> pytest.MarkDecorator:
+    cases = [
+        pytest.param(
+            vector["data"].encode(), producer_expectation(vector), id=vector["description"]
+        )
+        for vector in VECTORS["producer_checkpoints"]
+        if (producer_expectation(vector)["outcome"] == "ignored") is ignored
+    ]
+    return pytest.mark.parametrize(("data", "expected"), cases)
+
+
+def log_after_retention(expected: dict[str, Any]) -> CheckedLog:
+    """Only a log without its first records lets the checkpoint know more than the log."""
+    return log_of(expected.get("log_tail", 100), log_start=expected.get("log_first") or 1)
+
+
+@each_producer_checkpoint(ignored=True)
+def test_invalid_producer_checkpoint_is_ignored(
+    data: bytes, expected: dict[str, Any], tmp_path: Path
+) -> None:
+    producers = producers_of(tmp_path, data, log_after_retention(expected))
+    assert codes(producers.findings) == [expected["problem"]]
+    assert FINDINGS[expected["problem"]].effect == "recovers"
+    assert (producers.checkpoint, producers.effective) == (None, {})
+
+
+@each_producer_checkpoint(ignored=False)
+def test_producer_checkpoint_is_read_as_in_the_vectors(
+    data: bytes, expected: dict[str, Any], tmp_path: Path
+) -> None:
+    producers = producers_of(tmp_path, data, log_after_retention(expected))
+    assert producers.findings == ()
+    assert producers.checkpoint is not None
     if "form" in expected:
-        assert found.checkpoint.form == expected["form"]
+        assert producers.checkpoint.form == expected["form"]
     if "covered_offset" in expected:
-        assert found.checkpoint.covered_offset == expected["covered_offset"]
+        assert producers.checkpoint.covered_offset == expected["covered_offset"]
     entries = {
         name: ProducerEntry(item["epoch"], item["seq"], item.get("offset"))
         for name, item in expected["producers"].items()
     }
-    assert found.effective == entries
+    assert producers.effective == entries
 
 
-def test_the_written_form_byte_for_byte() -> None:
+def test_producer_checkpoint_is_encoded_byte_for_byte() -> None:
     vector = VECTORS["producer_checkpoints"][0]
     assert vector["unversioned_reader"]["form"] == "epoch_sequence"
     entries = {
@@ -189,8 +225,16 @@ def test_the_written_form_byte_for_byte() -> None:
     assert checkpoints.encode_producers(entries) == vector["data"].encode()
 
 
-@pytest.mark.parametrize("log_start", [0, 2])
-def test_a_checkpoint_counts_for_what_the_log_has_dropped(log_start: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("log_start", "producers_ahead", "from_checkpoint"),
+    [(0, ("gone", "newer"), {}), (2, ("newer",), {"gone": ProducerEntry(0, 7)})],
+)
+def test_producer_checkpoint_counts_only_for_records_that_retention_removed(
+    log_start: int,
+    producers_ahead: tuple[str, ...],
+    from_checkpoint: dict[str, ProducerEntry],
+    tmp_path: Path,
+) -> None:
     """docs/spec/README.md, decision 42: above what the log holds, it proves a loss."""
     data = b'{"gone":{"epoch":0,"seq":7},"newer":{"epoch":1,"seq":9},"older":{"epoch":1,"seq":2}}\n'
     records = [
@@ -199,13 +243,12 @@ def test_a_checkpoint_counts_for_what_the_log_has_dropped(log_start: int, tmp_pa
             [(b"newer", 1, 8), (b"older", 1, 2), (b"older", 2, 1), (b"", 0, 5), (b"plain", 0, 0)]
         )
     ]
-    found = producers_of(tmp_path, data, log_of(5, log_start=log_start), records)
-    (ahead,) = found.findings
+    producers = producers_of(tmp_path, data, log_of(5, log_start=log_start), records)
+    (ahead,) = producers.findings
     assert (ahead.code, ahead.effect) == ("producer_checkpoint_ahead_of_log", "data_missing")
-    gone = {"gone": ProducerEntry(0, 7)} if log_start else {}
-    assert ahead.detail["producers"] == (("newer",) if log_start else ("gone", "newer"))
-    assert found.effective == {
-        **gone,
+    assert ahead.detail["producers"] == producers_ahead
+    assert producers.effective == {
+        **from_checkpoint,
         "newer": ProducerEntry(1, 8, 0),
         "older": ProducerEntry(2, 1, 2),
     }
@@ -223,7 +266,7 @@ def test_runs_count_gaps_and_repeated_sequences() -> None:
 
 
 @pytest.mark.parametrize("vector", VECTORS["idempotence"], ids=lambda v: str(v["name"]))
-def test_idempotence(vector: dict[str, Any]) -> None:
+def test_idempotence_rules_accept_or_reject_each_sequence(vector: dict[str, Any]) -> None:
     rules = Idempotence()
     active, force = vector["topic_idempotent"], vector["force"]
     for step in vector["steps"]:
@@ -243,7 +286,7 @@ def test_idempotence(vector: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(("key", "expected"), EVENTS["key_hash_fnv1a64"].items(), ids=repr)
-def test_hash_of_a_key(key: str, expected: str) -> None:
+def test_fnv1a64_of_a_key_matches_the_vectors(key: str, expected: str) -> None:
     assert f"{fnv1a64(key.encode()):016x}" == expected
 
 
@@ -279,8 +322,8 @@ def test_aggregate_index_is_loaded(vector: dict[str, Any]) -> None:
     keys, _ = af.decode_keys(bytes.fromhex(vector["keys_hex"]))
     for name, expected in vector["loaded"]["streams"].items():
         hashes = {item.key_hash for item in keys if item.key == name.encode()}
-        found = [item for item in entries if item.key_hash in hashes]
-        assert max((item.version for item in found), default=0) == expected["current_version"]
+        matching = [item for item in entries if item.key_hash in hashes]
+        assert max((item.version for item in matching), default=0) == expected["current_version"]
         assert [
             {
                 "key_hash": f"{item.key_hash:016x}",
@@ -288,18 +331,18 @@ def test_aggregate_index_is_loaded(vector: dict[str, Any]) -> None:
                 "position": item.position,
                 "version": item.version,
             }
-            for item in found
+            for item in matching
         ] == expected["entries"]
 
 
 @pytest.mark.parametrize("vector", EVENTS["stream_index"], ids=lambda v: str(v["name"]))
-def test_aggregate_index_is_judged(vector: dict[str, Any], tmp_path: Path) -> None:
+def test_findings_of_each_aggregate_index_vector(vector: dict[str, Any], tmp_path: Path) -> None:
     index, keys = bytes.fromhex(vector["index_hex"]), bytes.fromhex(vector["keys_hex"])
     files = {"AGGREGATE_INDEX": index, "AGGREGATE_KEYS": keys}
     with aggregate_directory(tmp_path, **files) as evidence:
-        found = events_of_good().finish(evidence, log_of(7), openable=True)
-    assert codes(found.findings) == INDEX_FINDINGS[vector["name"]]
-    assert all(item.effect == "recovers" for item in found.findings)
+        aggregates = events_of_good().finish(evidence, log_of(7), openable=True)
+    assert codes(aggregates.findings) == INDEX_FINDINGS[vector["name"]]
+    assert all(item.effect == "recovers" for item in aggregates.findings)
 
 
 def events_of_good() -> AggregateIndex:
@@ -316,25 +359,31 @@ def events_of_good() -> AggregateIndex:
     return index
 
 
+def encode_index_entry(entry: af.AggregateIndexEntry) -> bytes:
+    return af.INDEX_ENTRY.pack(entry.key_hash, entry.version, entry.offset, entry.position)
+
+
 def test_index_entries_are_written_byte_for_byte() -> None:
     good = next(v for v in EVENTS["stream_index"] if v["name"] == "good")
     data, keys = bytes.fromhex(good["index_hex"]), bytes.fromhex(good["keys_hex"])
-    assert b"".join(map(af.encode_index_entry, af.decode_index(data)[0])) == data
+    assert b"".join(map(encode_index_entry, af.decode_index(data)[0])) == data
     assert b"".join(af.encode_key(item.key) for item in af.decode_keys(keys)[0]) == keys
 
 
 @pytest.mark.parametrize("vector", EVENTS["snapshot_store"], ids=lambda v: str(v["name"]))
-def test_aggregate_snapshots(vector: dict[str, Any], tmp_path: Path) -> None:
+def test_aggregate_snapshots_decode_as_in_the_vectors(
+    vector: dict[str, Any], tmp_path: Path
+) -> None:
     data = bytes.fromhex(vector["hex"])
     assert len(data) == vector["size"]
     with aggregate_directory(tmp_path, AGGREGATE_SNAPSHOTS=data) as evidence:
-        found = AggregateIndex("t", 0).finish(evidence, log_of(0), openable=True)
+        aggregates = AggregateIndex("t", 0).finish(evidence, log_of(0), openable=True)
     decoded, end = af.decode_snapshots(data)
-    told = [(item.code, item.position) for item in found.findings]
+    reported = [(item.code, item.position) for item in aggregates.findings]
     # The vectors also store an empty key, version and payload, which no request can cause. These
     # are 14 zero bytes, and a broker still loads them.
     zeros = [("snapshot_zeroed", item.position) for item in decoded if not item.key]
-    assert told == ([("snapshot_record_torn", end)] if end < len(data) else []) + zeros
+    assert reported == ([("snapshot_record_torn", end)] if end < len(data) else []) + zeros
     if vector["outcome"] == "refused":
         # An accident of the reference (docs/spec/journal.md, section 7.3): ours cuts there too.
         assert end == 106
@@ -342,12 +391,12 @@ def test_aggregate_snapshots(vector: dict[str, Any], tmp_path: Path) -> None:
     assert end == vector.get("truncated_to", end)
     probe = af.encode_snapshot(b"probe", 1, b"p")
     assert end + len(probe) == vector["size_after_next_save_of_probe_1_p"]
-    counts = [(item.key, item.version) for item in found.snapshots if item.current]
+    counts = [(item.key, item.version) for item in aggregates.snapshots if item.current]
     wanted = [(item["key"].encode(), item["version"]) for item in vector["snapshots"]]
     assert sorted(counts) == sorted(wanted)
     payloads = {item.key: item.payload.decode() for item in decoded}
     assert payloads == {item["key"].encode(): item["payload"] for item in vector["snapshots"]}
-    for row, item in zip(found.snapshots, decoded, strict=True):
+    for row, item in zip(aggregates.snapshots, decoded, strict=True):
         assert (row.position, row.length) == (item.position, item.length)
         assert (
             af.encode_snapshot(item.key, item.version, item.payload)
@@ -364,7 +413,7 @@ def check_aggregate_index(
 
 
 def entry(key: bytes, version: int, offset: int) -> bytes:
-    return af.encode_index_entry(af.AggregateIndexEntry(fnv1a64(key), version, offset))
+    return encode_index_entry(af.AggregateIndexEntry(fnv1a64(key), version, offset))
 
 
 def test_an_index_that_ends_early_or_begins_early_is_normal(tmp_path: Path) -> None:
@@ -374,27 +423,37 @@ def test_an_index_that_ends_early_or_begins_early_is_normal(tmp_path: Path) -> N
         batch_of([event(5, b"a", 3), event(6, b"b", 1), event(7, b"a", 4)], base=5).to_rows()
     )
     data = entry(b"a", 1, 0) + entry(b"a", 2, 4) + entry(b"a", 3, 5) + entry(b"b", 1, 6)
-    found = check_aggregate_index(tmp_path, index, data, log_of(8, log_start=5))
-    assert codes(found.findings) == []
-    assert (found.versions, found.events, found.gaps) == ({b"a": 4, b"b": 1}, 3, 0)
+    aggregates = check_aggregate_index(tmp_path, index, data, log_of(8, log_start=5))
+    assert codes(aggregates.findings) == []
+    assert (aggregates.versions, aggregates.events, aggregates.gaps) == ({b"a": 4, b"b": 1}, 3, 0)
 
 
 @pytest.mark.parametrize(
-    "wrong", [entry(b"a", 2, 9), entry(b"a", 3, 1), entry(b"b", 2, 1), entry(b"a", 2, 1) * 2]
+    ("wrong", "position"),
+    [
+        pytest.param(entry(b"a", 2, 9), 32, id="offset"),
+        pytest.param(entry(b"a", 3, 1), 32, id="version"),
+        pytest.param(entry(b"b", 2, 1), 32, id="key"),
+        pytest.param(entry(b"a", 2, 1) * 2, 64, id="duplicate"),
+    ],
 )
-def test_an_index_that_says_something_else(wrong: bytes, tmp_path: Path) -> None:
+def test_aggregate_index_that_diverges_from_the_log_is_reported_at_the_entry(
+    wrong: bytes, position: int, tmp_path: Path
+) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
     index.visit(batch_of([event(0, b"a", 1), event(1, b"a", 2)]).to_rows())
-    (found,) = check_aggregate_index(tmp_path, index, entry(b"a", 1, 0) + wrong, log_of(2)).findings
-    assert (found.code, found.effect) == ("stream_index_diverges_from_log", "recovers")
-    assert found.position == (32 if len(wrong) == 32 else 64)
+    (finding,) = check_aggregate_index(
+        tmp_path, index, entry(b"a", 1, 0) + wrong, log_of(2)
+    ).findings
+    assert (finding.code, finding.effect) == ("stream_index_diverges_from_log", "recovers")
+    assert finding.position == position
 
 
-def test_a_jump_in_the_log_is_missing_data(tmp_path: Path) -> None:
+def test_aggregate_version_gap_is_missing_data(tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
     index.visit(batch_of([event(0, b"a", 1), event(1, b"a", 1), event(2, b"a", 4)]).to_rows())
-    found = check_aggregate_index(tmp_path, index, b"", log_of(3))
-    (gap,) = found.findings
+    aggregates = check_aggregate_index(tmp_path, index, b"", log_of(3))
+    (gap,) = aggregates.findings
     assert (gap.code, gap.severity, gap.effect) == ("stream_index_gap", "error", "data_missing")
     assert (gap.position, gap.detail["expected"], gap.detail["found"]) == (200, 2, 4)
 
@@ -408,28 +467,28 @@ def test_only_a_log_without_its_beginning_excuses_a_late_first_version(
     index.visit(
         batch_of([event(base + 1, b"b", 3), event(base + 2, b"b", 4)], base=base + 1).to_rows()
     )
-    found = check_aggregate_index(tmp_path, index, b"", log_of(base + 3, log_start=base))
-    assert (found.gaps, found.versions) == (gaps, {b"a": 1, b"b": 4})
+    aggregates = check_aggregate_index(tmp_path, index, b"", log_of(base + 3, log_start=base))
+    assert (aggregates.gaps, aggregates.versions) == (gaps, {b"a": 1, b"b": 4})
 
 
-def test_many_jumps_are_summed_up(tmp_path: Path) -> None:
+def test_version_gaps_above_the_limit_get_one_summary_finding(tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
     index.visit(batch_of([event(n, b"a", 2 * n + 2) for n in range(150)]).to_rows())
-    found = check_aggregate_index(tmp_path, index, b"", log_of(150)).findings
-    assert len(found) == aggregates_module.MAX_PER_CODE + 1
-    assert found[-1].detail["repeated"] == 50
+    findings = check_aggregate_index(tmp_path, index, b"", log_of(150)).findings
+    assert len(findings) == 101
+    assert findings[-1].detail["repeated"] == 50
 
 
-def test_a_log_that_does_not_open_has_no_jumps(tmp_path: Path) -> None:
+def test_a_log_that_does_not_open_reports_no_version_gap(tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
     index.visit(batch_of([event(0, b"a", 1), event(9, b"a", 9)]).to_rows())
     with aggregate_directory(tmp_path) as evidence:
         assert index.finish(evidence, log_of(10), openable=False).findings == ()
 
 
-def test_a_directory_where_an_aggregate_file_should_be(tmp_path: Path) -> None:
+def test_directory_in_place_of_an_aggregate_index_is_a_warning(tmp_path: Path) -> None:
     path = tmp_path / "t" / layout.aggregate_directory(0)
     (path / layout.aggregate_file(0, FileKind.AGGREGATE_INDEX)).mkdir(parents=True)
     with LogDirectory.at(str(tmp_path)) as evidence:
-        (found,) = AggregateIndex("t", 0).finish(evidence, log_of(0), openable=True).findings
-    assert (found.code, found.severity) == ("checkpoint_not_regular", "warning")
+        (finding,) = AggregateIndex("t", 0).finish(evidence, log_of(0), openable=True).findings
+    assert (finding.code, finding.severity) == ("checkpoint_not_regular", "warning")

@@ -35,6 +35,19 @@ from cursus.replay.rows.records import ScannedRecord
 #: ours accepts them.
 STRICTER = {"payload_duplicate_member", "payload_key_case"}
 
+JOURNAL_BY_NAME = {vector["name"]: vector for vector in JOURNALS}
+SEGMENT = SegmentRef(
+    path="t/log",
+    topic="t",
+    partition=0,
+    base=0,
+    size=0,
+    active=True,
+    deleted=False,
+    gaps_allowed=True,
+    internal=False,
+)
+
 each_journal = pytest.mark.parametrize("vector", JOURNALS, ids=lambda v: str(v["name"]))
 each_accepted_journal = pytest.mark.parametrize(
     "vector", [v for v in JOURNALS if v["name"] not in STRICTER], ids=lambda v: str(v["name"])
@@ -101,48 +114,41 @@ def outcome_of(scan: journal_scan.JournalScan, profile: journal_scan.Profile) ->
 
 
 @each_journal
-def test_start_of_this_broker(vector: dict[str, Any]) -> None:
+def test_journal_startup_outcome_matches_the_version_1_vectors(vector: dict[str, Any]) -> None:
     scan = scan_of(vector, "A")
     expected = OVERRIDES.get(vector["name"], vector["v1_broker"])
-    found = outcome_of(scan, "A")
+    outcome = outcome_of(scan, "A")
     keys = {"outcome", "problem", "offset", "truncated_to", "discarded_bytes"}
-    for key in keys & set(expected) & set(found):
-        assert found[key] == expected[key], key
-    assert found["outcome"] == expected["outcome"]
-    if found["outcome"] == "refused":
-        assert found["problem"] in FINDINGS
+    for key in keys & set(expected) & set(outcome):
+        assert outcome[key] == expected[key], key
+    assert outcome["outcome"] == expected["outcome"]
+    if outcome["outcome"] == "refused":
+        assert outcome["problem"] in FINDINGS
     if "state" in expected:
         assert states_of(scan, later=False) == with_instants(expected["state"])
 
 
 @each_accepted_journal
-def test_frames(vector: dict[str, Any]) -> None:
+def test_good_journal_frames_are_found_at_their_positions(vector: dict[str, Any]) -> None:
     """Every good frame of every version is found at its place."""
     scan = scan_of(vector, "B")
-    found = [(f.position, f.length, f.version, f.kind) for f in scan.frames]
-    good = []
-    for frame in vector["frames"]:
-        if scan.problem is not None and frame["offset"] >= scan.problem.position:
-            break
-        good.append(
-            (
-                frame["offset"],
-                frame["next_offset"] - frame["offset"],
-                frame["version"],
-                frame["kind"],
-            )
-        )
-    assert found == good
+    scanned_frames = [(f.position, f.length, f.version, f.kind) for f in scan.frames]
+    end = scan.problem.position if scan.problem else scan.size
+    assert scanned_frames == [
+        (frame["offset"], frame["next_offset"] - frame["offset"], frame["version"], frame["kind"])
+        for frame in vector["frames"]
+        if frame["offset"] < end
+    ]
 
 
 @each_accepted_journal
-def test_start_of_a_later_release_as_evidence(vector: dict[str, Any]) -> None:
+def test_journal_startup_outcome_matches_the_version_3_vectors(vector: dict[str, Any]) -> None:
     scan = scan_of(vector, "B")
     expected = vector["v3_broker"]
-    found = outcome_of(scan, "B")
+    outcome = outcome_of(scan, "B")
     for key in {"problem", "offset", "truncated_to"} & set(expected):
-        assert found[key] == expected[key], key
-    assert found["outcome"] == expected["outcome"]
+        assert outcome[key] == expected[key], key
+    assert outcome["outcome"] == expected["outcome"]
     if "state" in expected:
         assert states_of(scan, later=True) == with_instants(expected["state"])
         assert scan.next_epoch == expected["next_producer_epoch"]
@@ -150,26 +156,40 @@ def test_start_of_a_later_release_as_evidence(vector: dict[str, Any]) -> None:
         assert len(scan.frames) == expected["record_count"]
 
 
-@each_accepted_journal
-@pytest.mark.parametrize("profile", ["A", "B"])
-def test_inspection(vector: dict[str, Any], profile: journal_scan.Profile) -> None:
-    """The walk itself, before any repair is considered and without import validation."""
-    expected = vector["v1_inspector" if profile == "A" else "v3_inspector"]
+def each_scan(*, intact: bool) -> pytest.MarkDecorator:
+    """What upstream's inspectors find, before any repair and without import validation."""
+    cases = [
+        pytest.param(vector, profile, vector[inspector], id=f"{profile}-{vector['name']}")
+        for profile, inspector in [("A", "v1_inspector"), ("B", "v3_inspector")]
+        for vector in JOURNALS
+        if vector["name"] not in STRICTER and (vector[inspector]["outcome"] == "ok") is intact
+    ]
+    return pytest.mark.parametrize(("vector", "profile", "expected"), cases)
+
+
+@each_scan(intact=True)
+def test_scan_of_an_intact_journal_counts_frames_and_transactions(
+    vector: dict[str, Any], profile: journal_scan.Profile, expected: dict[str, Any]
+) -> None:
     scan = scan_of(vector, profile)
-    if expected["outcome"] == "ok":
-        assert scan.problem is None
-        assert len(scan.frames) == expected["record_count"]
-        assert len(scan.latest) == expected["latest_transactions"]
-        if "manifest" in expected:
-            check_manifest(vector, scan, expected["manifest"])
-    else:
-        assert scan.problem is not None
-        assert scan.problem.position == expected["offset"]
-        code = scan.problem.code
-        if vector["name"] in OVERRIDES and code == "journal_corrupt_non_tail":
-            # This is what the walk meets; docs/spec/README.md, decision 10 says why it refuses.
-            code = "journal_frame_truncated"
-        assert code == expected["problem"]
+    assert scan.problem is None
+    assert len(scan.frames) == expected["record_count"]
+    assert len(scan.latest) == expected["latest_transactions"]
+    if "manifest" in expected:
+        check_manifest(vector, scan, expected["manifest"])
+
+
+@each_scan(intact=False)
+def test_scan_of_a_damaged_journal_gives_the_problem_and_its_position(
+    vector: dict[str, Any], profile: journal_scan.Profile, expected: dict[str, Any]
+) -> None:
+    problem = scan_of(vector, profile).problem
+    assert problem is not None
+    code = problem.code
+    if vector["name"] in OVERRIDES and code == "journal_corrupt_non_tail":
+        # Upstream takes this damage for a torn tail (docs/spec/README.md, decision 10).
+        code = "journal_frame_truncated"
+    assert (code, problem.position) == (expected["problem"], expected["offset"])
 
 
 def check_manifest(
@@ -191,7 +211,7 @@ def check_manifest(
 
 
 def test_version_1_frames_are_written_byte_for_byte() -> None:
-    vector = next(v for v in JOURNALS if v["name"] == "v1_states")
+    vector = JOURNAL_BY_NAME["v1_states"]
     data = journal_of(vector)
     position = 0
     while position < len(data):
@@ -204,20 +224,18 @@ def test_version_1_frames_are_written_byte_for_byte() -> None:
 
 
 def test_good_frames_behind_damage_are_listed() -> None:
-    vector = next(v for v in JOURNALS if v["name"] == "v1_middle_length_beyond_end")
+    vector = JOURNAL_BY_NAME["v1_middle_length_beyond_end"]
     scan = scan_of(vector, "A")
-    whole = scan_of(next(v for v in JOURNALS if v["name"] == "v1_states"), "A")
-    behind = [f.position for f in whole.frames if f.position > 430]
-    assert [f.position for f in scan.frames_after_damage] == behind
+    positions = [frame.position for frame in scan.frames_after_damage]
+    assert positions == [632, 1365, 2654, 4048, 4901, 5651, 5860]
     assert scan.problem is not None
-    text = f"complete frames can be read after this point, the first at byte {behind[0]}"
-    assert scan.problem.message.endswith(text)
+    assert (scan.problem.code, scan.problem.position) == ("journal_corrupt_non_tail", 430)
+    assert "byte 632" in scan.problem.message
 
 
 @pytest.mark.parametrize("vector", VECTORS["visibility"], ids=lambda v: str(v["name"]))
-def test_visibility(vector: dict[str, Any]) -> None:
+def test_visibility_of_transactional_records_matches_the_vectors(vector: dict[str, Any]) -> None:
     index = in_logs.TransactionIndex("t", 0)
-    ref = SegmentRef("p", "t", 0, 0, 0, True, False, True, False)
     records = [
         Record(
             b"t",
@@ -232,7 +250,7 @@ def test_visibility(vector: dict[str, Any]) -> None:
         for item in vector["records"]
     ]
     batch = [ScannedRecord(number, 1, record) for number, record in enumerate(records)]
-    index.visit(Batch(ref, batch, reachable=True).to_rows())
+    index.visit(Batch(SEGMENT, batch, reachable=True).to_rows())
     decisions = {
         (item["transactional_id"].encode(), item["epoch"]): (
             item["state"],
@@ -268,7 +286,7 @@ def test_visibility(vector: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("vector", VECTORS["marker_control_bytes"], ids=str)
-def test_marker_bytes(vector: dict[str, Any]) -> None:
+def test_control_fields_of_a_marker_match_the_vectors(vector: dict[str, Any]) -> None:
     key, value = control_record.encode_control_fields(vector["marker"], vector["coordinator_epoch"])
     assert (key.hex(), value.hex()) == (vector["key_hex"], vector["value_hex"])
 
@@ -278,18 +296,18 @@ def test_searching_behind_damage_takes_linear_time() -> None:
     """Millions of false beginnings cost a walk, not a read of the file for each of them."""
 
     class Counting(Bytes):
-        got = 0
+        bytes_read = 0
 
         def pread(self, length: int, position: int) -> bytes:
             data = super().pread(length, position)
-            self.got += len(data)
+            self.bytes_read += len(data)
             return data
 
     data = bytes(4) + b"x" + (struct.pack(">I", 11) + tj.PAYLOAD_START) * 200_000
     source = Counting(data)
     scan = journal_scan.scan_journal(source, len(data))
     assert (scan.searched_to_end, scan.frames_after_damage) == (True, [])
-    assert source.got < 5 * len(data)
+    assert source.bytes_read < 5 * len(data)
 
 
 def test_a_tail_that_cannot_be_searched_through_is_not_cut() -> None:
@@ -323,49 +341,52 @@ def journal_with(state: str | None) -> tx.JournalReplay:
     return tx.JournalReplay(True, True, 0, (), (), states, (), None)
 
 
+#: Findings as (code, position, offset): one for each record, or one for the marker.
+UNRESOLVED = [("txn_record_unresolved", 0, 0), ("txn_record_unresolved", 100, 1)]
+CONFLICT = [("txn_marker_decision_conflict", 200, None)]
+
+
 @pytest.mark.parametrize(
     ("marker", "state", "expected"),
     [
-        ("", None, ["txn_record_unresolved"] * 2),
+        ("", None, UNRESOLVED),
         ("", "open", []),
         ("", "committing", []),
-        ("", "committed", ["txn_record_unresolved"] * 2),
-        ("", "aborted", ["txn_record_unresolved"] * 2),
+        ("", "committed", UNRESOLVED),
+        ("", "aborted", UNRESOLVED),
         ("commit", None, []),
         ("commit", "committing", []),
         ("commit", "committed", []),
-        ("commit", "open", ["txn_marker_decision_conflict"]),
-        ("commit", "aborted", ["txn_marker_decision_conflict"]),
+        ("commit", "open", CONFLICT),
+        ("commit", "aborted", CONFLICT),
         ("abort", "aborted", []),
-        ("abort", "committed", ["txn_marker_decision_conflict"]),
-        ("abort", "committing", ["txn_marker_decision_conflict"]),
+        ("abort", "committed", CONFLICT),
+        ("abort", "committing", CONFLICT),
     ],
 )
-def test_logs_against_the_journal(marker: str, state: str | None, expected: list[str]) -> None:
+def test_marker_that_is_missing_or_contradicts_the_journal_is_reported(
+    marker: str, state: str | None, expected: list[tuple[str, int, int]]
+) -> None:
     """docs/spec/journal.md, section 4: what the inspector reports and never repairs."""
     index = in_logs.TransactionIndex("t", 0)
-    ref = SegmentRef("t/log", "t", 0, 0, 0, True, False, True, False)
     records = [transactional(0), transactional(1)]
     if marker:
         records.append(transactional(2, marker.encode()))
-    index.visit(Batch(ref, records, reachable=True).to_rows())
-    found = list(index.findings(journal_with(state)))
-    assert [item.code for item in found] == expected
-    if expected == ["txn_record_unresolved"] * 2:
-        assert [(item.position, item.detail["offset"]) for item in found] == [(0, 0), (100, 1)]
+    index.visit(Batch(SEGMENT, records, reachable=True).to_rows())
+    findings = list(index.findings(journal_with(state)))
+    assert [(item.code, item.position, item.detail.get("offset")) for item in findings] == expected
 
 
-def test_a_marker_may_have_come_while_the_directory_was_read() -> None:
+def test_unresolved_record_is_only_info_while_a_broker_runs() -> None:
     """The logs are read before the journal: in a live directory this is no alarm."""
     index = in_logs.TransactionIndex("t", 0)
-    ref = SegmentRef("t/log", "t", 0, 0, 0, True, False, True, False)
-    index.visit(Batch(ref, [transactional(0)], reachable=True).to_rows())
-    (found,) = index.findings(replace(journal_with("committed"), broker_running=True))
-    assert (found.code, found.severity) == ("txn_record_unresolved", "info")
+    index.visit(Batch(SEGMENT, [transactional(0)], reachable=True).to_rows())
+    (finding,) = index.findings(replace(journal_with("committed"), broker_running=True))
+    assert (finding.code, finding.severity) == ("txn_record_unresolved", "info")
 
 
 def test_a_frame_that_is_being_written_is_not_torn(tmp_path: Path) -> None:
-    whole = journal_of(next(v for v in JOURNALS if v["name"] == "v1_states"))
+    whole = journal_of(JOURNAL_BY_NAME["v1_states"])
     (tmp_path / layout.JOURNAL).write_bytes(whole[:-3])
     with LogDirectory.at(str(tmp_path)) as evidence:
         still = tx.replay_journal(evidence)
@@ -382,11 +403,10 @@ def test_a_frame_that_is_being_written_is_not_torn(tmp_path: Path) -> None:
 
 def test_records_of_a_decided_transaction_are_not_kept() -> None:
     index = in_logs.TransactionIndex("t", 0)
-    ref = SegmentRef("t/log", "t", 0, 0, 0, True, False, True, False)
     records = [transactional(offset) for offset in range(1500)]
-    index.visit(Batch(ref, records, reachable=True).to_rows())
+    index.visit(Batch(SEGMENT, records, reachable=True).to_rows())
     (held,) = index.data_records.values()
     assert (held.count, len(held.addresses)) == (1500, in_logs.MAX_ADDRESSES)
     assert list(index.findings(journal_with(None)))[-1].detail["repeated"] == 500
-    index.visit(Batch(ref, [transactional(1500, b"commit")], reachable=True).to_rows())
+    index.visit(Batch(SEGMENT, [transactional(1500, b"commit")], reachable=True).to_rows())
     assert (held.count, held.addresses) == (1500, [])

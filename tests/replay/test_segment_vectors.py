@@ -108,7 +108,7 @@ ALREADY_REPORTED: dict[str, set[str]] = {
 
 
 @dataclass
-class Judged:
+class CheckedDirectory:
     """One directory as the replay sees it."""
 
     candidates: set[str]
@@ -122,24 +122,26 @@ class Judged:
         return [*self.names, *(item for log in self.logs.values() for item in log.findings)]
 
 
-def judge(case: dict[str, Any]) -> Judged:
+def check_directory(case: dict[str, Any]) -> CheckedDirectory:
     directory = SEGMENTS / case["dir"]
     with LogDirectory.at(str(directory)) as evidence:
         topics = check_topics(evidence, replay_manifest(evidence))
-        found = Judged(set(list_topics_with_logs(evidence)), topics.findings)
+        checked = CheckedDirectory(set(list_topics_with_logs(evidence)), topics.findings)
 
         def visit(batch: RecordBatch) -> None:
-            where = found.reachable if batch.reachable else found.unreachable
+            where = checked.reachable if batch.reachable else checked.unreachable
             where.setdefault(batch.segment.path, []).extend(batch)
 
         storage = topics.topics.get(case["topic"])
-        for partition, files in sorted(storage.partitions.items()) if storage else ():
+        if storage is None:
+            return checked
+        for partition, files in sorted(storage.partitions.items()):
             # The reference stops at an older record, and so does the scan of cursus-storage.
             older = case["name"] == "legacy_unversioned_log"
-            found.logs[partition] = scanned_log(
+            checked.logs[partition] = scanned_log(
                 evidence, case["topic"], partition, files, visit, other_releases=not older
             )
-    return found
+    return checked
 
 
 @pytest.fixture(params=[pytest.param(case, id=case["name"]) for case in LOGS], scope="module")
@@ -148,16 +150,16 @@ def case(request: pytest.FixtureRequest) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def judged(case: dict[str, Any]) -> Judged:
-    return judge(case)
+def checked(case: dict[str, Any]) -> CheckedDirectory:
+    return check_directory(case)
 
 
-def test_every_member_of_a_case_is_judged_somewhere(case: dict[str, Any]) -> None:
+def test_every_field_of_a_vector_has_a_test(case: dict[str, Any]) -> None:
     assert set(case) <= READING | set(WRITING)
     assert all(reason.startswith("writing") for reason in WRITING.values())
 
 
-def test_copies_are_those_of_the_vectors(case: dict[str, Any]) -> None:
+def test_fixture_files_have_the_size_and_sha256_of_the_vectors(case: dict[str, Any]) -> None:
     for item in case["files_before"]:
         data = (SEGMENTS / case["dir"] / item["path"]).read_bytes()
         assert len(data) == item["size"]
@@ -168,29 +170,33 @@ def test_copies_are_those_of_the_vectors(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-def test_frames(case: dict[str, Any], judged: Judged) -> None:
+def test_frames_behind_a_bad_frame_are_unreachable(
+    case: dict[str, Any], checked: CheckedDirectory
+) -> None:
     """Good frames up to the first bad one; those behind it are found, but as unreachable."""
     for item in case["files_before"]:
         if "frames" not in item:
             continue
         frames = item["frames"]
         if kind_of(item["path"]) is FileKind.NONCANONICAL_LOG:
-            assert item["path"] not in judged.reachable  # reported by its name only
+            assert item["path"] not in checked.reachable  # reported by its name only
             continue
         bad = [at for at, frame in enumerate(frames) if "offset" not in frame]
         end = bad[0] if bad else len(frames)
-        before = judged.reachable.get(item["path"], [])
+        before = checked.reachable.get(item["path"], [])
         assert [actual_fields(record) for record in before] == [
             expected_fields(frame) for frame in frames[:end]
         ]
-        behind = [actual_fields(record) for record in judged.unreachable.get(item["path"], [])]
+        behind = [actual_fields(record) for record in checked.unreachable.get(item["path"], [])]
         for frame in frames[end:]:
             if "offset" in frame:
                 assert expected_fields(frame) in behind
-        scan = scan_of(judged, item["path"])
+        scan = scan_of(checked, item["path"])
         assert scan.end_position == sum(4 + frame["length"] for frame in frames[:end])
         if bad and "error_code" in frames[end]:
-            first = next(found for found in scan.findings if found.position == scan.end_position)
+            first = next(
+                finding for finding in scan.findings if finding.position == scan.end_position
+            )
             assert first.code == frames[end]["error_code"]
             for name, value in frames[end].get("detail", {}).items():
                 assert first.detail[name] == value
@@ -227,15 +233,15 @@ def actual_fields(item: ScannedRecord) -> dict[str, Any]:
     }
 
 
-def scan_of(judged: Judged, path: str) -> SegmentScan:
-    for log in judged.logs.values():
+def scan_of(checked: CheckedDirectory, path: str) -> SegmentScan:
+    for log in checked.logs.values():
         for scan in (*log.segments, *log.deleted):
             if scan.segment.path == path:
                 return scan
     raise AssertionError(f"{path} was not scanned")
 
 
-def test_index_entries(case: dict[str, Any]) -> None:
+def test_offset_index_entries_match_the_vectors(case: dict[str, Any]) -> None:
     """``leading_entries`` go up to the first entry that is all zero."""
     for item in case["files_before"]:
         if "leading_entries" not in item:
@@ -253,7 +259,9 @@ def test_index_entries(case: dict[str, Any]) -> None:
 # -- the inspector ---------------------------------------------------------------------------
 
 
-def test_inspect_problems(case: dict[str, Any], judged: Judged) -> None:
+def test_problem_codes_and_paths_match_the_vectors(
+    case: dict[str, Any], checked: CheckedDirectory
+) -> None:
     reported = ALREADY_REPORTED.get(case["name"], set())
     problems = [item for item in case["inspect"]["problems"] if item["code"] not in reported]
     assert len(problems) + len(reported) == len(case["inspect"]["problems"])
@@ -262,19 +270,19 @@ def test_inspect_problems(case: dict[str, Any], judged: Judged) -> None:
         paths = {item["path"] for item in case["inspect"]["problems"]}
         assert len(paths) == 1
         expected = {(code, path) for code in case["recommended_inspect_codes"] for path in paths}
-    found = {
+    codes_and_paths = {
         # The reference names the log that a compaction marker stands beside.
         (item.code, item.path.partition(".compacted-")[0])
-        for item in judged.findings
+        for item in checked.findings
         if item.code in REFERENCE_CODES
     }
-    assert found == expected
+    assert codes_and_paths == expected
     if "recommended_inspect_codes" in case:
         return
     for problem in problems:
         item = next(
             item
-            for item in judged.findings
+            for item in checked.findings
             if item.code == problem["code"] and item.path.startswith(problem["path"])
         )
         assert facts(item, problem.get("detail", {})) == problem.get("detail", {})
@@ -288,21 +296,25 @@ def facts(item: Finding, names: dict[str, Any]) -> dict[str, Any]:
     return {name: known[name] for name in names}
 
 
-def test_what_is_reported_beyond_the_reference(case: dict[str, Any], judged: Judged) -> None:
-    beyond = {item.code for item in judged.findings} - REFERENCE_CODES
+def test_findings_that_upstream_lacks_are_those_of_the_table(
+    case: dict[str, Any], checked: CheckedDirectory
+) -> None:
+    beyond = {item.code for item in checked.findings} - REFERENCE_CODES
     assert beyond == BEYOND_THE_REFERENCE.get(case["name"], set())
-    for item in judged.findings:
+    for item in checked.findings:
         if item.code.startswith("index_"):
             assert item.severity == "info", "an index can never make data invalid"
 
 
-def test_inspect_partitions(case: dict[str, Any], judged: Judged) -> None:
+def test_partition_summaries_match_the_vectors(
+    case: dict[str, Any], checked: CheckedDirectory
+) -> None:
     inspect = case["inspect"]
-    assert (case["topic"] in judged.candidates) == inspect["is_topic_candidate"]
-    found = []
-    for partition, log in judged.logs.items():
+    assert (case["topic"] in checked.candidates) == inspect["is_topic_candidate"]
+    partitions = []
+    for partition, log in checked.logs.items():
         start = log.log_start if log.first_offset is None else log.first_offset
-        found.append(
+        partitions.append(
             {
                 "id": partition,
                 "log_start": start,
@@ -311,7 +323,7 @@ def test_inspect_partitions(case: dict[str, Any], judged: Judged) -> None:
                 "deleted_segments": [segment(scan) for scan in log.deleted],
             }
         )
-    assert found == inspect["partitions"]
+    assert partitions == inspect["partitions"]
 
 
 def segment(scan: SegmentScan) -> dict[str, Any]:
@@ -331,26 +343,44 @@ def segment(scan: SegmentScan) -> dict[str, Any]:
 # -- the broker --------------------------------------------------------------------------------
 
 
-def test_judgement_of_opening(case: dict[str, Any], judged: Judged) -> None:
-    reference = case["broker_open"]
-    expected = OVERRIDES.get((case["name"], "broker_open"), case.get("recommended_open", reference))
-    log = judged.logs.get(case["partition"])
-    found = [*judged.names, *(log.findings if log else ())]
-    refusing = [item for item in found if item.effect == "refuses"]
-    if not expected["opens"]:
-        first = refusing[0]
-        assert expected["error_code"] in {first.code, *FINDINGS[first.code].also_named}
-        assert first.severity == "error"
-        assert first.step == (3 if case["topic"] == layout.INTERNAL_TOPIC else 2)
-        detail = expected.get("detail", {})
-        assert facts(first, detail) == detail
-        read = reference.get("read_all_from_first", {})
-        if "error_code" in read:
-            # Where the reference refuses the read only, the cause is the same.
-            assert read["error_code"] == first.code
-            assert facts(first, read.get("detail", {})) == read.get("detail", {})
-        return
-    assert refusing == []
+def expected_opening(case: dict[str, Any]) -> dict[str, Any]:
+    """Our override wins over the vector's recommendation, and that over upstream's behaviour."""
+    recommended = case.get("recommended_open", case["broker_open"])
+    return OVERRIDES.get((case["name"], "broker_open"), recommended)
+
+
+OPENING = [case for case in LOGS if expected_opening(case)["opens"]]
+REFUSED = [case for case in LOGS if not expected_opening(case)["opens"]]
+
+
+def list_refusals(checked: CheckedDirectory, partition: int) -> list[Finding]:
+    findings = list(checked.names)
+    if partition in checked.logs:
+        findings += checked.logs[partition].findings
+    return [item for item in findings if item.effect == "refuses"]
+
+
+@pytest.mark.parametrize("case", REFUSED, ids=lambda case: case["name"])
+def test_log_that_prevents_startup_has_the_error_of_the_vector(case: dict[str, Any]) -> None:
+    expected = expected_opening(case)
+    first = list_refusals(check_directory(case), case["partition"])[0]
+    assert expected["error_code"] in {first.code, *FINDINGS[first.code].also_named}
+    assert first.severity == "error"
+    assert first.step == (3 if case["topic"] == layout.INTERNAL_TOPIC else 2)
+    detail = expected.get("detail", {})
+    assert facts(first, detail) == detail
+    read = case["broker_open"].get("read_all_from_first", {})
+    if "error_code" in read:
+        # Where the reference refuses the read only, the cause is the same.
+        assert read["error_code"] == first.code
+        assert facts(first, read.get("detail", {})) == read.get("detail", {})
+
+
+@pytest.mark.parametrize("case", OPENING, ids=lambda case: case["name"])
+def test_log_that_opens_has_the_segments_and_offsets_of_the_vector(case: dict[str, Any]) -> None:
+    checked, reference = check_directory(case), case["broker_open"]
+    assert list_refusals(checked, case["partition"]) == []
+    log = checked.logs.get(case["partition"])
     if log is None:  # a partition that a start would create
         assert (reference["segments"], reference["next_offset"]) == ([0], 0)
         assert case["inspect"]["partitions"] == []
@@ -363,27 +393,29 @@ def test_judgement_of_opening(case: dict[str, Any], judged: Judged) -> None:
         "first_offset": log.log_start,
         "next_offset": log.next_offset,
         "segments": [scan.segment.base for scan in log.segments],
-        "read_all_from_first": {"offsets": read_forward(judged, log)},
+        "read_all_from_first": {"offsets": read_forward(checked, log)},
     } == reference
 
 
-def read_forward(judged: Judged, log: CheckedLog) -> list[int]:
+def read_forward(checked: CheckedDirectory, log: CheckedLog) -> list[int]:
     """Offsets that a reader gets: it asks for the next one and skips what lies below it."""
     offsets: list[int] = []
     for scan in log.segments:
-        for item in judged.reachable.get(scan.segment.path, []):
+        for item in checked.reachable.get(scan.segment.path, []):
             if not offsets or item.record.offset > offsets[-1]:
                 offsets.append(item.record.offset)
     return offsets
 
 
-def test_a_torn_tail_is_cut_where_the_good_frames_end(case: dict[str, Any], judged: Judged) -> None:
-    for log in judged.logs.values():
+def test_a_torn_tail_is_cut_where_the_good_frames_end(
+    case: dict[str, Any], checked: CheckedDirectory
+) -> None:
+    for log in checked.logs.values():
         torn = [item for item in log.findings if item.effect == "repairs"]
         assert (log.torn_tail is not None) == bool(torn)
         if log.torn_tail is not None:
             path, position, length = log.torn_tail
-            assert position + length == scan_of(judged, path).segment.size
+            assert position + length == scan_of(checked, path).segment.size
             assert [(item.path, item.position, item.length) for item in torn] == [log.torn_tail]
 
 

@@ -36,134 +36,132 @@ def plan_startup(log_dir: Path, config: StartupConfig | None = None, as_of: int 
         return plan(evidence, config, as_of)
 
 
-@pytest.fixture
-def storage(tmp_path: Path) -> Callable[[str], Path]:
-    """A copy of a fixture's log directory, to be changed by the test."""
-
-    def build(name: str) -> Path:
-        return fixtures.materialise(fixtures.load(ROOT / name), tmp_path / name)
-
-    (tmp_path / "zero-tail-of-three-bytes").mkdir()
-    (tmp_path / "small-healthy").mkdir()
-    return build
+def copy_fixture(name: str, directory: Path) -> Path:
+    return fixtures.materialise(fixtures.load(ROOT / name), directory)
 
 
 @pytest.fixture
-def small(storage: Callable[[str], Path]) -> Path:
+def small(tmp_path: Path) -> Path:
     """Orders with six records, one group, nothing wrong."""
-    log_dir = storage("zero-tail-of-three-bytes")
+    log_dir = copy_fixture("zero-tail-of-three-bytes", tmp_path)
     log = log_dir / "orders" / "partition_0_segment_00000000000000000000.log"
     log.write_bytes(log.read_bytes()[:-3])
     return log_dir
 
 
-def outcomes(found: Plan) -> list[str]:
-    return [step.outcome for step in found.steps]
+def outcomes(startup: Plan) -> list[str]:
+    return [step.outcome for step in startup.steps]
 
 
 def test_a_lock_that_is_no_file_refuses_before_everything_else(small: Path) -> None:
     (small / ".cursus.lock").unlink(missing_ok=True)
     (small / ".cursus.lock").mkdir()
-    found = plan_startup(small)
-    assert found.verdict == "refuses"
-    assert found.first_refusal is not None
-    assert (found.first_refusal.code, found.first_refusal.step) == ("not_regular_file", 1)
+    startup = plan_startup(small)
+    assert startup.verdict == "refuses"
+    assert startup.first_refusal is not None
+    assert (startup.first_refusal.code, startup.first_refusal.step) == ("not_regular_file", 1)
 
 
-def test_a_whole_directory_starts_clean_and_does_nothing(small: Path) -> None:
-    found = plan_startup(small)
-    assert found.verdict == "starts_clean"
-    assert outcomes(found) == ["passed"] * 5
-    assert found.actions == ()
-    assert found.first_cause is None
+def test_an_intact_directory_starts_clean_without_actions(small: Path) -> None:
+    startup = plan_startup(small)
+    assert startup.verdict == "starts_clean"
+    assert outcomes(startup) == ["passed"] * 5
+    assert startup.actions == ()
+    assert startup.first_cause is None
 
 
 def test_a_fresh_directory_starts_and_creates_the_internal_topic(tmp_path: Path) -> None:
-    found = plan_startup(tmp_path)
-    assert found.verdict == "starts_clean"
-    assert [action.kind for action in found.actions] == ["create_internal_topic", "create_journal"]
+    startup = plan_startup(tmp_path)
+    assert startup.verdict == "starts_clean"
+    assert [action.kind for action in startup.actions] == [
+        "create_internal_topic",
+        "create_journal",
+    ]
 
 
 def test_steps_behind_a_refusal_are_judged_and_not_reached(small: Path) -> None:
     (small / "__topic_metadata.json").write_bytes(b"")
     (small / "__transaction_state.journal").write_bytes(b"\0" * 9)
-    found = plan_startup(small)
-    assert outcomes(found) == ["refuses", *["not_reached"] * 4]
-    assert [item.code for item in found.steps[3].findings] == ["journal_frame_length_invalid"]
-    assert found.actions == (), "a start that refuses does nothing"
+    startup = plan_startup(small)
+    assert outcomes(startup) == ["refuses", *["not_reached"] * 4]
+    assert [item.code for item in startup.steps[3].findings] == ["journal_frame_length_invalid"]
+    assert startup.actions == (), "a start that refuses does nothing"
 
 
 def test_a_repair_behind_a_refusal_does_not_soften_the_verdict(small: Path) -> None:
     log = small / "orders" / "partition_0_segment_00000000000000000000.log"
     log.write_bytes(log.read_bytes() + b"\0\0\0")
     (small / "__topic_metadata.json").write_bytes(b"{")
-    found = plan_startup(small)
-    assert found.verdict == "refuses"
-    assert found.first_refusal is not None
-    assert found.first_refusal.step == 1
+    startup = plan_startup(small)
+    assert startup.verdict == "refuses"
+    assert startup.first_refusal is not None
+    assert startup.first_refusal.step == 1
 
 
-def test_findings_stand_in_the_order_of_the_steps(storage: Callable[[str], Path]) -> None:
-    log_dir = storage("small-healthy")
+def test_findings_stand_in_the_order_of_the_steps(tmp_path: Path) -> None:
+    log_dir = copy_fixture("small-healthy", tmp_path)
     (log_dir / "quotes" / "partition_0.hwm").write_bytes(b"x\n")
     (log_dir / "orders" / "partition_1.hwm").write_bytes(b"x\n")
-    found = plan_startup(log_dir)
-    steps = [item.step or 9 for item in found.findings]
+    startup = plan_startup(log_dir)
+    steps = [item.step or 9 for item in startup.findings]
     assert steps == sorted(steps)
-    watermarks = [item.path for item in found.findings if item.code == "hwm_checkpoint_invalid"]
+    watermarks = [item.path for item in startup.findings if item.code == "hwm_checkpoint_invalid"]
     assert watermarks == ["orders/partition_1.hwm", "quotes/partition_0.hwm"]
 
 
 def test_a_watermark_above_the_log_is_lowered(small: Path) -> None:
     (small / "orders" / "partition_0.hwm").write_bytes(b"9\n")
-    found = plan_startup(small)
-    (told,) = [item for item in found.findings if item.code == "hwm_checkpoint_ahead_of_log"]
-    assert found.verdict == "starts_with_repairs"
-    assert outcomes(found) == ["passed"] * 4 + ["repairs"]
-    assert told.lost is not None
-    assert (told.lost.records, told.lost.first_offset, told.lost.last_offset) == (3, 6, 8)
-    assert [action.kind for action in found.actions] == ["lower_hwm"]
+    startup = plan_startup(small)
+    (ahead,) = [item for item in startup.findings if item.code == "hwm_checkpoint_ahead_of_log"]
+    assert startup.verdict == "starts_with_repairs"
+    assert outcomes(startup) == ["passed"] * 4 + ["repairs"]
+    assert ahead.lost is not None
+    assert (ahead.lost.records, ahead.lost.first_offset, ahead.lost.last_offset) == (3, 6, 8)
+    assert [action.kind for action in startup.actions] == ["lower_hwm"]
 
 
-def test_a_watermark_above_a_cut_follows_from_the_cut(small: Path) -> None:
+def test_a_watermark_above_a_torn_tail_is_no_second_repair(small: Path) -> None:
     log = small / "orders" / "partition_0_segment_00000000000000000000.log"
     log.write_bytes(log.read_bytes()[:-1])
-    found = plan_startup(small)
-    (told,) = [item for item in found.findings if item.code == "hwm_checkpoint_ahead_of_log"]
-    assert (told.effect, told.severity) == ("recovers", "warning")
-    assert outcomes(found) == ["passed", "repairs", "passed", "passed", "passed"]
-    assert found.partitions["orders", 0].hwm.effective == 5
+    startup = plan_startup(small)
+    (ahead,) = [item for item in startup.findings if item.code == "hwm_checkpoint_ahead_of_log"]
+    assert (ahead.effect, ahead.severity) == ("recovers", "warning")
+    assert outcomes(startup) == ["passed", "repairs", "passed", "passed", "passed"]
+    assert startup.partitions["orders", 0].hwm.effective == 5
 
 
 def test_a_watermark_above_the_internal_log_refuses_at_the_last_step(small: Path) -> None:
     (small / "__consumer_offsets" / "partition_1.hwm").write_bytes(b"5\n")
-    found = plan_startup(small)
-    assert outcomes(found) == ["passed"] * 4 + ["refuses"]
-    assert found.first_refusal is not None
-    assert found.first_refusal.code == "internal_metadata_tail_lost"
+    startup = plan_startup(small)
+    assert outcomes(startup) == ["passed"] * 4 + ["refuses"]
+    assert startup.first_refusal is not None
+    assert startup.first_refusal.code == "internal_metadata_tail_lost"
 
 
 def test_no_watermark_is_compared_with_a_log_that_does_not_open(small: Path) -> None:
     log = small / "orders" / "partition_0_segment_00000000000000000000.log"
     log.write_bytes(b"\0" * 99 + log.read_bytes()[99:])
-    found = plan_startup(small)
-    assert found.verdict == "refuses"
-    assert found.partitions["orders", 0].hwm.stored == 6
-    assert found.partitions["orders", 0].hwm.effective is None
-    assert found.steps[4].findings == ()
+    startup = plan_startup(small)
+    assert startup.verdict == "refuses"
+    assert startup.partitions["orders", 0].hwm.stored == 6
+    assert startup.partitions["orders", 0].hwm.effective is None
+    assert startup.steps[4].findings == ()
 
 
-@pytest.mark.parametrize("what", ["directory", "link"])
-def test_a_checkpoint_that_is_not_a_file_refuses(small: Path, what: str) -> None:
+@pytest.mark.parametrize(
+    "create",
+    [Path.mkdir, lambda path: path.symlink_to("partition_0.lock")],
+    ids=["directory", "link"],
+)
+def test_a_checkpoint_that_is_not_a_file_refuses(
+    small: Path, create: Callable[[Path], None]
+) -> None:
     path = small / "orders" / "partition_0.hwm"
     path.unlink()
-    if what == "directory":
-        path.mkdir()
-    else:
-        path.symlink_to("partition_0.lock")
-    found = plan_startup(small)
-    assert found.first_refusal is not None
-    assert (found.first_refusal.code, found.first_refusal.step) == ("checkpoint_not_regular", 5)
+    create(path)
+    startup = plan_startup(small)
+    assert startup.first_refusal is not None
+    assert (startup.first_refusal.code, startup.first_refusal.step) == ("checkpoint_not_regular", 5)
 
 
 def test_a_truncation_that_was_cut_off_is_resumed(small: Path) -> None:
@@ -176,16 +174,19 @@ def test_a_truncation_that_was_cut_off_is_resumed(small: Path) -> None:
     log.write_bytes(b"\0" * 8)
     assert plan_startup(small).verdict == "refuses"
     (small / "orders" / ".cursus_lifecycle_epoch.tmp").write_bytes(b"2\n")
-    found = plan_startup(small)
-    assert found.verdict == "starts_clean", "what will be emptied cannot stop a start"
-    assert "resume_truncation" in [action.kind for action in found.actions]
+    startup = plan_startup(small)
+    assert startup.verdict == "starts_clean", "what will be emptied cannot stop a start"
+    assert "resume_truncation" in [action.kind for action in startup.actions]
 
 
 def test_limits_refuse_only_where_the_configuration_sets_them(small: Path) -> None:
     assert plan_startup(small).verdict == "starts_clean"
-    found = plan_startup(small, StartupConfig(max_topics=1))
-    assert found.first_refusal is not None
-    assert (found.first_refusal.code, found.first_refusal.step) == ("topic_capacity_exceeded", 1)
+    startup = plan_startup(small, StartupConfig(max_topics=1))
+    assert startup.first_refusal is not None
+    assert (startup.first_refusal.code, startup.first_refusal.step) == (
+        "topic_capacity_exceeded",
+        1,
+    )
 
 
 def test_settings_are_picked_out_of_a_whole_configuration() -> None:
@@ -195,7 +196,7 @@ def test_settings_are_picked_out_of_a_whole_configuration() -> None:
     assert config == StartupConfig(max_topics=7)
 
 
-def test_every_segment_is_scanned_once(storage: Callable[[str], Path]) -> None:
+def test_every_segment_is_scanned_once(tmp_path: Path) -> None:
     class Counting(LogDirectory):
         def scan(
             self,
@@ -209,45 +210,49 @@ def test_every_segment_is_scanned_once(storage: Callable[[str], Path]) -> None:
             return super().scan(segment, visit, index, resume_from=resume_from)
 
     scans: Counter[str] = Counter()
-    handed: Counter[str] = Counter()
-    log_dir = storage("small-healthy")
+    records_by_segment: Counter[str] = Counter()
+    log_dir = copy_fixture("small-healthy", tmp_path)
 
     def sink(batch: RecordBatch) -> None:
-        handed[batch.segment.path] += len(batch)
+        records_by_segment[batch.segment.path] += len(batch)
 
     with Counting.at(str(log_dir)) as evidence:
-        found = plan_with_records(evidence, AS_OF, sink)
+        startup = plan_with_records(evidence, AS_OF, sink)
     assert set(scans.values()) == {1}
     assert len(scans) == len(list(log_dir.rglob("*.log")))
-    assert sum(handed.values()) == sum(item.log.record_count for item in found.partitions.values())
+    assert sum(records_by_segment.values()) == sum(
+        item.log.record_count for item in startup.partitions.values()
+    )
 
 
 def test_records_of_a_topic_that_nobody_declares_are_evidence_only(small: Path) -> None:
     (small / "strange").mkdir()
-    record = Record(b"strange", 0, 0, b"p", 1, 0, b"x", transactional_id=b"t")
+    record = Record(
+        b"strange", 0, 0, producer_id=b"p", sequence=1, payload=b"x", transactional_id=b"t"
+    )
     name = "partition_0_segment_00000000000000000000.log"
     (small / "strange" / name).write_bytes(encode_frame(record))
-    found = plan_startup(small)
-    assert found.first_refusal is not None
-    assert found.first_refusal.code == "undeclared_persisted_topic"
-    assert found.partitions["strange", 0].log.record_count == 1
-    assert not found.partitions["strange", 0].is_opened_by_broker
+    startup = plan_startup(small)
+    assert startup.first_refusal is not None
+    assert startup.first_refusal.code == "undeclared_persisted_topic"
+    assert startup.partitions["strange", 0].log.record_count == 1
+    assert not startup.partitions["strange", 0].is_opened_by_broker
 
 
-def test_an_unknown_directory_that_is_closed_to_us_decides_nothing(small: Path) -> None:
+def test_unreadable_lost_and_found_does_not_change_the_verdict(small: Path) -> None:
     class Closed(LogDirectory):
         @property
         def walk_findings(self) -> tuple[object, ...]:  # type: ignore[override]
-            told = finding("file_unreadable", "lost+found", effect="unknown")
-            return (*super().walk_findings, told)
+            unreadable = finding("file_unreadable", "lost+found", effect="unknown")
+            return (*super().walk_findings, unreadable)
 
     with Closed.at(str(small)) as evidence:
-        found = plan(evidence, None, AS_OF)
-    assert found.verdict == "starts_clean"
+        startup = plan(evidence, None, AS_OF)
+    assert startup.verdict == "starts_clean"
 
 
-def test_the_plan_is_the_same_each_time(storage: Callable[[str], Path]) -> None:
-    log_dir = storage("small-healthy")
+def test_the_plan_is_the_same_each_time(tmp_path: Path) -> None:
+    log_dir = copy_fixture("small-healthy", tmp_path)
     one, other = plan_startup(log_dir), plan_startup(log_dir)
     assert [(item.code, item.path, item.position) for item in one.findings] == [
         (item.code, item.path, item.position) for item in other.findings
@@ -255,7 +260,7 @@ def test_the_plan_is_the_same_each_time(storage: Callable[[str], Path]) -> None:
     assert one.actions == other.actions
 
 
-def test_effects_and_actions_know_every_word() -> None:
+def test_refuses_is_the_worst_effect_and_cut_log_is_an_action() -> None:
     assert EFFECT_ORDER[0] == "refuses"
     assert "cut_log" in ACTION_KINDS
 
@@ -273,25 +278,25 @@ def test_effects_and_actions_know_every_word() -> None:
         ("mixed_v1_v2_v3", "txn_recovery_pending", []),
     ],
 )
-def test_a_journal_that_stops_the_start(
+def test_transactions_of_a_refused_journal_get_their_findings(
     vector: str, code: str, expected: list[str], tmp_path: Path
 ) -> None:
     data = (ROOT / "golden" / "journal" / f"{vector}.journal").read_bytes()
     (tmp_path / "__transaction_state.journal").write_bytes(data)
     (tmp_path / "__topic_metadata.json").write_text('{"version": 3, "topics": []}')
-    found = plan_startup(tmp_path, as_of=timestamps.parse("2026-10-01T00:00:00Z"))
-    told = [item.detail for item in found.findings if item.code == code]
-    ids = [item.get("ids") or [item["transactional_id"]] for item in told]
+    startup = plan_startup(tmp_path, as_of=timestamps.parse("2026-10-01T00:00:00Z"))
+    details = [item.detail for item in startup.findings if item.code == code]
+    ids = [item.get("ids") or [item["transactional_id"]] for item in details]
     assert [name for each in ids for name in each] == expected
 
 
-def test_the_watermark_behind_the_last_of_all_offsets_is_written_once(small: Path) -> None:
+def test_watermark_at_the_maximum_offset_is_written_once(small: Path) -> None:
     last = 2**64 - 1
     for name in ("log", "index"):
         (small / "orders" / f"partition_0_segment_{0:020d}.{name}").unlink(missing_ok=True)
     log = small / "orders" / f"partition_0_segment_{last:020d}.log"
     log.write_bytes(encode_frame(Record(b"orders", 0, last)))
-    written = b"%d\n" % last
+    written = b"18446744073709551615\n"
     checkpoint = "orders/partition_0.hwm"
     changes = [change for item in plan_startup(small).openings for change in item.changes]
     assert [c.data for c in changes if c.path == checkpoint and isinstance(c, Replace)] == [written]
@@ -313,5 +318,9 @@ def test_a_disk_error_in_an_offset_index_is_a_finding(
         return real(fd, length, position)
 
     monkeypatch.setattr(os, "pread", failing)
-    (found,) = [item for item in plan_startup(small).findings if small / item.path == index]
-    assert (found.code, found.effect, found.step) == ("file_unreadable", "recovers", 2)
+    (index_finding,) = [item for item in plan_startup(small).findings if small / item.path == index]
+    assert (index_finding.code, index_finding.effect, index_finding.step) == (
+        "file_unreadable",
+        "recovers",
+        2,
+    )

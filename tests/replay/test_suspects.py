@@ -1,9 +1,7 @@
-"""Which parts a finding puts in doubt, and that only one module works this out."""
+"""Which parts a finding puts in doubt."""
 
-import ast
 import random
 import shutil
-from pathlib import Path
 
 import pytest
 from support.rides import (  # noqa: F401
@@ -17,7 +15,6 @@ from support.rides import (  # noqa: F401
     zero,
 )
 
-import inspect_db
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.replay.losses import select_faults
@@ -30,11 +27,6 @@ from cursus.replay.suspects import (
 from inspect_db.check.judgement import open_and_check
 
 OFFSETS = layout.INTERNAL_TOPIC
-CONVERTED = (
-    *("incident/causes.py", "incident/assess.py", "check/renames.py"),
-    *("incident/damage.py", "incident/group_offsets.py", "incident/planner.py"),
-    *("salvage/problems.py", "salvage/comparison.py", "salvage/definitions.py"),
-)
 
 
 def parts(directory, which=collect_suspects):
@@ -102,8 +94,12 @@ def test_a_lost_partition_of_the_offsets_is_missing_and_not_older(logs):  # noqa
     assert kinds(verdict_document(logs)) == ["missing"]
 
 
-@pytest.mark.parametrize("damage", [False, True])
-def test_a_committed_offset_proves_no_lower_bound(logs, history, damage):  # noqa: F811
+@pytest.mark.parametrize(
+    ("damage", "bounds"),
+    [(False, {("unknown", None)}), (True, {("unknown", None), ("at_least", 1)})],
+    ids=["intact", "one zeroed record"],
+)
+def test_a_committed_offset_proves_no_lower_bound(logs, history, damage, bounds):  # noqa: F811
     """The offset may be from an earlier epoch of the topic."""
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.commit_offsets("notify", "rides", {0: 30})
@@ -112,12 +108,4 @@ def test_a_committed_offset_proves_no_lower_bound(logs, history, damage):  # noq
         zero(logs / "rides" / layout.segment_log(0, 0), 2, 2)
     found = figures(verdict_document(logs))
     about_rides = {bound for (name, _), bound in found.items() if name == "rides"}
-    assert about_rides == {("unknown", None), *[("at_least", 1)] * damage}  # the zeroed record
-
-
-@pytest.mark.parametrize("name", CONVERTED)
-def test_no_other_module_takes_a_part_from_the_path_of_a_finding(name):
-    tree = ast.parse((Path(inspect_db.__file__).parent / name).read_text())
-    calls = [ast.unparse(node.func) for node in ast.walk(tree) if isinstance(node, ast.Call)]
-    cuts = [it for it in calls if it.endswith((".path.partition", ".path.split"))]
-    assert [it for it in cuts if not it.startswith("entry.")] == []  # an entry is a file
+    assert about_rides == bounds

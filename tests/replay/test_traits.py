@@ -37,4 +37,8 @@ def test_every_trait_is_used():
 
 
 def test_released_digests_omit_the_same_findings():
-    assert codes_with(Trait.NOT_IN_DIGEST) == {"txn_expiry_due", "file_changed_while_reading"}
+    assert codes_with(Trait.NOT_IN_DIGEST) == {
+        "txn_expiry_due",
+        "file_changed_while_reading",
+        "early_transactions_unchecked",
+    }

@@ -95,7 +95,7 @@ def test_everything_arrives_once_and_no_offset_is_set(cursus, client, saved, tmp
     for _ in range(2):
         found = cursus("restore", str(saved), "--execute")
         assert found.status == 0, found.err
-        assert "complete: restored and compared 3 topics, 4 groups, 11 records and 3" in found.err
+        assert "COMPLETELY: the broker has 11 records, 3 snapshots and 4 groups" in found.err
     assert read_values(client, "orders") == ORDERS
     orders, audit = (client.describe(name).definition for name in ("orders", "audit"))
     assert (orders.partitions, orders.idempotent, orders.policy.min_in_sync_replicas) == (
@@ -131,7 +131,7 @@ def test_positions_follow_the_records_and_are_applied_on_request(cursus, client,
     found = cursus("offset", "reset", "--from", file, "--execute")
     assert found.status == 1
     assert 'moving group auditor needs access to "audit" (as "eve")' in found.err
-    assert "moved 2 of 3 groups" in found.err
+    assert "Moved 2 of 3 groups" in found.err
     assert cursus("consume", "orders", "--group", "mail", "--until", "end").out == b"four\nfive\n"
     lags = [(row["topic"], row["lag"]) for row in cursus("offset", "get", "watch").rows]
     assert lags == [("carts", "3"), ("orders", "0"), ("orders", "0")], "one is never read"
@@ -155,14 +155,14 @@ def test_unreliable_offsets_give_no_positions(cursus, broker, saved):
         lambda text: [t.replace(b'played": true', b'played": false') for t in text],
     )
     found = cursus("restore", str(saved), "--execute")
-    assert (found.status, "complete" in found.err) == (0, False)
+    assert (found.status, "COMPLETELY" in found.err) == (0, False)
     assert not (saved / "positions.json").exists()
 
 
 def test_topics_restored_one_by_one_share_the_file_of_positions(cursus, broker, saved):
     for topic in ("orders", "carts"):
         found = cursus("restore", str(saved), "--execute", "--topic", topic)
-        assert (found.status, "complete" in found.err) == (0, False)
+        assert (found.status, "COMPLETELY" in found.err) == (0, False)
     assert positions(saved) == {
         ("mail", "orders"): 3,
         ("watch", "orders"): 5,
@@ -215,7 +215,7 @@ def test_a_changed_file_is_refused_before_anything_is_sent(cursus, client, saved
 def test_other_line_ends_and_encodings_are_no_change(cursus, broker, saved):
     for path in (saved / "orders-0.jsonl", saved / "salvage.json"):
         path.write_bytes(path.read_bytes().decode().replace("\n", "\r\n").encode("utf-16"))
-    assert "complete:" in cursus("restore", str(saved), "--execute").err
+    assert "COMPLETELY" in cursus("restore", str(saved), "--execute").err
 
 
 def test_a_missing_event_costs_only_its_aggregate(cursus, client, saved):
@@ -347,7 +347,7 @@ def test_with_logins_only_the_principal_is_admitted(
         monkeypatch.setenv("CURSUS_TOKEN", "secret")
         found = cursus("restore", str(saved), "--execute")
         assert "so root may read and write" in found.err
-        assert "complete:" in found.err
+        assert "COMPLETELY" in found.err
         audit = cursus("topic", "describe", "audit", "--json").json["definition"]
         assert (audit["read_acl"], audit["write_acl"]) == (["eve"], ["ann"])
 
@@ -394,7 +394,7 @@ def test_a_signal_puts_the_policy_back(cursus, client, saved, monkeypatch, numbe
     audit = client.topic("audit")
     assert (found.status, audit.auth_policy, audit.write_acl) == (128 + number, "acl", ("ann",))
     assert during == ["open"]
-    assert "run the command again to continue" in found.err
+    assert "To continue, run the command again" in found.err
 
 
 def test_a_restore_that_opens_a_topic_says_so_first(cursus, client, saved):

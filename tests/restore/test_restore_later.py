@@ -15,10 +15,10 @@ def test_records_and_snapshots_arrive_and_the_rest_is_named(cursus, broker, tmp_
     found = cursus("restore", str(saved), "--execute")
     assert found.status == 3, found.err
     said = " ".join(found.err.split())
-    assert "13 records and 3 snapshots" in said
+    assert "13 records, 3 snapshots" in said
     assert "does not store its event IDs" in said
     assert "group audit on ledger,parcels, because a group of this broker cannot list" in said
-    assert "complete:" not in said
+    assert "COMPLETELY" not in said
     with (
         sync.Client(f"127.0.0.1:{broker.port}") as client,
         sync.Consumer(client, "parcels", until="end") as consumer,

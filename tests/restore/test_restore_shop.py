@@ -95,7 +95,7 @@ def test_a_new_broker_serves_what_the_old_one_did(name, cursus, tmp_path, monkey
             broker.start()
         found = cursus(*command[1:])
         assert found.status == 0, found.err
-        assert ("complete:" in found.err) == (name == "shop-healthy")
+        assert ("COMPLETELY" in found.err) == (name == "shop-healthy")
         with sync.Client(broker.address) as client:
             new_settings, new_groups, new_logs = state(client, topics)
             assert (new_settings, new_groups) == (settings, groups)

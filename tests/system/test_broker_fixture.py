@@ -129,7 +129,7 @@ def test_a_failure_shows_the_log_or_the_reason(project: Project) -> None:
     parts = re.split(r"^_+ .*?test_(\w+) _+$", output, flags=re.MULTILINE)
     shown = dict(zip(parts[1::2], parts[2::2], strict=True))
     assert re.search(r"log of cursus_broker.*\[INFO\] stopped", shown["setup"], re.DOTALL)
-    assert re.search(r'as planned.*cursus_broker.*"ready after', shown["call"], re.DOTALL)
+    assert re.search(r"as planned.*cursus_broker.*ready after", shown["call"], re.DOTALL)
     assert re.match(r"\ncursus_broker: .* does not start .*manifest_json_invalid", shown["refused"])
     assert "partitions, but the limit is 1\n" in shown["settings_of_case"]
     assert shown["no_keyword"] == "\nthe mark cursus_broker takes keywords, such as case=NAME\n"

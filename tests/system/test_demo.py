@@ -10,8 +10,7 @@ from pathlib import Path
 
 import demo
 import pytest
-
-from system.test_examples import UNPACK, examples
+from support.manual_examples import UNPACK, examples
 
 README = demo.ROOT / "README.md"
 

@@ -20,6 +20,7 @@ import pytest
 from demo import on_a_terminal
 from server.running import free_port
 from support import database_help as help_
+from support.manual_examples import UNPACK, examples
 from support.warm_commands import warm_commands
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -27,13 +28,11 @@ PAGES = sorted([*ROOT.glob("docs/*.md"), ROOT / "README.md"])
 #: These pages are run by tests of their own, against a broker.
 ELSEWHERE = dict.fromkeys(("client.md", "events.md"), "tests/system/test_guide.py")
 ELSEWHERE["testing-applications.md"] = "tests/system/test_broker_fixture.py"
-BLOCK = re.compile(r"^```(sh|python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 #: The pages show this path in place of the temporary directory.
 SHOWN = "/srv/cursus"
 COLUMNS = 100
 ELLIPSIS = re.compile(r"^\[….*\]$")
 LINKED = ("tools", "fixtures", "docs")
-UNPACK = "tools/demo.py --into captures"
 #: `make setup` has installed what runs this test. After a block, the shell waits for a broker that
 #: the block started, and prints a mark and the exit status.
 BEGIN = """
@@ -46,17 +45,6 @@ end_of_block() {
 }
 trap 'kill $(jobs -p) 2> /dev/null; wait' EXIT
 """
-
-
-def examples(page: Path) -> list[tuple[str, str | None]]:
-    """The blocks of a page that run, each with the output that the page shows, if any."""
-    found: list[tuple[str, str | None]] = []
-    for kind, text in BLOCK.findall(page.read_text("utf-8")):
-        if kind != "text":
-            found.append((text if kind == "sh" else f"python - <<'END'\n{text}END\n", None))
-        elif found and found[-1][1] is None:
-            found[-1] = (found[-1][0], text)
-    return found
 
 
 @cache

@@ -91,3 +91,18 @@ def test_open_transactions_share_one_limit_also_after_a_restart(storage, monkeyp
     storage.run(fill())
     storage.restart()
     storage.run(go_on())
+
+
+@pytest.mark.parametrize("epoch", [0, 2])
+def test_only_the_current_epoch_owns_a_transaction(storage, epoch):
+    coordinator = storage.storage.inner.coordinator
+
+    async def stage_with_another_epoch():
+        begun(coordinator, "pay")
+        owner = begun(coordinator, "pay")
+        assert owner.epoch == 1
+        with pytest.raises(StoreError) as refusal:
+            stage(coordinator, owner._replace(epoch=epoch), "entry")
+        assert refusal.value.code == "producer_fenced"
+
+    storage.run(stage_with_another_epoch())

@@ -31,7 +31,7 @@ from cursus.storage.errors import StoreError, WriteRefusedError
 from cursus.storage.log.partition_log import PartitionLog
 
 
-def refuse(*_: object, **__: object) -> None:
+def refuse_append(*_: object, **__: object) -> None:
     """Instead of adding a record: nothing is written."""
     raise WriteRefusedError("insufficient_disk_space", "injected append failure")
 
@@ -54,13 +54,13 @@ COORDINATOR_CODES = {"generation_mismatch", "member_not_found", "missing_member"
 
 
 #: The catalogue has this name for something else.
-NAMED_OTHERWISE = {"partition_count_mismatch": "group_partition_count_mismatch"}
+RENAMED_CODES = {"partition_count_mismatch": "group_partition_count_mismatch"}
 
 
 def run(storage: Storage, step: dict[str, Any]) -> Any:
     """One step of a vector; the disk is full where it says that appends fail."""
     if storage.failing and step["op"] != "set_append_failure":
-        with patch.object(PartitionLog, "add", refuse):
+        with patch.object(PartitionLog, "add", refuse_append):
             return run_step(storage, step)
     return run_step(storage, step)
 
@@ -84,8 +84,8 @@ def run_step(storage: Storage, step: dict[str, Any]) -> Any:
         case "set_append_failure":
             storage.failing = args["on"]
         case "fetch_offset":
-            found = storage.groups.committed(*where, args["partition"])
-            assert step["result"] == {"found": found is not None, "offset": found or 0}
+            committed = storage.groups.committed(*where, args["partition"])
+            assert step["result"] == {"found": committed is not None, "offset": committed or 0}
         case "restart":
             storage.restart()
             assert storage.check_startup().consumers.status.as_dict() == step["status"]
@@ -95,7 +95,9 @@ def run_step(storage: Storage, step: dict[str, Any]) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("vector", VECTORS["write_path"], ids=lambda v: str(v["name"]))
-def test_write_path(vector: dict[str, Any], tmp_path: Path) -> None:
+def test_group_operations_append_the_records_of_the_vectors(
+    vector: dict[str, Any], tmp_path: Path
+) -> None:
     storage = Storage(tmp_path)
     written = 0
     for step in vector["steps"]:
@@ -105,16 +107,16 @@ def test_write_path(vector: dict[str, Any], tmp_path: Path) -> None:
         if "code" in step:
             with pytest.raises(StoreError) as error:
                 run(storage, step)
-            code = NAMED_OTHERWISE.get(step["code"], step["code"])
+            code = RENAMED_CODES.get(step["code"], step["code"])
             assert (error.value.code, error.value.message) == (code, step["error"])
             assert look_up_error(code)
         else:
             run(storage, step)
-        before, written = written, len(storage.records())
-        assert written - before == len(step["appended"])
+        records = storage.records()
+        written += len(step["appended"])
+        assert len(records) == written
         for item in step["appended"]:
-            expected = (item["partition"], item["offset"], item["key"], item["payload"])
-            assert expected in storage.records()
+            assert (item["partition"], item["offset"], item["key"], item["payload"]) in records
     assert as_states(storage.groups.states) == without_members(vector["final"]["groups"])
     assert storage.groups.partitions == vector["internal_partitions_at_end"]
     storage.restart()
@@ -138,18 +140,18 @@ def without_members(groups: Any) -> Any:
     }
 
 
-def test_what_is_not_run_is_what_the_coordinator_decides() -> None:
+def test_skipped_vector_steps_are_those_of_the_group_coordinator() -> None:
     """Every operation and code of the vectors is either run above or named there."""
     steps = [step for vector in VECTORS["write_path"] for step in vector["steps"]]
-    left = {step["op"] for step in steps} & COORDINATOR_OPERATIONS
-    assert left == COORDINATOR_OPERATIONS
-    codes = {step["code"] for step in steps if step["op"] not in left and "code" in step}
+    assert {step["op"] for step in steps} >= COORDINATOR_OPERATIONS
+    other_steps = [step for step in steps if step["op"] not in COORDINATOR_OPERATIONS]
+    codes = {step["code"] for step in other_steps if "code" in step}
     assert codes >= {"generation_mismatch", "not_owner"}
     assert codes - COORDINATOR_CODES >= {"topic_mismatch", "invalid_partition", "group_not_found"}
 
 
 @pytest.mark.parametrize("vector", VECTORS["internal_partition_count"], ids=str)
-def test_when_the_internal_topic_grows(vector: dict[str, Any]) -> None:
+def test_internal_partition_count_follows_the_number_of_groups(vector: dict[str, Any]) -> None:
     assert count_internal_partitions(vector["groups"]) == vector["partitions"]
 
 
@@ -158,9 +160,9 @@ def test_when_the_internal_topic_grows(vector: dict[str, Any]) -> None:
 
 @pytest.fixture
 def storage(tmp_path: Path) -> Any:
-    found = Storage(tmp_path)
-    yield found
-    found.close()
+    opened = Storage(tmp_path)
+    yield opened
+    opened.close()
 
 
 @pytest.mark.parametrize(
@@ -168,7 +170,9 @@ def storage(tmp_path: Path) -> Any:
     ["a\0b", "\udcff", "x" * (MAX_GROUP_NAME_BYTES + 1), "é" * (MAX_GROUP_NAME_BYTES // 2 + 1)],
     ids=["NUL", "bytes", "long", "long in bytes"],
 )
-def test_names_whose_key_would_not_be_that_of_the_payload(storage: Storage, name: str) -> None:
+def test_group_name_with_nul_invalid_utf8_or_too_many_bytes_is_rejected(
+    storage: Storage, name: str
+) -> None:
     with pytest.raises(StoreError) as error:
         storage.register("events", name, 1)
     assert error.value.code == "invalid_group_name"
@@ -177,7 +181,7 @@ def test_names_whose_key_would_not_be_that_of_the_payload(storage: Storage, name
     assert storage.register("events", "é" * (MAX_GROUP_NAME_BYTES // 2), 1)
 
 
-def test_topics_whose_key_would_not_be_that_of_the_payload(storage: Storage) -> None:
+def test_topic_name_with_nul_or_invalid_utf8_is_rejected(storage: Storage) -> None:
     for topic in ("a\0b", "\udcff"):
         with pytest.raises(StoreError):
             storage.register(topic, "g", 1)
@@ -201,7 +205,7 @@ def test_topics_whose_key_would_not_be_that_of_the_payload(storage: Storage) -> 
         (lambda g: g.groups.committed("no", "t", 0), "group_not_found"),
     ],
 )
-def test_numbers_and_names_that_no_record_can_hold(
+def test_invalid_offset_partition_or_group_writes_no_record(
     storage: Storage, request_: Callable[[Storage], object], code: str
 ) -> None:
     storage.register("t", "g", 2)
@@ -240,36 +244,40 @@ def test_epochs_go_above_every_record_of_the_group(tmp_path: Path) -> None:
 # -- failures ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", ["write", "fsync"])
-def test_nothing_counts_that_is_not_on_the_disk(kind: str, tmp_path: Path) -> None:
-    tape = OperationRecorder()
-    storage = Storage(tmp_path, tape)
+@pytest.mark.parametrize(
+    ("kind", "good_operations", "offset_after_restart"), [("write", 0, 5), ("fsync", 1, 9)]
+)
+def test_commit_is_not_visible_after_a_failed_write_or_fsync(
+    kind: str, good_operations: int, offset_after_restart: int, tmp_path: Path
+) -> None:
+    recorder = OperationRecorder()
+    storage = Storage(tmp_path, recorder)
     storage.register("t", "g", 1)
     storage.commit("g", "t", 0, 5)
-    tape.fail_at = len(tape.operations) + (0 if kind == "write" else 1)
+    recorder.fail_at = len(recorder.operations) + good_operations
     with pytest.raises(StoreError) as error:
         storage.commit("g", "t", 0, 9)
     assert error.value.code == "append_failed"
-    assert tape.operations[-1].kind == kind
+    assert recorder.operations[-1].kind == kind
     assert storage.groups.committed("g", "t", 0) == 5
     with pytest.raises(StoreError):  # that partition takes nothing until a restart
         storage.commit("g", "t", 0, 7)
     storage.close()
     # The machine goes on, so that what was written is there: the commit may have happened.
-    found = plan_of(tmp_path).consumers
-    assert found.groups["g"].offsets["t"][0] == (5 if kind == "write" else 9)
-    assert found.failure is None
+    replayed = plan_of(tmp_path).consumers
+    assert replayed.groups["g"].offsets["t"][0] == offset_after_restart
+    assert replayed.failure is None
 
 
 def test_the_internal_topic_does_not_grow_behind_a_failed_write(tmp_path: Path) -> None:
     """A key would move away from a record of unknown outcome that has its revision."""
-    tape = OperationRecorder()
-    storage = Storage(tmp_path, tape)
+    recorder = OperationRecorder()
+    storage = Storage(tmp_path, recorder)
     for number in range(49):
         storage.register("t", f"g{number}", 1)
     failed = partition_of(offset_key("g0", "t"), 4)
     storage.commit("g0", "t", 0, 1)
-    tape.fail_at = len(tape.operations)
+    recorder.fail_at = len(recorder.operations)
     with pytest.raises(StoreError):
         storage.commit("g0", "t", 0, 9)
     name = next(n for n in map(str, range(99)) if partition_of(group_key(n), 4) != failed)
@@ -281,14 +289,16 @@ def test_the_internal_topic_does_not_grow_behind_a_failed_write(tmp_path: Path) 
     storage.close()
 
 
-def test_growth_that_fails_is_no_error(tmp_path: Path) -> None:
-    tape = OperationRecorder()
-    storage = Storage(tmp_path, tape)
+def test_registration_succeeds_if_the_internal_topic_cannot_grow(tmp_path: Path) -> None:
+    recorder = OperationRecorder()
+    storage = Storage(tmp_path, recorder)
     for number in range(49):
         storage.register("t", f"g{number}", 1)
-    tape.fail_at = len(tape.operations) + 2  # behind the write and fsync of the registration
+    recorder.fail_at = (
+        len(recorder.operations) + 2
+    )  # behind the write and fsync of the registration
     assert storage.register("t", "fiftieth", 1)
-    assert tape.failed
+    assert recorder.failed
     assert storage.storage.inner.lifecycle.growth_warning is not None
     assert (storage.groups.partitions, len(storage.groups.states)) == (4, 50)
     assert storage.commit("fiftieth", "t", 0, 1)
@@ -337,10 +347,10 @@ def test_others_see_an_offset_when_it_is_durable(storage: Storage) -> None:
     assert storage.groups.states["g"].offsets == {"t": {0: 9, 1: 1}}
 
 
-def test_what_the_plan_found_is_not_changed(storage: Storage) -> None:
+def test_commits_do_not_modify_the_startup_plan(storage: Storage) -> None:
     storage.register("t", "g", 1)
     storage.restart()
-    found = storage.runtime.plan.consumers
+    replayed = storage.runtime.plan.consumers
     storage.commit("g", "t", 0, 1)
     storage.delete("g")
-    assert found.groups["g"].offsets == {}
+    assert replayed.groups["g"].offsets == {}

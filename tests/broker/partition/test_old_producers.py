@@ -3,6 +3,7 @@
 import os
 import random
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from campaigns.crash import recording
@@ -18,7 +19,7 @@ from support.upkeep_help import (
 )
 
 from cursus import layout
-from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.formats.record import Record
 from cursus.storage.compaction_child import compact_in_a_child
 from cursus.storage.log.compaction import compact_copies
@@ -56,10 +57,23 @@ def test_a_restart_keeps_forgotten_producers_out_of_the_checkpoint(tmp_path):
     assert producers_of(tmp_path, "prices") == {"b": 2, "d": 1}
 
 
-@pytest.mark.parametrize("disk_fails", [False, True])
-@pytest.mark.parametrize("policy", [{"retention_bytes": 1}, {"cleanup_policy": "compact"}])
-def test_a_retry_is_recognised_after_two_crashes_and_a_removal(tmp_path, policy, disk_fails):
-    world = ManualMachine()
+RETENTION = {"retention_bytes": 1}
+COMPACTION = {"cleanup_policy": "compact"}
+
+
+@pytest.mark.parametrize(
+    ("policy", "clean_up", "disk_fails", "skipped_reason", "offsets_left"),
+    [
+        (RETENTION, BlockingStorage.retain, False, "", []),
+        (RETENTION, BlockingStorage.retain, True, "checkpoint_not_written", [0, 1, 2, 3, 4]),
+        (COMPACTION, BlockingStorage.compact, False, "", [3, 4]),
+        (COMPACTION, BlockingStorage.compact, True, "checkpoint_not_written", [0, 1, 2, 3, 4]),
+    ],
+)
+def test_a_retry_is_recognised_after_two_crashes_and_a_removal(
+    tmp_path, policy, clean_up, disk_fails, skipped_reason, offsets_left
+):
+    manual = ManualMachine()
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         create(runtime.storage, **policy)
         for sequence in (1, 2, 3, 4):
@@ -70,13 +84,13 @@ def test_a_retry_is_recognised_after_two_crashes_and_a_removal(tmp_path, policy,
     assert producers_of(tmp_path, "prices") == {"early": 4}
     # The crash came between the two checkpoints, so "late" looks like a forgotten producer.
     (tmp_path / "prices" / layout.hwm_file_name(0)).write_text("5\n")
-    with BlockingRuntime.start(str(tmp_path), None, world.machine) as runtime:
+    with BlockingRuntime.start(str(tmp_path), None, manual.machine) as runtime:
         storage, log = runtime.storage, runtime.storage.partition("prices", 0)
         log.roll()
-        world.fails = lambda item: disk_fails and b"late" in item.data and "producers" in item.path
-        result = (storage.retain if "retention_bytes" in policy else storage.compact)("prices", 0)
-        assert result.skipped_reason == "checkpoint_not_written" * disk_fails
-        assert (len(list(log.records())) == 5) == disk_fails
+        if disk_fails:
+            manual.fails = lambda write: b"late" in write.data and "producers" in write.path
+        assert clean_up(storage, "prices", 0).skipped_reason == skipped_reason
+        assert [record.offset for record in log.records()] == offsets_left
         assert not list(tmp_path.glob("prices/*.compacting"))
         crash(runtime)
     with BlockingRuntime.start(str(tmp_path)) as runtime:
@@ -86,14 +100,14 @@ def test_a_retry_is_recognised_after_two_crashes_and_a_removal(tmp_path, policy,
 @pytest.mark.slow
 @pytest.mark.parametrize("compact", [compact_copies, compact_in_a_child])
 def test_compaction_reads_again_only_if_forgetting_gives_it_work(tmp_path, compact):
-    passes, world = [], ManualMachine()
-    machine = replace(world.machine, compact=lambda *given: passes.append(1) or compact(*given))
+    manual, counted_compact = ManualMachine(), Mock(wraps=compact)
+    machine = replace(manual.machine, compact=counted_compact)
     with BlockingRuntime.start(str(tmp_path), None, machine) as runtime:
         storage = runtime.storage
         create(storage, cleanup_policy="compact")
         for name in "abcde":
             send(storage, name)
-            world.now += MINUTE
+            manual.now += MINUTE
         storage.partition("prices", 0).roll()
         results = []
         for minutes in (9, 4.5, 3.5, 2.5):
@@ -101,10 +115,16 @@ def test_compaction_reads_again_only_if_forgetting_gives_it_work(tmp_path, compa
             storage.producers("prices", 0).forget({f"job-{minutes}"})
             storage.forget_producers("prices", 0, int(minutes * MINUTE))
             result = storage.compact("prices", 0)
-            results.append((result.skipped_reason, result.records_removed, len(passes)))
+            results.append(
+                (result.skipped_reason, result.records_removed, counted_compact.call_count)
+            )
     # Half of the bytes must be removable, and each forgotten producer releases a fifth.
-    skipped = [("no_superseded_records", 0, 1), ("dirty_ratio", 0, 1), ("dirty_ratio", 0, 1)]
-    assert results == [*skipped, ("", 3, 2)]
+    assert results == [
+        ("no_superseded_records", 0, 1),
+        ("dirty_ratio", 0, 1),
+        ("dirty_ratio", 0, 1),
+        ("", 3, 2),
+    ]
 
 
 def fill_with_superseded_segments(storage):
@@ -115,7 +135,7 @@ def fill_with_superseded_segments(storage):
         storage.partition("prices", 0).roll()
 
 
-def test_emptied_segments_go_unless_they_explain_a_gap(tmp_path):
+def test_empty_compacted_segments_are_removed_unless_they_explain_a_gap(tmp_path):
     with store(tmp_path, ManualMachine()) as broker:
         fill_with_superseded_segments(broker.storage)
         broker.after(3 * MINUTE)
@@ -129,7 +149,7 @@ def test_emptied_segments_go_unless_they_explain_a_gap(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_power_loss_while_emptied_segments_go_loses_nothing():
+def test_power_loss_while_empty_segments_are_removed_loses_no_record():
     def started(system):
         return BlockingRuntime.start(ROOT, SETTINGS, recording.machine(system))
 
@@ -144,8 +164,10 @@ def test_a_power_loss_while_emptied_segments_go_loses_nothing():
     assert sum(event.kind == "unlink" for event in system.trace) == 9
     for event in system.trace:
         disk.take(event)
-        for left in disk.states(random.Random(0)) if event.kind == "unlink" else ():
-            with started(MemoryFileSystem(left, clock=recording.NOON)) as runtime:
+        if event.kind != "unlink":
+            continue
+        for crashed_tree in disk.states(random.Random(0)):
+            with started(MemoryFileSystem(crashed_tree, clock=recording.NOON)) as runtime:
                 assert runtime.plan.verdict == "starts_clean", runtime.plan.first_cause
                 log = runtime.storage.partition("prices", 0)
                 assert [it.offset for it in log.records()] == [2, 6]

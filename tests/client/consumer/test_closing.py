@@ -45,29 +45,31 @@ def address(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_close_commits_only_finished_work_and_is_not_silent(address, caplog, name):
-    assert outcome_of(name, address, name, caplog) in PROGRAMS[name][1]
+def test_close_commits_only_finished_work_and_warns_if_in_doubt(address, caplog, name):
+    check_program(name, address, name, caplog)
 
 
-def outcome_of(name, address, group, caplog):
+def check_program(name, address, group, caplog):
+    """Run a program of ``client.closings``, and check its committed offset and its warnings."""
+    _, allowed_outcomes = PROGRAMS[name]
     execute(name, address, group)
     warnings = sum("commit()" in message for message in caplog.messages)
     with sync.Client(address) as client:
         assert client.group(group).member_count == 0
-        return client.committed(group, "t", 0), warnings
+        assert (client.committed(group, "t", 0), warnings) in allowed_outcomes
 
 
 @pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_the_rule_holds_on_uvloop(address, caplog, monkeypatch, name):
+def test_close_commits_only_finished_work_on_uvloop(address, caplog, monkeypatch, name):
     for module in (asyncio, asyncio.events):
         monkeypatch.setattr(module, "new_event_loop", uvloop.new_event_loop)
-    assert outcome_of(name, address, f"uvloop-{name}", caplog) in PROGRAMS[name][1]
+    check_program(name, address, f"uvloop-{name}", caplog)
 
 
 @pytest.mark.slow
-def test_the_rule_holds_for_greenlets(address):
+def test_close_commits_only_finished_work_in_greenlets(address):
     expected = {
         "in_the_main_greenlet": COMMITTED,
         "in_another_greenlet": COMMITTED,
@@ -87,16 +89,27 @@ def test_the_rule_holds_for_greenlets(address):
     ]
     warnings = json.loads(subprocess.check_output(command, timeout=120))
     with sync.Client(address) as client:
-        found = {name: (client.committed(name, "t", 0), warnings[name]) for name in expected}
-    assert found == expected
+        commits_and_warnings = {
+            name: (client.committed(name, "t", 0), warnings[name]) for name in expected
+        }
+    assert commits_and_warnings == expected
 
 
-@pytest.mark.parametrize("way", ["get", "get_many", "page"])
-def test_the_search_for_a_waiting_thread_does_not_sleep_on_the_loop(address, monkeypatch, way):
-    sleep, sleepers = time.sleep, []
+@pytest.mark.parametrize(
+    ("way", "take_first"),
+    [
+        ("get", lambda record: record),
+        ("get_many", lambda records: records[0]),
+        ("page", lambda page: next(iter(page))),
+    ],
+)
+def test_the_search_for_a_waiting_thread_does_not_sleep_on_the_loop(
+    address, monkeypatch, way, take_first
+):
+    sleep, sleeping_loops = time.sleep, []
 
-    def noted(seconds):
-        sleepers.append(asyncio._get_running_loop())
+    def record_sleep(seconds):
+        sleeping_loops.append(asyncio._get_running_loop())
         sleep(seconds)
 
     def call(work):
@@ -108,15 +121,15 @@ def test_the_search_for_a_waiting_thread_does_not_sleep_on_the_loop(address, mon
         await consumer.start()
         return asyncio.get_running_loop()
 
-    monkeypatch.setattr(time, "sleep", noted)
+    monkeypatch.setattr(time, "sleep", record_sleep)
     monkeypatch.setattr("cursus.client.consumer.commit_on_close._SEARCH_SECONDS", 0.02)
     consumer = Consumer(Client(address), "t", group=f"awake-{way}")
-    with a_portal() as waited:
-        loop = waited(start())
+    with a_portal() as call_on_loop:
+        loop = call_on_loop(start())
         result = call(getattr(consumer, way)())
-        assert (result if way == "get" else next(iter(result))).value == b"a"
+        assert take_first(result).value == b"a"
         call(consumer.client.close())
-    assert loop not in sleepers
+    assert loop not in sleeping_loops
 
 
 def test_a_short_time_limit_survives_the_search_for_a_waiting_thread(address):
@@ -155,16 +168,26 @@ def test_a_late_result_commits_in_a_job_that_an_except_block_has_started(address
 
 
 def test_a_consumer_that_does_not_commit_does_not_warn(address, caplog):
-    with sync.Client(address) as client, sync.Consumer(client, "t", group="g", commit=None) as c:
-        PROGRAMS["sync_thread_that_has_ended"][0](c)
+    program, _ = PROGRAMS["sync_thread_that_has_ended"]
+    with (
+        sync.Client(address) as client,
+        sync.Consumer(client, "t", group="g", commit=None) as consumer,
+    ):
+        program(consumer)
     assert not caplog.messages
 
 
 @pytest.mark.parametrize(
     "method",
     [
-        *(getattr(Consumer, name) for name in ("get", "get_many", "page", "close", "__anext__")),
-        *(getattr(cursus.AsyncConsumer, name) for name in ("anext", "close", "__anext__")),
+        Consumer.get,
+        Consumer.get_many,
+        Consumer.page,
+        Consumer.close,
+        Consumer.__anext__,
+        cursus.AsyncConsumer.anext,
+        cursus.AsyncConsumer.close,
+        cursus.AsyncConsumer.__anext__,
         Runtime.start,
     ],
 )
@@ -206,7 +229,7 @@ def test_a_callback_cannot_wait_for_its_own_client(address):
 
 
 @pytest.mark.parametrize("way", ["get", "get_many", "page"])
-def test_reading_on_after_a_failed_task_is_not_silent(address, caplog, way):
+def test_reading_after_a_failed_task_logs_a_warning(address, caplog, way):
     async def main():
         async with Client(address) as client, Consumer(client, "t", group=f"on-{way}") as consumer:
             await asyncio.gather(consumer.get())
@@ -215,11 +238,12 @@ def test_reading_on_after_a_failed_task_is_not_silent(address, caplog, way):
             await getattr(consumer, way)()
 
     run(main())
-    assert ["count as processed" in message for message in caplog.messages] == [True]
+    (warning,) = caplog.messages
+    assert "count as processed" in warning
 
 
 @pytest.mark.parametrize("together", [asyncio.gather, in_a_group])
-def test_reading_on_after_a_dropped_result_is_not_silent(address, caplog, together):
+def test_reading_after_a_dropped_result_logs_a_warning(address, caplog, together):
     async def main():
         group = f"on-{together.__name__}"
         async with Client(address) as client, Consumer(client, "t", group=group) as consumer:
@@ -227,17 +251,19 @@ def test_reading_on_after_a_dropped_result_is_not_silent(address, caplog, togeth
             assert (await consumer.get()).value == b"b"
 
     run(main())
-    assert ["count as processed" in message for message in caplog.messages] == [True]
+    (warning,) = caplog.messages
+    assert "count as processed" in warning
 
 
-def test_a_partition_that_moves_with_uncommitted_records_is_named(address, caplog):
+def test_rebalance_with_uncommitted_records_logs_the_moved_partitions(address, caplog):
     async def main():
         async with Client(address) as client, Producer(client) as producer:
             await client.create_topic("two", 2)
             for partition in (0, 1):
                 await producer.send("two", "x", partition=partition)
             async with Consumer(client, "two", group="m", commit=None, heartbeat=0.02) as first:
-                assert len([await first.get(), await first.get()]) == 2
+                records = [await first.get(), await first.get()]
+                assert {record.partition for record in records} == {0, 1}
                 async with Consumer(client, "two", group="m", commit=None) as second:
                     while len(first.status()) == 2:
                         await asyncio.sleep(0.01)
@@ -246,7 +272,7 @@ def test_a_partition_that_moves_with_uncommitted_records_is_named(address, caplo
     run(main())
 
 
-def test_a_callback_that_would_never_run_is_named(address, caplog):
+def test_async_on_rebalance_callback_logs_a_warning(address, caplog):
     async def changed(_revoked, _gained):
         raise AssertionError
 
@@ -271,8 +297,10 @@ def test_the_official_consumer_commits_a_close_with_a_time_limit(address):
         assert client.committed("official", "t", 0) == 1
 
 
-@pytest.mark.parametrize("collected", [0, 1])
-def test_the_official_consumer_commits_a_late_result_only_if_it_is_used(address, collected):
+@pytest.mark.parametrize(("collected", "committed"), [(False, 0), (True, 1)])
+def test_the_official_consumer_commits_a_late_result_only_if_it_is_used(
+    address, collected, committed
+):
     async def main():
         config = cursus.ConsumerConfig(topic="t", brokers=[address], group_id=f"late-{collected}")
         async with cursus.AsyncConsumer(config) as consumer:
@@ -282,4 +310,4 @@ def test_the_official_consumer_commits_a_late_result_only_if_it_is_used(address,
 
     run(main())
     with sync.Client(address) as client:
-        assert client.committed(f"late-{collected}", "t", 0) == collected
+        assert client.committed(f"late-{collected}", "t", 0) == committed

@@ -150,7 +150,7 @@ def test_threads_that_share_a_consumer_get_each_record_once(ten):
     assert read_offset_and_member_count(ten) == (20_000, 0)
 
 
-@pytest.mark.parametrize("most", [0, -1, 1.5, "3"])
+@pytest.mark.parametrize("most", [0, -1, 1.5, "three"])
 def test_a_wrong_limit_takes_no_record(ten, most):
     with sync.Consumer(ten, "t") as consumer:
         with pytest.raises(ValueError, match="max_records must be"):

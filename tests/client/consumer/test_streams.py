@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 import pytest
 from support.broker_process import BrokerProcess
@@ -28,35 +28,46 @@ from cursus.client.consumer.fetcher import StreamSource
 RECORDED = session_steps("transcripts/stream.jsonl")
 
 
-async def replay_stream(connection: str) -> tuple[list[Any], CursusError | None, bool]:
-    """What a stream makes of the recorded answers of one connection.
+#: The offsets and values that the recorded broker pushes.
+RECORDS = [(0, "hello world"), (1, "x"), (2, "x"), (3, "x"), (4, "x"), (5, "in txn"), (6, "in txn")]
+KEEP_ALIVE = None
 
-    Gives the records or ``None`` for each frame, the error at the end, and whether the bytes
-    that were sent are those of the recording.
-    """
+
+class ReplayedStream(NamedTuple):
+    pages: list[list[tuple[int, str]] | None]  # the records of each frame, or KEEP_ALIVE
+    error: CursusError | None
+    requests_match_recording: bool
+
+
+async def replay_stream(connection: str) -> ReplayedStream:
+    """Read a stream from a server that sends the recorded responses of ``connection``."""
     session = [step for step in RECORDED if step["conn"] == connection]
     frames = sum(len(step["replies_hex"]) for step in session[1:])
-    same: list[bool] = []
+    sent_as_recorded: list[bool] = []
     serving: list[asyncio.Task[None]] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         serving.append(asyncio.current_task())  # type: ignore[arg-type]
         for step in session:
             wanted = bytes.fromhex(step["send_hex"])
-            same.append(await reader.readexactly(len(wanted)) == wanted)
+            sent_as_recorded.append(await reader.readexactly(len(wanted)) == wanted)
             writer.writelines(map(bytes.fromhex, step["replies_hex"]))
         await reader.read()
         writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     client = Client(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
-    given = dict(session[1]["request"]["fields"])
-    stream, offset, found = StreamSource(client, given), 0, []
+    request_fields = dict(session[1]["request"]["fields"])
+    stream, offset, pages = StreamSource(client, request_fields), 0, []
     try:
         for _ in range(frames):
             page = await stream.read_page(offset, asyncio.get_running_loop().time() + 60)
-            found.append(page and [(r.offset, r.value.decode()) for r in page.records()])
-            offset = offset if page is None or page.next_offset is None else page.next_offset
+            if page is None:
+                pages.append(KEEP_ALIVE)
+                continue
+            pages.append([(record.offset, record.value.decode()) for record in page.records()])
+            if page.next_offset is not None:
+                offset = page.next_offset
         error = None
     except CursusError as caught:
         error = caught
@@ -64,25 +75,26 @@ async def replay_stream(connection: str) -> tuple[list[Any], CursusError | None,
     await client.close()
     server.close()
     await asyncio.wait(serving)
-    return found, error, all(same)
+    return ReplayedStream(pages, error, all(sent_as_recorded))
 
 
-def test_the_recorded_streams_are_understood() -> None:
-    """Data and a keep-alive until another stream takes over; and one record in each frame."""
-
+def test_stream_delivers_records_and_a_keep_alive_until_another_replaces_it() -> None:
     async def main() -> None:
-        reply = next(step["reply"] for step in RECORDED if step["name"].startswith("stream data"))
-        records = [(item["offset"], item["payload"]) for item in reply[0]["batch"]["records"]]
-        found, error, same = await replay_stream("a")
-        assert found == [records, None]
-        assert isinstance(error, Fenced)
-        assert (error.code, error.fields["offset"]) == ("replaced", "7")
-        assert same
-        found, error, same = await replay_stream("s8")
-        assert found == [[record] for record in records][: len(found)]
-        assert found
-        assert error is None
-        assert same
+        stream = await replay_stream("a")
+        assert stream.pages == [RECORDS, KEEP_ALIVE]
+        assert isinstance(stream.error, Fenced)
+        assert (stream.error.code, stream.error.fields["offset"]) == ("replaced", "7")
+        assert stream.requests_match_recording
+
+    run(main())
+
+
+def test_stream_with_one_record_per_frame_gives_one_page_per_record() -> None:
+    async def main() -> None:
+        stream = await replay_stream("s8")
+        assert stream.pages == [[record] for record in RECORDS]
+        assert stream.error is None
+        assert stream.requests_match_recording
 
     run(main())
 
@@ -91,14 +103,14 @@ def test_the_recorded_streams_are_understood() -> None:
     ("connection", "kind", "code"),
     [("s5", InvalidRequest, "invalid_stream_syntax"), ("s6", BrokerFailed, "command_failed")],
 )
-def test_a_stream_that_is_refused_says_why(
+def test_rejected_stream_raises_the_error_code_of_the_broker(
     connection: str, kind: type[CursusError], code: str
 ) -> None:
     async def main() -> None:
-        found, error, _ = await replay_stream(connection)
-        assert not found
-        assert isinstance(error, kind)
-        assert error.code == code
+        stream = await replay_stream(connection)
+        assert stream.pages == []
+        assert isinstance(stream.error, kind)
+        assert stream.error.code == code
 
     run(main())
 
@@ -111,14 +123,14 @@ def test_pushed_records_arrive_over_a_restart_and_are_committed(
         async with Client(broker.address, tls=broker.tls) as client, Producer(client) as producer:
             await client.create_topic("t", 2)
             async with Consumer(client, "t", group="g", push=True, heartbeat=60) as consumer:
-                found = []
+                values = []
                 for n in range(40):
                     if n == 20:
                         await asyncio.to_thread(broker.kill, signal.SIGTERM)
                         await asyncio.to_thread(broker.start)
                     await producer.send("t", str(n), partition=n % 2)
-                    found.append(int((await consumer.get(60)).value))
-                assert found == list(range(40))
+                    values.append(int((await consumer.get(60)).value))
+                assert values == list(range(40))
             assert [await client.committed("g", "t", part) for part in (0, 1)] == [20, 20]
 
     with BrokerProcess(tmp_path / "logs", transport=transport) as broker:
@@ -142,8 +154,8 @@ def test_a_slow_reader_of_a_stream_holds_little_and_misses_nothing(served: Broke
                 for link in client._open_connections:
                     if link._buffered_frames:
                         link.abort()  # as after the deadline of the broker
-                found = [first, *[await consumer.get(60) for _ in range(299)]]
-                assert [int(record.value) for record in found] == list(range(300))
+                records = [first, *[await consumer.get(60) for _ in range(299)]]
+                assert [int(record.value) for record in records] == list(range(300))
 
     run(main())
 

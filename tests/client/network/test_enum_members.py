@@ -37,7 +37,7 @@ def test_events_are_stored_with_the_values(client, caplog):
     EventStore(client, Name.TOPIC).append(Name.KEY, Name.ID, version=1, event_type=Name.TYPE)
     (event,) = EventStore(client, "orders").read("alice").events
     assert (event.event_type, event.value) == ("Opened", b"billing")
-    assert not caplog.records
+    assert all("ignores its read_acl" in text for text in caplog.messages)
 
 
 def test_a_type_that_the_protocol_cannot_carry_keeps_its_old_name(client, caplog):

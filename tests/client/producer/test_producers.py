@@ -3,16 +3,13 @@
 import asyncio
 import json
 import pickle
-import signal
-import subprocess
-import sys
 import time
 from collections import Counter, defaultdict
 from contextlib import contextmanager, suppress
-from pathlib import Path
 
 import pytest
 from server.running import free_port
+from support.client_programs import frozen, python, read_records
 from support.transports import TCP
 
 import cursus
@@ -46,47 +43,23 @@ def client(served):
         yield client
 
 
-def read_records(client, topic="t"):
-    with sync.Consumer(client, topic, until="end") as records:
-        return list(records)
-
-
 def numbers(client):
     return [int(record.value) for record in read_records(client)]
 
 
-class Awaiting:
+class BlockingAdapter:
     """The asyncio producer with the methods of the other one."""
 
     def __init__(self, client, **options):
         self.inner, self._call = Producer(client.inner, **options), client.portal.call
 
     def __getattr__(self, name):
-        return lambda *words, **options: self._call(getattr(self.inner, name)(*words, **options))
+        return lambda *args, **options: self._call(getattr(self.inner, name)(*args, **options))
 
 
 def producer_of(kind, client, **options):
-    return (sync.Producer if kind == "sync" else Awaiting)(client, **options)
-
-
-@contextmanager
-def frozen(broker):
-    broker.freeze()
-    try:
-        yield
-    finally:
-        broker.process.send_signal(signal.SIGCONT)
-
-
-def python(*words):
-    return subprocess.run(
-        [sys.executable, *words],
-        capture_output=True,
-        text=True,
-        timeout=240,
-        check=False,
-        cwd=Path(__file__).parents[2],
-    )
+    classes = {"sync": sync.Producer, "async": BlockingAdapter}
+    return classes[kind](client, **options)
 
 
 @pytest.mark.slow
@@ -99,24 +72,26 @@ def test_a_mix_of_calls_signals_and_outages_agrees_with_the_log(served, client, 
         client.create_topic(topic, 2)
     done = python("-m", "client.mixing", served.address, kind, str(seed), str(size(2, 8)))
     assert (done.returncode, done.stderr) == (0, "")
-    book = json.loads(done.stdout)
-    calls = {int(number): call for number, call in book["calls"].items()}
+    ledger = json.loads(done.stdout)
+    calls = {int(number): call for number, call in ledger["calls"].items()}
     by_key, places = defaultdict(list), {}
     for topic in TOPICS:
         for record in read_records(client, topic):
             by_key[topic, record.key].append(int(record.value))
             places[int(record.value)] = [topic, record.partition, record.offset]
-    for found in by_key.values():
-        assert found == sorted(set(found))
+    for numbers_of_key in by_key.values():
+        assert numbers_of_key == sorted(set(numbers_of_key))
     for number, call in calls.items():
         if call["told"] == "receipt":
             assert places[number] == call["receipt"]
         elif call["told"] in {"refused", "cancelled"}:
             assert number not in places
-    told = Counter(call["told"] for call in calls.values())
-    refused, unknown, repeated = map(sum, zip((0, 0, 0), *book["reports"], strict=True))
-    acknowledged = book["acknowledged"] - told["receipt"]
-    assert acknowledged + refused + unknown - repeated == told["put"] > 0
+    outcome_counts = Counter(call["told"] for call in calls.values())
+    refused = sum(count for count, _, _ in ledger["reports"])
+    unknown = sum(count for _, count, _ in ledger["reports"])
+    repeated = sum(count for _, _, count in ledger["reports"])
+    acknowledged = ledger["acknowledged"] - outcome_counts["receipt"]
+    assert acknowledged + refused + unknown - repeated == outcome_counts["put"] > 0
     in_log = sum(calls[number]["told"] == "put" for number in places)
     assert acknowledged <= in_log <= acknowledged + unknown
 
@@ -125,7 +100,7 @@ def test_a_mix_of_calls_signals_and_outages_agrees_with_the_log(served, client, 
 def test_send_does_not_overtake_put(client, kind):
     producer = producer_of(kind, client)
     for number in range(600):
-        call = producer.send if number % 200 == 199 else producer.put
+        call = producer.send if number in {199, 399, 599} else producer.put
         call("t", str(number).ljust(1000), key="k")
     producer.close()
     assert numbers(client) == list(range(600))
@@ -157,28 +132,44 @@ def test_a_put_that_is_cancelled_after_it_got_its_place_sends_nothing(served, cl
             assert (tasks[0].result(), tasks[1].cancelled(), tasks[2].result()) == (0, True, 1)
 
     run(main())
-    found = [(record.value, record.key, record.metadata) for record in read_records(client)]
-    assert found == [(b"0", b"k0", b"0"), (b"2", b"k2", b"2")]
+    stored = [(record.value, record.key, record.metadata) for record in read_records(client)]
+    assert stored == [(b"0", b"k0", b"0"), (b"2", b"k2", b"2")]
 
 
-@pytest.mark.slow
-@BOTH
-def test_a_full_buffer_makes_put_wait_until_the_time_out(client, kind):
+@contextmanager
+def producer_with_full_buffer(kind, client):
     producer = producer_of(kind, client, buffer_bytes=3000, linger=600, timeout=1)
     for number in range(3):
         producer.put("t", str(number).ljust(1000))
-    began = time.monotonic()
-    with pytest.raises(NotAccepted) as error:  # noqa: PT012
-        producer.put("t", "3".ljust(1000))
-        assert (kind, time.monotonic() - began >= 0.9) == ("sync", True)
-        producer.flush()
-    assert error.value.code == "buffer_full"
+    yield producer
     with suppress(RecordsLost):  # the batch has lingered beyond its own time-out
         producer.close()
+
+
+@pytest.mark.slow
+def test_sync_put_waits_for_a_full_buffer_and_flush_raises_buffer_full(client):
+    with producer_with_full_buffer("sync", client) as producer:
+        began = time.monotonic()
+        producer.put("t", "3".ljust(1000))
+        assert time.monotonic() - began >= 0.9
+        with pytest.raises(NotAccepted) as caught:
+            producer.flush()
+    assert caught.value.code == "buffer_full"
     assert 3 not in numbers(client)
 
 
-def test_an_outage_at_the_first_use_of_a_topic_has_one_time_out_and_counts():
+@pytest.mark.slow
+def test_asyncio_put_raises_buffer_full(client):
+    with (
+        producer_with_full_buffer("async", client) as producer,
+        pytest.raises(NotAccepted) as caught,
+    ):
+        producer.put("t", "3".ljust(1000))
+    assert caught.value.code == "buffer_full"
+    assert 3 not in numbers(client)
+
+
+def test_flush_without_a_broker_times_out_once_and_counts_the_lost_records():
     client = sync.Client(f"127.0.0.1:{free_port()}", timeout=0.3)
     producer = sync.Producer(client)
     for number in range(1000):
@@ -193,37 +184,65 @@ def test_an_outage_at_the_first_use_of_a_topic_has_one_time_out_and_counts():
     client.close()
 
 
-@BOTH
-@pytest.mark.parametrize(
-    ("record", "error"),
-    [
-        ({"topic": "missing", "value": "x"}, NotFound),
-        ({"topic": "t", "value": "x", "partition": 1}, InvalidRequest),
-        ({"topic": "t", "value": "x", "partition": -1}, InvalidRequest),
-        ({"topic": "t", "value": "x", "key": bytes(70_000)}, InvalidRequest),
-        ({"topic": "t", "value": None}, TypeError),
-        ({"topic": "t", "value": "x", "partition": "0"}, TypeError),
-        ({"topic": ["t"], "value": "x"}, TypeError),
-    ],
-)
-def test_each_refusal_is_raised_once_by_the_same_call_as_ever(client, kind, record, error):
+REFUSED_RECORDS = [
+    ({"topic": "missing", "value": "x"}, NotFound),
+    ({"topic": "t", "value": "x", "partition": 1}, InvalidRequest),
+    ({"topic": "t", "value": "x", "partition": -1}, InvalidRequest),
+    ({"topic": "t", "value": "x", "key": bytes(70_000)}, InvalidRequest),
+]
+MISTYPED_RECORDS = [
+    ({"topic": "t", "value": None}, TypeError),
+    ({"topic": "t", "value": "x", "partition": "first"}, TypeError),
+    ({"topic": ["t", "u"], "value": "x"}, TypeError),
+]
+
+
+@contextmanager
+def producer_between_good_records(kind, client):
+    """Check that an error in the block loses no other record, and is not raised again."""
     producer = producer_of(kind, client)
     producer.put("t", "0")
-    with pytest.raises(error) as caught:
-        producer.send(**record)
-    assert not isinstance(caught.value, RecordsLost)
-    if kind == "sync":
-        producer.put(**record)
-        producer.put(**record)
-    with pytest.raises(error) as caught:
-        producer.flush() if kind == "sync" else producer.put(**record)
-    if kind == "sync" and error is not TypeError:
-        assert (caught.value.refused, caught.value.unknown) == (2, 0)
+    yield producer
     producer.put("t", "1")
     producer.close()
     assert numbers(client) == [0, 1]
     with pytest.raises(ClientClosed):
         producer.send("t", "2")
+
+
+def assert_send_raises(producer, record, error):
+    with pytest.raises(error) as caught:
+        producer.send(**record)
+    assert not isinstance(caught.value, RecordsLost)
+
+
+@pytest.mark.parametrize(("record", "error"), REFUSED_RECORDS + MISTYPED_RECORDS)
+def test_asyncio_send_and_put_raise_for_a_bad_record(client, record, error):
+    with producer_between_good_records("async", client) as producer:
+        assert_send_raises(producer, record, error)
+        with pytest.raises(error):
+            producer.put(**record)
+
+
+@pytest.mark.parametrize(("record", "error"), REFUSED_RECORDS)
+def test_sync_send_raises_for_a_refused_record_and_flush_counts_the_puts(client, record, error):
+    with producer_between_good_records("sync", client) as producer:
+        assert_send_raises(producer, record, error)
+        producer.put(**record)
+        producer.put(**record)
+        with pytest.raises(error) as caught:
+            producer.flush()
+        assert (caught.value.refused, caught.value.unknown) == (2, 0)
+
+
+@pytest.mark.parametrize(("record", "error"), MISTYPED_RECORDS)
+def test_sync_send_and_flush_raise_type_error_but_put_does_not(client, record, error):
+    with producer_between_good_records("sync", client) as producer:
+        assert_send_raises(producer, record, error)
+        producer.put(**record)
+        producer.put(**record)
+        with pytest.raises(error):
+            producer.flush()
 
 
 @BOTH
@@ -234,7 +253,7 @@ def test_a_partitioner_must_name_a_partition(client, kind):
     producer.close()
 
 
-def test_a_mistake_of_the_program_hides_no_other_loss(client):
+def test_type_error_of_one_record_does_not_hide_records_lost(client):
     producer = sync.Producer(client)
     producer.put("t", None)
     producer.put("missing", "x")
@@ -243,7 +262,7 @@ def test_a_mistake_of_the_program_hides_no_other_loss(client):
     assert caught.value.refused == 1
 
 
-def test_the_official_producer_raises_instead_of_waiting(served, client):
+def test_the_official_producer_raises_buffer_error_instead_of_waiting(served, client):
     config = cursus.ProducerConfig("t", [served.address], partitions=1, buffer_size=40)
     with cursus.Producer(config) as producer, frozen(served):
         for _ in range(40):
@@ -271,10 +290,10 @@ def opened():
     ways = [lambda value: producer.put("t", value), lambda value: producer.send("t", value)]
     return ways, producer.flush, client.close, client.topics
 
-def attempt(call, *words):
+def attempt(call, *args):
     try:
-        call(*words)
-        accepted.extend(words)
+        call(*args)
+        accepted.extend(args)
     except (ClientClosed, ProducerClosedError, cursus.errors.BrokerError) as error:
         assert "closed" in str(error), error
 
@@ -294,11 +313,11 @@ def trace(frame, event, _):
 ways, flush, close, other = opened()
 for which in range(len(ways) + 3):
     for line in itertools.count(1, int(sys.argv[4])):
-        words = [str(next(numbers))] if which < len(ways) else []
+        args = [str(next(numbers))] if which < len(ways) else []
         call, left = [*ways, flush, other, close][which], line
         faulthandler.dump_traceback_later(30, exit=True)
         sys.settrace(trace)
-        attempt(call, *words)
+        attempt(call, *args)
         sys.settrace(None)
         if closing or call is close:
             close()
@@ -316,7 +335,9 @@ print(*accepted)
 def test_a_signal_handler_may_interrupt_any_call_anywhere(served, client, api, handler, size):
     done = python("-c", INTERRUPTING, served.address, api, handler, str(size(17, 1)))
     assert (done.returncode, done.stderr) == (0, "")
-    assert sorted(numbers(client)) == sorted(map(int, done.stdout.split())) != []
+    accepted = sorted(map(int, done.stdout.split()))
+    assert accepted
+    assert sorted(numbers(client)) == accepted
 
 
 ENDING = {

@@ -14,12 +14,12 @@ from types import SimpleNamespace
 
 import pytest
 from support.broker_process import BrokerProcess
+from support.client_programs import frozen, python, read_records
 from support.transports import TCP
 
 import cursus
 from client.help import Proxy, everything, run
 from client.mixing import disturb
-from client.producer.test_producers import frozen, python, read_records
 from cursus.client import (
     Client,
     ClientClosed,
@@ -421,7 +421,7 @@ def test_a_service_that_only_puts_is_warned_at_intervals(client, caplog, monkeyp
         while len(caplog.messages) < warnings and time.monotonic() < deadline:
             time.sleep(0.01)
     assert [text.partition("has lost ")[2] for text in caplog.messages] == [
-        f"{what} in all that no flush() has reported; cause: topic not found topic=missing"
+        f'{what} in all that no flush() has reported; cause: topic not found: "missing"'
         for what in ("1 record, and 1", "4 records, and 5")
     ]
     assert lost_by(producer.close) == (5, 0)

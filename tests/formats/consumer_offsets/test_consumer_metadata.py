@@ -73,7 +73,7 @@ def record_of(value: dict[str, Any]) -> consumer_records.ConsumerRecord:
             consumer_records.TopicSnapshot(i["topic"], i["revision"], items(i["offsets"]))
             for i in value.get("initial_offsets") or ()
         ),
-        timestamp=timestamps.parse(value.get("timestamp", timestamps.ZERO_TEXT)),
+        timestamp=timestamps.parse(value.get("timestamp", "0001-01-01T00:00:00Z")),
     )
 
 

@@ -118,15 +118,17 @@ def test_no_space_for_temporary_files(database: Path, small_disk: Path) -> None:
     assert "set TMPDIR to a directory with more space" in result.stderr
 
 
-def test_a_termination_has_an_exit_code_of_its_own(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGHUP, 129)])
+def test_a_termination_has_an_exit_code_of_its_own(number, code, tmp_path: Path) -> None:
     fifo = tmp_path / "config.yaml"
     os.mkfifo(fifo)  # the command waits for its configuration
     words = [sys.executable, "-m", "inspect_db", "verdict", "--config", str(fifo), str(tmp_path)]
+    words = ["env", "--default-signal=HUP", *words]  # the tests may run under nohup
     running = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     with open(fifo, "w"):  # returns when the command has opened it
-        running.send_signal(signal.SIGTERM)
+        running.send_signal(number)
         assert running.communicate(timeout=30) == ("", "")
-    assert running.returncode == 143
+    assert running.returncode == code
 
 
 # -- which directory, and which moment --------------------------------------------------------

@@ -48,6 +48,12 @@ def write_consumer_record(logs, version):
     (logs / layout.INTERNAL_TOPIC / SEGMENT).write_bytes(encode_frame(record))
 
 
+def list_step_commands(source, capsys):
+    """No command may change the directory of a later release."""
+    run(["verdict", source, "--json"])
+    return [step["command"] for step in json.loads(capsys.readouterr().out)["way_out"]]
+
+
 @pytest.fixture
 def logs(tmp_path):
     return shutil.copytree(log_dir("small-healthy"), tmp_path / "logs")
@@ -81,7 +87,7 @@ def test_no_answer_deletes_it(logs, tmp_path, capsys, write, value, sign, code):
         assert f"A later release of Cursus wrote this directory ({sign}" in before
         assert "not damage" in before
         assert code in after
-        assert "empty the log directory" not in after
+        assert list_step_commands(source, capsys) == [None]
     assert run(["query", database, "findings_by_code", "--json"]) == 0
     for row in json.loads(capsys.readouterr().out):
         assert row["action"].startswith("Keep the directory as it is")
@@ -145,6 +151,6 @@ def test_later_records_after_damage_are_recognised(logs, capsys, magic, current,
     assert run(["verdict", str(logs)]) == 5
     message = " ".join(capsys.readouterr().out.split())
     assert message.startswith(f"A later release of Cursus wrote this directory ({magic} records)")
-    assert "empty the log directory" not in message
+    assert list_step_commands(str(logs), capsys) == [None]
     assert run(["bootstrap-plan", str(logs)]) == 1
     assert "cursus replace" not in capsys.readouterr().out

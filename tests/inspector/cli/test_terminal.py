@@ -188,8 +188,8 @@ main()
     ("words", "shown", "result"),
     [
         (["verdict"], r"checking \[[#-]{20}\] \d+\.\d of \d+\.\d MB", "STARTS CLEAN"),
-        (["salvage", "-o", "saved"], r"(?s)checking \[.*saving", "complete: all records"),
-        (["build", "-o", "a.db"], r"building.*reading", r"a\.db:\s+starts_clean"),
+        (["salvage", "-o", "saved"], r"(?s)checking \[.*saving", "SAVED COMPLETELY"),
+        (["build", "-o", "a.db"], r"building.*reading", "Loaded 2,708 records"),
     ],
 )
 def test_a_slow_command_shows_its_progress(words, shown, result, tmp_path, monkeypatch) -> None:
@@ -208,7 +208,7 @@ def test_a_pipe_gets_the_headline_of_a_build_and_no_progress(tmp_path: Path) -> 
     log_dir = str(database_help.log_dir("commit-lost-by-producers"))
     words = [sys.executable, "-c", SLOW_DISK, "build", log_dir, "-o", "a.db"]
     result = subprocess.run(words, capture_output=True, check=True, cwd=tmp_path)
-    lines = rb"STARTS WITH DAMAGE: [a-z ,]+\.\na\.db: starts_with_damage, [\w ,]+\n"
+    lines = rb"STARTS WITH DAMAGE: [a-z ,]+\.\nLoaded \d+ records? into a\.db \([\w ,]+\)\.\n"
     assert re.fullmatch(lines, result.stderr)
     assert not result.stdout
 

@@ -110,8 +110,9 @@ def test_the_json_has_the_documented_shape(name: str, verdict: str, tmp_path: Pa
     document = json.loads(result.stdout)
     assert list(document) == [
         "log_dir", "as_of", "verdict", "in_use", "release", "steps", "actions", "findings",
-        "comparisons", "differences", "lost_keys",
-        "incidents", "impact", "way_out", "data_may_be_missing", "offers",
+        "comparisons", "differences", "lost_keys", "snapshot_comparisons", "snapshot_differences",
+        "incidents", "impact", "way_out", "incomplete_transactions",
+        "data_may_be_missing", "offers",
     ]  # fmt: skip
     assert document["log_dir"] == str(log_dir)
     assert document["as_of"] == "2026-09-15T12:00:00Z"

@@ -8,6 +8,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import httpx
@@ -38,15 +39,17 @@ def test_datasette_finds_the_hooks_when_the_plugin_is_imported_first() -> None:
         "import inspect_db.datasette as plugin; from datasette.plugins import pm; "
         "print(len(pm.get_hookcallers(plugin) or []))"
     )
-    found = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
-    assert int(found.stdout) > 5
+    process = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, check=True, text=True
+    )
+    assert int(process.stdout) > 5
 
 
 @pytest.mark.slow
 def test_the_plugin_is_found_by_its_entry_point(small: Site) -> None:
-    found = {item["name"]: item for item in small.json("/-/plugins.json")}
-    assert found["cursus-storage"]["static"]
-    assert found["cursus-storage"]["templates"]
+    plugins = {item["name"]: item for item in small.json("/-/plugins.json")}
+    assert plugins["cursus-storage"]["static"]
+    assert plugins["cursus-storage"]["templates"]
 
 
 @pytest.mark.slow
@@ -70,7 +73,7 @@ def test_views_over_all_records_are_neither_counted_nor_sampled(small: Site, vie
     assert small.json(f"/{SMALL}/files.json")["filtered_table_rows_count"] > 0
 
 
-def given(query: catalogue.NamedQuery) -> dict[str, str]:
+def required_parameters(query: catalogue.NamedQuery) -> dict[str, str]:
     values = {"key": "quote-0001", "group": "billing", "moment": "2026-09-08T08:00:00Z"}
     values["topic"] = "drafts"
     return {item.name: values[item.name] for item in query.parameters if item.required}
@@ -89,13 +92,15 @@ def test_every_named_query_is_a_canned_query(small: Site, name: str) -> None:
     """It gives the rows that the catalogue gives, with its help on the page."""
     query = named_queries()[name]
     connection = sqlite3.connect(database_help.database_of(SMALL))
-    direct = connection.execute(query.sql, query.bind(given(query)))
+    direct = connection.execute(query.sql, query.bind(required_parameters(query)))
     wanted, width = direct.fetchall(), len(direct.description)
     connection.close()
-    found = small.get(f"/{SMALL}/query-{name}.json", params={"_shape": "arrays", **given(query)})
-    assert found.status_code == 200
+    response = small.get(
+        f"/{SMALL}/query-{name}.json", params={"_shape": "arrays", **required_parameters(query)}
+    )
+    assert response.status_code == 200
     # JSON appends the deprecated columns of a query.
-    assert [tuple(row[:width]) for row in found.json()["rows"]] == wanted
+    assert [tuple(row[:width]) for row in response.json()["rows"]] == wanted
     page = small.page(f"/{SMALL}/query-{name}").replace("&#x27;", "'").replace("&gt;", ">")
     assert query.title in page
     assert query.question in page
@@ -123,7 +128,7 @@ def test_queries_do_not_hide_tables_of_the_same_name(small: Site) -> None:
 
 
 @pytest.mark.slow
-def test_cells_lead_on(small: Site) -> None:
+def test_table_cells_link_to_files_findings_partitions_and_groups(small: Site) -> None:
     """From a finding to its file and its bytes, from a segment to its partition."""
     findings = small.page(f"/{DAMAGED}/findings")
     row = small.json(f"/{DAMAGED}/findings.json?_shape=objects&file_id__notnull=1")["rows"][0]
@@ -140,7 +145,7 @@ def test_cells_lead_on(small: Site) -> None:
 
 
 @pytest.mark.slow
-def test_figures_carry_their_unit(small: Site) -> None:
+def test_file_sizes_are_shown_with_their_unit(small: Site) -> None:
     size = small.json(f"/{SMALL}/files.json?_shape=objects&type=file&_size=1")["rows"][0]["size"]
     assert f"{size:,}&nbsp;B" in small.page(f"/{SMALL}/files?type=file&_size=1")
 
@@ -183,18 +188,18 @@ def test_other_databases_are_left_alone(mixed: Site) -> None:
     assert list(metadata["databases"]) == ["small"]
 
 
-def test_bare_the_functions_say_what_is_missing(mixed: Site) -> None:
-    told = mixed.refusal("small", "select payload(file_id, position) from largest_records")
-    assert "--evidence" in told
+def test_payload_without_evidence_names_the_evidence_option(mixed: Site) -> None:
+    error = mixed.refusal("small", "select payload(file_id, position) from largest_records")
+    assert "--evidence" in error
 
 
 def test_an_unknown_address_is_not_logged_although_rich_is_installed(
     mixed: Site, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("datasette.handle_exception.rich", rich)
-    own = Site({"foreign": Path(mixed.datasette.databases["foreign"].path)})
+    browser = Site({"foreign": Path(mixed.datasette.databases["foreign"].path)})
     for path in ("/no/such/page/at/all", "/foreign/nothing"):
-        assert own.get(path).status_code == 404
+        assert browser.get(path).status_code == 404
     assert capfd.readouterr() == ("", "")
 
 
@@ -210,8 +215,8 @@ def test_the_rows_of_former_tables_keep_their_addresses(small: Site, table: str,
     sql = f"select {key} from {table} order by position desc limit 1"
     (row,) = database_help.rows(database_help.database_of(SMALL), sql)
     address = f"/{SMALL}/{table}/{','.join(map(str, row))}"
-    (found,) = small.json(f"{address}.json?_shape=array")
-    assert tuple(found[name] for name in key.split(", ")) == row
+    (served_row,) = small.json(f"{address}.json?_shape=array")
+    assert tuple(served_row[name] for name in key.split(", ")) == row
     assert f"{table}: {row[0]}, {row[1]}" in small.page(address)
 
 
@@ -221,62 +226,65 @@ def test_the_rows_of_former_tables_keep_their_addresses(small: Site, table: str,
 def test_a_replaced_database_is_noticed(tmp_path: Path) -> None:
     database = tmp_path / "broker.db"
     shutil.copy(database_help.database_of(SMALL), database)
-    own = Site({"broker": database})
+    browser = Site({"broker": database})
     sql = "select verdict from build"
-    assert own.rows("broker", sql) == [["starts_clean"]]
+    assert browser.rows("broker", sql) == [["starts_clean"]]
     other = database_help.log_dir("offset-goes-backwards")
     options = load.BuildOptions(database_help.FIXTURES["offset-goes-backwards"].as_of, force=True)
     load.build(str(other), str(database), options)
-    assert own.rows("broker", sql) == [["refuses"]]
+    assert browser.rows("broker", sql) == [["refuses"]]
 
 
 def test_a_replaced_database_is_noticed_without_threads(tmp_path: Path) -> None:
     """And whatever the name of its file is."""
     database = tmp_path / "a?b #1%20'é.db"
     shutil.copy(database_help.database_of(SMALL), database)
-    own = Site({}, files=[database], settings={"num_sql_threads": 0})
-    (home,) = re.findall(r'href="(/-/cursus/[^"]+)"', own.page("/-/cursus"))
-    assert "STARTS CLEAN" in own.page(home)
+    browser = Site({}, files=[database], settings={"num_sql_threads": 0})
+    (home,) = re.findall(r'href="(/-/cursus/[^"]+)"', browser.page("/-/cursus"))
+    assert "STARTS CLEAN" in browser.page(home)
     shutil.copy(database_help.database_of("offset-goes-backwards"), tmp_path / "new.db")
     (tmp_path / "new.db").replace(database)
-    assert "REFUSES" in own.page(home)
+    assert "REFUSES" in browser.page(home)
 
 
 @pytest.mark.slow
 @pytest.mark.sample(every=2)
-@pytest.mark.parametrize("what", ["pipe", "directory", "nothing", "empty file"])
-def test_what_is_no_file_takes_the_place_of_a_database(what: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "create",
+    [os.mkfifo, Path.mkdir, lambda _: None, Path.touch],
+    ids=["pipe", "directory", "nothing", "empty file"],
+)
+def test_database_that_is_removed_or_replaced_by_a_non_database_gives_404(
+    create: Callable[[Path], None], tmp_path: Path
+) -> None:
     """Nobody waits for the other end of a pipe, and other databases are served on."""
     database = tmp_path / "broker.db"
     shutil.copy(database_help.database_of(SMALL), database)
-    own = Site({"broker": database, "other": database_help.database_of("offset-goes-backwards")})
-    assert own.rows("broker", "select verdict from build") == [["starts_clean"]]
+    browser = Site(
+        {"broker": database, "other": database_help.database_of("offset-goes-backwards")}
+    )
+    assert browser.rows("broker", "select verdict from build") == [["starts_clean"]]
     database.unlink()
-    if what == "pipe":
-        os.mkfifo(database)
-    elif what == "directory":
-        database.mkdir()
-    elif what == "empty file":
-        database.touch()
+    create(database)
     for _ in range(6):  # whichever thread answers
-        assert own.get("/-/cursus/broker/").status_code == 404
-        assert own.get("/broker/files").status_code == 404
-        assert own.get("/broker").status_code == 200
-        assert "REFUSES" in own.page("/-/cursus/other/")
-        assert own.get("/other/files").status_code == 200
+        assert browser.get("/-/cursus/broker/").status_code == 404
+        assert browser.get("/broker/files").status_code == 404
+        assert browser.get("/broker").status_code == 200
+        assert "REFUSES" in browser.page("/-/cursus/other/")
+        assert browser.get("/other/files").status_code == 200
 
 
 def test_a_foreign_database_in_the_place_of_ours_gets_no_more_rights(tmp_path: Path) -> None:
     database = tmp_path / "broker.db"
     shutil.copy(database_help.database_of(SMALL), database)
-    own = Site({"broker": database})
-    assert own.rows("broker", "select verdict from build") == [["starts_clean"]]
+    browser = Site({"broker": database})
+    assert browser.rows("broker", "select verdict from build") == [["starts_clean"]]
     connection = sqlite3.connect(tmp_path / "new.db")
     connection.execute("create table t (a)")
     connection.close()
     (tmp_path / "new.db").replace(database)
-    assert own.rows("broker", "select count(*) from t") == [[0]]
-    assert "not authorized" in own.refusal("broker", "select load_extension('x')")
+    assert browser.rows("broker", "select count(*) from t") == [[0]]
+    assert "not authorized" in browser.refusal("broker", "select load_extension('x')")
 
 
 @pytest.mark.slow
@@ -286,12 +294,12 @@ def test_a_database_takes_the_place_of_one_of_another_version(tmp_path: Path) ->
     connection = sqlite3.connect(database)
     connection.execute("pragma user_version = 99")
     connection.close()
-    own = Site({"broker": database})
-    assert own.json("/broker.json")["queries"] == []
+    browser = Site({"broker": database})
+    assert browser.json("/broker.json")["queries"] == []
     shutil.copy(database_help.database_of(SMALL), tmp_path / "new.db")
     (tmp_path / "new.db").replace(database)
     assert (
-        len(own.json("/broker.json")["queries"]) == len(SERVED) + 1
+        len(browser.json("/broker.json")["queries"]) == len(SERVED) + 1
     )  # payload_search answers with a sentence
 
 
@@ -306,11 +314,13 @@ def test_make_browse_serves_a_capture_and_leaves_nothing(tmp_path: Path) -> None
         assert process.stderr is not None
         line = next(line for line in process.stderr if line.startswith("serving "))
         match = re.search(r"at (http://127\.0\.0\.1:\d+/-/cursus)", line)
-        assert match, line
-        page = httpx.get(f"{match[1]}/empty-manifest/")
-        (database,) = httpx.get(f"{match[1]}/../databases.json").json()
-        metadata = httpx.get(f"{match[1]}/../metadata.json").text
-        process.terminate()
+        try:
+            assert match, line
+            page = httpx.get(f"{match[1]}/empty-manifest/", timeout=60)
+            (database,) = httpx.get(f"{match[1]}/../databases.json", timeout=60).json()
+            metadata = httpx.get(f"{match[1]}/../metadata.json", timeout=60).text
+        finally:
+            process.terminate()
         assert process.wait(30) == 0
     assert page.status_code == 200
     assert '<h1 id="verdict">REFUSES</h1>' in page.text

@@ -59,7 +59,7 @@ def test_the_json_view_changes_only_white_space(payload, shown):
 def test_an_orphan_shows_its_files_first_and_only_the_advice_for_orphans(damaged):
     page = damaged[0].page(f"{HOME}/directory/old-orders")
     assert page.index("<h2>Files") < page.index("(an orphan)") < page.index("<details")
-    assert "empty the log directory" not in page
+    assert "cursus replace" not in page  # the command that empties a directory
     below_the_answer = page.partition("<h2>Files")[2]
     assert below_the_answer.count("<code>record_identity_mismatch</code>") == 1
     assert "<details open" not in page

@@ -157,7 +157,7 @@ def test_the_page_of_a_topic_has_every_setting(shop):
     )
     # A new column of `topics` must be on the page too.
     definition = shop.json(f"{HOME}/topic/private.json")["definition"]
-    counts = {"topic", "segments", "undeclared_partitions"}
+    counts = {"topic", "segments"}
     assert schema_objects()["topics"].columns.keys() - definition.keys() == counts
 
 

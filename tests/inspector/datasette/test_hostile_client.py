@@ -53,28 +53,28 @@ def tree(folder: Path) -> dict[str, str]:
 @pytest.fixture(scope="module")
 def opened() -> list[str]:
     """Paths that this process opens, as the interpreter sees it; SQLite opens its own."""
-    found: list[str] = []
+    paths: list[str] = []
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and isinstance(arguments[0], str | bytes):
-            found.append(os.fsdecode(arguments[0]))
+            paths.append(os.fsdecode(arguments[0]))
 
     sys.addaudithook(audit)
-    return found
+    return paths
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A database, its evidence, and something beside them that nobody may read."""
-    found = tmp_path_factory.mktemp("hostile")
-    shutil.copy(help_.database_of(SMALL), found / "broker.db")
-    shutil.copytree(help_.log_dir(SMALL), found / "evidence", symlinks=True)
-    connection = sqlite3.connect(found / "secret.db")
+    root = tmp_path_factory.mktemp("hostile")
+    shutil.copy(help_.database_of(SMALL), root / "broker.db")
+    shutil.copytree(help_.log_dir(SMALL), root / "evidence", symlinks=True)
+    connection = sqlite3.connect(root / "secret.db")
     connection.execute("create table secret as select 'SECRET' as word")
     connection.commit()
     connection.close()
-    (found / "secret.log").write_bytes(b"SECRET")
-    return found
+    (root / "secret.log").write_bytes(b"SECRET")
+    return root
 
 
 @pytest.fixture(scope="module")
@@ -150,8 +150,8 @@ def test_the_authorizer_refuses_on_the_connection_itself(own: Site, folder: Path
         return "done"
 
     for statement in STATEMENTS[:17]:
-        told = own.run(ask(statement.format(folder=folder)))
-        assert told != "done", statement
+        outcome = own.run(ask(statement.format(folder=folder)))
+        assert outcome != "done", statement
     assert own.run(ask("pragma query_only = 0")) == "not authorized"
     assert own.run(ask(f"attach '{folder}/secret.db' as s")) in {
         "not authorized",
@@ -160,7 +160,7 @@ def test_the_authorizer_refuses_on_the_connection_itself(own: Site, folder: Path
 
 
 @pytest.mark.slow
-def test_a_query_that_does_not_end_is_ended(own: Site) -> None:
+def test_an_endless_query_is_interrupted(own: Site) -> None:
     endless = (
         "with recursive n (n) as (select 1 union all select n + 1 from n) select count(*) from n"
     )
@@ -221,7 +221,9 @@ PLACES = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
-def test_no_address_leads_elsewhere(own: Site, folder: Path, opened: list[str], place: str) -> None:
+def test_no_url_reads_outside_the_database_and_its_evidence(
+    own: Site, folder: Path, opened: list[str], place: str
+) -> None:
     own.page("/-/cursus/broker/")
     opened.clear()
     for trick in TRICKS:
@@ -371,7 +373,7 @@ def test_documents_keep_hostile_names_whole(forged: Site) -> None:
         "alter table files rename column path to other",
     ],
 )
-def test_a_database_that_no_build_makes_gets_an_answer(
+def test_pages_of_a_forged_database_show_no_traceback_or_script(
     folder: Path, tmp_path: Path, statement: str
 ) -> None:
     """No page fails without words, and none shows what stands there as markup."""
@@ -383,21 +385,22 @@ def test_a_database_that_no_build_makes_gets_an_answer(
     connection.commit()
     connection.close()
     own = Site({"broker": path}, {"broker": folder / "evidence"})
-    for page in (
-        *("", "group/billing", "topic/orders", "topic/orders/0", "record/9/0", "at/orders"),
-        *("inventory", "topic/orders/0/records"),
-    ):
-        for twin in ("", ".json"):
-            response = own.get(
-                f"/-/cursus/broker/{page or 'overview'}{twin}"
-                if page or twin
-                else "/-/cursus/broker/"
-            )
-            assert response.status_code in {200, 302, 404, 500, 503}, response.text[:300]
-            assert "Traceback" not in response.text
-            assert "<script>" not in response.text.replace("<script>", "", 0) or twin
-            if response.status_code in {500, 503}:
-                assert "build the database again" in response.text or "SQLite says" in response.text
+    pages = [
+        "group/billing",
+        "topic/orders",
+        "topic/orders/0",
+        "record/9/0",
+        "at/orders",
+        "inventory",
+        "topic/orders/0/records",
+    ]
+    for page in ("", "overview.json", *pages, *(f"{it}.json" for it in pages)):
+        response = own.get(f"/-/cursus/broker/{page}")
+        assert response.status_code in {200, 302, 404, 500, 503}, response.text[:300]
+        assert "Traceback" not in response.text
+        assert page.endswith(".json") or "<script>" not in response.text
+        if response.status_code in {500, 503}:
+            assert "build the database again" in response.text or "SQLite says" in response.text
     own.get("/-/cursus/broker/verdict.json")
 
 
@@ -423,7 +426,7 @@ def test_a_database_that_no_build_makes_gets_an_answer(
         "/-/cursus/broker/at/nowhere",
     ],
 )
-def test_every_answer_of_ours_has_the_policy(own: Site, path: str) -> None:
+def test_every_response_has_the_content_security_policy(own: Site, path: str) -> None:
     response = own.get(path)
     policy = dict(
         part.strip().split(" ", 1)

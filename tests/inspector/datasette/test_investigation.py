@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import operator
 import re
 import shutil
 import sqlite3
@@ -107,8 +108,8 @@ def test_the_marks_of_a_partition_are_at_the_true_offsets():
     known, text = TRUTH["topics"]["orders"]["partitions"][1], page("topic/orders/1")
 
     def offsets(shape):
-        found = re.findall(rf'class="{shape}" x1?="([\d.]+)"', text)
-        return [round(float(x) * known["log_end"] / 1000) for x in found]
+        positions = re.findall(rf'class="{shape}" x1?="([\d.]+)"', text)
+        return [round(float(x) * known["log_end"] / 1000) for x in positions]
 
     assert offsets(r"segment \w+") == [item["first_offset"] for item in known["segments"]]
     assert offsets("mark hwm") == [known["hwm_checkpoint"]]
@@ -145,8 +146,8 @@ def test_groups_are_sorted_by_their_true_lag_and_filtered():
         if known.get("topic") == "clickstream"
     }
     for query, reverse in (("", True), ("&sort=lag", False)):
-        found = document(f"groups?q=CLICK{query}")["items"]
-        assert [(it["group_name"], it["lag"]) for it in found] == sorted(
+        groups = document(f"groups?q=CLICK{query}")["items"]
+        assert [(it["group_name"], it["lag"]) for it in groups] == sorted(
             lag.items(), key=lambda item: item[1], reverse=reverse
         )
     assert document("groups?only=deleted")["items_total"] == TRUTH["totals"]["deleted_groups"]
@@ -203,7 +204,7 @@ def test_deliberate_losses_are_told_apart_from_unexplained_ones(tmp_path):
         tmp_path,
         SHOP,
         "update offset_losses set epoch_after = 2 where group_name = 'billing';"
-        "update topics set lifecycle_epoch = iif(topic = 'orders', 2, 1);"
+        "update topics set lifecycle_epoch = iif(topic = 'orders', 2, 1), marker_epoch = null;"
         "update partitions set log_end = 9 where topic = 'sessions'",
     )
     causes = dict(own.rows("b", sql))
@@ -216,25 +217,28 @@ def test_deliberate_losses_are_told_apart_from_unexplained_ones(tmp_path):
 
 def listed(query):
     """The records of all pages of a list."""
-    found = document(f"topic/inventory/0/records?{query}")
+    listing = document(f"topic/inventory/0/records?{query}")
     while True:
-        yield from found["items"]
-        if found["next"] is None:
+        yield from listing["items"]
+        if listing["next"] is None:
             return
-        place = "file={file_id}&position={position}".format(**found["next"])
-        found = document(f"topic/inventory/0/records?{query}&{place}")
+        place = "file={file_id}&position={position}".format(**listing["next"])
+        listing = document(f"topic/inventory/0/records?{query}&{place}")
 
 
-@pytest.mark.parametrize("newest", [False, True])
-def test_records_are_listed_from_an_offset_and_by_key(monkeypatch, newest):
-    known = list(stored("inventory", 0))[:: -1 if newest else 1]
-    order = f"order={'newest' if newest else 'oldest'}"
+@pytest.mark.parametrize(
+    ("order", "step", "is_listed"),
+    [("order=oldest", 1, operator.ge), ("order=newest", -1, operator.le)],
+)
+def test_records_are_listed_from_an_offset_and_by_key(monkeypatch, order, step, is_listed):
+    known = list(stored("inventory", 0))[::step]
     assert len(known) < max(record.offset for record in known), "compaction has left gaps"
     for offset in (0, known[3].offset + 1, known[400].offset, known[-3].offset - 1, 2**64 - 1):
-        wanted = [it for it in known if (it.offset <= offset if newest else it.offset >= offset)]
-        found = document(f"topic/inventory/0/records?{order}&offset={offset}")["items"]
+        wanted = [it for it in known if is_listed(it.offset, offset)]
+        records = document(f"topic/inventory/0/records?{order}&offset={offset}")["items"]
         assert [
-            (it["record_offset"], it["payload"].encode("utf-8", "surrogateescape")) for it in found
+            (it["record_offset"], it["payload"].encode("utf-8", "surrogateescape"))
+            for it in records
         ] == [(it.offset, it.payload[:1024]) for it in wanted[:25]]
     monkeypatch.setattr(record_list, "MAX_SEARCHED", 100)
     key = next(record.key for record in known[400:] if record.key)
@@ -267,26 +271,28 @@ def test_the_forms_of_a_payload(form, payload, shown):
 
 
 def test_a_transaction_has_its_frames_and_what_it_blocks():
-    found = document("transaction/settle-1")
-    assert found["frames"][0]["state"] == "committing"
+    transaction = document("transaction/settle-1")
+    assert transaction["frames"][0]["state"] == "committing"
     written = {
         (topic, record.offset, record.payload.decode())
         for topic in ("orders", "payments")
         for record in stored(topic, 1)
         if record.transactional_id == b"settle-1"
     }
-    staged = {it["topic"]: it["payload"] for it in found["frames"][0]["content"]["records"]}
-    blocked = {(it["topic"], it["first_offset"], staged[it["topic"]]) for it in found["blocking"]}
+    staged = {it["topic"]: it["payload"] for it in transaction["frames"][0]["content"]["records"]}
+    blocked = {
+        (it["topic"], it["first_offset"], staged[it["topic"]]) for it in transaction["blocking"]
+    }
     assert blocked == written != set()
     assert document("transaction/checkout-01")["blocking"] == []
 
 
 def test_an_aggregate_has_its_events_and_snapshots():
     known = TRUTH["topics"]["carts"]["partitions"][0]
-    found = document("topic/carts/0/aggregate/cart-0031")
-    versions = [item["aggregate_version"] for item in found["events"]["items"]]
+    aggregate = document("topic/carts/0/aggregate/cart-0031")
+    versions = [item["aggregate_version"] for item in aggregate["events"]["items"]]
     assert versions == list(range(known["streams"]["cart-0031"], 0, -1))
-    newest = found["snapshots"][0]
+    newest = aggregate["snapshots"][0]
     assert known["latest_snapshots"]["cart-0031"] == {
         "version": newest["version"],
         "payload_bytes": len(newest["payload"].encode()),
@@ -299,10 +305,13 @@ def test_an_aggregate_has_its_events_and_snapshots():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("report", "command"), [("consumer-records", "consumer-metadata"), ("orphans", "orphan")]
+    ("report", "command", "name"),
+    [
+        ("consumer-records", "consumer-metadata", "offset-goes-backwards"),
+        ("orphans", "orphan", "orphan-with-a-checkpoint"),
+    ],
 )
-def test_a_report_is_what_cursus_storage_prints(report, command):
-    name = "orphan-with-a-checkpoint" if command == "orphan" else "offset-goes-backwards"
+def test_a_report_is_what_cursus_storage_prints(report, command, name):
     main = "import sys; from cursus.cli.storage import main; sys.exit(main())"
     words = [sys.executable, "-c", main, command, "inspect", "--log-dir", help_.log_dir(name)]
     printed = subprocess.run(words, capture_output=True, text=True, check=False).stdout
@@ -348,10 +357,10 @@ def test_the_storage_of_a_later_release(tmp_path):
     logs = later_storage.write_upgraded_directory(tmp_path / "logs")
     load.build(str(logs), str(tmp_path / "b.db"), load.BuildOptions(help_.FIXTURES[SHOP].as_of))
     own = Site({"b": tmp_path / "b.db"}, {"b": logs})
-    found = own.json("/-/cursus/b/topic/parcels/0/records.json")["items"]
-    assert [it["payload"] for it in found] == [f"parcel {n}" for n in range(len(found))] != []
-    found = own.json("/-/cursus/b/topic/ledger/0/aggregate/a.json")
-    assert [it["payload"] for it in found["snapshots"]] == ["three", "two", "one"]
+    records = own.json("/-/cursus/b/topic/parcels/0/records.json")["items"]
+    assert [it["payload"] for it in records] == [f"parcel {n}" for n in range(len(records))] != []
+    aggregate = own.json("/-/cursus/b/topic/ledger/0/aggregate/a.json")
+    assert [it["payload"] for it in aggregate["snapshots"]] == ["three", "two", "one"]
     assert "Records of a later upstream release" in own.page("/-/cursus/b/group/audit")
     waiting, seen = ["/-/cursus/b"], set()
     while waiting:

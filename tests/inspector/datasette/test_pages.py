@@ -95,7 +95,7 @@ def test_the_name_of_a_database_can_have_a_dot_that_is_not_encoded() -> None:
 
 def every_page_answers(name: str) -> None:
     """From the first page by its links: groups, topics, partitions, the bytes of findings."""
-    own = site(name)
+    browser = site(name)
     seen: set[str] = set()
     kinds: Counter[str] = Counter()
     waiting = [f"{home(name)}/"]
@@ -106,7 +106,7 @@ def every_page_answers(name: str) -> None:
             continue
         seen.add(path)
         kinds[kind] += 1
-        response = own.get(path, follow_redirects=True)
+        response = browser.get(path, follow_redirects=True)
         assert response.status_code == 200, (path, response.text[-500:])
         if path.endswith(".json"):
             json.loads(response.text)
@@ -116,23 +116,23 @@ def every_page_answers(name: str) -> None:
 
 
 def every_query_answers(name: str) -> None:
-    own, connection = site(name), sqlite3.connect(help_.database_of(name))
+    browser, connection = site(name), sqlite3.connect(help_.database_of(name))
     for query in named_queries().values():
         if query.databases or "payloads" in query.needs:
             continue
-        given = {p.name: GIVEN[p.name] for p in query.parameters if p.required}
-        response = own.get(f"/{part(name)}/query-{query.name}.json", params=given)
+        parameters = {p.name: GIVEN[p.name] for p in query.parameters if p.required}
+        response = browser.get(f"/{part(name)}/query-{query.name}.json", params=parameters)
         if response.status_code == 400:  # as in the commands, a name that no table has is an error
             missing, sql = (
                 ("topic 'orders'", "select 1 from topics where topic = 'orders'")
-                if "topic" in given
+                if "topic" in parameters
                 else ("group 'billing'", "select 1 from group_lives where group_name = 'billing'")
             )
             assert f"no {missing}" in response.json()["error"]
             assert not connection.execute(sql).fetchall()
             continue
         assert response.status_code == 200, (query.name, response.text)
-        direct = connection.execute(query.sql, query.bind(given))
+        direct = connection.execute(query.sql, query.bind(parameters))
         # JSON appends the deprecated columns of a query.
         rows = [row[: len(direct.description)] for row in response.json()["rows"]]
         assert rows == json.loads(json.dumps(direct.fetchmany(1000), default=as_datasette))
@@ -167,15 +167,16 @@ def the_first_page_says_what_the_case_expects(name: str) -> None:
 
 
 def verdict_and_counts_are_those_of_the_directory(name: str) -> None:
-    own, plan = site(name), help_.plan_of_fixture(name)
-    found = own.get(f"{home(name)}/verdict.json")
-    assert found.headers["content-type"] == "application/json; charset=utf-8"
+    browser, plan = site(name), help_.plan_of_fixture(name)
+    response = browser.get(f"{home(name)}/verdict.json")
+    assert response.headers["content-type"] == "application/json; charset=utf-8"
     # A plan has no assessment. tests/inspector/incident/test_assessment.py compares that.
-    assessed = {key: found.json()[key] for key in ("incidents", "impact", "way_out")}
+    keys = ("incidents", "impact", "way_out", "incomplete_transactions")
+    assessed = {key: response.json()[key] for key in keys}
     if assessed["impact"]:
         assessed["data_may_be_missing"] = True
-    assert found.text == json.dumps(verdict.verdict_json(plan) | assessed, indent=2) + "\n"
-    document = own.json(f"{home(name)}/overview.json")
+    assert response.text == json.dumps(verdict.verdict_json(plan) | assessed, indent=2) + "\n"
+    document = browser.json(f"{home(name)}/overview.json")
     assert document["findings_total"] == len(plan.findings)
     assert [step["outcome"] for step in document["steps"]] == [s.outcome for s in plan.steps]
     assert sum(action["total"] for action in document["actions"]) == len(plan.actions)
@@ -188,12 +189,12 @@ def verdict_and_counts_are_those_of_the_directory(name: str) -> None:
 @pytest.mark.parametrize("name", CAPTURES)
 def test_the_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:
     reference = help_.ROOT / name / "inventory.json"
-    found = site(name).get(f"{home(name)}/inventory.json")
+    response = site(name).get(f"{home(name)}/inventory.json")
     if reference.exists():
-        assert found.content == reference.read_bytes()
+        assert response.content == reference.read_bytes()
     else:
-        assert found.status_code == 404
-        assert found.json()["ok"] is False
+        assert response.status_code == 404
+        assert response.json()["ok"] is False
 
 
 # -- captures with ground truth ---------------------------------------------------------------
@@ -201,24 +202,24 @@ def test_the_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HEALTHY)
-def test_groups(name: str) -> None:
-    own, expected = site(name), truth(name)["consumer_groups"]
-    assert own.json(f"{home(name)}/overview.json")["groups_total"] == len(expected)
+def test_group_pages_match_the_ground_truth(name: str) -> None:
+    browser, expected = site(name), truth(name)["consumer_groups"]
+    assert browser.json(f"{home(name)}/overview.json")["groups_total"] == len(expected)
     for group, want in expected.items():
-        found = own.json(f"{home(name)}/group/{part(group)}.json")
-        assert (found["group"], found["state"], found["epoch"]) == (
+        page = browser.json(f"{home(name)}/group/{part(group)}.json")
+        assert (page["group"], page["state"], page["epoch"]) == (
             group,
             want["state"],
             want["epoch"],
         )
         if want["state"] != "live":
             continue
-        assert (found["topic"], found["partition_count"]) == (
+        assert (page["topic"], page["partition_count"]) == (
             want["topic"],
             want["partition_count"],
         )
         committed: dict[str, dict[str, int]] = {}
-        for item in found["committed"]:
+        for item in page["committed"]:
             committed.setdefault(item["topic"], {})[str(item["partition"])] = item[
                 "committed_offset"
             ]
@@ -226,31 +227,37 @@ def test_groups(name: str) -> None:
         assert committed == {
             topic: offsets for topic, offsets in want["committed"].items() if offsets
         }
-        assert found["committed_total"] == sum(map(len, want["committed"].values()))
-        (current,) = [r for e in found["epochs"] for r in e["records"] if r["mark"] == "counts"]
+        assert page["committed_total"] == sum(map(len, want["committed"].values()))
+        (current,) = [r for e in page["epochs"] for r in e["records"] if r["mark"] == "counts"]
         assert current["epoch"] == want["epoch"]
-        for epoch in found["epochs"]:
-            for item in epoch["revisions"]:
-                assert (item["mark"] == "counts") <= (epoch["epoch"] == want["epoch"])
+        counted_epochs = {
+            epoch["epoch"]
+            for epoch in page["epochs"]
+            for revision in epoch["revisions"]
+            if revision["mark"] == "counts"
+        }
+        assert counted_epochs <= {want["epoch"]}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HEALTHY)
-def test_topics_and_partitions(name: str) -> None:
-    own, known = site(name), truth(name)
+def test_topic_and_partition_pages_match_the_ground_truth(name: str) -> None:
+    browser, known = site(name), truth(name)
     for topic, want in known["topics"].items():
-        found = own.json(f"{home(name)}/topic/{part(topic)}.json")
-        assert found["parts_total"] == len(want["partitions"])
+        topic_page = browser.json(f"{home(name)}/topic/{part(topic)}.json")
+        assert topic_page["parts_total"] == len(want["partitions"])
         if want.get("definition"):
-            assert found["definition"]["declared_partitions"] == want["definition"]["partitions"]
+            assert (
+                topic_page["definition"]["declared_partitions"] == want["definition"]["partitions"]
+            )
             policy = want["definition"]["policy"]["cleanup_policy"]
-            assert found["definition"]["cleanup_policy"] == policy
+            assert topic_page["definition"]["cleanup_policy"] == policy
         consumers = [
             g for g, item in known["consumer_groups"].items() if item.get("topic") == topic
         ]
-        assert {item["group_name"] for item in found["groups"]} == set(consumers)
+        assert {item["group_name"] for item in topic_page["groups"]} == set(consumers)
         for item in want["partitions"]:
-            page = own.json(f"{home(name)}/topic/{part(topic)}/{item['partition']}.json")
+            page = browser.json(f"{home(name)}/topic/{part(topic)}/{item['partition']}.json")
             assert page["log_start"] == item["first_offset"]
             assert page["log_end"] == item["log_end"]
             assert page["live_records"] == item["records"]
@@ -279,12 +286,13 @@ def ids(name: str) -> dict[str, int]:
 @pytest.mark.parametrize("log", ["orders/partition_1_segment_00000000000000000000.log"])
 def test_records_and_their_neighbours(log: str) -> None:
     name = "small-healthy"
-    own = site(name)
+    browser = site(name)
     known = list(frames(help_.log_dir(name) / log))
     file_id = ids(name)[log]
-    for at in (0, 1, len(known) - 1):
+    neighbours = []
+    for at in (0, 1, -1):
         position, data = known[at]
-        page = own.json(f"{home(name)}/record/{file_id}/{position}.json")
+        page = browser.json(f"{home(name)}/record/{file_id}/{position}.json")
         record = decode(data[4:])
         assert page["bytes"]["hex"] == data.hex()
         assert (
@@ -292,13 +300,12 @@ def test_records_and_their_neighbours(log: str) -> None:
         )
         assert page["bytes"]["decoded"]["payload"].encode() == record.payload
         assert "".join(field["raw"] for field in page["bytes"]["fields"]) == data.hex()
-        before, behind = page["neighbours"]["previous"], page["neighbours"]["next"]
-        if at:
-            assert before == {"file_id": file_id, "position": known[at - 1][0]}
-        else:
-            assert before is None
-        if at + 1 < len(known):
-            assert behind == {"file_id": file_id, "position": known[at + 1][0]}
+        neighbours.append(page["neighbours"])
+    first, second, last = neighbours
+    places = [{"file_id": file_id, "position": position} for position, _ in known]
+    assert (first["previous"], first["next"]) == (None, places[1])
+    assert (second["previous"], second["next"]) == (places[0], places[2])
+    assert last["previous"] == places[-2]
 
 
 def test_neighbours_go_over_the_border_of_a_segment() -> None:
@@ -313,11 +320,11 @@ def test_neighbours_go_over_the_border_of_a_segment() -> None:
     assert back["neighbours"]["previous"] == {"file_id": ids(name)[first], "position": last}
 
 
-def test_a_torn_record_is_named_as_far_as_it_goes() -> None:
+def test_the_page_of_a_torn_record_shows_its_remaining_fields() -> None:
     fault = truth("shop-killed")["fault"]
-    own, file_id = site("shop-killed"), ids("shop-killed")[fault["file"]]
+    browser, file_id = site("shop-killed"), ids("shop-killed")[fault["file"]]
     at = fault["torn_at_byte"]
-    page = own.json(f"{home('shop-killed')}/record/{file_id}/{at}.json")
+    page = browser.json(f"{home('shop-killed')}/record/{file_id}/{at}.json")
     data = (help_.log_dir("shop-killed") / fault["file"]).read_bytes()
     assert page["bytes"]["state"] == "raw"
     assert page["bytes"]["hex"] == data[at : at + 256].hex()
@@ -327,7 +334,7 @@ def test_a_torn_record_is_named_as_far_as_it_goes() -> None:
     assert fields["frame length"]["value"] == fault["lost_record"]["frame_bytes"] - 4
     assert fields["payload, cut off"]["end"] == fault["torn_bytes"]
     assert [item["code"] for item in page["findings"]] == ["torn_record_body"]
-    end = own.page(f"{home('shop-killed')}/record/{file_id}/{len(data)}")
+    end = browser.page(f"{home('shop-killed')}/record/{file_id}/{len(data)}")
     assert "The file ends here." in end
 
 
@@ -359,27 +366,27 @@ def test_hostile_names_have_pages() -> None:
     """Whatever a name is, its page is found by the link, and says the name."""
     name = "group-names-hostile"
     known = case(name)["inspector"]["facts"]["committed_offset_of_name"]
-    own = site(name)
+    browser = site(name)
     names = [
         from_name(row[0])
         for row in help_.rows(help_.database_of(name), "select group_name from consumer_groups")
     ]  # type: ignore[arg-type]
     assert len(names) == case(name)["inspector"]["facts"]["group_count"]
-    first = own.page(f"{home(name)}/groups")
+    first = browser.page(f"{home(name)}/groups")
     for group in names:
         link = f"{home(name)}/group/{part(group)}"
         assert f'href="{link}"' in first
-        found = own.json(f"{link}.json")
-        assert found["group"] == group
+        document = browser.json(f"{link}.json")
+        assert document["group"] == group
         if group in known:
-            assert found["committed"][0]["committed_offset"] == known[group]
-        page = own.page(link)
+            assert document["committed"][0]["committed_offset"] == known[group]
+        page = browser.page(link)
         assert "<script" not in page
         assert "\u202e" not in page
         # A named query is asked for the same group through its form.
-        typed = urls.PageUrls(own.datasette.urls, name, name).query("unread", group=group)
+        typed = urls.PageUrls(browser.datasette.urls, name, name).query("unread", group=group)
         if typed is not None:
-            assert own.json(typed.replace("query-unread?", "query-unread.json?"))["rows"], group
+            assert browser.json(typed.replace("query-unread?", "query-unread.json?"))["rows"], group
     assert any(len(group) > 5000 for group in names)
 
 
@@ -399,7 +406,7 @@ def test_hostile_names_have_pages() -> None:
     ],
     ids=lambda value: repr(value[:8]),
 )
-def test_an_address_gives_the_name_back(value: str | bytes) -> None:
+def test_a_name_survives_url_encoding(value: str | bytes) -> None:
     connection = sqlite3.connect(":memory:")
     for table, column in (
         ("consumer_groups", "group_name"),
@@ -418,7 +425,7 @@ def test_an_address_gives_the_name_back(value: str | bytes) -> None:
 @pytest.mark.parametrize(
     "value", ["a\\nb", "a\nb", "\x85", b"\x85", b"a\0", "\u202e", "\\x41", "\xad"]
 )
-def test_a_typed_name_is_the_name(value: str | bytes) -> None:
+def test_a_name_survives_form_escaping(value: str | bytes) -> None:
     assert urls.unescape_form_name(urls.escape_form_name(value)) == value
 
 
@@ -434,9 +441,9 @@ def test_fields_cover_every_byte_of_every_record() -> None:
             assert fields[-1].end == len(data)
             assert all(a.end == b.start for a, b in pairwise(fields))
             record = decode(data[4:])
-            found = {field.name: field.value for field in fields}
+            values = {field.name: field.value for field in fields}
             for field in record.__struct_fields__:
-                assert found.get(field, b"") == getattr(record, field), field
+                assert values.get(field, b"") == getattr(record, field), field
 
 
 def a_frame() -> bytes:
@@ -472,15 +479,15 @@ def test_fields_of_other_generations_are_named_too(vector: dict[str, Any]) -> No
     fields = list(fields_of(frame, unversioned="magic" not in vector))
     assert all(a.end == b.start for a, b in pairwise(fields))
     assert fields[-1].end == len(frame)
-    found = {field.name: field.value for field in fields}
-    assert "left over" not in found
+    values = {field.name: field.value for field in fields}
+    assert "left over" not in values
     message = vector["message"]
-    assert found["offset"] == message["offset"]
-    assert found["payload"] == bytes.fromhex(message["payload_hex"])
-    assert found.get("key", b"") == bytes.fromhex(message["key_hex"])
-    assert found.get("event_id", b"") == vector.get("event_id", "").encode()
+    assert values["offset"] == message["offset"]
+    assert values["payload"] == bytes.fromhex(message["payload_hex"])
+    assert values.get("key", b"") == bytes.fromhex(message["key_hex"])
+    assert values.get("event_id", b"") == vector.get("event_id", "").encode()
     if vector.get("magic") == "CDM4":
-        assert found["checksum"] == int.from_bytes(data[-4:], "big")
+        assert values["checksum"] == int.from_bytes(data[-4:], "big")
 
 
 def test_a_record_of_an_older_build_is_decoded_as_evidence() -> None:
@@ -535,8 +542,8 @@ def marks(image: str) -> dict[str, str]:
 
 def shapes(image: str, kind: str) -> list[tuple[float, float]]:
     """Start and width of the shapes of a class."""
-    found = re.findall(rf'<rect class="{kind}" x="([\d.]+)" y="\d+" width="([\d.]+)"', image)
-    return [(float(x), float(width)) for x, width in found]
+    rectangles = re.findall(rf'<rect class="{kind}" x="([\d.]+)" y="\d+" width="([\d.]+)"', image)
+    return [(float(x), float(width)) for x, width in rectangles]
 
 
 def test_gaps_and_overlaps_are_drawn_where_they_are() -> None:
@@ -555,9 +562,9 @@ def test_damage_is_a_mark_in_a_segment_whose_good_part_has_its_usual_colour() ->
     image = drawn(
         [segment(0, 60, active=1)], [("damaged", 60, 60), ("unreachable", 61, 79)], log_end=60
     )
-    assert shapes(image, "segment active") == [(0.0, pytest.approx(600 / 0.9, abs=2))]
-    assert shapes(image, "damaged") == [(pytest.approx(60 / 0.09, 0.01), pytest.approx(11, abs=1))]
-    assert shapes(image, "unreachable") == [(pytest.approx(61 / 0.09, 0.01), pytest.approx(211, 1))]
+    assert shapes(image, "segment active") == [(0.0, pytest.approx(666.7, abs=2))]
+    assert shapes(image, "damaged") == [(pytest.approx(667, abs=1), pytest.approx(11, abs=1))]
+    assert shapes(image, "unreachable") == [(pytest.approx(678, abs=1), pytest.approx(211, abs=1))]
 
 
 def test_the_axis_reaches_to_the_highest_offset_that_anything_has() -> None:
@@ -615,50 +622,54 @@ def test_documents_are_written_as_the_commands_write_them(value: Any) -> None:
 # -- twins and limits -----------------------------------------------------------------------------
 
 
-def test_a_page_links_to_its_twin_and_both_say_the_same() -> None:
-    own, name = site("small-healthy"), "small-healthy"
+def test_a_page_links_to_its_json() -> None:
+    browser, name = site("small-healthy"), "small-healthy"
     for path in ("group/billing", "topic/orders", "topic/orders/0", "record/9/0"):
-        page = own.page(f"{home(name)}/{path}")
+        page = browser.page(f"{home(name)}/{path}")
         assert f'href="{home(name)}/{path}.json"' in page
-        own.json(f"{home(name)}/{path}.json")
+        browser.json(f"{home(name)}/{path}.json")
 
 
 @pytest.mark.slow
 def test_every_link_of_the_first_page_leads_somewhere() -> None:
-    own, name = site("small-healthy"), "small-healthy"
-    text = own.page(f"{home(name)}/") + own.page(f"{home(name)}/queries")
+    browser, name = site("small-healthy"), "small-healthy"
+    text = browser.page(f"{home(name)}/") + browser.page(f"{home(name)}/queries")
     links = set(re.findall(r'href="([^"#]+)"', text))
     assert len(links) > len(named_queries())
-    assert [link for link in links if own.get(unescape(link)).status_code != 200] == []
+    for link in links:
+        response = browser.get(unescape(link))
+        if response.status_code == 302:  # an offset redirects to the page of its record
+            response = browser.get(response.headers["location"])
+        assert response.status_code == 200, link
 
 
 def test_a_checkpoint_that_is_absent_has_no_link() -> None:
-    own = site("shop-killed")
-    text = own.page("/shop-killed/query-checkpoints")
+    browser = site("shop-killed")
+    text = browser.page("/shop-killed/query-checkpoints")
     links = {it for it in re.findall(r'href="([^"#]+)"', text) if "/at/" in it}
     assert "partition_4.hwm" in text
-    assert [link for link in links if own.get(unescape(link)).status_code >= 400] == []
+    assert [link for link in links if browser.get(unescape(link)).status_code >= 400] == []
 
 
 @pytest.mark.full_size
-def test_no_list_is_longer_than_needed() -> None:
+def test_ten_thousand_topics_are_paginated() -> None:
     name = "manifest-ten-thousand-topics"
-    own = site(name)
-    document = own.json(f"{home(name)}/overview.json")
+    browser = site(name)
+    document = browser.json(f"{home(name)}/overview.json")
     assert document["topics_total"] > 9_000
-    page = own.page(f"{home(name)}/topics")
+    page = browser.page(f"{home(name)}/topics")
     assert page.count('data-label="Topic"') == 50
     assert f"1 to 50 of {document['topics_total']:,} topics" in page
     assert len(page) < 200_000
 
 
 def test_a_base_url_is_kept_in_every_link() -> None:
-    own = Site(
+    browser = Site(
         {"broker": help_.database_of("small-healthy")},
         settings={"base_url": "/cursus/"},
     )
-    page = own.page("/-/cursus/broker/")
+    page = browser.page("/-/cursus/broker/")
     links = re.findall(r'(?:href|src|action)="([^"#]+)"', page)
     assert [link for link in links if not link.startswith("/cursus/")] == []
     for link in ("/-/cursus/broker/group/billing", "/-/cursus/broker/topic/orders/0"):
-        assert f'href="/cursus{link}.json"' in own.page(link)
+        assert f'href="/cursus{link}.json"' in browser.page(link)

@@ -69,25 +69,25 @@ def our_pages(database):
         *("topic/orders", "topic/quotes/aggregates", "topic/orders/0", "topic/orders/0/records"),
         *("topic/orders/0/records.json", "topic/quotes/0/aggregate/quote-0000", "queries"),
         *("topic/orders/0/offset/0", f"record/{file}/0", f"record/{file}/0.json", at, f"{at}/0"),
-        *("search", "timeline", "nothing"),
+        *("search", "timeline", "compare", "nothing"),
     ]
 
 
 def addresses(name, database, everything):
     values = {"key": RECORDS[0], "text": "385", "group": "billing", "moment": "2026-09-08"}
     values["topic"] = "orders"
-    found = [f"/-/cursus/{name}/{page}" for page in our_pages(database)]
+    paths = [f"/-/cursus/{name}/{page}" for page in our_pages(database)]
     for query in named_queries().values():
         if not query.databases and (everything or "payloads" in query.needs or "key" in query.name):
-            given = "&".join(
+            parameters = "&".join(
                 f"{it.name}={values[it.name]}" for it in query.parameters if it.required
             )
-            found += [f"/{name}/query-{query.name}.{form}?{given}" for form in ("json", "csv")]
-    found += [f"/{name}/{it}" for it in ("query-journal_records.json", "staged_records")]
-    found += [f"/{name}/staged_records.json?_facet=key", f"/{name}/journal_frames?_size=1000"]
+            paths += [f"/{name}/query-{query.name}.{form}?{parameters}" for form in ("json", "csv")]
+    paths += [f"/{name}/{it}" for it in ("query-journal_records.json", "staged_records")]
+    paths += [f"/{name}/staged_records.json?_facet=key", f"/{name}/journal_frames?_size=1000"]
     tables = ["records", "committed_records", "staged_records"]
     tables += hidden_tables() if everything else ("_record_rows", "_batches", "record_rows")
-    return found + [f"/{name}/{table}.csv?_size=1000" for table in tables]
+    return paths + [f"/{name}/{table}.csv?_size=1000" for table in tables]
 
 
 @pytest.mark.slow
@@ -175,10 +175,10 @@ def test_a_denied_instance_answers_nothing(release, database, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["records", "_RECORD_ROWS", "committed_records"])
-def test_a_page_that_is_added_later_is_covered(source, database, monkeypatch):
+def test_table_permissions_also_cover_a_new_route(source, database, monkeypatch):
     async def new_page(datasette, request):
-        found = await datasette.get_database("a").execute(f"select count(*) from {source}")
-        return Response.text(f"{found.single_value()} rows")
+        result = await datasette.get_database("a").execute(f"select count(*) from {source}")
+        return Response.text(f"{result.single_value()} rows")
 
     monkeypatch.setattr(routes, "ROUTES", [("^/new$", new_page)])
     own = Site({"a": database}, metadata={"databases": {"a": without("records")}})

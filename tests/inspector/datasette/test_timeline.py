@@ -24,11 +24,11 @@ def _small_parts(monkeypatch):
 
 
 def pages(**query):
-    found = [site(SHOP).json(f"{HOME}.json?{urlencode(query)}")]
-    while following := found[-1]["next"]:
+    documents = [site(SHOP).json(f"{HOME}.json?{urlencode(query)}")]
+    while following := documents[-1]["next"]:
         following = {key: following[key] for key in ("start", "skip")}
-        found.append(site(SHOP).json(f"{HOME}.json?{urlencode(query | following)}"))
-    return found
+        documents.append(site(SHOP).json(f"{HOME}.json?{urlencode(query | following)}"))
+    return documents
 
 
 def places(items):
@@ -59,9 +59,9 @@ def test_the_page_the_query_and_the_csv_file_have_the_same_events(query, where):
     assert expected
     assert where is None or expected == stored_events(where)
     for order, step in (("oldest", 1), ("newest", -1)):
-        found = pages(order=order, **query)
-        assert [it for page in found for it in places(page["items"])] == expected[::step]
-        assert {page["items_total"] for page in found} == {len(expected)}
+        documents = pages(order=order, **query)
+        assert [it for page in documents for it in places(page["items"])] == expected[::step]
+        assert {page["items_total"] for page in documents} == {len(expected)}
     page = site(SHOP).page(f"{HOME}?{urlencode(query)}&order=oldest")
     link = html.unescape(re.search(r'href="([^"]+)">CSV', page)[1])
     rows = csv.DictReader(site(SHOP).page(link).splitlines())
@@ -69,44 +69,46 @@ def test_the_page_the_query_and_the_csv_file_have_the_same_events(query, where):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("order", ["newest", "oldest"])
-def test_folding_loses_no_event_and_hides_no_deletion(order, monkeypatch):
+@pytest.mark.parametrize(("order", "step"), [("newest", -1), ("oldest", 1)])
+def test_folding_loses_no_event_and_hides_no_deletion(order, step, monkeypatch):
     monkeypatch.setattr("inspect_db.pages.events.PAGE_SIZE", 7)
-    waiting = stored_events()[:: 1 if order == "oldest" else -1]
+    waiting = stored_events()[::step]
     special = set(stored_events("event like 'group%' or outcome = 'aborted'"))
     items = [it for page in pages(fold="on", order=order) for it in page["items"]]
     assert len(items) < len(waiting) / 5
     for item in items:
         count = item["run"]["events"] if item["run"] else 1
-        own, waiting = waiting[:count], waiting[count:]
+        events, waiting = waiting[:count], waiting[count:]
         if item["run"]:
-            assert special.isdisjoint(own)
-            assert (item["run"]["since"], item["run"]["until"]) == (min(own)[0], max(own)[0])
+            assert special.isdisjoint(events)
+            assert (item["run"]["since"], item["run"]["until"]) == (min(events)[0], max(events)[0])
         else:
-            assert places([item]) == own
+            assert places([item]) == events
     assert waiting == []
 
 
 def test_a_bar_narrows_the_span_to_its_events():
-    query = {}
+    query, total = {}, 738
     for _ in range(3):
-        found = site(SHOP).json(f"{HOME}.json?fold=on&{urlencode(query)}")
-        bars = found["histogram"]["bars"]
-        assert sum(it["events"] for it in bars) == found["items_total"] == query.get("n", 738)
+        document = site(SHOP).json(f"{HOME}.json?fold=on&{urlencode(query)}")
+        bars = document["histogram"]["bars"]
+        assert sum(it["events"] for it in bars) == document["items_total"] == total
         bar = max(bars, key=lambda it: it["events"])
         page = html.unescape(site(SHOP).page(f"{HOME}?{urlencode(query)}"))
         query = {"since": bar["since"], "until": bar["until"]}
         assert urlencode(query) in page
         assert not re.search(r"<script|\\x20", page)
-        query["n"] = bar["events"]
+        total = bar["events"]
 
 
 @pytest.mark.parametrize(("length", "zone"), [(10, ""), (16, ""), (19, ""), (16, "Z"), (30, "")])
 def test_until_includes_all_of_what_was_typed(length, zone):
     times = [at for at, _, _ in stored_events()]
     typed = times[400][:length]
-    found = site(SHOP).json(f"{HOME}.json?{urlencode({'until': typed.replace('T', ' ') + zone})}")
-    assert found["items_total"] == sum(at[:length] <= typed for at in times) > 400
+    document = site(SHOP).json(
+        f"{HOME}.json?{urlencode({'until': typed.replace('T', ' ') + zone})}"
+    )
+    assert document["items_total"] == sum(at[:length] <= typed for at in times) > 400
 
 
 @pytest.mark.parametrize("query", ["kind=comit", "order=up", "fold=1", "start=soon", "until=0"])

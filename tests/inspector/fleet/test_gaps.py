@@ -144,7 +144,7 @@ def test_an_empty_directory_replaces_data_only_on_purpose(log, tmp_path, capsys)
     assert run_inspector(capsys, "fleet", "export", log, "-o", folder, "--force")[0] == 6
     assert pq.read_table(folder / "records").num_rows == 0
     code, _, err = run_inspector(capsys, "export", log, "-o", folder)
-    assert (code, ", empty" in err, "starts_clean" in err) == (0, True, False)
+    assert (code, "is empty" in err, "starts_clean" in err) == (0, True, False)
 
 
 def test_a_query_names_a_broker_whose_file_is_missing(tmp_path, capsys):

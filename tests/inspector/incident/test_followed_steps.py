@@ -340,7 +340,7 @@ def test_a_group_that_has_passed_restored_records_is_named_and_can_reread_them(s
     (reset,) = (step for step in steps if step["owner"])
     site.take({"way_out": steps[: steps.index(reset)]})
     for text in (reset["text"], (site.work / "logs-recovered-report.txt").read_text()):
-        assert text.count(f'a backup restores: "late" (in "{topic}/0").') == 1
+        assert text.count(f'the recovery restores: "late" (in "{topic}/0").') == 1
         assert "set its `offset` in the file to 0" in text
     file = site.work / "logs-recovered-salvage/positions.json"
     file.write_text(file.read_text().replace('"offset": 5,', '"offset": 0,'))
@@ -368,7 +368,7 @@ def test_the_backups_version_of_the_last_shared_record_can_be_restored(
     site.run("systemctl start cursus")
     restore = re.search(r"`(cursus restore .*?)`", " ".join(text.split()))[1]
     printed = site.run(f"{restore} 2>&1", (0, 3))
-    site.run(re.search(r"cursus offset reset --from .*", printed)[0] + " --execute")
+    site.run(re.search(r"cursus offset reset --from .*", printed)[0])
     site.run("systemctl stop cursus")
     replace = re.search(r"`(cursus replace .*?)`", " ".join(text.split()))[1]
     site.run(replace.replace("LOG_DIR", "logs"))

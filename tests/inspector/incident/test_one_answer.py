@@ -168,6 +168,7 @@ def test_a_bug_in_the_explanation_leaves_the_verdict_and_the_database(logs, monk
 @pytest.mark.slow
 def test_recover_counts_the_records_whose_marker_is_destroyed(logs, tmp_path, capsys):
     zero(logs / "payments" / layout.segment_log(0, 0), 1, 1)
+    (logs / layout.JOURNAL).unlink()  # it would prove the commit
     assert figures(verdict_document(logs))["payments", "left_out"] == ("at_most", 1)
     capsys.readouterr()
     run(["recover", str(logs), "-o", str(tmp_path / "new")])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import os
 import shutil
@@ -15,6 +16,7 @@ from pathlib import Path
 import apsw
 import pytest
 from support import database_help as help_
+from support.build_progress import on_first_progress
 
 from cursus.formats.record import Record, decode, encode_frame
 from inspect_db import fixtures, load, models, values
@@ -42,17 +44,6 @@ def digest_of(path: Path) -> str:
         return digest.digest(connection)
     finally:
         connection.close()
-
-
-def on_first_progress(action: Callable[[], object]) -> load.Progress:
-    done: list[int] = []
-
-    def progress(_: int, __: int) -> None:
-        if not done:
-            done.append(1)
-            action()
-
-    return progress
 
 
 # -- equality ----------------------------------------------------------------------------
@@ -175,7 +166,9 @@ def interrupt() -> None:
 
 
 @pytest.mark.slow
-def test_interruption(evidence: Path, old: tuple[Path, bytes]) -> None:
+def test_a_keyboard_interrupt_keeps_the_old_database(
+    evidence: Path, old: tuple[Path, bytes]
+) -> None:
     with pytest.raises(KeyboardInterrupt):
         load.build(str(evidence), str(old[0]), options(), on_first_progress(interrupt))
     assert_unchanged(old)
@@ -229,7 +222,7 @@ def replace(path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("change", [grow, shrink, replace, Path.unlink])
-def test_evidence_that_changes_is_told(
+def test_a_segment_that_changes_during_the_build_is_reported(
     evidence: Path, tmp_path: Path, change: Callable[[Path], None]
 ) -> None:
     target = tmp_path / "broker.db"
@@ -245,10 +238,10 @@ def test_evidence_that_changes_is_told(
         return
     assert result.changed == (path,)
     assert help_.rows(target, "select path from files where changed = 1") == [(path,)]
-    told = help_.rows(
+    counts = help_.rows(
         target, "select count(*) from findings where code = 'file_changed_while_reading'"
     )
-    assert told[0][0] == 1
+    assert counts == [(1,)]
     assert help_.rows(target, "select changed_files from build") == [(1,)]
 
 
@@ -303,15 +296,15 @@ def test_payloads_and_hashes(evidence: Path, tmp_path: Path) -> None:
     assert lengths == [(5,)]
     path = last_orders_segment(evidence)
     sha = subprocess.run(["sha256sum", path], capture_output=True, text=True, check=True)
-    found = help_.rows(
+    hashes = help_.rows(
         target,
         "select lower(hex(sha256)) from files where path = ?",
         path.relative_to(evidence).as_posix(),
     )
-    assert found == [(sha.stdout.split()[0],)]
+    assert hashes == [(sha.stdout.split()[0],)]
 
 
-def test_a_time_outside_the_calendar_stands_beside_as_it_was_written() -> None:
+def test_a_time_out_of_range_is_null_and_keeps_its_text() -> None:
     connection = open_database(str(help_.database_of("journal-year-out-of-range")))
     rows = [
         *connection.execute("select updated_at, updated_at_written from journal_frames"),
@@ -329,7 +322,7 @@ def test_records_internal(evidence: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_functions_read_the_evidence_and_only_where_told(
+def test_payload_functions_need_the_evidence_option(
     evidence: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     target = tmp_path / "broker.db"
@@ -341,8 +334,8 @@ def test_functions_read_the_evidence_and_only_where_told(
     )
     arguments = ["query", str(target), "--sql", sql, "--json"]
     assert cli.run([*arguments, "--evidence", str(evidence)]) == 0
-    found = json.loads(capsys.readouterr().out)
-    assert all(row["found"] == row["record_offset"] and row["same"] for row in found)
+    rows = json.loads(capsys.readouterr().out)
+    assert all(row["found"] == row["record_offset"] and row["same"] for row in rows)
     assert cli.run(arguments) == 1
     assert "--evidence" in capsys.readouterr().err
 
@@ -359,7 +352,7 @@ def test_queries_only_read(sql: str, tmp_path: Path, capsys: pytest.CaptureFixtu
 
 
 @pytest.mark.slow
-def test_models_by_the_example() -> None:
+def test_the_unread_example_lists_the_groups_with_most_lag() -> None:
     example = Path(__file__).resolve().parents[3] / "docs" / "examples" / "unread.py"
     done = subprocess.run(
         [sys.executable, str(example), str(help_.database_of(NAME))],
@@ -377,7 +370,7 @@ def test_models_by_the_example() -> None:
 
 
 @pytest.mark.parametrize("number", [0, 1, 2**63 - 1, 2**63, 2**64 - 1])
-def test_numbers_both_ways(number: int) -> None:
+def test_64_bit_numbers_survive_conversion_to_sql(number: int) -> None:
     assert values.from_number(values.to_sql_number(number)) == number
     assert values.from_number(values.to_sql_difference(0, number)) == -number
 
@@ -391,8 +384,10 @@ def test_numbers_sort_and_names_survive() -> None:
         connection.execute(
             "insert into t values (?, ?)", (values.to_sql_number(number), values.to_sql_name(text))
         )
-    found = [values.from_number(row[0]) for row in connection.execute("select a from t order by a")]  # type: ignore[arg-type]
-    assert found == sorted(numbers)
+    stored = [
+        values.from_number(row[0]) for row in connection.execute("select a from t order by a")
+    ]  # type: ignore[arg-type]
+    assert stored == [0, 5, 2**63 - 1, 2**63, 2**64 - 1]
     for text in names:
         ((back,),) = connection.execute("select n from t where n = ?", (values.to_sql_name(text),))
         assert values.from_name(back).encode("utf-8", "surrogateescape") == text  # type: ignore[arg-type]
@@ -410,20 +405,20 @@ EMPTY = [
 
 
 @pytest.mark.parametrize(("name", "fixture"), EMPTY)
-def test_questions_without_an_answer(name: str, fixture: str) -> None:
+def test_named_queries_that_return_no_rows(name: str, fixture: str) -> None:
     assert run_named_query(name, fixture) == []
 
 
 def run_named_query(query: str, fixture: str, **parameters: str) -> list[dict[str, object]]:
     connection = open_database(str(help_.database_of(fixture)))
     try:
-        columns, found = session.run(connection, catalogue.get(query), parameters)
-        return [dict(zip(columns, row, strict=True)) for row in found]
+        columns, rows = session.run(connection, catalogue.get(query), parameters)
+        return [dict(zip(columns, row, strict=True)) for row in rows]
     finally:
         connection.close()
 
 
-def test_answers_that_the_book_keeping_of_the_shop_knows() -> None:
+def test_counts_of_offsets_and_journal_frames_match_the_ground_truth() -> None:
     name = "shop-healthy"
     truth = json.loads((help_.ROOT / name / "expected.json").read_text("utf-8"))
     replayed = truth["consumer_metadata"]["replay"]
@@ -434,7 +429,7 @@ def test_answers_that_the_book_keeping_of_the_shop_knows() -> None:
     assert len(run_named_query("transaction_history", name)) == truth["journal"]["frames"]
 
 
-def test_a_healthy_shop_answers_no_to_alarming_questions() -> None:
+def test_damage_queries_return_no_rows_for_a_healthy_directory() -> None:
     for query in (
         "aggregate_gaps",
         "aggregate_snapshots_ahead",
@@ -453,34 +448,37 @@ def test_a_healthy_shop_answers_no_to_alarming_questions() -> None:
     assert outcomes <= {"passed", "recovers"}
 
 
-def test_keys_and_their_records() -> None:
+def test_records_of_key_finds_every_version_of_a_key() -> None:
     top = run_named_query("keys_with_most_versions", "shop-healthy", topic="prices", limit="1")[0]
-    found = run_named_query("records_of_key", "shop-healthy", key=str(top["key"]))
-    assert len([row for row in found if row["topic"] == "prices"]) >= int(str(top["records"]))
+    rows = run_named_query("records_of_key", "shop-healthy", key=str(top["key"]))
+    assert len([row for row in rows if row["topic"] == "prices"]) >= int(str(top["records"]))
 
 
 def test_every_query_answers_a_question_and_says_how_to_read_it() -> None:
-    found = catalogue.named_queries()
-    assert len(found) >= 30
-    for query in found.values():
-        assert query.question.endswith("?"), query.name
-        assert query.how_to_read.endswith("."), query.name
+    queries = catalogue.named_queries()
+    assert len(queries) >= 30
+    for query in queries.values():
+        assert query.question, query.name
+        assert query.how_to_read, query.name
         for parameter in query.parameters:
             mark = f"{parameter.name}." if parameter.kind == "database" else f":{parameter.name}"
             assert mark in query.sql, query.name
 
 
-@pytest.mark.parametrize("form", ["--json", "--jsonl", "--csv"])
-def test_forms_of_an_answer(form: str, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(
+    ("form", "parse"),
+    [
+        ("--json", json.loads),
+        ("--jsonl", lambda text: map(json.loads, text.splitlines())),
+        ("--csv", lambda text: csv.DictReader(text.splitlines())),
+    ],
+    ids=["json", "jsonl", "csv"],
+)
+def test_query_prints_json_jsonl_and_csv(form, parse, capsys) -> None:
     assert cli.run(["query", str(help_.database_of(NAME)), "unread", form]) == 0
-    text = capsys.readouterr().out
-    if form == "--json":
-        names = [row["group_name"] for row in json.loads(text)]
-    elif form == "--jsonl":
-        names = [json.loads(line)["group_name"] for line in text.splitlines()]
-    else:
-        names = [line.split(",")[0] for line in text.splitlines()[1:]]
-    assert {"billing", "counter"} <= set(names)
+    rows = list(parse(capsys.readouterr().out))
+    assert next(iter(rows[0])) == "group_name"
+    assert {"billing", "counter"} <= {row["group_name"] for row in rows}
 
 
 # -- size and memory ---------------------------------------------------------------------

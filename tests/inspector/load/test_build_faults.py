@@ -15,6 +15,7 @@ from pathlib import Path
 import apsw
 import pytest
 from support import database_help
+from support.build_progress import on_first_progress
 
 from cursus import layout
 from inspect_db import fixtures, load
@@ -49,7 +50,7 @@ def is_intact(target: Path, before: bytes) -> bool:
 
 
 @pytest.mark.slow
-def test_orders_and_answers_larger_than_their_pipes(tmp_path: Path) -> None:
+def test_tasks_and_results_larger_than_a_pipe_do_not_deadlock(tmp_path: Path) -> None:
     """Neither the one who orders nor the one who answers waits for the other for ever."""
     topic = tmp_path / "log_dir" / "orders"
     topic.mkdir(parents=True)
@@ -89,7 +90,7 @@ def test_full_disk_by_the_command(small_disk: Path) -> None:
 
 
 @pytest.mark.slow
-def test_limit_of_a_file(tmp_path: Path) -> None:
+def test_a_file_size_limit_keeps_the_old_database(tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
     limit = "import resource as r; r.setrlimit(r.RLIMIT_FSIZE, (1 << 20, 1 << 20)); "
     words = [*command(limit), str(database_help.log_dir(LARGE)), "-o", str(target)]
@@ -179,13 +180,19 @@ def test_destination_inside_the_log_directory(way: str, tmp_path: Path) -> None:
     assert listing(log_dir) == before
 
 
-@pytest.mark.parametrize("kind", ["text", "other database", "directory"])
-def test_what_is_no_database_is_not_overwritten(kind: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "create",
+    [
+        pytest.param(lambda path: path.write_bytes(b"my thesis"), id="text"),
+        pytest.param(lambda path: path.write_bytes(b"SQLite format 3\0" + bytes(84)), id="sqlite"),
+        pytest.param(Path.mkdir, id="directory"),
+    ],
+)
+def test_a_foreign_destination_is_not_overwritten(
+    create: Callable[[Path], object], tmp_path: Path
+) -> None:
     target = tmp_path / "broker.db"
-    if kind == "directory":
-        target.mkdir()
-    else:
-        target.write_bytes(b"my thesis" if kind == "text" else b"SQLite format 3\0" + bytes(84))
+    create(target)
     with pytest.raises(load.BuildError, match=r"not overwritten|is a directory"):
         load.build(str(database_help.log_dir(OLD)), str(target), options(OLD))
     assert os.listdir(tmp_path) == ["broker.db"]
@@ -214,18 +221,20 @@ def start_build(target: Path) -> subprocess.Popen[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_interrupted(number: signal.Signals, tmp_path: Path) -> None:
+def test_an_interrupted_build_keeps_the_old_database(
+    number: signal.Signals, tmp_path: Path
+) -> None:
     target, before = old_database(tmp_path)
     child = start_build(target)
     child.send_signal(number)
-    _, said = child.communicate(timeout=30)
+    _, stderr = child.communicate(timeout=30)
     assert child.returncode not in {0, None}
-    assert "Traceback" not in said
+    assert "Traceback" not in stderr
     assert is_intact(target, before)
 
 
 @pytest.mark.slow
-def test_killed(tmp_path: Path) -> None:
+def test_the_next_build_removes_the_file_of_a_killed_build(tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
     child = start_build(target)
     child.kill()
@@ -246,18 +255,23 @@ def test_the_unfinished_file_of_a_running_build_stays(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == sorted([running.name, "broker.db"])
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt, MemoryError, OSError(5, "I/O error")])
-def test_anything_raised_in_the_middle(
-    error: type[BaseException] | BaseException, tmp_path: Path
+@pytest.mark.parametrize(
+    ("error", "raised"),
+    [
+        (KeyboardInterrupt, KeyboardInterrupt),
+        (MemoryError, MemoryError),
+        (OSError(5, "I/O error"), load.BuildError),
+    ],
+)
+def test_an_exception_during_a_build_keeps_the_old_database(
+    error: type[BaseException] | BaseException, raised: type[BaseException], tmp_path: Path
 ) -> None:
     target, before = old_database(tmp_path)
 
     def fail(_: int, __: int) -> None:
         raise error
 
-    wanted = load.BuildError if isinstance(error, OSError) else error
-    assert isinstance(wanted, type)
-    with pytest.raises(wanted):
+    with pytest.raises(raised):
         load.build(str(database_help.log_dir(OLD)), str(target), options(OLD), fail)
     assert is_intact(target, before)
 
@@ -267,7 +281,7 @@ def test_anything_raised_in_the_middle(
 
 def workers_of(parent: int) -> list[int]:
     """Processes that scan for ``parent``."""
-    found = []
+    pids = []
     for path in Path("/proc").glob("[0-9]*"):
         try:
             words = (path / "cmdline").read_bytes().split(b"\0")
@@ -275,8 +289,8 @@ def workers_of(parent: int) -> list[int]:
         except OSError:
             continue  # it ended meanwhile
         if int(stat[1]) == parent and any(b"inspect_db.load.scan.worker" in word for word in words):
-            found.append(int(path.name))
-    return found
+            pids.append(int(path.name))
+    return pids
 
 
 def wait_for_exit(processes: list[int]) -> bool:
@@ -333,11 +347,11 @@ def test_a_failure_between_two_segments_ends_the_workers(
 
 def test_full_disk_of_a_worker(small_disk: Path) -> None:
     target, before = old_database(small_disk)
-    given = load.BuildOptions(
+    with_payloads = load.BuildOptions(
         database_help.FIXTURES[LARGE].as_of, payload_bytes=1000, jobs=3, force=True
     )
     with pytest.raises(load.BuildError, match="no space left for the database"):
-        load.build(str(database_help.log_dir(LARGE)), str(target), given)
+        load.build(str(database_help.log_dir(LARGE)), str(target), with_payloads)
     assert is_intact(target, before)
     assert not workers_of(os.getpid())
 
@@ -346,12 +360,7 @@ def test_full_disk_of_a_worker(small_disk: Path) -> None:
 def test_evidence_that_a_worker_cannot_reach(tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
     log_dir = copy_log_dir(tmp_path / "evidence")
-    left = [log_dir]
-
-    def move(_: int, __: int) -> None:
-        if left:
-            left.pop().rename(tmp_path / "moved")
-
+    move = on_first_progress(lambda: log_dir.rename(tmp_path / "moved"))
     with pytest.raises(load.BuildError):
         load.build(str(log_dir), str(target), options(OLD, jobs=2), move)
     assert target.read_bytes() == before
@@ -375,18 +384,17 @@ def start_parallel_build(target: Path) -> tuple[subprocess.Popen[str], list[int]
 @pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.parametrize("to", ["all", "the first"])
-def test_interrupted_with_workers(number: signal.Signals, to: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("send", [os.killpg, os.kill])
+def test_interrupted_with_workers(
+    number: signal.Signals, send: Callable[[int, int], None], tmp_path: Path
+) -> None:
     """A terminal interrupts the whole group, a supervisor the first process."""
     target, before = old_database(tmp_path)
     child, workers = start_parallel_build(target)
-    if to == "all":
-        os.killpg(child.pid, number)
-    else:
-        child.send_signal(number)
-    _, said = child.communicate(timeout=30)
+    send(child.pid, number)
+    _, stderr = child.communicate(timeout=30)
     assert child.returncode not in {0, None}
-    assert "Traceback" not in said
+    assert "Traceback" not in stderr
     assert wait_for_exit(workers)
     assert is_intact(target, before)
 
@@ -428,17 +436,17 @@ def rewrite(path: Path) -> None:
 
 def rewrite_unseen(path: Path) -> None:
     """The same size, other bytes, and the modification time put back."""
-    found = path.stat()
+    before = path.stat()
     rewrite(path)
-    os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns))
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
 def replace(path: Path) -> None:
     """Another file of the same bytes and the same time, as a copy tool would put it."""
-    found = path.stat()
+    before = path.stat()
     other = path.with_name("other")
     other.write_bytes(path.read_bytes())
-    os.utime(other, ns=(found.st_atime_ns, found.st_mtime_ns))
+    os.utime(other, ns=(before.st_atime_ns, before.st_mtime_ns))
     other.rename(path)
 
 
@@ -480,7 +488,7 @@ def choose_file(log_dir: Path, which: str) -> Path:
 @pytest.mark.sample(every=7)
 @pytest.mark.parametrize("which", FILES)
 @pytest.mark.parametrize("change", CHANGES)
-def test_evidence_that_changes_is_said_to(
+def test_a_file_that_changes_during_a_build_has_a_finding(
     change: Callable[[Path], None], which: str, tmp_path: Path
 ) -> None:
     log_dir = copy_log_dir(tmp_path / "evidence")
@@ -495,47 +503,44 @@ def test_evidence_that_changes_is_said_to(
 
     result = load.build(str(log_dir), str(target), options(OLD), during)
     assert not left
-    said = path.relative_to(log_dir).as_posix()
+    relative_path = path.relative_to(log_dir).as_posix()
     if not result.changed:  # what it found was grave, so it looked again
         again = tmp_path / "again.db"
         load.build(str(log_dir), str(again), options(OLD))
         assert digest_of(target) == digest_of(again)
         return
-    assert result.changed == (said,)
-    told = database_help.rows(
+    assert result.changed == (relative_path,)
+    reported_paths = database_help.rows(
         target, "select path from findings where code = 'file_changed_while_reading'"
     )
-    assert set(told) == {(said,)}
-    assert database_help.rows(target, "select path from files where changed") == [(said,)]
+    assert set(reported_paths) == {(relative_path,)}
+    assert database_help.rows(target, "select path from files where changed") == [(relative_path,)]
     assert database_help.rows(target, "select changed_files from build") == [(1,)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["directory", "file", "file in a topic"])
-def test_what_appears_is_said_to(kind: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("name", "create"), [("new", Path.mkdir), ("new", Path.touch), ("{topic}/new", Path.touch)]
+)
+def test_a_file_that_appears_during_a_build_is_reported(
+    name: str, create: Callable[[Path], None], tmp_path: Path
+) -> None:
     log_dir = copy_log_dir(tmp_path / "evidence")
     topic = next(item for item in sorted(log_dir.iterdir()) if item.is_dir())
-    new = topic / "new" if kind == "file in a topic" else log_dir / "new"
+    relative_path = name.format(topic=topic.name)
     target = tmp_path / "broker.db"
-    left = [new]
-
-    def during(_: int, __: int) -> None:
-        if left:
-            path = left.pop()
-            path.mkdir() if kind == "directory" else path.write_bytes(b"")
-
+    during = on_first_progress(lambda: create(log_dir / relative_path))
     result = load.build(str(log_dir), str(target), options(OLD), during)
-    said = new.relative_to(log_dir).as_posix()
-    assert result.changed == (said,)
+    assert result.changed == (relative_path,)
     sql = "select path, message from findings where code = 'file_changed_while_reading'"
     ((path, message),) = database_help.rows(target, sql)
-    assert path == said
+    assert path == relative_path
     assert message.startswith("The file appeared during the build")
     assert database_help.rows(target, "select changed_files from build") == [(1,)]
 
 
 @pytest.mark.slow
-def test_quiet_evidence_is_not_said_to_change(tmp_path: Path) -> None:
+def test_an_unchanged_directory_has_no_changed_files(tmp_path: Path) -> None:
     result = load.build(
         str(copy_log_dir(tmp_path / "e")), str(tmp_path / "broker.db"), options(OLD)
     )
@@ -545,35 +550,46 @@ def test_quiet_evidence_is_not_said_to_change(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("to", ["nothing", "a link", "another directory"])
-def test_the_directory_goes_away(to: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "put_in_its_place",
+    [
+        pytest.param(lambda _: None, id="nothing"),
+        pytest.param(lambda path: path.symlink_to(path.with_name("moved")), id="symlink"),
+    ],
+)
+def test_a_log_directory_that_moves_away_fails_the_build(
+    put_in_its_place: Callable[[Path], None], tmp_path: Path
+) -> None:
     folder = tmp_path / "out"
     folder.mkdir()
     target, before = old_database(folder)
     log_dir = copy_log_dir(tmp_path / "evidence")
-    left = [log_dir.with_name("moved")]
 
-    def during(_: int, __: int) -> None:
-        if left:
-            moved = left.pop()
-            log_dir.rename(moved)
-            if to == "a link":
-                log_dir.symlink_to(moved)
-            elif to == "another directory":
-                log_dir.mkdir()
+    def move() -> None:
+        log_dir.rename(log_dir.with_name("moved"))
+        put_in_its_place(log_dir)
 
-    if to == "another directory":
-        result = load.build(str(log_dir), str(target), options(OLD), during)
-        files = database_help.rows(target, "select count(*) from files where type = 'file'")
-        assert files == [(len(result.changed),)]
-        return
     with pytest.raises(load.BuildError):
-        load.build(str(log_dir), str(target), options(OLD), during)
+        load.build(str(log_dir), str(target), options(OLD), on_first_progress(move))
     assert is_intact(target, before)
 
 
 @pytest.mark.slow
-def test_the_command_warns(tmp_path: Path) -> None:
+def test_all_files_count_as_changed_if_the_log_directory_is_replaced(tmp_path: Path) -> None:
+    target, _ = old_database(tmp_path)
+    log_dir = copy_log_dir(tmp_path / "evidence")
+
+    def swap() -> None:
+        log_dir.rename(log_dir.with_name("moved"))
+        log_dir.mkdir()
+
+    result = load.build(str(log_dir), str(target), options(OLD), on_first_progress(swap))
+    files = database_help.rows(target, "select count(*) from files where type = 'file'")
+    assert files == [(len(result.changed),)]
+
+
+@pytest.mark.slow
+def test_the_build_command_warns_about_a_growing_file(tmp_path: Path) -> None:
     """A file that grows all the time, under the command itself."""
     log_dir = copy_log_dir(tmp_path / "evidence", LARGE)
     path = choose_file(log_dir, "last segment")
@@ -585,10 +601,10 @@ def test_the_command_warns(tmp_path: Path) -> None:
     while child.poll() is None:
         grow(path)
         time.sleep(0.01)
-    _, said = child.communicate()
+    _, stderr = child.communicate()
     assert child.returncode == 0
     assert (
         "the database mixes two moments in time; see the findings file_changed_while_reading"
-        in said
+        in stderr
     )
-    assert path.relative_to(log_dir).as_posix() in said
+    assert path.relative_to(log_dir).as_posix() in stderr

@@ -27,8 +27,8 @@ CAPTURES = [name for name in help_.FIXTURES if (help_.ROOT / name / "expected.js
 
 
 def truth(name: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads((help_.ROOT / name / "expected.json").read_text("utf-8"))
-    return found
+    document: dict[str, Any] = json.loads((help_.ROOT / name / "expected.json").read_text("utf-8"))
+    return document
 
 
 @pytest.mark.parametrize("name", HEALTHY)
@@ -67,13 +67,13 @@ def test_partitions_and_segments(name: str) -> None:
     for topic, want in truth(name)["topics"].items():
         for part in want["partitions"]:
             key = (topic, part["partition"])
-            found = help_.rows(
+            partitions = help_.rows(
                 path,
                 "select base_offset, log_start, live_records, hwm_checkpoint from partitions "
                 "where topic = ? and partition = ?",
                 *key,
             )
-            assert found == [
+            assert partitions == [
                 (
                     part["log_start_base"],
                     part["first_offset"],
@@ -130,7 +130,7 @@ def test_journal_and_transactions(name: str) -> None:
     assert help_.rows(path, "select count(*) from journal_frames where after_damage = 0") == [
         (expected["journal"]["frames"],)
     ]
-    found = {
+    transactions = {
         row[0]: row[1:]
         for row in help_.rows(
             path,
@@ -138,9 +138,9 @@ def test_journal_and_transactions(name: str) -> None:
             "staged_records, staged_offsets from transactions",
         )
     }
-    assert set(found) == set(expected["transactions"])
+    assert set(transactions) == set(expected["transactions"])
     for transaction, want in expected["transactions"].items():
-        assert found[transaction] == (
+        assert transactions[transaction] == (
             want["producer"],
             want["epoch"],
             want["state"],
@@ -158,7 +158,7 @@ def test_producers_after_a_start(name: str) -> None:
     path = help_.database_of(name)
     for topic, want in truth(name)["topics"].items():
         for part in want["partitions"]:
-            found = {
+            producers = {
                 row[0]: {"epoch": row[1], "seq": row[2]}
                 for row in help_.rows(
                     path,
@@ -168,7 +168,7 @@ def test_producers_after_a_start(name: str) -> None:
                     part["partition"],
                 )
             }
-            assert found == part["producers_after_start"]
+            assert producers == part["producers_after_start"]
 
 
 @pytest.mark.slow
@@ -176,12 +176,12 @@ def test_producers_after_a_start(name: str) -> None:
 def test_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:
     reference = help_.ROOT / name / "inventory.json"
     connection = open_database(str(help_.database_of(name)))
-    found = inventory.reference_inventory(connection)
+    content = inventory.reference_inventory(connection)
     connection.close()
     if not reference.exists():
-        assert found is None
+        assert content is None
     else:
-        assert found == reference.read_bytes()
+        assert content == reference.read_bytes()
 
 
 @pytest.mark.slow
@@ -217,7 +217,7 @@ def test_every_object_and_column_has_a_comment() -> None:
         if row[0] not in hidden_tables()
     ]
     assert set(names) == set(objects)
-    assert len(names) <= 51
+    assert len(names) <= 52
     for name in names:
         columns = [
             str(r[0]) for r in connection.execute(f"select name from pragma_table_xinfo('{name}')")
@@ -257,13 +257,13 @@ def test_values_at_the_edge_survive_and_sort() -> None:
 def test_hostile_names_survive() -> None:
     facts = help_.FIXTURES["group-names-hostile"].case["inspector"]["facts"]
     path = help_.database_of("group-names-hostile")
-    found = {
+    offsets = {
         from_name(row[0]): row[1]  # type: ignore[arg-type]
         for row in help_.rows(path, "select group_name, committed_offset from committed_offsets")
     }
     for name, offset in facts["committed_offset_of_name"].items():
-        assert found[name] == offset
-    assert max(len(name.encode()) for name in found) == facts["longest_name_bytes"]
+        assert offsets[name] == offset
+    assert max(len(name.encode()) for name in offsets) == facts["longest_name_bytes"]
     nul = help_.rows(
         path, "select typeof(group_name) from consumer_groups where group_name = x'610062'"
     )

@@ -89,15 +89,15 @@ def test_every_acknowledged_record_is_found_by_its_key_and_by_its_text(day):
     with build_and_open(logs, payload_bytes=100) as database:
         for entry in ledger:
             in_log = entry.outcome == "committed"
-            staged = [(entry.name, entry.outcome, in_log)] * (entry in kept)
+            staged = [(entry.name, entry.outcome, in_log)] if entry in kept else []
             for sent in entry.records:
-                for query, given in (
+                for query, parameters in (
                     ("records_of_key", {"key": sent.key}),
                     ("payload_search", {"text": sent.payload}),
                 ):
-                    assert len(database.query(query, **given).rows) == in_log
-                    found = database.query("journal_records", **given).rows
-                    assert [(it[0], it[5], it[6]) for it in found] == staged
+                    assert len(database.query(query, **parameters).rows) == in_log
+                    journal_rows = database.query("journal_records", **parameters).rows
+                    assert [(it[0], it[5], it[6]) for it in journal_rows] == staged
         rows = database.sql("select topic, key, payload from staged_records").rows
     assert sorted(map(tuple, rows)) == sorted(sent for it in kept for sent in it.records)
 
@@ -108,8 +108,8 @@ def test_the_timeline_has_the_commits_and_aborts_of_the_ledger(day, topic):
     logs, _, kept = day
     with build_and_open(logs, records="none") as database:
         for name in {it.name for it in kept}:
-            given = {"who": name, "limit": 9999} | ({"topic": topic} if topic else {})
-            answer = database.query("timeline", **given)
+            parameters = {"who": name, "limit": 9999} | ({"topic": topic} if topic else {})
+            answer = database.query("timeline", **parameters)
             at = answer.columns.index("outcome")
             assert [row[at] for row in reversed(answer.rows) if row[at]] == [
                 it.outcome
@@ -233,20 +233,20 @@ JOURNALS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("bodies", "frames", "records"), JOURNALS.values(), ids=JOURNALS)
-def test_the_meaning_of_frames(bodies, frames, records, tmp_path):
+def test_outcomes_of_journal_frames_and_staged_records(bodies, frames, records, tmp_path):
     with build_and_open(write_log_dir(tmp_path, bodies)) as database:
         marks = database.sql("select initialisation, outcome from journal_frames").rows
         assert [f"{'i' * i} {outcome or ''}".strip() for i, outcome in marks] == frames
-        found = database.sql("select key, outcome from staged_records order by key").rows
-        assert list(map(tuple, found)) == list(records.items())
+        rows = database.sql("select key, outcome from staged_records order by key").rows
+        assert list(map(tuple, rows)) == list(records.items())
 
 
 def test_a_record_has_the_position_of_its_last_frame(tmp_path):
     bodies = [state(at + 2, "open", *map(str, range(at + 1))) for at in range(50)]
     last = sum(len(encode_journal_frame(it)) for it in bodies[:-1])
     with build_and_open(write_log_dir(tmp_path, bodies)) as database:
-        found = database.sql("select key, position, item from staged_records order by item").rows
-    assert list(map(tuple, found)) == [(str(item), last, item) for item in range(50)]
+        rows = database.sql("select key, position, item from staged_records order by item").rows
+    assert list(map(tuple, rows)) == [(str(item), last, item) for item in range(50)]
 
 
 @pytest.mark.slow
@@ -264,8 +264,8 @@ def test_a_record_has_the_position_of_its_last_frame(tmp_path):
 def test_the_options_for_records_and_payloads_apply(options, expected, tmp_path):
     logs = write_log_dir(tmp_path, [state(2, "open", messages=[record("k", "aé\0z")])])
     with build_and_open(logs, **options) as database:
-        found = database.sql("select payload, payload_bytes from staged_records").rows
-        assert list(map(tuple, found)) == expected
+        rows = database.sql("select payload, payload_bytes from staged_records").rows
+        assert list(map(tuple, rows)) == expected
         if not expected:
             with pytest.raises(Failure, match="--records all"):
                 database.query("journal_records", key="k")

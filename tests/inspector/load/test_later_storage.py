@@ -96,14 +96,14 @@ def test_payload_and_dump_read_every_format(logs, capsys):
     )
     database = str(logs.parent / "later.db")
     assert run(["query", database, "--sql", sql, "--evidence", str(logs), "--json"]) == 0
-    found = json.loads(capsys.readouterr().out)
-    assert [row["value"] for row in found] == VALUES
-    assert found[9]["time"] == 1_793_000_000_009
+    rows = json.loads(capsys.readouterr().out)
+    assert [row["value"] for row in rows] == VALUES
+    assert rows[9]["time"] == 1_793_000_000_009
 
     def dump(path, name):
         run(["dump", str(logs / path), "--jsonl"])
-        found = map(json.loads, capsys.readouterr().out.splitlines())
-        return [row[name] for row in found if name in row]
+        rows = map(json.loads, capsys.readouterr().out.splitlines())
+        return [row[name] for row in rows if name in row]
 
     assert dump(LOG, "payload") == VALUES
     assert dump(LOG, "leader_epoch") == [None, None, *[7] * 6]
@@ -136,15 +136,15 @@ def test_an_update_and_workers_give_the_same_rows(logs):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_the_scan_by_columns_agrees_with_the_plain_scan(tmp_path, seed):
-    chance = random.Random(seed)
-    digits = [chance.choice([2, 5, 6] if seed % 3 else [2, 3, 4, 5, 6]) for _ in range(4)]
+    rng = random.Random(seed)
+    digits = [rng.choice([2, 5, 6] if seed % 3 else [2, 3, 4, 5, 6]) for _ in range(4)]
     digits = sorted(digits) if seed % 2 else digits
     data = bytearray().join(
-        later.frame(digits[at // 10], "t", at, "v" * chance.randrange(40), event_id="e" * (at % 3))
+        later.frame(digits[at // 10], "t", at, "v" * rng.randrange(40), event_id="e" * (at % 3))
         for at in range(40)
     )
     if seed % 5:
-        data[chance.randrange(len(data))] ^= 1 << chance.randrange(8)
+        data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
     (tmp_path / "log").write_bytes(data)
     ref = SegmentRef("log", "t", 0, 0, len(data), True, False, False, False)
 
@@ -154,9 +154,9 @@ def test_the_scan_by_columns_agrees_with_the_plain_scan(tmp_path, seed):
             accepting = replace(ref, later_formats=True)
             return scan_segment(source, accepting, seen.extend, tuning=tuning), seen
 
-    found = scan(Tuning(window=2000, records=7, min_vectorized_bytes=0))
-    assert found == scan(Tuning())
-    assert len(found[1]) >= 39
+    by_columns = scan(Tuning(window=2000, records=7, min_vectorized_bytes=0))
+    assert by_columns == scan(Tuning())
+    assert len(by_columns[1]) >= 39
 
 
 # -- damage --------------------------------------------------------------------------------
@@ -167,11 +167,11 @@ def test_the_scan_by_columns_agrees_with_the_plain_scan(tmp_path, seed):
 def test_a_wrong_checksum_is_damage(logs, capsys, at):
     replace_bytes(logs / LOG, b"parcel %d" % at, b"parcel X")
     assert run(["verdict", str(logs)]) == 5
-    said = " ".join(capsys.readouterr().out.split())
-    assert "some of its files are also damaged" in said
-    assert "Its checksum does not match" in said
-    assert "empty the log directory" not in said
+    output = " ".join(capsys.readouterr().out.split())
+    assert "some of its files are also damaged" in output
+    assert "Its checksum does not match" in output
     ask = build_database(logs)
+    assert ask("select command from way_out") == [(None,)]
     assert ask("select first_offset, last_offset from damage where kind = 'damaged'") == [(at, at)]
     position = len(b"".join(later.parcels()[:at]))
     sql = "select path, position from findings where code = 'record_checksum_mismatch'"
@@ -352,23 +352,33 @@ REGISTERED, FIRST = later.registration("g", "parcels"), later.commit("g", "parce
         ([REGISTERED, FIRST, later.commit("g", "parcels", 2, 6, version=2)], [6]),
         ([OLD], [3]),
         ([OLD, FIRST], [5]),
-        ([REGISTERED, FIRST, later.commit("g", "parcels", 2, 4)], None),
-        ([REGISTERED, later.commit("g", "ledger", 1, 1)], None),
-        ([REGISTERED, later.registration("g", "ledger")], None),
-        ([("wrong key", REGISTERED[1])], None),
-        ([FIRST, later.consumer(8, "something_new", "g")], None),
     ],
 )
 def test_the_committed_offset_follows_the_later_rules(logs, records, offsets):
     later.write_consumers(logs, records)
     report = run_salvage(logs)
-    assert report.offsets_replayed == (offsets is not None)
-    found = [held[0] for group in report.groups for held in group.offsets.values()]
-    assert found == (offsets or [])
-    if offsets is not None:
-        assert build_database(logs)("select committed_offset from committed_offsets") == [
-            *zip(offsets)
-        ]
+    assert report.offsets_replayed
+    assert [held[0] for group in report.groups for held in group.offsets.values()] == offsets
+    rows = build_database(logs)("select committed_offset from committed_offsets")
+    assert [offset for (offset,) in rows] == offsets
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "records",
+    [
+        pytest.param([REGISTERED, FIRST, later.commit("g", "parcels", 2, 4)], id="offset falls"),
+        pytest.param([REGISTERED, later.commit("g", "ledger", 1, 1)], id="other topic"),
+        pytest.param([REGISTERED, later.registration("g", "ledger")], id="two registrations"),
+        pytest.param([("wrong key", REGISTERED[1])], id="wrong key"),
+        pytest.param([FIRST, later.consumer(8, "something_new", "g")], id="unknown version"),
+    ],
+)
+def test_no_offset_is_salvaged_if_a_record_breaks_the_later_rules(logs, records):
+    later.write_consumers(logs, records)
+    report = run_salvage(logs)
+    assert not report.offsets_replayed
+    assert [group for group in report.groups if group.offsets] == []
 
 
 @pytest.mark.slow

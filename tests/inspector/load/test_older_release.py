@@ -42,7 +42,7 @@ def test_the_verdict_and_the_lag_are_those_of_the_ground_truth(name, tmp_path):
     text = page(logs)
     assert re.match(rf"{OLDER}: .*{BUILT[build]}.*\. This is not damage\.\n", text)
     assert text.count("What to do") == text.count("Nothing converts") == 1
-    assert not re.search("At risk|later release|manifest again|Also found", text)
+    assert not re.search("At risk|later release|whole directory again|Also found", text)
     assert ("the keys of records" in text) == name.startswith(("jan08", "mar", "apr"))
     assert ("the settings of topics" in text) == (not build.startswith("aug"))
     assert text.splitlines()[0] in page(tmp_path / "a.db")

@@ -58,14 +58,15 @@ def answers(
     plain, other = both
     cursor = plain.execute(sql, values)
     columns = [item[0] for item in cursor.description]
-    found = cursor.fetchall()
+    plain_rows = cursor.fetchall()
     names, rows = session.execute(other, sql, values)
     assert list(names) == columns
     others = list(rows)
-    assert (others if ordered else sorted(others, key=repr)) == (
-        found if ordered else sorted(found, key=repr)
-    )
-    return columns, found
+    if ordered:
+        assert others == plain_rows
+    else:
+        assert sorted(others, key=repr) == sorted(plain_rows, key=repr)
+    return columns, plain_rows
 
 
 @pytest.mark.slow
@@ -94,9 +95,9 @@ def test_every_named_query_runs(
     both: tuple[sqlite3.Connection, apsw.Connection], query: str
 ) -> None:
     item = catalogue.get(query)
-    given = [{p.name: ASKED[p.name] for p in item.parameters if p.required}]
-    given.append({p.name: ASKED[p.name] for p in item.parameters if p.name in ASKED})
-    for values in given:
+    parameter_sets = [{p.name: ASKED[p.name] for p in item.parameters if p.required}]
+    parameter_sets.append({p.name: ASKED[p.name] for p in item.parameters if p.name in ASKED})
+    for values in parameter_sets:
         columns, _ = answers(both, item.sql, item.bind(values))
         assert columns
 
@@ -168,7 +169,7 @@ def test_every_command_refuses_another_version(other_version: Path) -> None:
 
 
 @pytest.mark.slow
-def test_that_command_builds_it(other_version: Path) -> None:
+def test_the_printed_command_rebuilds_a_database_of_another_version(other_version: Path) -> None:
     log_dir = str(database_help.log_dir("small-healthy"))
     result = CliRunner().invoke(cli, ["build", log_dir, "-o", str(other_version)])
     assert result.exit_code == 0, result.output
@@ -183,8 +184,8 @@ def test_numbers_at_the_edge_survive_and_sort() -> None:
     revisions = database_help.rows(
         database, "select revision from snapshots where group_name = 'edge' order by revision"
     )
-    found = [from_number(row[0]) for row in revisions if isinstance(row[0], (int, str))]
-    assert found[-3:] == [2**63 - 1, 2**63, 2**64 - 1]
+    numbers = [from_number(row[0]) for row in revisions if isinstance(row[0], (int, str))]
+    assert numbers[-3:] == [2**63 - 1, 2**63, 2**64 - 1]
     offsets = database_help.rows(
         database,
         "select committed_offset from snapshot_offsets order by committed_offset",
@@ -197,17 +198,13 @@ def test_numbers_at_the_edge_survive_and_sort() -> None:
     ) == [("wide", 2**63 - 1)]
 
 
-@pytest.mark.parametrize("library", ["sqlite3", "apsw"])
-def test_a_number_at_the_edge_is_found_by_a_parameter(library: str) -> None:
+@pytest.mark.parametrize(("offset", "partition"), [(2**63 - 1, 0), (2**63, 1), (2**64 - 1, 0)])
+def test_a_number_at_the_edge_is_found_by_a_parameter(offset: int, partition: int) -> None:
     database = database_help.database_of("values-at-the-edge")
     sql = "select partition from snapshot_offsets where committed_offset = ?"
-    for value, partition in ((2**63 - 1, 0), (2**63, 1), (2**64 - 1, 0)):
-        if library == "sqlite3":
-            found = database_help.rows(database, sql, to_sql_number(value))
-        else:
-            with closing(open_database(str(database))) as connection:
-                found = connection.execute(sql, (to_sql_number(value),)).fetchall()
-        assert found == [(partition,)]
+    assert database_help.rows(database, sql, to_sql_number(offset)) == [(partition,)]  # sqlite3
+    with closing(open_database(str(database))) as connection:  # apsw
+        assert connection.execute(sql, (to_sql_number(offset),)).fetchall() == [(partition,)]
 
 
 KEYS = (b"plain", "Straße 🚚".encode(), b"a\0b", b"\xff\xfe", b"\xc3(", b"\0", b"a" * 65_535)
@@ -244,10 +241,10 @@ def hostile(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return target
 
 
-def test_names_survive(hostile: Path) -> None:
+def test_binary_keys_producers_and_paths_survive(hostile: Path) -> None:
     where = "where topic = 'ledger' and partition = 0"
-    found = database_help.rows(hostile, f"select key from records {where} order by record_offset")
-    assert [row[0] for row in found[: len(KEYS)]] == [to_sql_name(key) for key in KEYS]
+    rows = database_help.rows(hostile, f"select key from records {where} order by record_offset")
+    assert [row[0] for row in rows[: len(KEYS)]] == [to_sql_name(key) for key in KEYS]
     kinds = database_help.rows(
         hostile, f"select typeof(key) from records {where} order by record_offset"
     )
@@ -262,20 +259,20 @@ def test_names_survive(hostile: Path) -> None:
 
 
 def test_names_sort_by_their_bytes_text_before_others(hostile: Path) -> None:
-    found = database_help.rows(
+    rows = database_help.rows(
         hostile, "select distinct key from records where sequence = 1 and key <> 'v' order by key"
     )
-    text = sorted(key for key in KEYS if isinstance(to_sql_name(key), str))
-    other = sorted(key for key in KEYS if isinstance(to_sql_name(key), bytes))
-    assert [row[0] for row in found] == [to_sql_name(key) for key in (*text, *other)]
+    texts = ["Straße 🚚", "a" * 65_535, "plain"]
+    blobs = [b"\0", b"a\0b", b"\xc3(", b"\xff\xfe"]
+    assert [key for (key,) in rows] == [*texts, *blobs]
 
 
 @pytest.mark.parametrize("column", ["sequence", "aggregate_version"])
 def test_numbers_of_records_sort_over_64_bits(hostile: Path, column: str) -> None:
-    found = database_help.rows(
+    rows = database_help.rows(
         hostile, f"select {column} from records where key = 'v' order by {column} desc"
     )
-    read = [from_number(row[0]) for row in found if isinstance(row[0], (int, str))]
+    read = [from_number(row[0]) for row in rows if isinstance(row[0], (int, str))]
     assert read == sorted(EDGES, reverse=True)
 
 

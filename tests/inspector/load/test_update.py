@@ -76,13 +76,13 @@ def touch(path: Path) -> None:
 
 def edit(path: Path) -> None:
     """Another byte in the middle, and the time put back."""
-    found = path.stat()
+    before = path.stat()
     data = bytearray(path.read_bytes())
     if data:
         data[len(data) // 2] ^= 0xFF
         with path.open("r+b") as file:
             file.write(data)
-        os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns))
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
 def remove(path: Path) -> None:
@@ -139,7 +139,9 @@ CHANGES: tuple[Callable[[Path], None], ...] = (
 @pytest.mark.sample(every=5)
 @pytest.mark.parametrize("which", [0, -1])
 @pytest.mark.parametrize("change", CHANGES)
-def test_after_one_change(change: Callable[[Path], None], which: int, tmp_path: Path) -> None:
+def test_update_after_one_change_equals_a_full_build(
+    change: Callable[[Path], None], which: int, tmp_path: Path
+) -> None:
     bench = GrowingDirectory(tmp_path)
     log = [path for path in bench.logs() if path.stat().st_size][which]
     change(log)
@@ -185,12 +187,22 @@ def test_of_a_segment_that_grows_only_the_end_is_scanned(size: int, tmp_path: Pa
     log = max(bench.logs("orders"), key=lambda path: path.name)
     append_large(log, 3 * size)
     bench.build()
-    for at in range(6):
+
+    def grow(path: Path) -> None:
+        append(path)
+        append_large(path, size)
+
+    for change, jobs in [
+        (grow, 1),
+        (tear, 2),
+        (complete_torn_tail, 1),
+        (grow, 2),
+        (tear, 1),
+        (complete_torn_tail, 2),
+    ]:
         before = frames(log)[-1][0]
-        (tear if at % 3 == 1 else complete_torn_tail if at % 3 == 2 else append)(log)
-        if at % 3 == 0:
-            append_large(log, size)
-        result = bench.update(jobs=1 + at % 2)
+        change(log)
+        result = bench.update(jobs=jobs)
         assert not result.full
         assert 0 < result.scanned <= log.stat().st_size - before
         bench.agrees()
@@ -231,8 +243,8 @@ def test_a_log_that_was_touched_while_it_was_read_is_compared(tmp_path: Path) ->
     log = max(bench.logs("orders"), key=lambda path: path.name)
     append_large(log, 100_000)
     options = load.BuildOptions(AS_OF, update=True)
-    found = load.build(str(bench.log_dir), str(bench.database), options, lambda *_: touch(log))
-    assert found.changed
+    result = load.build(str(bench.log_dir), str(bench.database), options, lambda *_: touch(log))
+    assert result.changed
     assert (bench.update().scanned, bench.update().full) == (0, "")
     bench.agrees()
 
@@ -278,11 +290,11 @@ def remove_topic(bench: GrowingDirectory, rng: random.Random) -> None:
 
 def change_metadata_file(bench: GrowingDirectory, rng: random.Random) -> None:
     """Manifest, journal, checkpoints, locks: whatever is no log."""
-    found = sorted(
+    paths = sorted(
         path for path in bench.log_dir.rglob("*") if path.is_file() and path.suffix != ".log"
     )
-    if found:
-        path = rng.choice(found)
+    if paths:
+        path = rng.choice(paths)
         rng.choice([truncate_by_half, replace, touch, edit, remove])(path)
 
 
@@ -319,7 +331,9 @@ EVENTS = (
     ("name", "seed"),
     [(NAME, 0), (NAME, 1), ("shop-killed", 0), *(("values-at-the-edge", n) for n in range(3))],
 )
-def test_after_many_changes(name: str, seed: int, tmp_path: Path) -> None:
+def test_updates_after_many_changes_match_a_fresh_build(
+    name: str, seed: int, tmp_path: Path
+) -> None:
     rng = random.Random(f"{name} {seed}")
     options = rng.choice(
         [{}, {"records": "none"}, {"hashes": True, "payload_bytes": 7}, {"records": "internal"}]
@@ -399,7 +413,7 @@ def test_an_empty_file_is_no_database_yet(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_kept_batch_that_unpacks_without_end_is_not_unpacked(
+def test_a_decompression_bomb_in_the_scan_cache_causes_a_full_build(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cache, "_MAX_UNPACKED", 1 << 20)
@@ -431,7 +445,7 @@ def test_a_kept_batch_that_unpacks_without_end_is_not_unpacked(
         "create trigger no before delete on findings begin select raise(abort, 'no'); end",
     ],
 )
-def test_what_was_kept_is_not_believed_blindly(damage: str, tmp_path: Path) -> None:
+def test_a_damaged_database_causes_a_fresh_build(damage: str, tmp_path: Path) -> None:
     """A database that somebody spoiled costs time, and nothing else."""
     bench = GrowingDirectory(tmp_path)
     with closing(sqlite3.connect(bench.database)) as connection:
@@ -445,11 +459,11 @@ def test_what_was_kept_is_not_believed_blindly(damage: str, tmp_path: Path) -> N
 @pytest.mark.parametrize(
     "forge",
     [
-        lambda found: dataclasses.replace(found, producers=()),
-        lambda found: dataclasses.replace(found, last_sequence=found.last_sequence * 0 - 1),
+        lambda runs: dataclasses.replace(runs, producers=()),
+        lambda runs: dataclasses.replace(runs, last_sequence=runs.last_sequence * 0 - 1),
     ],
 )
-def test_a_kept_batch_of_numbers_that_lead_nowhere_is_not_believed(
+def test_invalid_producers_in_the_scan_cache_cause_a_full_build(
     forge: Callable[[ProducerRuns], ProducerRuns], tmp_path: Path
 ) -> None:
     bench = GrowingDirectory(tmp_path)
@@ -472,7 +486,7 @@ def test_a_kept_batch_of_numbers_that_lead_nowhere_is_not_believed(
 
 
 @pytest.mark.slow
-def test_a_digest_that_could_not_be_made_is_made_when_it_can(tmp_path: Path) -> None:
+def test_an_update_adds_missing_file_digests(tmp_path: Path) -> None:
     """The build before was not allowed to read the file, this one is."""
     for hashes in (False, True):
         bench = GrowingDirectory(tmp_path / str(hashes), TINY, hashes=hashes)
@@ -487,7 +501,7 @@ def test_a_digest_that_could_not_be_made_is_made_when_it_can(tmp_path: Path) -> 
         bench.agrees()
 
 
-def test_a_file_of_the_future_does_not_hide_one_of_now(tmp_path: Path) -> None:
+def test_a_future_ctime_does_not_skip_the_wait_for_a_clock_tick(tmp_path: Path) -> None:
     """After the clock was put back: a tick has passed since the latest change before now."""
     (tmp_path / "log_dir").mkdir()
     (tmp_path / "log_dir" / "notes.txt").write_bytes(b"now")
@@ -530,7 +544,12 @@ def assessments(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """One entry for each assessment of a build."""
     calls: list[object] = []
     real = assessment.compute_assessment
-    monkeypatch.setattr(assessment, "compute_assessment", lambda *it: calls.append(it) or real(*it))
+
+    def record_call(*arguments):
+        calls.append(arguments)
+        return real(*arguments)
+
+    monkeypatch.setattr(assessment, "compute_assessment", record_call)
     return calls
 
 
@@ -558,31 +577,57 @@ def test_an_update_without_a_change_keeps_the_assessment(damaged, assessments) -
     damaged.agrees()
 
 
+def edit_largest_log(directory: GrowingDirectory, _: ExitStack) -> None:
+    edit(max(directory.logs(), key=lambda path: path.stat().st_size))
+
+
+def make_log_read_only(directory: GrowingDirectory, _: ExitStack) -> None:
+    directory.logs()[0].chmod(0o400)
+
+
+def add_text_file(directory: GrowingDirectory, _: ExitStack) -> None:
+    (directory.log_dir / "thesis.txt").write_text("mine")
+
+
+def occupy_salvage_destination(directory: GrowingDirectory, _: ExitStack) -> None:
+    Path(f"{directory.log_dir.name}-saved").mkdir()
+
+
+def change_working_directory(_: GrowingDirectory, stack: ExitStack) -> None:
+    Path("elsewhere").mkdir()
+    stack.enter_context(pytest.MonkeyPatch.context()).chdir("elsewhere")
+
+
+def hold_lock(directory: GrowingDirectory, stack: ExitStack) -> None:
+    path = directory.log_dir / layout.LOG_DIR_LOCK
+    path.touch()
+    directory.build()  # so that the new file is not the change
+    stack.enter_context(pytest.MonkeyPatch.context()).setattr(confirm, "RETRY_SECONDS", 0.01)
+    fcntl.flock(stack.enter_context(path.open()), fcntl.LOCK_EX)
+
+
+def set_time_before_transactions(directory: GrowingDirectory, _: ExitStack) -> None:
+    directory.options["as_of"] = timestamps.parse("2001-01-01T00:00:00Z")
+
+
 @pytest.mark.slow
 @pytest.mark.sample(every=3)
-@pytest.mark.parametrize("change", ["log", "mode", "foreign", "salvage", "folder", "lock", "time"])
-def test_an_update_assesses_again_after_a_change(damaged, assessments, change, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    "change",
+    [
+        edit_largest_log,
+        make_log_read_only,
+        add_text_file,
+        occupy_salvage_destination,
+        change_working_directory,
+        hold_lock,
+        set_time_before_transactions,
+    ],
+)
+def test_an_update_assesses_again_after_a_change(damaged, assessments, change) -> None:
     with ExitStack() as stack:
-        if change == "log":
-            edit(max(damaged.logs(), key=lambda path: path.stat().st_size))
-        elif change == "mode":
-            damaged.logs()[0].chmod(0o400)
-        elif change == "foreign":
-            (damaged.log_dir / "thesis.txt").write_text("mine")
-        elif change == "salvage":  # the stored command would write into it
-            Path(f"{damaged.log_dir.name}-saved").mkdir()
-        elif change == "folder":
-            Path("elsewhere").mkdir()
-            monkeypatch.chdir("elsewhere")
-        elif change == "lock":
-            path = damaged.log_dir / layout.LOG_DIR_LOCK
-            path.touch()
-            damaged.build()
-            assessments.clear()
-            monkeypatch.setattr(confirm, "RETRY_SECONDS", 0.01)
-            fcntl.flock(stack.enter_context(path.open()), fcntl.LOCK_EX)
-        else:  # the transactions are now in the future
-            damaged.options["as_of"] = timestamps.parse("2001-01-01T00:00:00Z")
+        change(damaged, stack)
+        assessments.clear()
         damaged.update()
         assert len(assessments) == 1
         damaged.agrees()

@@ -190,30 +190,20 @@ def save_snapshots(path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kept", "zeros", "left"), [(28, 28, 1), (28, 31, 1), (50, 20, 1), (32, 24, 1), (56, 5, 2)]
-)
-def test_zeros_are_damage_and_the_way_out_removes_them(directory, verdict, kept, zeros, left):
+@pytest.mark.parametrize(("kept", "zeros"), [(28, 28), (28, 31), (50, 20), (32, 24), (56, 5)])
+def test_zeros_are_damage_and_the_way_out_removes_them(directory, verdict, kept, zeros):
     file = save_snapshots(directory)
     file.write_bytes(file.read_bytes()[:kept] + bytes(zeros))
     found = verdict(directory)
     assert (found["answer"], kinds(found), found["impact"]) == (DOUBTFUL, ["damaged_bytes"], [])
     assert not salvage_with_report(str(directory), "saved").complete
     assert read_served_rides(copy(directory, directory.with_name("as it is"))) == RIDES
-    (command,) = (it["command"] for it in found["way_out"] if "carts" in (it["command"] or ""))
-    subprocess.run(["sh", "-c", command], check=True)
+    commands = (it["command"] for it in found["way_out"] if "carts" in (it["command"] or ""))
+    subprocess.run(["sh", "-c", " && ".join(commands)], check=True)
     assert verdict(directory)["answer"] == CLEAN
     with BlockingRuntime.start(str(directory)) as runtime:
         snapshots = list(map(runtime.storage.aggregates("carts", 0).snapshot, (b"a", b"b")))
-    assert snapshots == [(5, b"13 bytes long")] * left + [None] * (2 - left)
-
-
-def test_no_command_removes_the_snapshots_after_zeros(directory, verdict):
-    file = save_snapshots(directory)
-    file.write_bytes(bytes(28) + file.read_bytes()[28:])
-    found = verdict(directory)
-    assert found["answer"] == DOUBTFUL
-    assert not any("truncate" in (step["command"] or "") for step in found["way_out"])
+    assert snapshots == [None, None]
 
 
 def test_a_snapshot_of_version_0_is_no_damage(directory, verdict):

@@ -78,7 +78,7 @@ def test_what_is_left_out_is_said(
     assert seen <= reasons
     assert bool(seen or any(item["unread_bytes"] for item in found)) == bool(reasons)
     assert status == (3 if reasons else 0)
-    assert ("complete" in output.err) == (not reasons)
+    assert ("SAVED COMPLETELY" in output.err) == (not reasons)
 
 
 def test_records_of_undecided_transactions_are_kept_apart(tmp_path: Path) -> None:

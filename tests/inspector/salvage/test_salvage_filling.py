@@ -337,7 +337,7 @@ def test_later_commits_prove_all_positions(ledger, logs, capsys):
     report, _ = save(logs)
     assert (get_positions(report), report.offsets_replayed) == (ledger.read, False)
     assert run(["salvage", str(logs), "-o", f"{logs}-out"]) == 0
-    assert capsys.readouterr().err.splitlines()[-1].startswith("complete")
+    assert capsys.readouterr().err.splitlines()[-1].startswith("SAVED COMPLETELY")
 
 
 def test_a_group_without_its_last_commit_is_named(ledger, logs, capsys):
@@ -345,7 +345,7 @@ def test_a_group_without_its_last_commit_is_named(ledger, logs, capsys):
     destroy(path, offsets[-1])
     assert run(["salvage", str(logs), "-o", f"{logs}-out"]) == 0
     *said, last = capsys.readouterr().err.splitlines()
-    assert "complete" not in last
+    assert "COMPLETELY" not in last
     assert "not the consumer offsets of" in last
     assert any("no consumer offsets are saved" in line and "map" in line for line in said)
     report, _ = save(logs)

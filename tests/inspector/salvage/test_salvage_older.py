@@ -44,7 +44,7 @@ def test_the_salvage_equals_the_ledger(name, tmp_path, capsys):
 
     assert any(it.startswith("an older release wrote this storage") for it in said.splitlines()[:2])
     assert status == (0 if name in WITH_MANIFEST else 3)
-    assert said.splitlines()[-1].startswith("complete" if not status else "no data loss detected")
+    assert ("no data loss detected" if status else "SAVED COMPLETELY") in said.splitlines()[-1]
     assert ("the old release kept no" in said) == bool(status)
     assert ("never stored: the keys" in said) == (name in WITHOUT_KEYS | {"mar-up-to-aug18"})
     assert not report.losses

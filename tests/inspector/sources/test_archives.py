@@ -72,7 +72,10 @@ def test_a_capture_has_the_same_verdict_in_a_tarball_and_a_zip(name, tmp_path, c
             "log_dir": f"{archive}/{INNER}",
             "in_use": None,
             "way_out": verdict["way_out"],
+            "offers": verdict["offers"],
         }
+        offers = [(item["kind"], item["command"]) for item in verdict["offers"]]
+        assert offers == [(item["kind"], None) for item in json.loads(out)["offers"]]
         assert verdict == json.loads(out) | archive_specific
 
 
@@ -353,5 +356,5 @@ def test_only_a_plain_tar_comes_with_a_reservation(name, mode, tmp_path, capsys,
     code, _, err = run_inspector(capsys, "salvage", archive_path, "-o", tmp_path / "saved")
     assert code == 0
     assert ("complete only if the archive is whole" in err) == plain
-    assert ("complete: all records" in err) != plain
+    assert ("SAVED COMPLETELY" in err) != plain
     assert ("no checksum" in (tmp_path / "saved/salvage.json").read_text()) == plain

@@ -65,13 +65,13 @@ class FrontEnds:
             raise done.exception
         return done
 
-    def command(self, question, **given):
+    def command(self, question, **parameters):
         asked = ["--sql", question] if " " in question else [question]
-        done = self.run("query", *asked, "--json", *(f"-p{k}={v}" for k, v in given.items()))
+        done = self.run("query", *asked, "--json", *(f"-p{k}={v}" for k, v in parameters.items()))
         return json.loads(done.stdout), done.stderr
 
-    def shell(self, question, **given):
-        pairs = " ".join(f"{key}={value}" for key, value in given.items())
+    def shell(self, question, **parameters):
+        pairs = " ".join(f"{key}={value}" for key, value in parameters.items())
         done = self.run(
             "shell", stdin=question if " " in question else f".query {question} {pairs}"
         )
@@ -84,16 +84,18 @@ class FrontEnds:
             {header[it].strip(): line[it].strip() for it in spans} for line in lines
         ], done.stderr
 
-    def python(self, question, **given):
+    def python(self, question, **parameters):
         with inspect_db.open(self.path) as database:
-            answer = (database.sql if " " in question else database.query)(question, **given)
+            answer = (database.sql if " " in question else database.query)(question, **parameters)
         return answer.dicts(), " ".join(answer.notes)
 
-    def browser(self, question, **given):
+    def browser(self, question, **parameters):
         path, more = ("/a", {"sql": question}) if " " in question else (f"/a/query-{question}", {})
-        found = self.site.get(f"{path}.json", params=given | more | {"_shape": "objects"}).json()
-        assert found["ok"], found
-        return found["rows"], " ".join(found.get("notes", ()))
+        document = self.site.get(
+            f"{path}.json", params=parameters | more | {"_shape": "objects"}
+        ).json()
+        assert document["ok"], document
+        return document["rows"], " ".join(document.get("notes", ()))
 
     def printed(self, sql):
         """Every text in which a front end hands out the only value of a statement."""
@@ -143,8 +145,8 @@ def test_every_form_of_a_key_or_payload_finds_its_record(seed, tmp_path, size):
         for form in (*sorted(forms), value, repr(value), consumed["value"]):
             for question, parameter in islice(questions, size(1, 3)):
                 for front_end in front_ends.carrying(form, question):
-                    found = column(front_end(question, **{parameter: form}))
-                    assert found == [offset], (front_end.__name__, question, form, value)
+                    offsets = column(front_end(question, **{parameter: form}))
+                    assert offsets == [offset], (front_end.__name__, question, form, value)
 
 
 @pytest.mark.slow
@@ -163,8 +165,8 @@ def test_every_form_of_a_name_or_time_finds_its_commit(seed, tmp_path):
         for name, time in asked:
             usable = {*front_ends.carrying(name, "")} & {*front_ends.carrying(time, "")}
             for front_end in usable:
-                found = front_end("offsets_at", group=name, moment=time)
-                assert column(found, "committed_offset") == [number], (front_end, name, time)
+                result = front_end("offsets_at", group=name, moment=time)
+                assert column(result, "committed_offset") == [number], (front_end, name, time)
 
 
 @pytest.fixture(scope="module")
@@ -235,8 +237,10 @@ def test_the_bytes_of_the_function_payload_are_not_silently_compared_with_text(f
 
 @pytest.mark.parametrize("pasted", ["4711", "b'4711'", '"4711"', '{"hex":"34373131"}'])
 def test_the_page_of_records_finds_a_pasted_key(front_ends, pasted):
-    found = front_ends.site.get("/-/cursus/a/topic/t/0/records.json", params={"key": pasted}).json()
-    assert [item["record_offset"] for item in found["items"]] == [0]
+    document = front_ends.site.get(
+        "/-/cursus/a/topic/t/0/records.json", params={"key": pasted}
+    ).json()
+    assert [item["record_offset"] for item in document["items"]] == [0]
 
 
 def test_the_search_runs_in_plain_sqlite(front_ends):
@@ -303,14 +307,14 @@ def test_values_of_a_dataframe_are_plain_values(front_ends):
         assert column(front_ends.python(sql.format("="), n=number)) == [3]
         assert column(front_ends.python(sql.format("<"), n=number)) == [0, 1, 2]
         assert len(front_ends.python("largest_records", limit=number)[0]) == 3
-    for given, plain in [
+    for value, plain in [
         *((it, None) for it in (pd.NA, pd.NaT, np.nan, np.datetime64("NaT"))),
         (np.True_, 1),
         (np.uint64(2**64 - 1), str(2**64 - 1)),
         (np.datetime64("2026-09-15"), "2026-09-15T00:00:00.000000000Z"),
         (pd.Timestamp("2026-09-15 02:00:00.000000001+02:00"), "2026-09-15T00:00:00.000000001Z"),
     ]:
-        assert front_ends.python("select :v as v", v=given)[0] == [{"v": plain}]
+        assert front_ends.python("select :v as v", v=value)[0] == [{"v": plain}]
     with pytest.raises(Failure, match="one value"):
         front_ends.python("select :v", v=frame.n.to_numpy())
 
@@ -352,10 +356,10 @@ def test_columns_with_one_name_are_all_kept(front_ends):
     sql = 'select 1 as a, 2 as "a:1", 3 as a, 4 as a'
     for front_end in (front_ends.command, front_ends.python, front_ends.browser):
         assert front_end(sql)[0] == [{"a:2": 1, "a:1": 2, "a:3": 3, "a": 4}]
-    found = front_ends.site.get(
+    response = front_ends.site.get(
         "/a.json", params={"sql": "select 1 = :p, 2 = :p, 3 a, 4 a", "p": "1"}
     )
-    assert found.json()["rows"] == [[1, 0, 3, 4]]
+    assert response.json()["rows"] == [[1, 0, 3, 4]]
 
 
 @pytest.mark.slow

@@ -71,37 +71,39 @@ def run_cli(words, stdin=None):
     return Response(done.stdout, tuple(line[6:] for line in lines if line.startswith("note: ")))
 
 
-def command(kind, question, given):
+def command(kind, question, parameters):
     asked = ["--sql", question] if " " in question else [question]
-    return run_cli(["query", database(kind), *asked, *(f"-p{k}={v}" for k, v in given.items())])
+    return run_cli(
+        ["query", database(kind), *asked, *(f"-p{k}={v}" for k, v in parameters.items())]
+    )
 
 
-def shell(kind, question, given):
-    pairs = " ".join(f"{key}={value}" for key, value in given.items())
+def shell(kind, question, parameters):
+    pairs = " ".join(f"{key}={value}" for key, value in parameters.items())
     line = question if " " in question else f".query {question} {pairs}"
     return run_cli(["shell", database(kind)], line)
 
 
-def python(kind, question, given):
+def python(kind, question, parameters):
     with inspect_db.open(database(kind)) as opened:
         try:
-            answer = (opened.sql if " " in question else opened.query)(question, **given)
+            answer = (opened.sql if " " in question else opened.query)(question, **parameters)
         except Failure as error:
             return Response(error=str(error))
     return Response(table(answer.columns, answer.rows), answer.notes)
 
 
-def datasette(kind, question, given):
+def datasette(kind, question, parameters):
     path, more = ("/a", {"sql": question}) if " " in question else (f"/a/query-{question}", {})
-    found = site(kind).get(f"{path}.json", params=given | more).json()
-    if not found["ok"]:
-        return Response(error=found["error"])
-    columns = found["columns"]
+    document = site(kind).get(f"{path}.json", params=parameters | more).json()
+    if not document["ok"]:
+        return Response(error=document["error"])
+    columns = document["columns"]
     if " " not in question:  # JSON appends the deprecated columns of a query
         with inspect_db.open(database(kind)) as opened:
-            columns = columns[: len(opened.query(question, **given).columns)]
-    rows = [row[: len(columns)] for row in found["rows"]]
-    return Response(table(columns, rows), tuple(found.get("notes", ())))
+            columns = columns[: len(opened.query(question, **parameters).columns)]
+    rows = [row[: len(columns)] for row in document["rows"]]
+    return Response(table(columns, rows), tuple(document.get("notes", ())))
 
 
 def variants(kind, query):
@@ -109,17 +111,17 @@ def variants(kind, query):
     right = RIGHT | ({"group": "readers", "topic": "parcels"} if kind == "whole" else {})
     right |= {"transaction": "pay"} if kind == "whole" else {}
     right["backup"] = str(database(kind))
-    given = {it.name: right[it.name] for it in query.parameters if it.name in right}
-    yield given, None
+    parameters = {it.name: right[it.name] for it in query.parameters if it.name in right}
+    yield parameters, None
     for item in query.parameters:
-        others = {key: value for key, value in given.items() if key != item.name}
-        yield given | {item.name + "e": "1"}, "has no parameter"
+        others = {key: value for key, value in parameters.items() if key != item.name}
+        yield parameters | {item.name + "e": "1"}, "has no parameter"
         if item.required:
             yield others, f"needs -p {item.name}="
         if item.kind in {"integer", "time"}:
-            yield given | {item.name: "many"}, f"parameter {item.name} needs a"
+            yield parameters | {item.name: "many"}, f"parameter {item.name} needs a"
         elif item.name in {"group", "topic", "transaction"} and not query.databases:
-            yield given | {item.name: "mailr"}, "the database has no"
+            yield parameters | {item.name: "mailr"}, "the database has no"
 
 
 @pytest.mark.slow
@@ -129,27 +131,28 @@ def variants(kind, query):
 def test_every_named_query_has_the_same_answer_everywhere(kind, name):
     query = named_queries()[name]
     others = [shell, python] if query.databases else [shell, python, datasette]
-    for given, error in variants(kind, query):
-        said = command(kind, name, given)
+    for parameters, error in variants(kind, query):
+        response = command(kind, name, parameters)
         if kind == "whole":
-            assert error in said.error if error else said.error is None, given
+            assert error in response.error if error else response.error is None, parameters
         for front_end in others:
-            assert front_end(kind, name, given) == said, (front_end.__name__, given)
+            assert front_end(kind, name, parameters) == response, (front_end.__name__, parameters)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", [command, shell, python, datasette])
 def test_each_front_end_warns_and_refuses(front_end):
-    said = front_end("compacted", "offsets_at", {"group": "mailer", "moment": RIGHT["moment"]})
-    assert ["no longer on disk" in note for note in said.notes] == [True, False]
-    assert 'no commit on disk at that time, for group "mailer" (all of orders)' in said.notes[1]
-    said = front_end("compacted", "unread", {"group": "mailr"})
-    assert said.error == "the database has no group 'mailr'; did you mean 'mailer'?"
+    response = front_end("compacted", "offsets_at", {"group": "mailer", "moment": RIGHT["moment"]})
+    assert ["no longer on disk" in note for note in response.notes] == [True, False]
+    assert 'no commit on disk at that time, for group "mailer" (all of orders)' in response.notes[1]
+    response = front_end("compacted", "unread", {"group": "mailr"})
+    assert response.error == "the database has no group 'mailr'; did you mean 'mailer'?"
     for question in ("segment_seams", "select count(*) from segments"):
         (note,) = front_end("partial", question, {}).notes
         assert "the folder of one topic" in note
-    (note,) = front_end("compacted", "select payload from committed_records limit 1", {}).notes
-    assert "--payload-bytes" in note
+    response = front_end("compacted", "select payload from committed_records limit 1", {})
+    assert ["--payload-bytes" in note for note in response.notes] == [True, False]
+    assert "retention or compaction" in response.notes[1]
     assert front_end("whole", "select payload from committed_records limit 1", {}).notes == ()
 
 
@@ -194,9 +197,9 @@ def test_a_parameter_means_what_its_column_holds(front_end, condition, value, li
 )
 def test_a_value_beside_a_time_that_is_no_time_gets_a_note(front_end, condition, value):
     sql = "select count(*) as n from snapshots"
-    said = front_end("compacted", f"{sql} where {condition}", {"p": value})
-    assert said.rows == table(["n"], help_.rows(database("compacted"), sql))
-    assert [f"'{value}' is not a time like" in note for note in said.notes] == [True]
+    response = front_end("compacted", f"{sql} where {condition}", {"p": value})
+    assert response.rows == table(["n"], help_.rows(database("compacted"), sql))
+    assert [f"'{value}' is not a time like" in note for note in response.notes] == [True, False]
 
 
 @pytest.mark.parametrize("year", [2030, datetime(2030, 1, 1, tzinfo=UTC)])
@@ -223,28 +226,30 @@ def test_pages_and_downloads_show_the_notes():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("denied", ["snapshots", "group_lives"])
-def test_notes_and_hints_obey_permissions(denied):
+@pytest.mark.parametrize(
+    ("denied", "hidden"),
+    [("snapshots", ["no longer on disk"]), ("group_lives", ["no longer on disk", "did you mean"])],
+)
+def test_notes_and_hints_obey_permissions(denied, hidden):
     rules = {"databases": {"a": {"tables": {denied: {"allow": False}}}}}
     closed = Site({"a": database("compacted")}, metadata=rules)
     for group in ("mailer", "mailr"):
         asked = f"group={group}&moment={RIGHT['moment']}"
         for form in ("", ".json"):
             response = closed.get(f"/a/query-offsets_at{form}?{asked}")
-            said = response.text + response.headers.get("cursus-note", "")
-            assert "no longer on disk" not in said
-            assert denied == "snapshots" or "did you mean" not in said
+            text = response.text + response.headers.get("cursus-note", "")
+            assert [phrase for phrase in hidden if phrase in text] == []
 
 
 def test_the_filters_of_a_table_compare_like_parameters():
     assert site("compacted").json("/a/snapshots.json?committed_at__gt=2030")["rows"] == []
-    found = site("compacted").json("/a/partitions.json?partition=1&_shape=array")
-    assert {row["partition"] for row in found} == {1}
+    rows = site("compacted").json("/a/partitions.json?partition=1&_shape=array")
+    assert {row["partition"] for row in rows} == {1}
 
 
 def test_datasette_keeps_the_names_of_adapted_columns():
-    found = site("whole").json("/a.json?sql=select+7=:p&p=7&_shape=array")
-    assert found == [{"7=:p": 1}]
+    rows = site("whole").json("/a.json?sql=select+7=:p&p=7&_shape=array")
+    assert rows == [{"7=:p": 1}]
 
 
 @pytest.mark.slow
@@ -275,8 +280,8 @@ def test_each_result_has_its_own_columns():
     sql = "select ';' as a; -- one; two\n select 2 as b, 3 as c;;"
     assert asked(sql).rows == "a\n-\n;\n\nb  c\n-  -\n2  3\n"
     assert asked(sql, "--jsonl").rows == '{"a": ";"}\n{"b": 2, "c": 3}\n'
-    for said in (asked(sql, "--json"), asked(sql, "--csv"), python("whole", sql, {})):
-        assert "2 statements return rows with different columns" in said.error
+    for response in (asked(sql, "--json"), asked(sql, "--csv"), python("whole", sql, {})):
+        assert "2 statements return rows with different columns" in response.error
 
 
 @pytest.mark.parametrize(

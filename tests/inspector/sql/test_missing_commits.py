@@ -22,17 +22,19 @@ def compacted():
     """Revision N is from day 10 + N. Group `late` has lost its first two epochs."""
     rows = apsw.Connection(":memory:")
     rows.execute(
-        "create table snapshots (group_name, topic, epoch, revision, committed_at);"
+        "create table snapshots (group_name, topic, epoch, revision, committed_at, state);"
         "create view snapshot_runs as select *, revision as first_revision, "
         "revision as last_revision, committed_at as first_committed_at from snapshots;"
         "create table lifecycle_records (group_name, epoch, written_at, file_id, position);"
+        "create table group_lives (group_name, topic, state, commits, began, ended);"
+        "create table files (topic, marker_bytes);"
         "create table initial_offsets (file_id, position, topic, revision)"
     )
     kept = {("g", 1): (3, 4, 7), ("whole", 1): (1, 2), ("late", 3): (1,)}
     for (group, epoch), revisions in kept.items():
         rows.execute("insert into lifecycle_records values (?, ?, ?, 0, 0)", (group, epoch, day(5)))
         rows.executemany(
-            "insert into snapshots values (?, 't', ?, ?, ?)",
+            "insert into snapshots values (?, 't', ?, ?, ?, 'live')",
             [(group, epoch, number, day(10 + number)) for number in revisions],
         )
     return rows

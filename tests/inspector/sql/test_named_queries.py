@@ -35,7 +35,7 @@ class Case(NamedTuple):
     query: str
     fixture: str
     columns: str
-    given: dict[str, str]
+    parameters: dict[str, str]
     expected: Callable[[], Rows]
     ordered: bool
 
@@ -44,12 +44,12 @@ CASES: list[Case] = []
 
 
 def answers(
-    query: str, fixture: str, columns: str, ordered: bool = False, **given: str
+    query: str, fixture: str, columns: str, ordered: bool = False, **parameters: str
 ) -> Callable[[Callable[[], Rows]], Callable[[], Rows]]:
     """The decorated function says which rows the query gives on a fixture."""
 
     def add(expected: Callable[[], Rows]) -> Callable[[], Rows]:
-        CASES.append(Case(query, fixture, columns, given, expected, ordered))
+        CASES.append(Case(query, fixture, columns, parameters, expected, ordered))
         return expected
 
     return add
@@ -290,10 +290,31 @@ def snapshots_that_nobody_owns() -> Rows:
     return [("dispatch", "snapshot_no_lifecycle", None)] * orphans
 
 
+@answers(
+    "orphan_consumer_records", "registration-lost-first-segment-missing", "group_name disposition"
+)
+def records_that_the_metric_counts() -> Rows:
+    return [("dispatch", "snapshot_no_lifecycle")] * 2
+
+
+@answers("stalled_partitions", SMALL, "partition moved_revision commits_since", group="packing")
+def commits_with_the_last_offset() -> Rows:
+    logs = help_.log_dir(SMALL).glob("__consumer_offsets/*.log")
+    written = (json.loads(record.payload) for log in logs for _, record, _ in frames(log))
+    revisions = [
+        item["revision"]
+        for item in written
+        if item["group"] == "packing" and {"partition": 1, "offset": 564} in item.get("offsets", ())
+    ]
+    return [(1, min(revisions), len(revisions) - 1)]
+
+
 @answers("findings_by_code", "case-colliding-topics", "code severity times", ordered=True)
 def what_was_found() -> Rows:
-    found = Counter(item["code"] for item in case("case-colliding-topics")["inspector"]["findings"])
-    return [(code, "error", times) for code, times in sorted(found.items())]
+    counts = Counter(
+        item["code"] for item in case("case-colliding-topics")["inspector"]["findings"]
+    )
+    return [(code, "error", times) for code, times in sorted(counts.items())]
 
 
 @answers("other_files", "fifo-as-journal", "path type")
@@ -314,24 +335,24 @@ def the_record_that_refuses() -> Rows:
 @answers("rejected_records", "json-oddities-in-offsets-topic", "path position")
 def twelve_payloads() -> Rows:
     """Without the codes: the case leaves one of them open."""
-    found = case("json-oddities-in-offsets-topic")["inspector"]["findings"]
-    assert len(found) == facts("json-oddities-in-offsets-topic")["corrupt_records"]
-    return [(item["path"], item["position"]) for item in found]
+    findings = case("json-oddities-in-offsets-topic")["inspector"]["findings"]
+    assert len(findings) == facts("json-oddities-in-offsets-topic")["corrupt_records"]
+    return [(item["path"], item["position"]) for item in findings]
 
 
 @answers("groups_of_missing_topics", "group-topic-gone", "group_name topic epoch")
 def group_of_a_topic_that_is_gone() -> Rows:
     epochs = {name: item["epoch"] for name, item in facts("group-topic-gone")["groups"].items()}
-    found = expected_findings("group-topic-gone", "group_topic_missing")
-    return [(f["group"], f["topic"], epochs[f["group"]]) for f in found]
+    findings = expected_findings("group-topic-gone", "group_topic_missing")
+    return [(f["group"], f["topic"], epochs[f["group"]]) for f in findings]
 
 
 @answers("historical_offsets", "legacy-august", "group_name topic partition committed_offset")
 def offsets_of_august() -> Rows:
-    found = read_ground_truth("legacy-august")["historical_maximum_offsets"]
+    maximum_offsets = read_ground_truth("legacy-august")["historical_maximum_offsets"]
     return [
         (*where.split("/"), int(partition), offset)
-        for where, offsets in found.items()
+        for where, offsets in maximum_offsets.items()
         for partition, offset in offsets.items()
     ]
 
@@ -355,10 +376,10 @@ def longest_frames() -> Rows:
     "transactional_id producer_epoch topic partition written_records first_offset",
 )
 def no_journal_knows_it() -> Rows:
-    found = expected_findings("open-transaction-without-journal", "txn_record_unresolved")
+    findings = expected_findings("open-transaction-without-journal", "txn_record_unresolved")
     first = facts("open-transaction-without-journal")["last_stable_offset"]["orders/0"]
-    ids = {(f["transactional_id"], f["epoch"]) for f in found}
-    return [(*one, "orders", 0, len(found), first) for one in ids]
+    ids = {(f["transactional_id"], f["epoch"]) for f in findings}
+    return [(*one, "orders", 0, len(findings), first) for one in ids]
 
 
 @answers("files_to_back_up", "segment-name-other-base", "path size")
@@ -370,15 +391,15 @@ def all_but_the_lock() -> Rows:
 @answers("producers_only_in_checkpoint", "damaged-missing-segment", "topic partition producer")
 def producers_without_records() -> Rows:
     """Known to the checkpoint by the ground truth, and in no record that is left."""
-    found: Rows = []
+    rows: Rows = []
     for topic, part in partitions("damaged-missing-segment"):
         pattern = f"{topic}/partition_{part['partition']}_*.log"
         logs = help_.log_dir("damaged-missing-segment").glob(pattern)
         left = {record.producer_id.decode() for log in logs for _, record, _ in frames(log)}
         known = part["producers_checkpoint"]
-        found += [(topic, part["partition"], name) for name in known if name not in left]
-    assert found
-    return found
+        rows += [(topic, part["partition"], name) for name in known if name not in left]
+    assert rows
+    return rows
 
 
 SEAMS = "topic partition base_offset previous_last first_offset seam"
@@ -393,8 +414,8 @@ def hole_of_one_segment() -> Rows:
 
 @answers("segment_seams", "merge-leftover-overlap", "base_offset previous_last seam")
 def offsets_that_are_there_twice() -> Rows:
-    found = expected_findings("merge-leftover-overlap", "segment_offsets_overlap")
-    return [(f["first"], f["previous_last"], "overlap") for f in found]
+    findings = expected_findings("merge-leftover-overlap", "segment_offsets_overlap")
+    return [(f["first"], f["previous_last"], "overlap") for f in findings]
 
 
 @answers(
@@ -447,12 +468,12 @@ def the_orphan_is_no_copy() -> Rows:
     return [(case("orphan-with-a-checkpoint")["broker"]["path"], "keep", "refunds", 0)]
 
 
-def run_named_query(query: str, fixture: str, columns: str, given: dict[str, str]) -> Rows:
+def run_named_query(query: str, fixture: str, columns: str, parameters: dict[str, str]) -> Rows:
     connection = open_database(str(database_of(fixture)))
     try:
-        names, found = session.run(connection, catalogue.get(query), given)
+        names, rows = session.run(connection, catalogue.get(query), parameters)
         places = [names.index(column) for column in columns.split()]
-        return [tuple(row[place] for place in places) for row in found]
+        return [tuple(row[place] for place in places) for row in rows]
     finally:
         connection.close()
 
@@ -460,12 +481,12 @@ def run_named_query(query: str, fixture: str, columns: str, given: dict[str, str
 @pytest.mark.parametrize(
     "item", CASES, ids=lambda c: f"{c.query}-{c.fixture}-{c.expected.__name__}"
 )
-def test_the_answer_is_the_known_one(item: Case) -> None:
-    found = run_named_query(item.query, item.fixture, item.columns, item.given)
+def test_a_named_query_returns_the_expected_rows(item: Case) -> None:
+    rows = run_named_query(item.query, item.fixture, item.columns, item.parameters)
     expected = item.expected()
     if not item.ordered:
-        found, expected = sorted(found, key=repr), sorted(expected, key=repr)
-    assert found == expected
+        rows, expected = sorted(rows, key=repr), sorted(expected, key=repr)
+    assert rows == expected
 
 
 def test_every_query_has_a_known_answer_that_is_not_empty() -> None:
@@ -476,12 +497,12 @@ def test_every_query_has_a_known_answer_that_is_not_empty() -> None:
 
 
 def test_history_of_transactions_ends_where_the_workload_ended() -> None:
-    found = run_named_query(
+    rows = run_named_query(
         "transaction_history", SMALL, "transactional_id producer_epoch revision state", {}
     )
     known = read_ground_truth(SMALL)["transactions"]
-    assert len(found) == read_ground_truth(SMALL)["journal"]["frames"]
-    assert {row[0]: row[1:] for row in found} == {
+    assert len(rows) == read_ground_truth(SMALL)["journal"]["frames"]
+    assert {row[0]: row[1:] for row in rows} == {
         name: (item["epoch"], item["revision"], item["state"]) for name, item in known.items()
     }
     ours = run_named_query(
@@ -491,7 +512,7 @@ def test_history_of_transactions_ends_where_the_workload_ended() -> None:
     assert set(ours) == {("batch-open",)}
 
 
-def test_every_parameter_narrows() -> None:
+def test_every_parameter_filters_the_rows() -> None:
     """A value that nothing has leaves no row: no parameter is ignored."""
     for query in catalogue.named_queries().values():
         if query.databases or "payloads" in query.needs:
@@ -501,9 +522,9 @@ def test_every_parameter_narrows() -> None:
         for item in query.parameters:
             if item.name != "limit":
                 value = "2999-01-01T00:00:00Z" if item.name == "since" else strange[item.kind]
-                given = required | {item.name: value}
+                parameters = required | {item.name: value}
                 try:
-                    rows = run_named_query(query.name, "shop-healthy", "", given)
+                    rows = run_named_query(query.name, "shop-healthy", "", parameters)
                 except catalogue.QueryError as error:
                     assert "'nobody'" in str(error)  # noqa: PT017
                 else:

@@ -34,17 +34,17 @@ PARTS = 2
 @pytest.mark.parametrize(("name", "where"), help_.CASES)
 def test_the_command_gives_the_right_rows(name: str, where: str) -> None:
     question = help_.QUESTIONS[name]
-    given = question.parameters | (
+    parameters = question.parameters | (
         {"backup": str(help_.database(question.backup))} if question.backup else {}
     )
-    words = [word for key, value in given.items() for word in ("-p", f"{key}={value}")]
+    words = [word for key, value in parameters.items() for word in ("-p", f"{key}={value}")]
     done = CliRunner().invoke(cli, ["query", str(help_.database(where)), name, *words, "--json"])
     if "the database has no group" in str(done.exception):  # no row, and the reason
         assert not question.answers[where]
         return
     assert done.exit_code == 0, done.output
-    found = [[row[column] for column in question.columns] for row in json.loads(done.stdout)]
-    assert help_.unordered(question.listed(found)) == help_.unordered(question.answers[where])
+    rows = [[row[column] for column in question.columns] for row in json.loads(done.stdout)]
+    assert help_.unordered(question.listed(rows)) == help_.unordered(question.answers[where])
 
 
 @pytest.mark.slow
@@ -55,10 +55,10 @@ def test_plain_sqlite_gives_the_right_rows(name: str, where: str) -> None:
     connection.row_factory = sqlite3.Row
     if question.backup:
         connection.execute("attach ? as backup", (str(help_.database(question.backup)),))
-    given = dict.fromkeys(help_.parameter_names(query.sql)) | question.parameters
-    found = connection.execute(query.sql, given).fetchall()
+    parameters = dict.fromkeys(help_.parameter_names(query.sql)) | question.parameters
+    result = connection.execute(query.sql, parameters).fetchall()
     connection.close()
-    rows = [[row[column] for column in question.columns] for row in found]
+    rows = [[row[column] for column in question.columns] for row in result]
     assert help_.unordered(question.listed(rows)) == help_.unordered(question.answers[where])
 
 
@@ -75,11 +75,11 @@ def served() -> Site:
 )
 def test_datasette_gives_the_right_rows(served: Site, name: str, where: str) -> None:
     question = help_.QUESTIONS[name]
-    given = {key: str(value) for key, value in question.parameters.items()}
+    parameters = {key: str(value) for key, value in question.parameters.items()}
     address = f"/{where}/query-{name}.json"
-    found = served.get(address, params={"_shape": "objects", **given}).json()
-    assert not found["truncated"]
-    rows = [[row[column] for column in question.columns] for row in found["rows"]]
+    document = served.get(address, params={"_shape": "objects", **parameters}).json()
+    assert not document["truncated"]
+    rows = [[row[column] for column in question.columns] for row in document["rows"]]
     assert help_.unordered(question.listed(rows)) == help_.unordered(question.answers[where])
 
 
@@ -94,14 +94,14 @@ def test_each_question_is_one_short_statement(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize(("name", "where"), help_.CASES)
-def test_the_second_opinion_is_right_too(name: str, where: str) -> None:
+def test_the_reference_implementation_gives_the_right_rows(name: str, where: str) -> None:
     question = help_.QUESTIONS[name]
-    given = [
+    arguments = [
         Directory(help_.log_dir(value)) if key == "backup" else value
         for key, value in question.parameters.items()
     ]
-    found = ANSWERS[name](Directory(help_.log_dir(where)), *given)
-    assert help_.unordered(question.listed(found)) == help_.unordered(question.answers[where])
+    rows = ANSWERS[name](Directory(help_.log_dir(where)), *arguments)
+    assert help_.unordered(question.listed(rows)) == help_.unordered(question.answers[where])
 
 
 @pytest.mark.slow
@@ -109,20 +109,22 @@ def test_the_second_opinion_is_right_too(name: str, where: str) -> None:
 def test_unread_counts_partitions_without_a_commit(where: str) -> None:
     columns = help_.QUESTIONS["unread"].columns
     done = CliRunner().invoke(cli, ["query", str(help_.database(where)), "unread", "--json"])
-    found = [[row[column] for column in columns] for row in json.loads(done.stdout)]
+    rows = [[row[column] for column in columns] for row in json.loads(done.stdout)]
     wanted = ANSWERS["unread"](Directory(help_.log_dir(where)))
-    assert help_.unordered(found) == help_.unordered(wanted)
+    assert help_.unordered(rows) == help_.unordered(wanted)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(PARTS))
-def test_damaged_directories_are_seen_alike_by_two(part: int, tmp_path: Path, pytestconfig) -> None:
+def test_queries_match_the_reference_implementation_after_random_damage(
+    part: int, tmp_path: Path, pytestconfig
+) -> None:
     """The database and plain loops over the bytes give the same rows, whatever happened."""
     for seed in range(part, pytestconfig.getoption("--accidents"), PARTS):
         dice = Random(seed)
         log_dir = tmp_path / f"{seed}" / "log_dir"
         shutil.copytree(help_.log_dir(dice.choice(SMALL)), log_dir)
-        told = damage(dice, log_dir)
+        accidents = damage(dice, log_dir)
         target = tmp_path / f"{seed}.db"
         load.build(str(log_dir), str(target), load.BuildOptions(help_.AS_OF, payload_bytes=65_535))
         directory = Directory(log_dir)
@@ -132,9 +134,9 @@ def test_damaged_directories_are_seen_alike_by_two(part: int, tmp_path: Path, py
             if question.backup:
                 continue
             sql = named_queries()[name].sql
-            given = dict.fromkeys(help_.parameter_names(sql)) | question.parameters
-            found = connection.execute(sql, given)
-            rows = [[row[column] for column in question.columns] for row in found]
+            parameters = dict.fromkeys(help_.parameter_names(sql)) | question.parameters
+            cursor = connection.execute(sql, parameters)
+            rows = [[row[column] for column in question.columns] for row in cursor]
             wanted = ANSWERS[name](directory, *question.parameters.values())
-            assert help_.unordered(rows) == help_.unordered(wanted), (seed, name, told)
+            assert help_.unordered(rows) == help_.unordered(wanted), (seed, name, accidents)
         connection.close()

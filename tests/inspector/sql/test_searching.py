@@ -29,19 +29,19 @@ FRONT_ENDS = ("command", "shell", "python", "browser")
 SEGMENT = f"t/{layout.segment_log(0, 0)}"
 
 
-def ask(front_end, path, evidence, query, **given):
+def ask(front_end, path, evidence, query, **parameters):
     """The number of rows, and the notes."""
     if front_end == "python":
         with inspect_db.open(path, evidence) as database:
-            answer = database.query(query, **given)
+            answer = database.query(query, **parameters)
         return len(answer.rows), " ".join(answer.notes)
     if front_end == "browser":
         site = Site({"a": path}, {"a": evidence} if evidence else {})
-        found = site.get(f"/a/query-{query}.json", params=given).json()
-        assert found["ok"], found
-        return len(found["rows"]), " ".join(found.get("notes", ()))
+        document = site.get(f"/a/query-{query}.json", params=parameters).json()
+        assert document["ok"], document
+        return len(document["rows"]), " ".join(document.get("notes", ()))
     words = [str(path), *(["--evidence", str(evidence)] if evidence else [])]
-    pairs = [f"{key}={value}" for key, value in given.items()]
+    pairs = [f"{key}={value}" for key, value in parameters.items()]
     if front_end == "shell":
         done = CliRunner().invoke(cli, ["shell", *words], input=" ".join([".query", query, *pairs]))
         return max(len(done.stdout.splitlines()) - 2, 0), done.stderr
@@ -99,9 +99,9 @@ def test_captured_directories_give_the_same_rows(case, tmp_path):
         inspect_db.build(help_.log_dir(case), tmp_path / f"{size}.db", payload_bytes=size, jobs=1)
     sql = catalogue.get("payload_search").sql.replace(":text", "?1")
     with inspect_db.open(tmp_path / "0.db", help_.log_dir(case)) as database:
-        found = database.query("payload_search", text="1").rows
-    assert found
-    assert found == help_.rows(tmp_path / f"{1 << 20}.db", sql, "1")
+        rows = database.query("payload_search", text="1").rows
+    assert rows
+    assert rows == help_.rows(tmp_path / f"{1 << 20}.db", sql, "1")
 
 
 @pytest.fixture(scope="module")
@@ -139,9 +139,9 @@ def test_missing_and_grown_files_are_named(large, tmp_path):
 @pytest.mark.slow
 def test_a_search_that_meets_a_limit_says_how_far_it_came(large, monkeypatch):
     site = Site({"a": large[0]}, {"a": large[1]})
-    found = site.json("/a/query-payload_search.json?text=xx")
-    assert (len(found["rows"]), found["truncated"]) == (1000, True)
-    assert "limit of 1,000 rows, after 1,001 of 1,202 records" in found["notes"][0]
+    document = site.json("/a/query-payload_search.json?text=xx")
+    assert (len(document["rows"]), document["truncated"]) == (1000, True)
+    assert "limit of 1,000 rows, after 1,001 of 1,202 records" in document["notes"][0]
     assert "after 1,001 of 1,202 records" in site.page("/a/query-payload_search?text=xx")
     assert len(site.page("/a/query-payload_search.csv?text=xx").splitlines()) == 1 + 1200
     monkeypatch.setattr("inspect_db.datasette.queries._SEARCHING", 0)
@@ -156,10 +156,14 @@ def test_a_search_for_a_key_says_how_far_it_came(large, monkeypatch):
     monkeypatch.setattr("inspect_db.sql.payload_scan._CHUNK_BYTES", 1 << 20)
     asked = (None, catalogue.get("records_of_key"), {"key": "only-a-key"})
     with open_for_queries(str(large[0]), None) as rows:
-        for limits, count in [({"max_rows": 600}, 600), ({"seconds": 0}, 502), ({}, 1202)]:
-            found = search.run_search(rows, *asked, **limits)
-            assert [row[2] for row in found.rows] == list(range(count))
-            assert (f"after {count} of 1,202 records" in " ".join(found.notes)) == bool(limits)
+        for limits, count, has_note in [
+            ({"max_rows": 600}, 600, True),
+            ({"seconds": 0}, 502, True),
+            ({}, 1202, False),
+        ]:
+            result = search.run_search(rows, *asked, **limits)
+            assert [row[2] for row in result.rows] == list(range(count))
+            assert (f"after {count} of 1,202 records" in " ".join(result.notes)) == has_note
 
 
 @pytest.mark.parametrize(
@@ -169,7 +173,7 @@ def test_a_served_log_directory_is_its_own_evidence_only_on_this_machine(
     large, monkeypatch, options, reads
 ):
     served = []
-    monkeypatch.setattr(serve, "_serve", lambda *given: served.append(given[2]))
+    monkeypatch.setattr(serve, "_serve", lambda *arguments: served.append(arguments[2]))
     done = CliRunner().invoke(cli, ["serve", str(large[1]), *options])
     assert served == [str(large[1]) if reads else None]
     assert ("show payloads" in done.stderr) == reads
@@ -198,13 +202,13 @@ def store_with_gap(tmp_path_factory):
 def test_a_search_counts_the_lost_offsets_and_names_the_orphans_of_its_topics(
     store_with_gap, front_end
 ):
-    for query, given, expected in [
+    for query, parameters, expected in [
         ("payload_search", {"text": "word"}, (3, True, True)),
         ("records_of_key", {"key": "only-a-key"}, (3, True, True)),
         ("records_of_key", {"key": "only-a-key", "topic": "t"}, (2, True, False)),
         ("records_of_key", {"key": "only-a-key", "topic": "left"}, (1, False, True)),
     ]:
-        rows, notes = ask(front_end, store_with_gap, None, query, **given)
+        rows, notes = ask(front_end, store_with_gap, None, query, **parameters)
         notes = " ".join(notes.split())
         assert (rows, LOST in notes, ORPHAN in notes) == expected, notes
 
@@ -218,15 +222,19 @@ def test_committed_records_name_the_orphans_that_they_include(store_with_gap, la
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("denied", ["damage", "topics"])
-def test_a_viewer_loses_only_the_note_that_needs_a_denied_table(store_with_gap, denied):
+@pytest.mark.parametrize(
+    ("denied", "lost_note", "orphan_note"), [("damage", False, True), ("topics", True, False)]
+)
+def test_a_viewer_loses_only_the_note_that_needs_a_denied_table(
+    store_with_gap, denied, lost_note, orphan_note
+):
     rules = {"allow_sql": False, "tables": {denied: {"allow": False}}}
     site = Site({"a": store_with_gap}, metadata={"databases": {"a": rules}})
-    found = site.json("/a/query-records_of_key.json?key=only-a-key")
-    notes = " ".join(found["notes"])
-    assert len(found["rows"]) == 3
-    assert (LOST in notes, ORPHAN in notes) == (denied != "damage", denied != "topics")
-    assert (ORPHAN in html.unescape(site.page("/a/committed_records"))) == (denied != "topics")
+    document = site.json("/a/query-records_of_key.json?key=only-a-key")
+    notes = " ".join(document["notes"])
+    assert len(document["rows"]) == 3
+    assert (LOST in notes, ORPHAN in notes) == (lost_note, orphan_note)
+    assert (ORPHAN in html.unescape(site.page("/a/committed_records"))) == orphan_note
     if denied == "damage":
         assert "cannot cover" not in site.page("/-/cursus/a/search?q=word")
         assert LOST[1:] in html.unescape(
@@ -266,15 +274,15 @@ def shop(tmp_path_factory):
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_a_note_counts_the_journal_and_its_question_shows_the_records(shop, front_end):
     place = (front_end, shop / "bare.db", shop / "log")
-    for query, given, rows, besides, shown in [
+    for query, parameters, rows, besides, shown in [
         ("records_of_key", {"key": "order"}, 1, "2 records with this key", 3),
         ("payload_search", {"text": "Köln"}, 1, "2 records with this text", 3),
         ("transaction_outcomes", {"transaction": "dropped"}, 0, "1 record that", 1),
     ]:
-        count, notes = ask(*place, query, **given)
+        count, notes = ask(*place, query, **parameters)
         assert (count, f"the journal has {besides}" in notes) == (rows, True), notes
         assert "journal_records" in notes
-        assert ask(*place, "journal_records", **given) == (shown, "")
+        assert ask(*place, "journal_records", **parameters) == (shown, "")
     assert ask(*place, "transaction_outcomes", transaction="done") == (1, "")
 
 
@@ -305,12 +313,12 @@ def test_a_database_that_lacks_the_records_of_the_journal_says_so(shop, tmp_path
     older = shutil.copyfile(shop / "bare.db", tmp_path / "older.db")
     with closing(sqlite3.connect(older)) as connection, connection:
         connection.execute("update build set schema_version = 6")
-    for query, given in {"records_of_key": {"key": "order"}, "timeline": {}}.items():
-        assert "inspect-db release built" in ask("python", older, None, query, **given)[1]
+    for query, parameters in {"records_of_key": {"key": "order"}, "timeline": {}}.items():
+        assert "inspect-db release built" in ask("python", older, None, query, **parameters)[1]
 
 
-@pytest.mark.parametrize("denied", ["records", "staged_records"])
-def test_a_viewer_without_permission_learns_nothing_of_the_journal(shop, denied):
+@pytest.mark.parametrize(("denied", "search_status"), [("records", 403), ("staged_records", 200)])
+def test_a_viewer_without_permission_learns_nothing_of_the_journal(shop, denied, search_status):
     rules = {
         "allow_sql": False,
         "tables": {denied: {"allow": {"id": "staff"}}},
@@ -322,7 +330,7 @@ def test_a_viewer_without_permission_learns_nothing_of_the_journal(shop, denied)
     assert site.get("/a/query-journal_records.json?text=other").status_code == 403
     for address in ("payload_search.json?text=city", "records_of_key.json?key=order"):
         response = site.get(f"/a/query-{address}")
-        assert response.status_code == (403 if denied == "records" else 200)
+        assert response.status_code == search_status
         assert "journal" not in response.text + str(response.headers)
 
 
@@ -332,11 +340,12 @@ def test_the_list_of_aborted_transactions_counts_those_of_an_id_that_went_on(tmp
         sync.Client(f"127.0.0.1:{broker.port}") as client,
     ):
         client.create_topic("t", 1)
-        for fails in (True, True, False):
-            with suppress(ValueError), client.transaction("again") as transaction:
-                transaction.send("t", "order")
-                if fails:
-                    raise ValueError
+        for _ in range(2):
+            with suppress(ValueError), client.transaction("again") as aborted:
+                aborted.send("t", "order")
+                raise ValueError
+        with client.transaction("again") as committed:
+            committed.send("t", "order")
     inspect_db.build(tmp_path / "log", tmp_path / "a.db", jobs=1)
     site, link = Site({"a": tmp_path / "a.db"}), "/a/journal_frames?outcome=aborted"
     text = site.page("/-/cursus/a/transactions?only=aborted")
@@ -355,8 +364,8 @@ def test_every_search_for_an_escaped_letter_has_a_note(shop):
             ("committed_records", "lower(payload) not like '%' || :City || '%'"),
             ("staged_records", "instr(payload, :City)"),
         ]:
-            found = database.sql(f"select key from {table} where {condition}", City="Köln")
-            assert " ".join(found.notes).count(note) == 1, condition
+            result = database.sql(f"select key from {table} where {condition}", City="Köln")
+            assert " ".join(result.notes).count(note) == 1, condition
         sql = "select key from records where payload like 'a%' and key = :k"
         assert note not in " ".join(database.sql(sql, k="Köln").notes)
     site = Site({"a": shop / "whole.db"})

@@ -141,7 +141,15 @@ def test_the_losses_are_those_of_the_ledger(seed, world):
     )
     for row in rows:
         got = lives[row["group_name"], row["epoch_before"]].got[row["partition"]]
-        assert row["repeated_at_most"] is None or row["repeated_at_most"] >= len(got)
+        later_topics = {
+            life.topic
+            for (group, epoch), life in lives.items()
+            if group == row["group_name"] and row["epoch_before"] < epoch <= row["epoch_after"]
+        }
+        if row["topic"] in later_topics:
+            assert row["repeated_at_most"] is None or row["repeated_at_most"] >= len(got)
+        else:
+            assert row["repeated_at_most"] == 0
 
 
 # -- expiry ----------------------------------------------------------------------------------------
@@ -199,10 +207,10 @@ def test_a_group_with_a_lost_partition_has_no_lag_of_zero(unread, lag, world):
         totals = database.sql("select group_name, lag, lost from _group_totals").rows
         assert totals == [("billing", lag, 1), ("wide", 0, 0)]
         assert database.sql("select lag from _topic_totals where topic = 'orders'").rows == [(lag,)]
-        said = 'the lag of group "billing" is unknown'
-        assert any(said in note for note in database.query("unread").notes)
-        assert any(said in note for note in database.sql("select * from consumer_lag").notes)
-        assert not any(said in note for note in database.query("unread", group="wide").notes)
+        warning = 'the lag of group "billing" is unknown'
+        assert any(warning in note for note in database.query("unread").notes)
+        assert any(warning in note for note in database.sql("select * from consumer_lag").notes)
+        assert not any(warning in note for note in database.query("unread", group="wide").notes)
 
 
 # -- offsets at a time -----------------------------------------------------------------------------
@@ -311,19 +319,22 @@ def test_the_table_topics_has_every_setting_of_the_manifest(events, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("schema", [2, 4, 5, 6, 7, 8, 9])
-def test_an_older_database_says_what_it_lacks(schema):
+@pytest.mark.parametrize(
+    ("schema", "loss_count", "write_acl", "has_notes"),
+    [*((schema, 0, None, True) for schema in (2, 4, 5, 6, 7, 8)), (9, 1, "[]", False)],
+)
+def test_an_older_database_says_what_it_lacks(schema, loss_count, write_acl, has_notes):
     with inspect_db.open(str(released_database(schema, OLDER))) as database:
         losses = database.query("offset_losses")
-        assert len(losses.rows) == (schema == 9)
+        assert len(losses.rows) == loss_count
         for answer in (losses, database.sql("select * from offset_losses")):
-            said = any('left out offsets that group "billing" lost' in it for it in answer.notes)
-            assert said == (schema < 9)
+            warns = any('left out offsets that group "billing" lost' in it for it in answer.notes)
+            assert warns == has_notes
         notes = database.query("offset_losses", group="counter").notes
         assert not any("earlier inspect-db release" in it for it in notes)
         lists = database.sql("select distinct write_acl from topics")
-        assert lists.rows == [(None if schema < 9 else "[]",)]
-        assert any("not include the access lists" in it for it in lists.notes) == (schema < 9)
+        assert lists.rows == [(write_acl,)]
+        assert any("not include the access lists" in it for it in lists.notes) == has_notes
         assert not database.sql("select auth_policy from topics").notes
 
 

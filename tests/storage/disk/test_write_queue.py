@@ -7,7 +7,7 @@ import errno
 import threading
 import time
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -44,10 +44,10 @@ async def opened(
 ) -> AsyncIterator[PartitionLog]:
     """A partition whose file jobs run in threads."""
     loop = asyncio.get_running_loop()
-    door = ThreadExecutor(loop)
-    around = LogContext(
+    executor = ThreadExecutor(loop)
+    context = LogContext(
         loop,
-        door,
+        executor,
         Durable(observer),
         str(place),
         time.time_ns,
@@ -55,14 +55,14 @@ async def opened(
         compact_copies,
         OpenLogs(loop),
     )
-    found = check_partition_log(place, TOPIC, 0)[1]
-    state = apply_startup_repairs(place, found, settings.log_index_size_bytes)
-    log = PartitionLog(around, TOPIC, 0, settings, state)
+    checked_log = check_partition_log(place, TOPIC, 0)[1]
+    state = apply_startup_repairs(place, checked_log, settings.log_index_size_bytes)
+    log = PartitionLog(context, TOPIC, 0, settings, state)
     try:
         yield log
     finally:
         await log.close()
-        door.close()
+        executor.close()
 
 
 async def append(log: PartitionLog, number: int) -> int:
@@ -106,14 +106,15 @@ def test_one_write_and_one_fsync_for_all_who_wait(tmp_path: Path) -> None:
 
 
 def offsets_of(frames: bytes) -> Iterator[int]:
-    at = 0
-    while at < len(frames):
-        yield decode(
-            frames, at + 4, at := at + 4 + int.from_bytes(frames[at : at + 4], "big")
-        ).offset
+    position = 0
+    while position < len(frames):
+        start = position + 4
+        end = start + int.from_bytes(frames[position:start], "big")
+        yield decode(frames, start, end).offset
+        position = end
 
 
-def test_no_answer_without_an_fsync_behind_the_write(tmp_path: Path) -> None:
+def test_no_record_is_acknowledged_before_its_fsync(tmp_path: Path) -> None:
     """By the order of events, for 200 records of eight callers across many segments."""
     events: list[tuple[str, int]] = []
 
@@ -156,8 +157,8 @@ def test_a_failed_fsync_fails_everybody_and_nothing_runs_behind_it(tmp_path: Pat
             waiting = [append(log, at) for at in range(1, 17)]
             waiting.append(log.run_exclusive(lambda: ran.append("behind the failure")))
             waiting.append(log.roll())
-            found = await asyncio.gather(*waiting, return_exceptions=True)
-            assert {type(item) for item in found} == {WriteFailedError}
+            outcomes = await asyncio.gather(*waiting, return_exceptions=True)
+            assert {type(item) for item in outcomes} == {WriteFailedError}
             assert ran == []
             broken.clear()
             # The reason is the log, even if the record could not be stored anyway.
@@ -180,22 +181,26 @@ def test_a_failed_fsync_fails_everybody_and_nothing_runs_behind_it(tmp_path: Pat
     asyncio.run(again())
 
 
-def test_answers_come_in_the_order_of_the_log(tmp_path: Path) -> None:
-    told: list[int] = []
+def test_when_durable_calls_back_in_offset_order(tmp_path: Path) -> None:
+    answered_ends: list[int] = []
 
     async def work() -> None:
         async with opened(tmp_path) as log:
-            ends = [log.add([value(at)]) for at in range(5)]
-            for end in (ends[1], ends[4], ends[0], ends[3], ends[0]):  # some ask once more
-                log.when_durable(end, lambda error, end=end: told.append(end))
-            assert told == []
-            await log.until_durable(ends[4])
-            log.when_durable(ends[2], lambda error: told.append(99))
-            assert 99 not in told, "nobody is told before he has asked"
+
+            def watch(end: int) -> None:
+                log.when_durable(end, lambda _error: answered_ends.append(end))
+
+            assert [log.add([value(at)]) for at in range(5)] == [1, 2, 3, 4, 5]
+            for end in (2, 5, 1, 4, 1):
+                watch(end)
+            assert answered_ends == []
+            await log.until_durable(5)
+            watch(3)
+            assert 3 not in answered_ends, "a callback must not run inside when_durable()"
             await asyncio.sleep(0)
 
     asyncio.run(work())
-    assert told == [1, 1, 2, 4, 5, 99]
+    assert answered_ends == [1, 1, 2, 4, 5, 3]
 
 
 def test_a_caller_that_raises_does_not_stop_the_log(tmp_path: Path) -> None:
@@ -205,7 +210,9 @@ def test_a_caller_that_raises_does_not_stop_the_log(tmp_path: Path) -> None:
         raise ZeroDivisionError
 
     async def work() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, found: problems.append(found))
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: problems.append(context)
+        )
         async with opened(tmp_path) as log:
             log.when_durable(log.add([value(0)]), raises)
             assert await append(log, 1) == 1
@@ -214,31 +221,39 @@ def test_a_caller_that_raises_does_not_stop_the_log(tmp_path: Path) -> None:
     assert [type(item["exception"]) for item in problems] == [ZeroDivisionError]
 
 
-def test_what_a_killed_process_left_is_durable_before_anybody_sees_it(tmp_path: Path) -> None:
-    async def fill() -> None:
+async def read_first_record(log: PartitionLog) -> None:
+    assert len(await log.read(0)) == 1
+
+
+async def acknowledge_first_record(log: PartitionLog) -> None:
+    await log.until_durable(1)
+
+
+@pytest.mark.parametrize("use", [read_first_record, acknowledge_first_record])
+def test_reopened_log_is_synced_at_its_first_use(
+    tmp_path: Path, use: Callable[[PartitionLog], Awaitable[None]]
+) -> None:
+    """A killed process may have left its last writes in the page cache only."""
+    trace: list[Operation] = []
+
+    async def work() -> None:
         async with opened(tmp_path) as log:
             await append(log, 0)
+        async with opened(tmp_path, observer=trace.append) as log:
+            assert trace == [], "an idle log opens nothing"
+            await use(log)
+            assert any(fsyncs_log(operation) for operation in trace)
 
-    asyncio.run(fill())
-    for ask in ("read", "repeat"):
-        trace: list[Operation] = []
-
-        async def look(ask: str = ask, trace: list[Operation] = trace) -> None:
-            async with opened(tmp_path, observer=trace.append) as log:
-                assert trace == [], "an idle log opens nothing"
-                if ask == "read":
-                    assert len(await log.read(0)) == 1
-                else:
-                    await log.until_durable(1)
-                assert any(fsyncs_log(operation) for operation in trace)
-
-        asyncio.run(look())
+    asyncio.run(work())
 
 
-def test_frames_that_are_encoded_already_leave_the_same_files(tmp_path: Path) -> None:
+def test_add_frames_and_add_write_the_same_files(tmp_path: Path) -> None:
     settings = replace(SETTINGS, log_segment_bytes=3000, log_index_interval_bytes=300)
 
-    async def fill(place: Path, encoded: bool) -> None:
+    def add_as_frames(log: PartitionLog, records: list[Record]) -> int:
+        return log.add_frames(find_complete_frames(b"".join(map(encode_frame, records))))
+
+    async def fill(place: Path, add: Callable[..., int]) -> dict[str, bytes]:
         place.mkdir()
         async with opened(place, settings) as log:
             for _ in range(12):
@@ -246,25 +261,18 @@ def test_frames_that_are_encoded_already_leave_the_same_files(tmp_path: Path) ->
                     structs.replace(value(at), topic=TOPIC.encode(), offset=log.next + at)
                     for at in range(10)
                 ]
-                if encoded:
-                    end = log.add_frames(find_complete_frames(b"".join(map(encode_frame, records))))
-                else:
-                    end = log.add(records)
-                await log.until_durable(end)
-            found = await log.read_frames(15, max_records=3)
-            assert [frame.data for frame in found] == [
+                await log.until_durable(add(log, records))
+            page = await log.read_frames(15, max_records=3)
+            assert [frame.data for frame in page] == [
                 encode_frame(structs.replace(value(at % 10), topic=TOPIC.encode(), offset=at))
                 for at in (15, 16, 17)
             ]
+        return {path.name: path.read_bytes() for path in (place / TOPIC).iterdir()}
 
-    for name in ("records", "frames"):
-        asyncio.run(fill(tmp_path / name, name == "frames"))
-    one, other = (
-        {path.name: path.read_bytes() for path in (tmp_path / name / TOPIC).iterdir()}
-        for name in ("records", "frames")
-    )
-    assert one == other
-    assert len(one) > 5
+    from_records = asyncio.run(fill(tmp_path / "records", PartitionLog.add))
+    from_frames = asyncio.run(fill(tmp_path / "frames", add_as_frames))
+    assert from_frames == from_records
+    assert len(from_records) > 5
 
 
 def test_a_close_answers_what_was_added_and_refuses_what_comes_later(tmp_path: Path) -> None:
@@ -298,12 +306,12 @@ def test_appends_reads_rolls_and_retention_at_once(tmp_path: Path) -> None:
                 while not done.is_set():
                     start = log.log_start
                     try:
-                        found = [record.offset for record in await log.read(start)]
+                        offsets = [record.offset for record in await log.read(start)]
                     except ReadError as error:
                         if error.code == "offset_out_of_range":
                             continue  # retention was faster
                         raise
-                    assert found == list(range(start, start + len(found)))
+                    assert offsets == list(range(start, start + len(offsets)))
 
             async def retain() -> None:
                 while not done.is_set():
@@ -321,37 +329,37 @@ def test_appends_reads_rolls_and_retention_at_once(tmp_path: Path) -> None:
     asyncio.run(work())
 
 
-def test_logs_that_nobody_uses_close_their_files(tmp_path: Path) -> None:
+def test_idle_logs_release_their_file_descriptors(tmp_path: Path) -> None:
     def held() -> int:
         links = Path("/proc/self/fd").iterdir()
         return sum(str(path.resolve()).startswith(str(tmp_path)) for path in links)
 
     async def work() -> None:
         loop = asyncio.get_running_loop()
-        door = ThreadExecutor(loop)
-        few = OpenLogs(loop, limit=5)
-        around = LogContext(
+        executor = ThreadExecutor(loop)
+        open_logs = OpenLogs(loop, limit=5)
+        context = LogContext(
             loop,
-            door,
+            executor,
             Durable(),
             str(tmp_path),
             time.time_ns,
             lock_partition,
             compact_copies,
-            few,
+            open_logs,
         )
-        logs = [PartitionLog(around, TOPIC, at, SETTINGS) for at in range(40)]
+        logs = [PartitionLog(context, TOPIC, at, SETTINGS) for at in range(40)]
         for round_ in range(2):
             for log in logs:
                 assert await append(log, round_) == round_
             await asyncio.sleep(0.05)
             assert held() <= 3 * 6
-        few.evict_unused_since(loop.time())
+        open_logs.evict_unused_since(loop.time())
         await asyncio.sleep(0.05)
-        assert (held(), len(few)) == (0, 0)
+        assert (held(), len(open_logs)) == (0, 0)
         for log in logs:
             assert len(await log.read(0)) == 2
             await log.close()
-        door.close()
+        executor.close()
 
     asyncio.run(work())

@@ -7,8 +7,9 @@ import ctypes
 import errno
 import os
 import random
+import shutil
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -49,7 +50,7 @@ class Clock:
 
 
 @pytest.fixture
-def quick(tmp_path: Path) -> Iterator[Path]:
+def memory_dir(tmp_path: Path) -> Iterator[Path]:
     """A directory in memory, where there is one: hundreds of stores are opened in it."""
     if not os.access("/dev/shm", os.W_OK):
         yield tmp_path
@@ -76,28 +77,24 @@ def index_file(place: Path, base: int = 0, topic: str = TOPIC) -> Path:
 def test_every_way_of_appending_gives_contiguous_offsets_that_survive_a_restart(
     tmp_path: Path,
 ) -> None:
-    expected: list[bytes] = []
-    for round_ in range(4):
+    # Enqueued records are written by the next append, or else by close().
+    sessions = [(0, [], 9), (9, [18], 19), (19, [], 28), (28, [37], 38)]
+    for restarts, (start, last_appends, end) in enumerate(sessions):
+        batch, queued = range(start + 1, start + 6), range(start + 6, start + 9)
         with open_log(tmp_path) as store:
-            assert store.leo == store.hwm == len(expected)
-            assert store.append(value(len(expected))) == len(expected)
-            expected.append(value(len(expected)).payload)
-            batch = [value(len(expected) + at) for at in range(5)]
-            assert store.append_batch(batch) == range(len(expected), len(expected) + 5)
-            expected += [record.payload for record in batch]
-            assert store.hwm == len(expected)
-            queued = [value(len(expected) + at) for at in range(3)]
-            assert store.enqueue(queued) == range(len(expected), len(expected) + 3)
-            assert (store.leo, store.hwm) == (len(expected) + 3, len(expected))
-            expected += [record.payload for record in queued]
-            if round_ % 2:  # close writes what is queued; so does the next append
-                assert store.append(value(len(expected))) == len(expected)
-                expected.append(value(len(expected)).payload)
-                assert store.hwm == len(expected)
+            assert store.leo == store.hwm == start
+            assert store.append(value(start)) == start
+            assert store.append_batch([value(offset) for offset in batch]) == batch
+            assert store.hwm == batch.stop
+            assert store.enqueue([value(offset) for offset in queued]) == queued
+            assert (store.leo, store.hwm) == (queued.stop, batch.stop)
+            for offset in last_appends:
+                assert store.append(value(offset)) == offset
+                assert store.hwm == end
         with open_log(tmp_path) as store:
-            assert payloads(store) == expected
-            assert [record.offset for record in store.records()] == list(range(len(expected)))
-            assert len(store.segments) > round_
+            assert payloads(store) == [value(offset).payload for offset in range(end)]
+            assert [record.offset for record in store.records()] == list(range(end))
+            assert len(store.segments) > restarts
 
 
 def test_topic_partition_and_offset_are_those_of_the_log(tmp_path: Path) -> None:
@@ -145,8 +142,10 @@ def test_a_read_goes_across_segments_within_its_limits(tmp_path: Path) -> None:
         assert len(store.segments) > 10
         frame = store.active_bytes  # of more than one record
         for start in range(101):
-            found = store.read(start, max_records=7)
-            assert [record.offset for record in found] == list(range(start, min(start + 7, 100)))
+            read_back = store.read(start, max_records=7)
+            assert [record.offset for record in read_back] == list(
+                range(start, min(start + 7, 100))
+            )
         assert len(store.read(3, max_bytes=1)) == 1
         assert 1 < len(store.read(3, max_bytes=frame)) < 100
         assert [record.offset for record in store.read(3, end=5)] == [3, 4]
@@ -157,33 +156,63 @@ def test_a_read_goes_across_segments_within_its_limits(tmp_path: Path) -> None:
             assert refused.value.detail == {"requested": wrong, "earliest": 0, "latest": 100}
 
 
+@contextlib.contextmanager
+def edit_index(path: Path) -> Iterator[list[bytearray]]:
+    """Yield the entries of an offset index, and write them back: 8 bytes offset, 8 position."""
+    data = path.read_bytes()
+    used = len(data.rstrip(b"\0")) // 16 * 16
+    entries = [bytearray(data[at : at + 16]) for at in range(0, used, 16)]
+    yield entries
+    path.write_bytes(b"".join(entries) + data[used:])
+
+
+def shift_positions(path: Path) -> None:
+    with edit_index(path) as entries:
+        for entry in entries:
+            entry[15] = (entry[15] + 3) % 256
+
+
+def reverse_entries(path: Path) -> None:
+    with edit_index(path) as entries:
+        entries.reverse()
+
+
+def point_beyond_the_log(path: Path) -> None:
+    with edit_index(path) as entries:
+        for entry in entries:
+            entry[8] = 0x7F
+
+
+def truncate_in_the_tenth_entry(path: Path) -> None:
+    os.truncate(path, 9 * 16 + 5)
+
+
+def fill_with_zeros(path: Path) -> None:
+    path.write_bytes(bytes(path.stat().st_size))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("damage", ["shifted", "descending", "beyond", "short", "missing", "zero"])
-def test_an_index_can_only_cost_time(tmp_path: Path, damage: str) -> None:
+@pytest.mark.parametrize(
+    "damage",
+    [
+        shift_positions,
+        reverse_entries,
+        point_beyond_the_log,
+        truncate_in_the_tenth_entry,
+        fill_with_zeros,
+        Path.unlink,
+    ],
+)
+def test_damaged_offset_index_does_not_affect_reads_or_appends(
+    tmp_path: Path, damage: Callable[[Path], None]
+) -> None:
     settings = log_settings(log_segment_bytes=20_000, log_index_interval_bytes=300)
     with open_log(tmp_path, settings) as store:
         for at in range(300):
             store.append(value(at))
         assert len(store.segments) > 1
     for base in store.segments:
-        path = index_file(tmp_path, base)
-        data = bytearray(path.read_bytes())
-        used = len(bytes(data).rstrip(b"\0")) // 16 * 16
-        if damage == "shifted":
-            for at in range(15, used, 16):
-                data[at] = (data[at] + 3) % 256
-        elif damage == "descending":
-            data[:used] = b"".join(bytes(data[at : at + 16]) for at in range(used - 16, -1, -16))
-        elif damage == "beyond":
-            for at in range(8, used, 16):
-                data[at] = 0x7F
-        elif damage == "short":
-            del data[used // 2 + 5 :]
-        elif damage == "zero":
-            data[:] = bytes(len(data))
-        path.write_bytes(data)
-        if damage == "missing":
-            path.unlink()
+        damage(index_file(tmp_path, base))
     with open_log(tmp_path, settings) as store:
         for start in range(0, 300, 7):
             assert [record.offset for record in store.read(start, max_records=5)] == list(
@@ -241,7 +270,7 @@ def test_an_oversize_batch_fills_the_index_and_no_more(tmp_path: Path) -> None:
 # -- opening -----------------------------------------------------------------------------------
 
 
-def test_a_partition_that_is_held_is_refused_at_once(tmp_path: Path) -> None:
+def test_a_locked_partition_is_refused_at_once(tmp_path: Path) -> None:
     with open_log(tmp_path) as store:
         store.append(value(0))
         before = tree(tmp_path)
@@ -253,7 +282,7 @@ def test_a_partition_that_is_held_is_refused_at_once(tmp_path: Path) -> None:
     open_log(tmp_path).close()
 
 
-def test_what_changed_since_it_was_judged_is_not_opened(tmp_path: Path) -> None:
+def test_log_that_changed_after_the_startup_check_is_not_opened(tmp_path: Path) -> None:
     with open_log(tmp_path) as store:
         for at in range(10):
             store.append(value(at))
@@ -262,9 +291,9 @@ def test_what_changed_since_it_was_judged_is_not_opened(tmp_path: Path) -> None:
     data = last.read_bytes()
     last.write_bytes(data[:-1])
     before = tree(tmp_path)
-    for found in (state, None):
+    for known_state in (state, None):
         with pytest.raises(RefusedError) as refused:
-            BlockingLog.open(Durable(), str(tmp_path), TOPIC, 0, found)
+            BlockingLog.open(Durable(), str(tmp_path), TOPIC, 0, known_state)
         assert refused.value.code == "file_changed_while_reading"
     assert tree(tmp_path) == before
     last.write_bytes(data)
@@ -272,20 +301,20 @@ def test_what_changed_since_it_was_judged_is_not_opened(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_torn_tail_is_cut_and_appends_go_on_behind_it(quick: Path) -> None:
-    with open_log(quick, log_settings()) as store:
+def test_a_torn_tail_is_cut_and_appends_go_on_behind_it(memory_dir: Path) -> None:
+    with open_log(memory_dir, log_settings()) as store:
         store.append_batch([value(at) for at in range(3)])
-    whole = log_file(quick).read_bytes()
+    whole = log_file(memory_dir).read_bytes()
     frame = len(whole) // 3
     for cut in range(2 * frame, 3 * frame):
-        log_file(quick).write_bytes(whole[:cut])
-        with open_log(quick, log_settings()) as store:
+        log_file(memory_dir).write_bytes(whole[:cut])
+        with open_log(memory_dir, log_settings()) as store:
             assert store.leo == 2
             assert store.append(value(2)) == 2
-        assert log_file(quick).read_bytes() == whole
+        assert log_file(memory_dir).read_bytes() == whole
 
 
-def test_an_opening_makes_durable_what_it_read(tmp_path: Path) -> None:
+def test_open_syncs_the_log_and_its_directories(tmp_path: Path) -> None:
     """A killed process may have left its last writes in memory only."""
     with open_log(tmp_path) as store:
         store.append(value(0))
@@ -317,15 +346,13 @@ def test_the_internal_topic_syncs_its_index_with_the_append(tmp_path: Path) -> N
     trace: list[Operation] = []
     topic = layout.INTERNAL_TOPIC
     with open_log(tmp_path, SMALL, topic=topic, observer=trace.append) as store:
-        for at in range(4):
-            trace.clear()
-            store.append(value(at))
-            kinds = [(item.kind, Path(item.path).suffix) for item in trace]
-            if ("write", ".index") in kinds:
-                assert kinds[-1] == ("fsync", ".index")
-                break
-        else:
-            raise AssertionError("no index entry was due")
+        store.append(value(0))
+        store.append(value(1))
+        trace.clear()
+        store.append(value(2))  # the first record after the index interval of 200 bytes
+        kinds = [(item.kind, Path(item.path).suffix) for item in trace]
+        assert ("write", ".index") in kinds
+        assert kinds[-1] == ("fsync", ".index")
 
 
 # -- maintenance -------------------------------------------------------------------------------
@@ -340,9 +367,8 @@ def test_retention_stops_at_the_first_segment_that_stays(tmp_path: Path) -> None
         bases = store.segments
         old = clock.now - 2 * HOUR_NS
         for base in bases:
-            fresh = base == bases[2]
-            time = clock.now if fresh else old
-            os.utime(log_file(tmp_path, base), ns=(time, time))
+            os.utime(log_file(tmp_path, base), ns=(old, old))
+        os.utime(log_file(tmp_path, bases[2]), ns=(clock.now, clock.now))
         assert store.apply_retention().removed == bases[:2]
         assert store.segments == bases[2:]
         assert store.log_start == bases[2]
@@ -386,9 +412,9 @@ def test_compaction_keeps_the_latest_value_of_every_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_truncation_drops_the_tail_and_appends_go_on(quick: Path) -> None:
+def test_truncation_drops_the_tail_and_appends_go_on(memory_dir: Path) -> None:
     for offset in range(0, 31):
-        place = quick / str(offset)
+        place = memory_dir / str(offset)
         with open_log(place) as store:
             for at in range(30):
                 store.append(value(at))
@@ -405,7 +431,7 @@ def test_truncation_drops_the_tail_and_appends_go_on(quick: Path) -> None:
             ]
 
 
-def test_nothing_above_a_compacted_segment_is_truncated_into_it(tmp_path: Path) -> None:
+def test_truncating_into_a_compacted_segment_is_refused(tmp_path: Path) -> None:
     store, _ = write_compactable_log(tmp_path)
     with store:
         store.compact()
@@ -419,9 +445,13 @@ def test_nothing_above_a_compacted_segment_is_truncated_into_it(tmp_path: Path) 
 # -- all together ------------------------------------------------------------------------------
 
 
+WRITES = ("append", "append_batch", "enqueue", "enqueue")  # enqueue is twice as likely
+ACTIONS = (*WRITES, "flush", "roll", "tick", "retain", "compact", "truncate", "reopen", "read")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_any_order_of_operations_gives_what_a_list_would(quick: Path, seed: int) -> None:
+def test_random_operations_agree_with_a_list_model(memory_dir: Path, seed: int) -> None:
     """Random operations against a list of (offset, key, payload), with restarts in between."""
     chance = random.Random(seed)
     clock = Clock()
@@ -435,63 +465,63 @@ def test_any_order_of_operations_gives_what_a_list_would(quick: Path, seed: int)
         log_retention_hours=-1,
         log_retention_bytes=3000,
     )
-    store = open_log(quick, settings, clock=clock)
+    store = open_log(memory_dir, settings, clock=clock)
     model: list[tuple[int, bytes, bytes]] = []
     end = 0
 
-    def some() -> list[Record]:
+    def random_records() -> list[Record]:
         return [
             Record(key=b"k%d" % chance.randrange(5), payload=bytes(chance.randrange(80)))
             for _ in range(chance.randrange(1, 9))
         ]
 
     for _ in range(150):
-        action = chance.randrange(12)
-        if action < 4:
-            records = some()
-            if action == 0:
+        action = chance.choice(ACTIONS)
+        if action in WRITES:
+            records = random_records()
+            if action == "append":
                 records = records[:1]
                 offsets = range(end, end + 1)
                 assert store.append(records[0]) == end
             else:
-                offsets = (store.append_batch, store.enqueue, store.enqueue)[action - 1](records)
+                offsets = getattr(store, action)(records)
             assert offsets == range(end, end + len(records))
             end = offsets.stop
             model += [(o, r.key, r.payload) for o, r in zip(offsets, records, strict=True)]
-        elif action == 4:
+        elif action == "flush":
             store.flush()
             assert store.hwm == store.leo == end
-        elif action == 5:
+        elif action == "roll":
             store.roll()
-        elif action == 6:
+        elif action == "tick":
             clock.now += chance.randrange(2 * 10**9)
             store.flush()
             store.tick()
-        elif action == 7:
+        elif action == "retain":
             before = store.segments
             gone = store.apply_retention().removed
             assert gone == before[: len(gone)]
             model = [item for item in model if item[0] >= store.log_start]
-        elif action == 8:
+        elif action == "compact":
             if store.compact().segments_rewritten:
                 closed = store.segments[-1]
                 latest = {key: offset for offset, key, _ in model if offset < closed}
                 model = [i for i in model if i[0] >= closed or latest[i[1]] == i[0]]
-        elif action == 9:
+        elif action == "truncate":
             offset = chance.randrange(store.log_start, end + 1)
             with contextlib.suppress(WriteRefusedError):  # compacted
                 store.truncate(offset)
                 end = offset
                 model = [item for item in model if item[0] < end]
-        elif action == 10:
+        elif action == "reopen":
             store.close()
-            store = open_log(quick, settings, clock=clock)
+            store = open_log(memory_dir, settings, clock=clock)
             assert store.leo == store.hwm == end
         else:
             start = chance.randrange(store.log_start, store.leo + 1)
             count = chance.randrange(1, 20)
-            found = [(r.offset, r.key, r.payload) for r in store.read(start, max_records=count)]
-            assert found == [i for i in model if start <= i[0] < store.hwm][:count]
+            read_back = [(r.offset, r.key, r.payload) for r in store.read(start, max_records=count)]
+            assert read_back == [i for i in model if start <= i[0] < store.hwm][:count]
     store.flush()
     assert [(r.offset, r.key, r.payload) for r in store.records()] == model
     store.close()
@@ -533,7 +563,7 @@ def count_of(work: Callable[[Callable[[Operation], None]], None]) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC, errno.EROFS])
 def test_appends_that_fail_anywhere_lose_nothing_that_was_acknowledged(
-    quick: Path, code: int
+    memory_dir: Path, code: int
 ) -> None:
     """At every single operation: appends, batches, rolls, queued appends, close, reopen."""
     acknowledged: list[int] = []
@@ -557,79 +587,75 @@ def test_appends_that_fail_anywhere_lose_nothing_that_was_acknowledged(
                 store.append(value(9))
             store.close()
 
-    total = count_of(lambda observer: work(quick / "whole", observer))
+    total = count_of(lambda observer: work(memory_dir / "whole", observer))
     assert len(acknowledged) == 27
     for number in range(total):
-        place = quick / str(number)
+        place = memory_dir / str(number)
         work(place, Fault(number, code))
         # Not counting what an append that failed may have left.
         kept = list(acknowledged)
         with open_log(place) as store:
-            found = [record.offset for record in store.records()]
-            assert found[: len(kept)] == kept
-            assert found == list(range(len(found)))
-            assert store.append(value(3)) == len(found)
-
-
-def maintenance(name: str) -> Callable[[BlockingLog], object]:
-    return {
-        "retention": lambda store: store.apply_retention(),
-        "compaction": lambda store: store.compact(),
-        "truncation": lambda store: store.truncate(13),
-    }[name]
+            stored_offsets = [record.offset for record in store.records()]
+            assert stored_offsets[: len(kept)] == kept
+            assert stored_offsets == list(range(len(stored_offsets)))
+            assert store.append(value(3)) == len(stored_offsets)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["retention", "compaction", "truncation"])
+@pytest.mark.parametrize(
+    ("maintain", "policy", "required_offsets"),
+    [
+        (BlockingLog.apply_retention, "delete", lambda log: range(log.log_start, 40)),
+        (BlockingLog.compact, "compact", lambda _log: [37, 38, 39]),
+        (lambda log: log.truncate(13), "delete", lambda log: range(log.leo)),
+    ],
+    ids=["retention", "compaction", "truncation"],
+)
 def test_maintenance_that_is_cut_off_anywhere_leaves_a_log_that_opens(
-    quick: Path, name: str
+    memory_dir: Path,
+    maintain: Callable[[BlockingLog], object],
+    policy: str,
+    required_offsets: Callable[[BlockingLog], Iterable[int]],
 ) -> None:
     settings = log_settings(
         log_segment_bytes=900,
         log_index_interval_bytes=200,
-        log_cleanup_policy="compact" if name == "compaction" else "delete",
+        log_cleanup_policy=policy,
         log_min_cleanable_dirty_ratio=0.01,
         log_retention_hours=-1,
         log_retention_bytes=1500,
     )
 
-    def prepared(place: Path) -> None:
-        with open_log(place, settings) as store:
-            for at in range(40):
-                store.append(value(at, b"key %d" % (at % 3)))
+    with open_log(memory_dir / "original", settings) as store:
+        for at in range(40):
+            store.append(value(at, b"key %d" % (at % 3)))
 
     def work(place: Path, observer: Callable[[Operation], None]) -> set[int]:
+        shutil.copytree(memory_dir / "original", place)
         switch = Switch()
         store = open_log(place, settings, observer=switch)
         switch.observer = observer  # from here on only
         with contextlib.suppress(OSError, StoreError):
-            maintenance(name)(store)
+            maintain(store)
         offsets = {record.offset for record in store.records()}
         switch.observer = lambda _operation: None
         store.close()
         return offsets
 
-    prepared(quick / "whole")
     before = set(range(40))
-    after: set[int] = set()
     trace: list[Operation] = []
-    after = work(quick / "whole", trace.append)
+    after = work(memory_dir / "whole", trace.append)
     assert after < before
     for number in range(len(trace)):
-        place = quick / str(number)
-        prepared(place)
+        place = memory_dir / str(number)
         work(place, Fault(number))
         with open_log(place, settings) as store:
             offsets = {record.offset for record in store.records()}
             assert after <= offsets <= before
-            if name == "truncation":
-                assert offsets == set(range(store.leo))
-            elif name == "retention":
-                assert offsets == set(range(store.log_start, 40))
-            else:
-                assert {39, 38, 37} <= offsets
+            assert offsets >= set(required_offsets(store))
+            assert store.log_start <= min(offsets)
             assert store.leo == max(offsets) + 1
-            maintenance(name)(store)
+            maintain(store)
             assert {record.offset for record in store.records()} == after
             names = os.listdir(place / TOPIC)
             assert not [item for item in names if item.endswith((".deleted", ".compacting"))]
@@ -663,8 +689,8 @@ def appended_until(
     for count in range(10_000):
         try:
             store.append(record)
-        except error as found:
-            return count, found
+        except error as raised:
+            return count, raised
     raise AssertionError("nothing stopped the appends")
 
 
@@ -695,7 +721,7 @@ def test_the_free_space_guard_refuses_and_grants_again(tmp_path: Path) -> None:
         granted, refused = appended_until(store, value(0), WriteRefusedError)
         assert refused.code == "insufficient_disk_space"
         # 10,000 free, 9,000 have to stay: frames of 102 bytes and 16 for an index entry.
-        assert granted == 1000 // (4 + 80 + len(TOPIC) + 12 + 16)
+        assert granted == 8
         assert (space.asked, store.leo, store.writable) == (1, granted, True)
         with pytest.raises(WriteRefusedError):
             store.enqueue([value(0)])
@@ -721,7 +747,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     libc.umount2(os.fsencode(place), 2)
 
 
-def test_a_full_disk(small_disk: Path) -> None:
+def test_full_disk_keeps_acknowledged_records_and_retention_frees_it(small_disk: Path) -> None:
     settings = log_settings(log_segment_bytes=40_000)
     store = open_log(small_disk, settings)
     acknowledged, failed = appended_until(store, Record(payload=bytes(5000)), WriteFailedError)

@@ -96,7 +96,7 @@ def test_opening(case: dict[str, Any], log_dir: Path) -> None:
             "segments": list(store.segments),
             "read_all_from_first": {"offsets": [item.offset for item in store.records()]},
         } == expected
-        assert store.hwm == store.hwm == store.leo
+        assert store.hwm == expected["next_offset"]
 
 
 @pytest.mark.slow

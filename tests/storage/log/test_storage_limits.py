@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Callable
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import Record
 from cursus.replay.startup import plan
+from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.errors import WriteRefusedError
 from cursus.storage.log_settings import LogSettings
 
@@ -32,42 +35,51 @@ def topic_at(log_dir: Path, base: int) -> None:
     (log_dir / "t" / layout.segment_log(0, base)).write_bytes(b"")
 
 
-@pytest.mark.parametrize("base", [2**63 - 2, 2**63, LAST - 3, LAST - 1, LAST])
-def test_offsets_end_with_a_refusal_and_never_wrap(tmp_path: Path, base: int) -> None:
+def append_one(log: BlockingLog, records: list[Record]) -> list[int]:
+    (record,) = records
+    return [log.append(record)]
+
+
+WRITE_METHODS = (append_one, BlockingLog.append_batch, BlockingLog.enqueue)
+
+
+@pytest.mark.parametrize(
+    ("base", "end", "refused_methods"),
+    [
+        (2**63 - 2, 2**63 + 4, ()),
+        (2**63, 2**63 + 6, ()),
+        (LAST - 3, LAST, WRITE_METHODS),
+        (LAST - 1, LAST, WRITE_METHODS),
+        (LAST, LAST, WRITE_METHODS),
+    ],
+)
+def test_offsets_end_with_a_refusal_and_never_wrap(
+    tmp_path: Path, base: int, end: int, refused_methods: tuple[Callable[..., object], ...]
+) -> None:
     """docs/spec/segments.md, section 6: an append that fails uses no offset; a base is an
     offset too."""
     topic_at(tmp_path, base)
-    left = min(LAST - base, 6)
     with BlockingRuntime.start(str(tmp_path), SETTINGS) as runtime:
         assert runtime.storage is not None
         log = runtime.storage.partition("t", 0)
-        for number in range(left):
-            payload = Record(payload=bytes(90))
-            if number % 3 == 0:
-                assert log.append(payload) == base + number
-            elif number % 3 == 1:
-                assert log.append_batch([payload]) == range(base + number, base + number + 1)
-            else:
-                assert log.enqueue([payload]) == range(base + number, base + number + 1)
-        if base + left == LAST:
-            for write in (log.append_batch, log.enqueue):
-                with pytest.raises(WriteRefusedError) as refused:
-                    write([Record(payload=b"x")])
-                assert refused.value.code == "offset_space_exhausted"
-            with pytest.raises(WriteRefusedError):
-                log.append(Record(payload=b"x"))
+        for offset, write in zip(range(base, end), cycle(WRITE_METHODS)):
+            assert list(write(log, [Record(payload=bytes(90))])) == [offset]
+        for write in refused_methods:
+            with pytest.raises(WriteRefusedError) as refused:
+                write(log, [Record(payload=b"x")])
+            assert refused.value.code == "offset_space_exhausted"
         log.flush()
         log.roll()
         assert log.writable
-        assert log.hwm == log.leo == base + left
+        assert log.hwm == log.leo == end
     with LogDirectory.at(str(tmp_path)) as evidence:
         assert plan(evidence).verdict == "starts_clean"
     with BlockingRuntime.start(str(tmp_path), SETTINGS) as runtime:
         assert runtime.storage is not None
         log = runtime.storage.partition("t", 0)
-        found = [record.offset for record in log.records()]
-        assert found == list(range(base, base + left))
-        assert log.leo == base + left
+        offsets = [record.offset for record in log.records()]
+        assert offsets == list(range(base, end))
+        assert log.leo == end
 
 
 HALF_A_FRAME = """
@@ -93,22 +105,21 @@ os._exit(0)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("room", [1, 3, 4, 40, 200])
+@pytest.mark.parametrize("free_bytes", [1, 3, 4, 40, 200])
 def test_half_a_commit_on_a_full_disk_does_not_refuse_the_next_start(
-    tmp_path: Path, room: int
+    tmp_path: Path, free_bytes: int
 ) -> None:
     """The process was there to cut off what it could not finish
     (docs/spec/README.md, decision 13)."""
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         assert runtime.storage is not None
         runtime.storage.create_topic("t", {"partitions": 1})
-    command = [sys.executable, "-c", HALF_A_FRAME, str(tmp_path), str(room)]
-    told = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split()
-    assert told[-1] == "append_failed", told
-    acknowledged = int(told[-2]) if len(told) > 1 else 1
+    command = [sys.executable, "-c", HALF_A_FRAME, str(tmp_path), str(free_bytes)]
+    printed = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split()
+    assert printed == ["append_failed"]
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         assert runtime.storage is not None, runtime.diagnostics
-        assert runtime.storage.groups["g"].offsets == {"t": {0: acknowledged}}
+        assert runtime.storage.groups["g"].offsets == {"t": {0: 1}}
 
 
 def test_the_name_of_a_new_log_directory_is_synced(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,11 +24,13 @@ from cursus.storage.metadata.journal_store import JournalStore, is_compaction_du
 WEEK = 604_800 * timestamps.SECOND
 
 
-def opened(directory: Path, tape: OperationRecorder | None = None, now: int = NOW) -> JournalStore:
+def opened(
+    directory: Path, recorder: OperationRecorder | None = None, now: int = NOW
+) -> JournalStore:
     """Open what stands there, as a start does."""
     plan = plan_of(directory, now)
     return JournalStore.open(
-        files(tape), str(directory), JournalState.of(plan.journal), clock=lambda: now
+        files(recorder), str(directory), JournalState.of(plan.journal), clock=lambda: now
     )
 
 
@@ -40,8 +41,8 @@ def on_disk(directory: Path) -> dict[str, Transaction]:
 def state(
     name: str = "tx", revision: int = 1, what: str = "aborted", at: int = NOW, **values: Any
 ) -> Transaction:
-    given = {"producer": f"txn-{name}", "created_at": at, "updated_at": at, **values}
-    return tj.Transaction(id=name, revision=revision, state=what, **given)
+    fields = {"producer": f"txn-{name}", "created_at": at, "updated_at": at, **values}
+    return tj.Transaction(id=name, revision=revision, state=what, **fields)
 
 
 def staged(topic: str = "t", payload: str = "p") -> tj.StagedRecord:
@@ -85,7 +86,7 @@ def test_appends_are_byte_for_byte_those_of_the_vector(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "event", VECTORS["journal_compaction_trace"]["events"], ids=lambda e: str(e["append"])
 )
-def test_when_a_compaction_runs(event: dict[str, Any]) -> None:
+def test_is_compaction_due_matches_the_trace_vector(event: dict[str, Any]) -> None:
     """The rule at every append of the trace. The frames of the trace are of version 3, with a
     watermark that this broker never writes, so their bytes cannot be made here."""
     due = is_compaction_due(
@@ -97,7 +98,7 @@ def test_when_a_compaction_runs(event: dict[str, Any]) -> None:
     assert due == (event["records_after"] < event["records_before"])
 
 
-def test_the_trace_of_this_broker(tmp_path: Path) -> None:
+def test_journal_is_compacted_after_256_superseded_frames(tmp_path: Path) -> None:
     """520 appends of one id: the trace of the vector without its watermark frame."""
     store = opened(tmp_path)
     compacted = []
@@ -108,12 +109,13 @@ def test_the_trace_of_this_broker(tmp_path: Path) -> None:
             compacted.append(number)
             assert (before, store.frames) == (257, 2)
         assert store.size == len(journal(tmp_path))
-    first, second = (e["append"] for e in VECTORS["journal_compaction_trace"]["events"][2:4])
-    assert compacted == [first + 1, second + 2]
+    assert compacted == [258, 514]  # the vector has 257 and 512
     assert on_disk(tmp_path)["tx"].revision == 520
 
 
-def test_a_compaction_by_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_is_compacted_at_the_limit_of_superseded_bytes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert is_compaction_due(2, 1, 16_777_216 + 100, 100)
     assert not is_compaction_due(2, 1, 16_777_215 + 100, 100)
     monkeypatch.setattr(journal_store, "MAX_SUPERSEDED_BYTES", 10_000)
@@ -135,7 +137,9 @@ OPENS = [
 
 
 @pytest.mark.parametrize("vector", OPENS, ids=lambda v: str(v["name"]))
-def test_a_journal_is_opened_and_cut(vector: dict[str, Any], tmp_path: Path) -> None:
+def test_open_truncates_a_torn_tail_and_appends_after_it(
+    vector: dict[str, Any], tmp_path: Path
+) -> None:
     data = (GOLDEN / "journal" / vector["file"]).read_bytes()
     (tmp_path / layout.JOURNAL).write_bytes(data)
     expected = OVERRIDES.get(vector["name"], vector["v1_broker"])
@@ -156,8 +160,8 @@ def test_a_journal_is_opened_and_cut(vector: dict[str, Any], tmp_path: Path) -> 
 def test_a_refused_journal_is_not_touched(vector: dict[str, Any], tmp_path: Path) -> None:
     data = (GOLDEN / "journal" / vector["file"]).read_bytes()
     (tmp_path / layout.JOURNAL).write_bytes(data)
-    assert refusal_of(tmp_path) is not None
     plan = plan_of(tmp_path)
+    assert plan.first_refusal is not None
     assert (plan.openings, plan.after) == ((), None)
 
 
@@ -165,17 +169,17 @@ def test_a_refused_journal_is_not_touched(vector: dict[str, Any], tmp_path: Path
 
 
 def test_the_first_start_makes_an_empty_journal_and_syncs_its_name(tmp_path: Path) -> None:
-    tape = OperationRecorder()
-    store = opened(tmp_path, tape)
-    assert tape.kinds() == [f"create {layout.JOURNAL}", f"sync_directory {tmp_path.name}"]
+    recorder = OperationRecorder()
+    store = opened(tmp_path, recorder)
+    assert recorder.kinds() == [f"create {layout.JOURNAL}", f"sync_directory {tmp_path.name}"]
     assert journal(tmp_path) == b""
     store.close()
-    tape.operations.clear()
-    opened(tmp_path, tape)
-    assert tape.kinds() == [f"fsync {layout.JOURNAL}", f"sync_directory {tmp_path.name}"]
+    recorder.operations.clear()
+    opened(tmp_path, recorder)
+    assert recorder.kinds() == [f"fsync {layout.JOURNAL}", f"sync_directory {tmp_path.name}"]
 
 
-def test_what_is_refused_is_not_written(tmp_path: Path) -> None:
+def test_invalid_transaction_state_is_not_written(tmp_path: Path) -> None:
     store = opened(tmp_path)
     huge = staged(payload="x" * tj.MAX_PAYLOAD_BYTES)
     for wrong, code in (
@@ -196,112 +200,110 @@ def test_what_is_refused_is_not_written(tmp_path: Path) -> None:
 # -- failures, the process lives on --------------------------------------------------------
 
 
-def test_an_append_that_failed_is_cut_off_before_the_next(tmp_path: Path) -> None:
-    long = state("long", what="open", messages=[staged(payload="x" * 900)])
-    for failing in ("write", "fsync"):
-        place = tmp_path / failing
-        place.mkdir()
-        tape = OperationRecorder()
-        store = opened(place, tape)
-        append(store, state("a"))
-        tape.fail_at = len(tape.operations) + (0 if failing == "write" else 1)
-        with pytest.raises(StoreError) as error:
-            append(store, long)
-        assert error.value.code == "journal_write_unavailable"
-        assert set(store.transactions) == {"a"}
-        tape.operations.clear()
-        append(store, state("b"))
-        expected = [f"{kind} {layout.JOURNAL}" for kind in ("truncate", "fsync", "write", "fsync")]
-        assert tape.kinds() == (expected if failing == "fsync" else expected[2:])
-        assert journal(place) == tj.encode_frame(state("a")) + tj.encode_frame(state("b"))
+@pytest.mark.parametrize(
+    ("good_operations", "next_operations"),
+    [
+        pytest.param(0, ["write", "fsync"], id="write fails"),
+        pytest.param(1, ["truncate", "fsync", "write", "fsync"], id="fsync fails"),
+    ],
+)
+def test_failed_append_is_truncated_before_the_next(
+    tmp_path: Path, good_operations: int, next_operations: list[str]
+) -> None:
+    recorder = OperationRecorder()
+    store = opened(tmp_path, recorder)
+    append(store, state("a"))
+    recorder.fail_at = len(recorder.operations) + good_operations
+    with pytest.raises(StoreError) as error:
+        append(store, state("long", what="open", messages=[staged(payload="x" * 900)]))
+    assert error.value.code == "journal_write_unavailable"
+    assert set(store.transactions) == {"a"}
+    recorder.operations.clear()
+    append(store, state("b"))
+    assert recorder.kinds() == [f"{kind} {layout.JOURNAL}" for kind in next_operations]
+    assert journal(tmp_path) == tj.encode_frame(state("a")) + tj.encode_frame(state("b"))
 
 
 def test_an_append_that_failed_may_be_there_after_a_crash(tmp_path: Path) -> None:
-    store = opened(tmp_path, tape := OperationRecorder())
+    recorder = OperationRecorder()
+    store = opened(tmp_path, recorder)
     append(store, state("a"))
-    tape.fail_at = len(tape.operations) + 1
+    recorder.fail_at = len(recorder.operations) + 1
     with pytest.raises(StoreError):
         append(store, state("b"))
     assert set(on_disk(tmp_path)) == {"a", "b"}
     assert refusal_of(tmp_path) is None
 
 
-def filled(directory: Path, tape: OperationRecorder | None = None) -> JournalStore:
-    """A journal that compacts at its next append."""
-    store = opened(directory)
-    for number in range(1, 257):
-        append(store, state("old", revision=number))
-    append(store, state("other"))
-    append(store, state("old", revision=300))
-    store.close()
-    return opened(directory, tape)
+def open_before_compaction(directory: Path, recorder: OperationRecorder) -> JournalStore:
+    """Open a journal that compacts at its next append."""
+    states = [state("old", revision=number) for number in range(1, 257)]
+    states += [state("other"), state("old", revision=300)]
+    (directory / layout.JOURNAL).write_bytes(b"".join(map(tj.encode_frame, states)))
+    store = opened(directory, recorder)
+    recorder.operations.clear()
+    return store
 
 
-@pytest.mark.slow
-def test_every_failure_of_a_compaction(tmp_path: Path) -> None:
-    number, seen = 0, []
-    while True:
-        place = tmp_path / str(number)
-        place.mkdir()
-        tape = OperationRecorder()
-        store = filled(place, tape)
-        tape.operations.clear()
-        tape.fail_at = number
-        with suppress(StoreError):
-            append(store, state("new"))
-        if not tape.failed:
-            break
-        assert set(store.transactions) == {"old", "other"}
-        seen.append(tape.kinds()[number])
-        assert set(on_disk(place)) - {"new"} == {"old", "other"}
-        tape.fail_at = None
-        tape.operations.clear()
+def fail_compaction(directory: Path, recorder: OperationRecorder, step: int) -> JournalStore:
+    """Fail one of the eight file operations that the next test lists."""
+    store = open_before_compaction(directory, recorder)
+    recorder.fail_at = step
+    with pytest.raises(StoreError):
         append(store, state("new"))
-        if seen[-1].startswith("sync_directory"):
-            # A rename that may be lost hides what comes after it: another one must be synced.
-            assert f"rename {layout.JOURNAL}" in tape.kinds()
-        assert dict(store.transactions) == on_disk(place)
-        assert on_disk(place)["old"].revision == 300
-        assert store.size == len(journal(place))
-        assert set(tree_of(place)) == {layout.JOURNAL}
-        number += 1
-    compacting = f"{layout.JOURNAL}.compact-0"
-    assert seen == [
-        f"create {compacting}",
-        f"write {compacting}",
-        f"write {compacting}",
-        f"fsync {compacting}",
+    assert recorder.failed
+    assert set(store.transactions) == {"old", "other"}
+    recorder.fail_at = None
+    recorder.operations.clear()
+    return store
+
+
+def test_compaction_syncs_the_new_journal_and_its_name_before_the_append(tmp_path: Path) -> None:
+    recorder = OperationRecorder()
+    append(open_before_compaction(tmp_path, recorder), state("new"))
+    assert recorder.kinds() == [
+        f"create {layout.JOURNAL}.compact-0",
+        f"write {layout.JOURNAL}.compact-0",
+        f"write {layout.JOURNAL}.compact-0",
+        f"fsync {layout.JOURNAL}.compact-0",
         f"rename {layout.JOURNAL}",
-        "sync_directory 5",
+        f"sync_directory {tmp_path.name}",
         f"write {layout.JOURNAL}",
         f"fsync {layout.JOURNAL}",
     ]
 
 
 @pytest.mark.slow
-def test_every_crash_of_a_compaction(tmp_path: Path) -> None:
-    number = 0
-    while True:
-        place = tmp_path / str(number)
-        place.mkdir()
-        tape = OperationRecorder(dead=True)
-        store = filled(place, tape)
-        tape.operations.clear()
-        tape.fail_at = number
-        with suppress(StoreError):
-            append(store, state("new"))
-        if not tape.failed:
-            break
-        assert "new" not in store.transactions
-        plan = plan_of(place)
-        assert plan.verdict == "starts_clean"
-        assert plan.journal.transactions["old"].revision == 300
-        again = opened(place)
-        append(again, state("new"))
-        again.compact()
-        assert set(on_disk(place)) == {"old", "other", "new"}
-        number += 1
-    assert number == 8
+@pytest.mark.parametrize("step", range(8))
+def test_append_succeeds_after_an_io_error_in_a_compaction(tmp_path: Path, step: int) -> None:
+    store = fail_compaction(tmp_path, OperationRecorder(), step)
+    assert set(on_disk(tmp_path)) - {"new"} == {"old", "other"}
+    append(store, state("new"))
+    assert dict(store.transactions) == on_disk(tmp_path)
+    assert store.transactions["old"].revision == 300
+    assert store.size == len(journal(tmp_path))
+    assert set(tree_of(tmp_path)) == {layout.JOURNAL}
+
+
+def test_compaction_is_repeated_after_a_failed_directory_sync(tmp_path: Path) -> None:
+    """A power failure could undo the first rename, and with it all later appends."""
+    recorder = OperationRecorder()
+    store = fail_compaction(tmp_path, recorder, step=5)
+    append(store, state("new"))
+    assert f"rename {layout.JOURNAL}" in recorder.kinds()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", range(8))
+def test_crash_in_a_compaction_loses_no_transaction(tmp_path: Path, step: int) -> None:
+    fail_compaction(tmp_path, OperationRecorder(dead=True), step)
+    plan = plan_of(tmp_path)
+    assert plan.verdict == "starts_clean"
+    assert plan.journal.transactions["old"].revision == 300
+    restarted = opened(tmp_path)
+    append(restarted, state("new"))
+    restarted.compact()
+    assert set(on_disk(tmp_path)) == {"old", "other", "new"}
 
 
 def test_a_leftover_of_a_compaction_is_neither_read_nor_removed(tmp_path: Path) -> None:
@@ -356,14 +358,14 @@ def test_expiry_is_tried_after_each_append_and_never_fails_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = NOW
-    tape = OperationRecorder()
+    recorder = OperationRecorder()
     plan = plan_of(tmp_path)
     store = JournalStore.open(
-        files(tape), str(tmp_path), JournalState.of(plan.journal), clock=lambda: now
+        files(recorder), str(tmp_path), JournalState.of(plan.journal), clock=lambda: now
     )
     append(store, state("old"))
     now += WEEK + 1
-    tape.fail_at = len(tape.operations) + 2  # behind the write and fsync of the append
+    recorder.fail_at = len(recorder.operations) + 2  # behind the write and fsync of the append
     append(store, state("new", at=now))
     assert store.expiry_warning is not None
     [line] = caplog.messages
@@ -389,11 +391,11 @@ def test_a_deleted_topic_is_forgotten_by_finished_transactions_only(tmp_path: Pa
     assert store.find_unfinished_ids("t") == []
     assert store.forget_topic("t") == ("done", "gone")
     assert store.forget_topic("t") == ()
-    found = on_disk(tmp_path)
-    assert [item.topic for item in found["done"].messages] == ["kept"]
-    assert (found["gone"].offsets, found["gone"].revision) == ([], 2)
-    assert [item.message.payload for item in found["done"].messages] == ["p"]
-    assert {name: tj.summarize_finished(item) for name, item in found.items()} == dict(
+    stored = on_disk(tmp_path)
+    assert [item.topic for item in stored["done"].messages] == ["kept"]
+    assert (stored["gone"].offsets, stored["gone"].revision) == ([], 2)
+    assert [item.message.payload for item in stored["done"].messages] == ["p"]
+    assert {name: tj.summarize_finished(item) for name, item in stored.items()} == dict(
         store.transactions
     )
     assert b'"Topic":"t"' not in journal(tmp_path)

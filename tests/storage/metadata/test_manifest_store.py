@@ -24,13 +24,12 @@ from cursus.storage.metadata.manifest_store import TopicLimits
 LOG = layout.segment_log(0, 0)
 
 
-def fresh(directory: Path, tape: OperationRecorder | None = None) -> Topics:
-    """A store as a start leaves it: with the internal topic and one topic that holds a record."""
+def create_orders(directory: Path) -> None:
+    """Write the internal topic, and the topic "orders" with records in one of two partitions."""
     store = Topics(files(), str(directory))
     store.ensure_internal_topic()
     store.create("orders", {"partitions": 2})
     shutil.copy(GOLDEN / "manifest" / "blobs" / "orders_p0_0-1.log", directory / "orders" / LOG)
-    return Topics.opened(directory, tape)
 
 
 def manifest_of(directory: Path) -> dict[str, tm.TopicDefinition]:
@@ -50,62 +49,82 @@ def test_a_save_is_byte_for_byte_that_of_the_vector(vector: dict[str, Any], tmp_
     assert (tmp_path / layout.MANIFEST).stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.parametrize("vector", VECTORS["rejected_saves"], ids=lambda v: str(v["name"]))
-def test_a_save_that_is_refused_touches_nothing(vector: dict[str, Any], tmp_path: Path) -> None:
-    if vector["name"] == "oversize":  # described in words: one ACL entry as long as the limit
-        policy = tm.Policy(read_acl=("x" * tm.MAX_BYTES,))
-        given = [tm.TopicDefinition("a", 1, 1, 1, 1, policy=policy)]
-    else:
-        given = [definition_of(d) for d in vector["input_definitions"]]
-    store = Topics(files(), str(tmp_path))
-    names = [item.name for item in given]
-    if len(set(names)) < len(names) or layout.INTERNAL_TOPIC in names:
-        # A registry holds a name once and forces the internal policy: only the codec meets these.
-        assert vector["code"] in {"topic_duplicate", "internal_topic_contract_mismatch"}
-        return
+#: A store holds each name once and forces the internal policy, so only the codec has these errors.
+CODEC_ONLY = {"topic_duplicate", "internal_topic_contract_mismatch"}
+REJECTED_SAVES = [
+    vector
+    for vector in VECTORS["rejected_saves"]
+    if vector["code"] not in CODEC_ONLY and vector["name"] != "oversize"
+]
+
+
+def assert_save_is_rejected(
+    directory: Path, definitions: list[tm.TopicDefinition], code: str
+) -> None:
     with pytest.raises(FormatError) as error:
-        store._save({item.name: item for item in given})
-    assert error.value.code == vector["code"]
-    assert tree_of(tmp_path) == {}
+        Topics(files(), str(directory))._save({item.name: item for item in definitions})
+    assert error.value.code == code
+    assert tree_of(directory) == {}
 
 
-@pytest.mark.parametrize("vector", VECTORS["definition_patches"], ids=lambda v: str(v["name"]))
-def test_a_patch_on_disk(vector: dict[str, Any], tmp_path: Path) -> None:
+@pytest.mark.parametrize("vector", REJECTED_SAVES, ids=lambda v: str(v["name"]))
+def test_invalid_definition_is_not_saved(vector: dict[str, Any], tmp_path: Path) -> None:
+    definitions = [definition_of(item) for item in vector["input_definitions"]]
+    assert_save_is_rejected(tmp_path, definitions, vector["code"])
+
+
+def test_oversize_manifest_is_not_saved(tmp_path: Path) -> None:
+    """The vector "oversize" describes its input only in words."""
+    policy = tm.Policy(read_acl=("x" * tm.MAX_BYTES,))
+    definition = tm.TopicDefinition("a", 1, 1, 1, 1, policy=policy)
+    assert_save_is_rejected(tmp_path, [definition], "manifest_too_large")
+
+
+VALID_PATCHES = [vector for vector in VECTORS["definition_patches"] if "result" in vector]
+INVALID_PATCHES = [vector for vector in VECTORS["definition_patches"] if "result" not in vector]
+
+
+def open_before_patch(vector: dict[str, Any], directory: Path) -> Topics:
+    if not vector["topic_exists"]:
+        return Topics(files(), str(directory))
     current = definition_of(vector["current"])
-    name = current.name
-    before: dict[str, bytes] = {}
-    store = Topics(files(), str(tmp_path))
-    if vector["topic_exists"]:
-        store = Topics(files(), str(tmp_path), [current])
-        (tmp_path / name).mkdir()
-        for partition in range(current.partitions):
-            (tmp_path / name / layout.segment_log(partition, 0)).touch()
-        marker = checkpoints.encode_lifecycle_epoch(current.lifecycle_epoch)
-        (tmp_path / name / layout.LIFECYCLE_EPOCH).write_bytes(marker)
-        store.save()
-        before = tree_of(tmp_path)
-    if "result" in vector:
-        change = store.create(name, vector["patch"])
-        assert definition_json(change.definition) == definition_json(
-            definition_of(vector["result"])
-        )
-        assert definition_json(manifest_of(tmp_path)[name]) == definition_json(
-            definition_of(vector["result"])
-        )
-        assert refusal_of(tmp_path) is None
-    else:
-        with pytest.raises(FormatError) as error:
-            store.create(name, vector["patch"])
-        assert error.value.code == vector["code"]
-        assert tree_of(tmp_path) == before
+    topic_dir = directory / current.name
+    topic_dir.mkdir()
+    for partition in range(current.partitions):
+        (topic_dir / layout.segment_log(partition, 0)).touch()
+    marker = checkpoints.encode_lifecycle_epoch(current.lifecycle_epoch)
+    (topic_dir / layout.LIFECYCLE_EPOCH).write_bytes(marker)
+    store = Topics(files(), str(directory), [current])
+    store.save()
+    return store
+
+
+@pytest.mark.parametrize("vector", VALID_PATCHES, ids=lambda v: str(v["name"]))
+def test_valid_patch_is_saved_in_the_manifest(vector: dict[str, Any], tmp_path: Path) -> None:
+    name = vector["current"]["name"]
+    expected = definition_json(definition_of(vector["result"]))
+    change = open_before_patch(vector, tmp_path).create(name, vector["patch"])
+    assert definition_json(change.definition) == expected
+    assert definition_json(manifest_of(tmp_path)[name]) == expected
+    assert refusal_of(tmp_path) is None
+
+
+@pytest.mark.parametrize("vector", INVALID_PATCHES, ids=lambda v: str(v["name"]))
+def test_invalid_patch_changes_no_file(vector: dict[str, Any], tmp_path: Path) -> None:
+    store = open_before_patch(vector, tmp_path)
+    before = tree_of(tmp_path)
+    with pytest.raises(FormatError) as error:
+        store.create(vector["current"]["name"], vector["patch"])
+    assert error.value.code == vector["code"]
+    assert tree_of(tmp_path) == before
 
 
 # -- what each operation leaves -------------------------------------------------------
 
 
-def test_the_order_of_the_steps(tmp_path: Path) -> None:
-    tape = OperationRecorder()
-    store = Topics(files(tape), str(tmp_path))
+def test_order_of_file_operations_in_create_truncate_and_delete(tmp_path: Path) -> None:
+    recorder = OperationRecorder()
+    store = Topics(files(recorder), str(tmp_path))
     save = [
         "create __topic_metadata.json.tmp",
         "write __topic_metadata.json.tmp",
@@ -114,7 +133,7 @@ def test_the_order_of_the_steps(tmp_path: Path) -> None:
         f"sync_directory {tmp_path.name}",
     ]
     store.create("orders", {"partitions": 2})
-    assert tape.kinds() == [
+    assert recorder.kinds() == [
         "mkdir orders",
         f"sync_directory {tmp_path.name}",
         f"create {LOG}",
@@ -122,9 +141,9 @@ def test_the_order_of_the_steps(tmp_path: Path) -> None:
         "sync_directory orders",
         *save,
     ]
-    tape.operations.clear()
+    recorder.operations.clear()
     store.truncate("orders", 1)
-    assert tape.kinds() == [
+    assert recorder.kinds() == [
         "create .cursus_lifecycle_epoch.tmp",
         "write .cursus_lifecycle_epoch.tmp",
         "fsync .cursus_lifecycle_epoch.tmp",
@@ -139,9 +158,9 @@ def test_the_order_of_the_steps(tmp_path: Path) -> None:
         "rename .cursus_lifecycle_epoch",
         "sync_directory orders",
     ]
-    tape.operations.clear()
+    recorder.operations.clear()
     assert store.delete("orders")
-    assert tape.kinds() == [
+    assert recorder.kinds() == [
         *save,
         f"unlink {LOG}",
         f"unlink {layout.segment_log(1, 0)}",
@@ -153,7 +172,7 @@ def test_the_order_of_the_steps(tmp_path: Path) -> None:
     ]
 
 
-def test_a_life_of_a_topic(tmp_path: Path) -> None:
+def test_revision_and_epoch_through_create_alter_truncate_and_delete(tmp_path: Path) -> None:
     store = Topics(files(), str(tmp_path))
     store.ensure_internal_topic()
     assert store.create("orders", {"partitions": 1}).opened == range(1)
@@ -177,7 +196,7 @@ def test_a_life_of_a_topic(tmp_path: Path) -> None:
     assert Topics.opened(tmp_path).definitions == store.definitions
 
 
-def test_the_internal_topic_is_what_it_is(tmp_path: Path) -> None:
+def test_internal_topic_keeps_its_policy_and_cannot_be_deleted_or_truncated(tmp_path: Path) -> None:
     store = Topics(files(), str(tmp_path), defaults={"cleanup_policy": "delete"})
     made = store.create(layout.INTERNAL_TOPIC, {"event_sourcing": True, "retention_hours": 1})
     assert made.definition.policy == tm.INTERNAL_POLICY
@@ -227,7 +246,7 @@ def test_a_manifest_with_another_internal_policy_is_not_rewritten_but_forced(
 def test_refused_requests_change_nothing(
     request_: Callable[[Topics], object], code: str, tmp_path: Path
 ) -> None:
-    fresh(tmp_path)
+    create_orders(tmp_path)
     store = Topics.opened(tmp_path)
     store._limits = TopicLimits(max_partitions_per_topic=8, max_partitions=12)
     before = tree_of(tmp_path)
@@ -255,18 +274,18 @@ def every_failure(name: str, directory: Path, *, dead: bool) -> Any:
     while True:
         place = directory / str(number)
         place.mkdir()
-        fresh(place)
+        create_orders(place)
         before = manifest_of(place)
-        tape = OperationRecorder(number, dead=dead)
-        store = Topics.opened(place, tape)
+        recorder = OperationRecorder(number, dead=dead)
+        store = Topics.opened(place, recorder)
         error = None
         try:
             OPERATIONS[name](store)
-        except StoreError as found:
-            error = found
-        if not tape.failed:
+        except StoreError as raised:
+            error = raised
+        if not recorder.failed:
             return
-        yield place, store, error, before, tape.operations[number]
+        yield place, store, error, before, recorder.operations[number]
         number += 1
 
 
@@ -292,11 +311,11 @@ def test_an_error_leaves_memory_and_disk_agreed(name: str, tmp_path: Path) -> No
 
 
 def test_a_lost_sync_after_the_rename_is_a_warning(tmp_path: Path) -> None:
-    fresh(tmp_path)
-    tape = OperationRecorder(4)
-    store = Topics.opened(tmp_path, tape)
+    create_orders(tmp_path)
+    recorder = OperationRecorder(4)
+    store = Topics.opened(tmp_path, recorder)
     changed = store.create("orders", {"retention_hours": 1})
-    assert tape.operations[4].kind == "sync_directory"
+    assert recorder.operations[4].kind == "sync_directory"
     assert manifest_of(tmp_path)["orders"] == changed.definition
     assert store.durability_warning is not None
     assert store.durability_warnings == 1
@@ -305,12 +324,12 @@ def test_a_lost_sync_after_the_rename_is_a_warning(tmp_path: Path) -> None:
     assert store.durability_warnings == 1
 
 
-def test_nothing_is_removed_on_the_strength_of_a_manifest_that_may_be_lost(
+def test_delete_keeps_the_logs_if_the_manifest_is_not_durable(
     tmp_path: Path,
 ) -> None:
-    fresh(tmp_path)
-    tape = OperationRecorder(4)
-    store = Topics.opened(tmp_path, tape)
+    create_orders(tmp_path)
+    recorder = OperationRecorder(4)
+    store = Topics.opened(tmp_path, recorder)
     assert not store.delete("orders")
     assert (tmp_path / "orders" / LOG).stat().st_size
     assert store.leftover_directories == {"orders"}
@@ -331,16 +350,30 @@ ALLOWED = {
 }
 
 
+def remove_empty_partition(directory: Path) -> None:
+    extra = directory / "orders" / layout.segment_log(2, 0)
+    assert extra.stat().st_size == 0
+    extra.unlink()
+
+
+#: What docs/spec/manifest.md, section 5.3 tells the operator to do.
+REMEDIES: dict[str, Callable[[Path], None]] = {
+    "create": lambda directory: shutil.rmtree(directory / "more"),
+    "grow": remove_empty_partition,
+    "delete": lambda directory: shutil.rmtree(directory / "orders"),
+}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_a_crash_leaves_what_is_documented(name: str, tmp_path: Path) -> None:
-    told = set()
+def test_crash_in_a_topic_operation_has_a_documented_remedy(name: str, tmp_path: Path) -> None:
+    refusal_codes = set()
     for place, _, _, before, operation in every_failure(name, tmp_path, dead=True):
         code = refusal_of(place)
-        told.add(code)
+        refusal_codes.add(code)
         assert code in ALLOWED[name], operation
         if code is not None:
-            remedy(place, name)
+            REMEDIES[name](place)
             assert refusal_of(place) is None, operation
         store = Topics.opened(place)
         store.sync_earlier_renames()
@@ -348,21 +381,10 @@ def test_a_crash_leaves_what_is_documented(name: str, tmp_path: Path) -> None:
             store.resume_truncation(pending)
         assert plan_of(place).verdict == "starts_clean", operation
         now = manifest_of(place)
-        whole = {k: v for k, v in now.items() if k in before or k == "more"}
-        assert whole == now
+        assert now.keys() <= {"__consumer_offsets", "orders", "more"}
         if now.get("orders") == before["orders"]:
             assert (place / "orders" / LOG).stat().st_size, operation
-    assert told == ALLOWED[name]
-
-
-def remedy(place: Path, name: str) -> None:
-    """What docs/spec/manifest.md, section 5.3 tells the operator to do."""
-    if name == "grow":
-        extra = place / "orders" / layout.segment_log(2, 0)
-        assert extra.stat().st_size == 0
-        extra.unlink()
-        return
-    shutil.rmtree(place / ("more" if name == "create" else "orders"))
+    assert refusal_codes == ALLOWED[name]
 
 
 def test_a_resumed_truncation_that_crashes_is_resumed_again(tmp_path: Path) -> None:
@@ -370,17 +392,17 @@ def test_a_resumed_truncation_that_crashes_is_resumed_again(tmp_path: Path) -> N
     while True:
         place = tmp_path / str(number)
         place.mkdir()
-        fresh(place)
+        create_orders(place)
         with pytest.raises(StoreError):
             Topics.opened(place, OperationRecorder(9, dead=True)).truncate("orders", 1)
-        tape = OperationRecorder(number, dead=True)
-        store = Topics.opened(place, tape)
+        recorder = OperationRecorder(number, dead=True)
+        store = Topics.opened(place, recorder)
         assert store.truncating_topics == {"orders"}
         with suppress(StoreError):
             store.resume_truncation("orders")
-        if not tape.failed:
+        if not recorder.failed:
             break
-        assert refusal_of(place) is None, tape.operations[-1]
+        assert refusal_of(place) is None, recorder.operations[-1]
         again = Topics.opened(place)
         for name in again.truncating_topics:
             again.resume_truncation(name)
@@ -391,7 +413,7 @@ def test_a_resumed_truncation_that_crashes_is_resumed_again(tmp_path: Path) -> N
 
 
 def test_a_truncation_that_is_not_sealed_is_pending(tmp_path: Path) -> None:
-    fresh(tmp_path)
+    create_orders(tmp_path)
     store = Topics.opened(tmp_path)
     store.decide_truncation("orders", 1)
     assert (tmp_path / "orders" / LOG).stat().st_size
@@ -412,7 +434,7 @@ def test_a_truncation_that_is_not_sealed_is_pending(tmp_path: Path) -> None:
 
 
 def test_what_a_deletion_left_is_cleared_by_the_next_creation(tmp_path: Path) -> None:
-    store = fresh(tmp_path)
+    create_orders(tmp_path)
     directory = tmp_path / "orders"
     (directory / layout.hwm_file_name(0)).write_bytes(b"500\n")
     (directory / layout.producers_file_name(0)).write_bytes(b"{}\n")
@@ -440,7 +462,7 @@ def test_what_a_deletion_left_is_cleared_by_the_next_creation(tmp_path: Path) ->
         "partition_01_segment_0.log",
     ],
 )
-def test_what_is_somebodys_data_refuses_a_creation(name: str, tmp_path: Path) -> None:
+def test_create_refuses_a_directory_that_has_data(name: str, tmp_path: Path) -> None:
     store = Topics(files(), str(tmp_path))
     store.ensure_internal_topic()
     (tmp_path / "orders").mkdir()
@@ -454,13 +476,14 @@ def test_what_is_somebodys_data_refuses_a_creation(name: str, tmp_path: Path) ->
     assert tree_of(tmp_path) == before
 
 
-def test_no_link_is_followed(tmp_path: Path) -> None:
+def test_delete_and_create_follow_no_symlink(tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "kept").write_bytes(b"x")
     log_dir = tmp_path / "log"
     log_dir.mkdir()
-    store = fresh(log_dir)
+    create_orders(log_dir)
+    store = Topics.opened(log_dir)
     (log_dir / "orders" / "link").symlink_to(outside)
     (log_dir / "orders" / "deep").mkdir()
     (log_dir / "orders" / "deep" / "link").symlink_to(outside)
@@ -473,7 +496,7 @@ def test_no_link_is_followed(tmp_path: Path) -> None:
 
 
 def test_the_written_manifest_is_what_the_reference_reads(tmp_path: Path) -> None:
-    fresh(tmp_path)
+    create_orders(tmp_path)
     document = json.loads((tmp_path / layout.MANIFEST).read_text("utf-8"))
     assert document["version"] == 3
     assert [item["name"] for item in document["topics"]] == ["__consumer_offsets", "orders"]

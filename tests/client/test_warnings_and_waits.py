@@ -1,0 +1,157 @@
+"""Calls whose effect can surprise: changed topics, a full disk, new groups and time limits."""
+
+import asyncio
+import pickle
+
+import pytest
+
+import cursus
+from client.help import run
+from cursus import client as aio
+from cursus.cli.target import resolve_target
+from cursus.client.errors import is_low_disk_refusal
+from cursus.client.network.requests import pause_before_retry
+from cursus.client.sync import Client, Consumer, EventStore, Producer
+from cursus.connecting import call_seconds, connect_arguments
+from cursus.testing import Broker
+
+SHORTAGE = "9 bytes would leave 1 free; 5 have to stay"
+
+
+@pytest.fixture
+def client(served):
+    with Client(served.address, tls=served.tls) as client:
+        yield client
+
+
+def test_create_topic_logs_only_a_change(client, caplog):
+    for hours in (87600, 87600, None, 168):
+        client.create_topic("pay", 1, retention_hours=hours)
+    assert caplog.messages == [
+        'changed the existing topic "pay": retention_hours from 87600 to 168'
+    ]
+
+
+@pytest.mark.parametrize(("old", "widens"), [("acl", True), ("deny_read", True), ("open", False)])
+def test_a_policy_that_admits_more_gets_a_warning(client, caplog, old, widens):
+    client.create_topic("pay", 1, auth_policy=old)
+    client.create_topic("pay", auth_policy="deny_write")
+    assert ("ACCESS WIDENS" in caplog.text) is widens
+
+
+def test_round_robin_keeps_the_order_of_a_key_and_warns_once(client, caplog):
+    client.create_topic("jobs", 2, partitioner="round_robin")
+    with Producer(client) as producer:
+        assert [producer.send("jobs", "a", key="k").offset for _ in range(3)] == [0, 1, 2]
+    assert ["round_robin" in text for text in caplog.messages] == [True]
+
+
+def test_workers_that_create_a_group_together_start_at_latest(served, client):
+    client.create_topic("bills", 6)
+    with Producer(client) as producer:
+        for partition in range(6):
+            producer.put("bills", "old", partition=partition)
+
+    async def main():
+        async with aio.Client(served.address, tls=served.tls) as shared:
+            workers = [
+                aio.Consumer(shared, "bills", group="g", start="latest", heartbeat=0.02)
+                for _ in range(4)
+            ]
+            await asyncio.gather(*(worker.start() for worker in workers))
+            async with asyncio.timeout(20):
+                while [await shared.committed("g", "bills", n) for n in range(6)] != [1] * 6:
+                    await asyncio.sleep(0.01)
+            assert {it.position for worker in workers for it in worker.status().values()} == {1}
+
+    run(main())
+
+
+@pytest.mark.parametrize("group", ["mail", b"mail", 7])
+def test_a_group_without_offsets_is_not_taken_for_new(client, monkeypatch, group):
+    monkeypatch.setattr("cursus.client.consumer.membership._CREATOR_SECONDS", 0.01)
+    client.create_topic("bills", 1)
+    client.register_group(group, "bills")
+    with Producer(client) as producer:
+        producer.put("bills", "old")
+    with Consumer(client, "bills", group=group, start="latest", until="end") as bills:
+        assert [bill.value for bill in bills] == [b"old"]
+
+
+@pytest.mark.slow
+def test_low_disk_space_is_unavailable_and_keeps_its_old_class(tmp_path):
+    with Broker(tmp_path) as broker, Client(broker.address) as client:
+        client.create_topic("out", 1)
+        client.create_topic("carts", 1, event_sourcing=True)
+        staged = client.transaction("staged")
+        staged.begin()
+        staged.send("out", "a")
+        broker.restart(storage_min_free_bytes=1 << 60)
+        with pytest.raises(aio.TransactionAborted) as commit:
+            staged.commit()
+        with pytest.raises(aio.BrokerFailed) as put, client.transaction("new") as transaction:
+            transaction.put("out", "a")
+        with pytest.raises(aio.OutcomeUnknown) as append:
+            EventStore(client, "carts").append("cart", "tea", version=1)
+        for error in (commit.value, put.value, append.value):
+            assert isinstance(error, aio.Unavailable)
+            assert "too little free disk space" in str(error)
+            assert type(pickle.loads(pickle.dumps(error))) is type(error)
+        assert [client.offsets(topic)[0].leo for topic in ("out", "carts")] == [0, 0]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"reason": "No space left on device"},
+        {"reason": SHORTAGE, "state": "committing"},
+        {"reason": f"transaction t is committing, and the commit is not finished: {SHORTAGE}"},
+    ],
+)
+def test_a_failed_write_or_a_commit_under_way_is_no_low_disk_refusal(fields):
+    assert not is_low_disk_refusal(aio.BrokerFailed("", fields=fields))
+
+
+def test_a_pause_beyond_the_deadline_leaves_a_last_attempt():
+    async def main():
+        assert await pause_before_retry(60, asyncio.get_running_loop().time() + 0.35)
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("options", "seconds"),
+    [
+        ({}, 5.7),
+        ({"write_timeout_ms": 60_000}, 60.7),
+        ({"max_retries": 900, "max_backoff_ms": 100}, 95),
+    ],
+)
+def test_the_official_classes_wait_as_long_as_their_settings_say(options, seconds):
+    assert connect_arguments(cursus.ProducerConfig("t", **options))[1]["timeout"] == seconds
+
+
+def test_retry_delays_extend_the_timeout_of_an_official_call():
+    assert [call_seconds(5000, retries, 100) for retries in (3, 80, None)] == [5, 8, 5]
+
+
+@pytest.mark.parametrize(("variable", "token"), [("", "file"), ("variable", "variable")])
+def test_the_token_file_variable_overrides_a_profile(tmp_path, variable, token):
+    file, profiles = tmp_path / "token", tmp_path / "profiles"
+    file.touch(0o600)
+    file.write_text("file")
+    profiles.write_text("main: {token: profile}")
+    names = {
+        "CURSUS_CONFIG": str(profiles),
+        "CURSUS_TOKEN_FILE": str(file),
+        "CURSUS_TOKEN": variable,
+    }
+    assert resolve_target({}, "main", 1, names).token == token
+
+
+@pytest.mark.parametrize(
+    "path", ["consumer.Consumer", "producer.Producer", "lane.Receipt", "answers.TopicDefinition"]
+)
+def test_pickles_find_the_module_paths_of_0_7_0(path):
+    module, name = path.split(".")
+    assert pickle.loads(f"ccursus.client.{module}\n{name}\n.".encode()) is getattr(aio, name)

@@ -1,0 +1,238 @@
+"""What the steps say about aggregates, tables, projections, settings and backups is true."""
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+from support.rides import CARTS, SECOND, copy, follow, swap, verdict_document, zero
+
+from cursus import layout
+from cursus.backup.staging import back_up
+from cursus.broker.blocking import BlockingRuntime
+from cursus.client.sync import Client, Consumer, EventStore
+from cursus.formats.record import Record
+from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
+from cursus.testing import Broker
+from inspect_db.check.assessment import split_sentences
+from inspect_db.cli.program import run
+from inspect_db.incident.applications import REBUILD_PROJECTIONS
+from inspect_db.incident.way_out import OUTDATED_MANIFEST
+from inspect_db.recovery import result
+from inspect_db.recovery.finalise import find_problem
+
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+ACCOUNTS = f"accounts/{layout.segment_log(0, 0)}"
+REUSED = "New events reuse those versions, so rebuild projections that store versions."
+
+
+def list_notes(steps):
+    texts = (it["text"] for it in steps if re.match("(Start|Prepare) the app", it["text"]))
+    return [note for text in texts for note in split_sentences(text)[1:]]
+
+
+def join_texts(steps):
+    return " ".join(step["text"] for step in steps)
+
+
+def recover(logs):
+    assert run(["recover", str(logs), "-o", "new", "--allow-missing"]) == 0
+    return json.loads(Path("new-report.json").read_text())
+
+
+def run_command(command):
+    follow({"way_out": [{"command": command}]})
+
+
+def remove_segment(path):
+    path.unlink()
+    path.with_suffix(".index").unlink()
+
+
+def write_accounts(logs, events):
+    """Append an event of 10 cents for each key and version."""
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.create_topic("accounts", {"partitions": 1, "event_sourcing": True})
+        for key, version in events:
+            event = Record(key=key, payload=b'{"cents": 10}', aggregate_version=version)
+            runtime.storage.append_event("accounts", 0, event)
+
+
+@pytest.mark.slow
+def test_both_lists_of_steps_give_the_versions_that_the_new_broker_has(logs):
+    zero(logs / CARTS, 4, 5)
+    expected = [
+        REBUILD_PROJECTIONS,
+        'The aggregate "a" of "carts" goes back from version 5 to 2.',
+        'The aggregate "b" of "carts" goes back from version 5 to 2.',
+        REUSED,
+    ]
+    assert list_notes(verdict_document(logs)["way_out"]) == expected
+    report = recover(logs)
+    assert list_notes(report["steps"]) == expected
+    with Broker("new") as broker, Client(broker.address) as client:
+        assert [EventStore(client, "carts").read(key).version for key in "ab"] == [2, 2]
+    assert [it["topic"] for it in report.pop("incomplete_transactions")] == ["carts"]
+    assert result.decode(json.dumps(report).encode()).incomplete_transactions == NOT_EXAMINED
+
+
+def test_a_lost_last_event_is_named_from_the_index(logs):
+    zero(logs / CARTS, 8, 8)
+    assert list_notes(verdict_document(logs)["way_out"])[1:] == [
+        'The aggregate "a" of "carts" goes back from version 5 to 4.',
+        REUSED,
+    ]
+
+
+def test_a_lost_last_event_without_an_index_is_still_mentioned(logs):
+    zero(logs / CARTS, 8, 8)
+    (logs / layout.aggregate_path("carts", 0, layout.FileKind.AGGREGATE_INDEX)).unlink()
+    assert list_notes(verdict_document(logs)["way_out"])[1:] == [
+        'Aggregates of "carts" may go back to an earlier version.',
+        REUSED,
+    ]
+
+
+def test_only_the_aggregates_that_go_back_furthest_are_named(logs):
+    write_accounts(logs, [*((b"k%d" % n, 1) for n in range(20)), (b"k9", 2)])
+    zero(logs / ACCOUNTS, 1, 18)
+    text = join_texts(verdict_document(logs)["way_out"])
+    assert re.findall(r'aggregate "(\w+)"', text) == ["k9", "k1", "k10"]
+    assert "15 more aggregates" in text
+
+
+def test_a_recovery_that_keeps_every_offset_has_no_notes(tmp_path):
+    write_accounts(logs := tmp_path / "logs", [(b"alice", n) for n in range(1, 6)])
+    backup = copy(logs, tmp_path / "backup")
+    zero(logs / ACCOUNTS, 2, 2)
+    assert list_notes(verdict_document(logs, backup)["way_out"]) == []
+
+
+def test_a_gap_in_a_compacted_topic_warns_of_older_values(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.create_topic("rides", {"cleanup_policy": "compact"})
+    remove_segment(logs / SECOND)
+    assert list_notes(verdict_document(logs)["way_out"]) == [
+        'Keys of the compacted topic "rides" may have an older value again, or none.',
+        "Send their current values again.",
+    ]
+
+
+def test_a_kept_log_that_has_lost_its_end_reuses_offsets_but_has_no_gap(logs, history):
+    swap(logs, history, "payments")
+    document = verdict_document(logs)
+    transactions = (
+        "Complete or reverse the incomplete transactions, because no worker repeats them."
+    )
+    assert list_notes(document["way_out"]) == [REBUILD_PROJECTIONS, transactions]
+    assert document["offers"] == []
+
+
+@pytest.mark.slow
+def test_backups_fail_with_a_kept_gap_and_pass_after_the_offered_recovery(logs):
+    remove_segment(logs / SECOND)
+    document = verdict_document(logs)
+    assert "new backups fail their validation" in join_texts(document["way_out"])
+    assert list_notes(document["way_out"]) == []
+    with BlockingRuntime.start(str(logs)):
+        pass
+    back_up(str(logs), "monday")
+    assert find_problem("monday")
+    (offer,) = document["offers"]
+    run_command(f"{offer['command']} --json > report.json")
+    _, _, install, _, offsets, *_ = json.loads(Path("report.json").read_text())["steps"]
+    run_command(install["command"])
+    with Broker(logs) as broker, Client(broker.address) as client:
+        run_command(f"{offsets['command']} --broker {broker.address}")
+        with Consumer(client, "rides", group="notify", until="end") as records:
+            assert [it.value for it in records] == [b"ride-%d" % n for n in range(20, 30)]
+    back_up(str(logs), "tuesday")
+    assert find_problem("tuesday") is None
+    assert run(["verdict", str(logs), "--strict", "--fill-from", "tuesday"]) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("partitions", [1, 2], ids=["kept", "rebuilt"])
+def test_an_older_manifest_warns_until_the_settings_are_corrected(logs, partitions, capsys):
+    manifest = (logs / layout.MANIFEST).read_bytes()
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.truncate_topic("carts", 1)
+        runtime.storage.create_topic("payments", {"partitions": partitions})
+    (logs / layout.MANIFEST).write_bytes(manifest)
+    assert OUTDATED_MANIFEST in join_texts(verdict_document(logs)["way_out"])
+    report = recover(logs)
+    assert report["outdated_settings"] == ["carts", "payments", "rides"]
+    assert capsys.readouterr().out.startswith("WARNING: The manifest is older")
+    draft = json.loads(Path(report["expected"]).read_text())
+    draft["topics"][2]["retention_hours"] = 8760
+    Path(report["expected"]).write_text(json.dumps(draft))
+    assert run(shlex.split(report["repeat"])[1:]) == 0
+    assert "WARNING" not in capsys.readouterr().out
+    with Broker("new-again") as broker, Client(broker.address) as client:
+        assert client.topic("rides").retention_hours == 8760
+
+
+def run_projection(logs):
+    example = re.findall(r"```python\n(.*?)```", (DOCS / "events.md").read_text(), re.DOTALL)[-1]
+    with Broker(logs) as broker:
+        exec(example.replace("localhost:9000", broker.address), {})
+
+
+@pytest.mark.slow
+def test_the_projection_of_the_manual_stops_after_a_recovery(logs, capsys):
+    write_accounts(logs, [(b"alice", n) for n in range(1, 7)])
+    run_projection(logs)
+    zero(logs / ACCOUNTS, 2, 2)
+    recover(logs)
+    for new_events in (0, 5):  # the stored offset is beyond the end, and then has another event
+        write_accounts("new", [(b"bob", n + 1) for n in range(new_events)])
+        with pytest.raises(SystemExit, match="The log has changed"):
+            run_projection("new")
+    Path("balances.db").unlink()
+    run_projection("new")
+    assert capsys.readouterr().out.endswith("[('alice', 20, 2), ('bob', 50, 5)]\n")
+
+
+@pytest.mark.slow
+def test_the_placeholder_of_the_manual_keeps_later_events_snapshots_and_offsets(logs):
+    write_accounts(logs, [(b"alice", n) for n in range(1, 7)])
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.register_group("view", "accounts", 1)
+        runtime.storage.commit_offsets("view", "accounts", {0: 5})
+    with Broker(logs) as broker, Client(broker.address) as client:
+        EventStore(client, "accounts").save_snapshot("alice", "50", version=5)
+    zero(logs / ACCOUNTS, 2, 2)
+    recover(logs)
+    page, file = (DOCS / "salvage.md").read_text(), Path("new-salvage/accounts-0.jsonl")
+    lines = file.read_text().splitlines(keepends=True)
+    lines.insert(2, re.search(r'\{"topic": "accounts".*\n', page)[0])
+    file.write_text("".join(lines))
+    with Broker("edited") as broker:
+        restore = re.search("cursus restore .*--edited.*", page)[0]
+        run_command(f"{restore.replace('HOST:PORT', broker.address)} > said 2>&1 || [ $? = 3 ]")
+        reset = re.search("cursus offset reset .*", Path("said").read_text())[0]
+        run_command(f"{reset} --execute --broker {broker.address}")
+    run_command(
+        f"cursus replace --log-dir {shlex.quote(str(logs))} --with edited --archive old --execute"
+    )
+    with Broker(logs) as broker, Client(broker.address) as client:
+        store = EventStore(client, "accounts")
+        events = store.read("alice", snapshot=False).events
+        assert [json.loads(it.value)["cents"] for it in events] == [10, 10, 0, 10, 10, 10]
+        assert store.snapshot("alice").value == b"50"
+        with Consumer(client, "accounts", group="view", until="end") as records:
+            assert [it.aggregate_version for it in records] == [6]
+
+
+def test_aggregates_that_a_kept_log_serves_without_their_first_events_are_named(tmp_path):
+    write_accounts(logs := tmp_path / "logs", [(b"alice", 1), (b"alice", 2)])
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.partition("accounts", 0).roll()
+    write_accounts(logs, [(b"alice", 3), (b"bob", 1)])
+    remove_segment(logs / ACCOUNTS)
+    assert list_notes(verdict_document(logs)["way_out"]) == [
+        'The first events of the aggregate "alice" of "accounts" are lost.',
+        "The broker serves the later events without an error, so a replay gives a wrong state.",
+        "Only a snapshot that includes the lost events gives the right state.",
+    ]

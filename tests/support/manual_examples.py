@@ -1,0 +1,20 @@
+"""Find the examples in a page of the manual."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+BLOCK = re.compile(r"^```(sh|python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+UNPACK = "tools/demo.py --into captures"
+
+
+def examples(page: Path) -> list[tuple[str, str | None]]:
+    """The blocks of a page that run, each with the output that the page shows, if any."""
+    found: list[tuple[str, str | None]] = []
+    for kind, text in BLOCK.findall(page.read_text("utf-8")):
+        if kind != "text":
+            found.append((text if kind == "sh" else f"python - <<'END'\n{text}END\n", None))
+        elif found and found[-1][1] is None:
+            found[-1] = (found[-1][0], text)
+    return found

@@ -35,7 +35,9 @@ nav:
   - How-to guides:
       - Investigate:
           - docs/questions.md
+          - Databases and notebooks: docs/database.md
           - docs/browsing.md
+          - docs/reports.md
           - docs/regression-cases.md
           - docs/fleet.md
       - Operate:
@@ -58,7 +60,6 @@ nav:
   - Reference:
       - docs/commands.md
       - Inspector:
-          - docs/database.md
           - docs/schema.md
           - docs/queries.md
           - docs/findings.md
@@ -75,6 +76,7 @@ nav:
           - docs/protocol.md
           - docs/embedding.md
           - SECURITY.md
+      - docs/api.md
       - docs/client-reference.md
       - Versions:
           - docs/compatibility.md

@@ -6,6 +6,7 @@ import ctypes
 import multiprocessing
 import os
 import signal
+import sys
 import time
 import warnings
 
@@ -20,8 +21,15 @@ BY_PROCESS_ID = (
 
 def fork_from_c():
     """Fork as uWSGI does, without the hooks of ``os.register_at_fork``."""
-    time.sleep(0.05)  # the child would hang if another thread were waiting for the GIL
-    return ctypes.PyDLL(None).fork()
+    fork, interval = ctypes.PyDLL(None).fork, sys.getswitchinterval()
+    # A thread that has waited this long asks for the GIL. The child would inherit that request,
+    # and wait forever to hand the GIL to a thread that it does not have.
+    sys.setswitchinterval(10)
+    try:
+        time.sleep(0.05)  # lets the other threads become idle
+        return fork()
+    finally:
+        sys.setswitchinterval(interval)
 
 
 class Child:
@@ -48,6 +56,7 @@ class Child:
 
     def __call__(self, number=0):
         self._pipe.send(number)
+        assert self._pipe.poll(60), "the child does not answer"
         return self._pipe.recv()
 
     def __enter__(self):

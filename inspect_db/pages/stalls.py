@@ -6,7 +6,7 @@ from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, read_if_available
-from inspect_db.sql.catalogue import named_queries
+from inspect_db.sql.catalogue import named_queries, require_group_filter
 from inspect_db.values import SqlName
 
 #: A user who may not view these tables gets the pages without this section.
@@ -20,7 +20,7 @@ def list_stalls(connection: SqlConnection, group: SqlName | None = None) -> Json
     limit, where, values = _OVERVIEW_ROWS, "", []
     if group is not None:
         limit, where, values = LIST_LIMIT, "where group_name = ?", [group]
-        sql = sql.replace(":group is null", "0")  # so that SQLite uses the primary key
+        sql = require_group_filter(sql)
     return read_if_available(
         lambda: {
             "stalled_total": fetch_int(connection, f"select count(*) from _stalls {where}", values),

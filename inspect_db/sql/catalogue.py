@@ -311,3 +311,11 @@ def get(query: str, *, deprecated_columns: bool = False) -> NamedQuery:
             hint = f"did you mean {similar[0]!r}? {hint}"
         raise QueryError(f"no query {query!r}; {hint}")
     return named_query
+
+
+def require_group_filter(sql: str) -> str:
+    """Make the optional parameter ``:group`` a required one, so that SQLite can use an index.
+
+    For ``:group is null or group_name = :group``, SQLite reads the rows of every group.
+    """
+    return re.sub(r":group is null\s+or ", "", sql)

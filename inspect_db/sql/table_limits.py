@@ -17,6 +17,7 @@ from cursus.replay.finding_limits import format_names
 from cursus.replay.partial import ONE_TOPIC, REPORTS
 from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import missing_evidence_message
+from inspect_db.sql.catalogue import require_group_filter
 from inspect_db.values import SqlValue, from_name
 
 _NO_FILTERS: Final = dict.fromkeys(("group", "topic", "id", "since", "until"))
@@ -38,8 +39,9 @@ class Limit:
         self, connection: SqlConnection, schema: str = "main", **filters: SqlValue
     ) -> str | None:
         """Return the note, or ``None`` if the database does not have this limit."""
+        sql = self.sql if filters.get("group") is None else require_group_filter(self.sql)
         try:
-            rows = connection.execute(self.sql.format(schema), _NO_FILTERS | filters).fetchall()
+            rows = connection.execute(sql.format(schema), _NO_FILTERS | filters).fetchall()
         except Exception as error:  # sqlite3 and apsw have no common error class
             if missing_evidence_message(error) is None:
                 raise

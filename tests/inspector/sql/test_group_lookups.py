@@ -1,0 +1,34 @@
+"""The stalls and notes of one group are found without reading the rows of all other groups."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+from support.database_help import database_of
+
+from inspect_db.pages.stalls import list_stalls
+from inspect_db.sql.table_limits import MISSING_COMMITS
+
+ADD_10000_GROUPS = """
+insert into group_lives (group_name, epoch, state, commits)
+with recursive n (n) as (select 1 union all select n + 1 from n where n < 10000)
+select 'other-' || n, 1, 'over', 0 from n;
+
+insert into _stalls
+select group_name, 'orders', 0, 1, null, null, 1, 0 from group_lives
+where group_name glob 'other-*';
+
+analyze;
+"""
+
+
+@pytest.mark.parametrize("look_up", [list_stalls, MISSING_COMMITS.describe])
+def test_a_lookup_takes_fewer_steps_than_there_are_groups(look_up):
+    with closing(sqlite3.connect(":memory:")) as connection:
+        with closing(sqlite3.connect(database_of("small-healthy"))) as source:
+            source.backup(connection)
+        connection.executescript(ADD_10000_GROUPS)
+        steps = []
+        connection.set_progress_handler(lambda: steps.append(1), 1)
+        assert look_up(connection, group="billing")
+        assert len(steps) < 10_000

@@ -5,8 +5,8 @@ failed write does not change the old file. ``cursus.broker.partition.partition``
 write the checkpoints.
 
 All records below the high watermark must be durable before the high watermark is written to its
-file. In ``__consumer_offsets``, a checkpoint beyond the end of the log proves that records were
-lost, so the broker refuses to start.
+file. A checkpoint beyond the end of the log shows that records were lost. The broker then leaves a
+gap, or refuses to start if the log belongs to ``__consumer_offsets``.
 
 The lifecycle marker is not written here, because it is part of a truncation (``manifest_store``).
 
@@ -30,6 +30,14 @@ compatibility.forward(__name__)
 def write_hwm(files: FileSystem, log_dir: str, topic: str, partition: int, offset: int) -> None:
     """Write the high watermark to ``partition_<p>.hwm``. Raises ``OSError``."""
     _replace(files, log_dir, topic, layout.hwm_file_name(partition), checkpoints.encode_hwm(offset))
+
+
+def replace_hwm_if_present(
+    files: FileSystem, log_dir: str, topic: str, partition: int, offset: int
+) -> None:
+    """Like :func:`write_hwm`, but create no file for a log that is used without checkpoints."""
+    if files.status(os.path.join(log_dir, topic, layout.hwm_file_name(partition))) is not None:
+        write_hwm(files, log_dir, topic, partition, offset)
 
 
 def write_producers(

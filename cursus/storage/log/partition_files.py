@@ -32,6 +32,7 @@ from cursus import layout
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.retention_rules import Segment, count_expired
+from cursus.storage.checkpoint_store import replace_hwm_if_present
 from cursus.storage.disk.durable import FileSystem, discard
 from cursus.storage.disk.locks import HeldLock, StorageLockedError, TakeLock
 from cursus.storage.disk.open_logs import OpenLogs
@@ -393,6 +394,9 @@ class PartitionFiles:
         with self._broken_on_error():
             active.sync_log()
             active.index.fsync()
+            # After a crash, a checkpoint above the shortened log would look like a loss.
+            paths = self.paths
+            replace_hwm_if_present(self.fs, paths.log_dir, paths.topic, paths.partition, offset)
             self._active = None
             active.close()
             try:

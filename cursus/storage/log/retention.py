@@ -19,7 +19,7 @@ Source: docs/spec/segments.md, sections 2 and 12.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -129,7 +129,21 @@ def remove_segment(
         fs.unlink(layout.deleted_file_name(index))
     if has_log:
         fs.unlink(layout.deleted_file_name(log))
+    for name in _list_earlier_indexes(fs, paths, base):
+        fs.unlink(paths.file(name))
     fs.sync_directory(paths.directory)
+
+
+def _list_earlier_indexes(fs: FileSystem, paths: PartitionPaths, base: int) -> Iterator[str]:
+    """Yield the indexes that lost segments have left before ``base``, the oldest segment.
+
+    They show the loss until the lost records would have expired too.
+    """
+    for name in fs.list_directory(paths.directory):
+        file = layout.classify((paths.topic, name), directory=False)
+        is_own_index = file.kind is FileKind.SEGMENT_INDEX and file.partition == paths.partition
+        if is_own_index and file.base is not None and file.base < base:
+            yield name
 
 
 def list_compaction_markers(fs: FileSystem, paths: PartitionPaths, base: int) -> list[str]:

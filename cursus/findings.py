@@ -39,7 +39,7 @@ EFFECT_ORDER: Final[tuple[Effect, ...]] = (
     "refuses",  # the broker does not start
     "unknown",  # the inspector cannot read something that the broker may be able to read
     "data_missing",  # the broker starts, but data that once existed is missing
-    "repairs",  # the broker truncates a log or the journal, or lowers a high watermark
+    "repairs",  # the broker truncates a log or the journal, or handles the lost end of a log
     "recovers",  # the broker handles the problem as a normal part of its startup
     "ignores",
 )

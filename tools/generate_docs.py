@@ -65,7 +65,7 @@ def findings_page() -> str:
         "refuses": "the broker will not start",
         "unknown": "the inspector cannot read something that the broker may be able to read",
         "data_missing": "the broker starts, but data that once existed is missing",
-        "repairs": "at startup, the broker truncates a log or journal, or lowers a high watermark",
+        "repairs": "at startup, the broker truncates a log or journal, or handles a lost log end",
         "recovers": "the broker handles it as a normal part of its startup",
         "ignores": "the broker ignores it at startup",
     }

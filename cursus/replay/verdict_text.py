@@ -60,6 +60,10 @@ DOUBTFUL: Final = (
     "STARTS, BUT DATA MAY BE MISSING",
     "a broker starts without repairs, but some files point to data that it will not serve.",
 )
+_LEAVES_GAP: Final = (
+    "STARTS WITH REPAIRS",
+    "a broker starts, but a log has lost records at its end, so new records follow a gap.",
+)
 PARTIAL: Final = ("UNDETERMINED", "the evidence is only a part of a log directory.")
 # Codes which say that the input is only a part of a log directory.
 _PARTIAL_INPUT_CODES: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS, partial.INCREMENTAL})
@@ -112,6 +116,8 @@ def headline(
     """
     if any(item.code in _PARTIAL_INPUT_CODES for item in findings):
         return PARTIAL
+    if verdict == "starts_with_repairs" and any("continues_at" in it.detail for it in findings):
+        return _LEAVES_GAP
     doubtful = verdict == "starts_clean" and (may_lack_data or find_signs_of_loss(findings))
     return DOUBTFUL if doubtful else HEADLINES[verdict]
 

@@ -10,8 +10,10 @@ import errno
 from collections.abc import Callable
 from pathlib import Path
 
+from cursus import layout
 from cursus.evidence.directory import LogDirectory
 from cursus.formats import timestamps
+from cursus.formats.metadata import manifest
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.plan import Plan
@@ -58,6 +60,12 @@ def files(tape: OperationRecorder | None = None) -> Durable:
 def plan_of(directory: Path, as_of: int = NOW) -> Plan:
     with LogDirectory.at(str(directory)) as evidence:
         return plan(evidence, as_of=as_of)
+
+
+def write_empty_manifest(directory: Path) -> None:
+    """No broker starts on a journal that has no manifest beside it."""
+    if not (directory / layout.MANIFEST).exists():
+        (directory / layout.MANIFEST).write_bytes(manifest.encode([]))
 
 
 def append(journal: JournalStore, state: Transaction) -> None:

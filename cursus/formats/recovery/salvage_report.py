@@ -47,7 +47,8 @@ FILE_NAME: Final = "salvage.json"
 RESTORE_PRODUCER: Final = "restore"
 
 #: ``expired`` means that retention deleted the record, ``later_release`` that this release cannot
-#: decode it, and ``missing`` that the reason is unknown.
+#: decode it, and ``missing`` that the reason is unknown. ``compacted`` means that a later record
+#: supersedes it: a newer value of its key, or the same record that its producer has sent again.
 Reason = Literal["expired", "compacted", "damaged", "missing", "later_release"]
 
 

@@ -8,7 +8,8 @@ and the *stages* of an operation are the worlds that it passes through (``world.
 2. *whole*: what was not acknowledged is there as one of its stages, or not at all.
 3. *starts*: a start succeeds, or refuses with a code that the operation under
    way may cause (docs/spec/README.md, decision 34), leaves every byte as it was, and after the
-   documented remedy it starts and the first two invariants hold.
+   documented remedy it starts and the first two invariants hold. No checkpoint is ahead of its
+   log, so no start leaves a gap.
 4. *foreseen*: the inspector's verdict before the start is what the start did,
    and every file that changed is named by an action or is a derived one.
 5. *settled*: a second start finds nothing to do and changes nothing.
@@ -189,6 +190,8 @@ class Examination:
         with BlockingRuntime.start(ROOT, SETTINGS, machine(system, self._wrap(system))) as runtime:
             verdict = runtime.plan
             report.verdicts[verdict.verdict] += 1
+            if any(item.hwm.is_ahead_of_log for item in verdict.partitions.values()):
+                report.violate("starts", f"{self._where(state)}: a checkpoint shows a lost end")
             if report.states % INSPECTED == 0:
                 self._inspect(state, base, verdict, machine(system).moment())
             if runtime.diagnostics is not None:

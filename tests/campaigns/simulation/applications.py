@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from campaigns.simulation.host import FaultSchedule, SimulatedHost
-from campaigns.simulation.ledger import check_invariant
+from campaigns.simulation.ledger import check_invariant, check_nothing_is_missing
 from campaigns.simulation.network import SimulatedConnection
 from campaigns.simulation.network_clients import SETTINGS
 from campaigns.simulation.run import BUSY, ROOT
@@ -70,6 +70,7 @@ class Broker:
         runtime = await Runtime.start(ROOT, BUSY, machine, door=executor)
         check_invariant("starts", runtime.storage is not None, str(runtime.plan.first_cause))
         assert runtime.storage is not None
+        check_nothing_is_missing(runtime.plan)
         config, loop = load(SETTINGS).config, self.host.loop
         services = Services(config, runtime.storage, loop, executor, self.host.rng)
         self._server = Server(services)

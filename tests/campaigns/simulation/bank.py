@@ -36,7 +36,7 @@ from campaigns.simulation.bank_audit import (
 )
 from campaigns.simulation.bank_clients import BankClients, open_bank
 from campaigns.simulation.host import FaultSchedule, PowerLossError, SimulatedHost
-from campaigns.simulation.ledger import InvariantError, check_invariant
+from campaigns.simulation.ledger import InvariantError, check_invariant, check_nothing_is_missing
 from campaigns.simulation.network import SimulatedConnection
 from campaigns.simulation.network_clients import SETTINGS
 from campaigns.simulation.run import BUSY, Report
@@ -148,9 +148,7 @@ class Machine:
         check_invariant(
             "starts", runtime.storage is not None, "no disk that the crash has left is accepted"
         )
-        check_invariant(
-            "there", runtime.plan.verdict != "starts_with_damage", str(runtime.plan.first_cause)
-        )
+        check_nothing_is_missing(runtime.plan)
         host, self.storage = self.host, runtime.storage
         self._server = Server(Services(CONFIG, runtime.storage, host.loop, executor, host.rng))
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from cursus.layout import MAX_OFFSET
+from cursus.replay.plan import Plan
 
 
 class InvariantError(AssertionError):
@@ -28,6 +29,13 @@ def check_invariant(name: str, holds: bool, text: str) -> None:
     """Raise an error that names the invariant, unless ``holds`` is true."""
     if not holds:
         raise InvariantError(f"{name}: {text}")
+
+
+def check_nothing_is_missing(plan: Plan) -> None:
+    """A crash alone must look like no loss, so the start leaves no gap either."""
+    has_lost_end = any(item.hwm.is_ahead_of_log for item in plan.partitions.values())
+    damaged = plan.verdict == "starts_with_damage" or has_lost_end
+    check_invariant("there", not damaged, f"after a crash: {plan.first_cause}")
 
 
 @dataclass

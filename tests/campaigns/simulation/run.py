@@ -36,6 +36,7 @@ from campaigns.simulation.ledger import (
     Ledger,
     TopicEpoch,
     check_invariant,
+    check_nothing_is_missing,
 )
 from cursus.broker.runtime import Diagnostics, Runtime
 from cursus.broker.settings import UpkeepSettings
@@ -150,8 +151,7 @@ class Simulation:
             return None
         storage = runtime.storage
         clients = self._clients(host, storage)
-        damaged = runtime.plan.verdict == "starts_with_damage"
-        check_invariant("there", not damaged, f"after a crash: {runtime.plan.first_cause}")
+        check_nothing_is_missing(runtime.plan)
         await self._check(storage, clients)
         await self._create(storage, clients)
         host.armed = True

@@ -114,6 +114,7 @@ def test_events_from_a_backup_do_not_revive_a_stale_snapshot(logs):
     (logs / FILE).write_bytes(encode("a3=30 c3=30"))
     os.truncate(logs / LOG, (logs / LOG).stat().st_size // 9 * 8)
     continued = copy(logs, logs.with_name("continued"))
+    (continued / "accounts/partition_0.hwm").unlink()  # so the broker reuses the lost offset
     with BlockingRuntime.start(str(continued)) as runtime:
         append_events(runtime.storage, b"c", [3], b"-5")
     assert salvage_snapshots(logs, make_backup(continued)) == ("a3", True)

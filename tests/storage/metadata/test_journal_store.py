@@ -8,7 +8,16 @@ from typing import Any
 
 import pytest
 from support.journal_vectors import GOLDEN, JOURNALS, OVERRIDES, VECTORS
-from support.store_help import NOW, OperationRecorder, append, files, plan_of, refusal_of, tree_of
+from support.store_help import (
+    NOW,
+    OperationRecorder,
+    append,
+    files,
+    plan_of,
+    refusal_of,
+    tree_of,
+    write_empty_manifest,
+)
 
 from cursus import layout
 from cursus.catalogue import look_up_error
@@ -232,6 +241,7 @@ def test_an_append_that_failed_may_be_there_after_a_crash(tmp_path: Path) -> Non
     with pytest.raises(StoreError):
         append(store, state("b"))
     assert set(on_disk(tmp_path)) == {"a", "b"}
+    write_empty_manifest(tmp_path)
     assert refusal_of(tmp_path) is None
 
 
@@ -297,6 +307,7 @@ def test_compaction_is_repeated_after_a_failed_directory_sync(tmp_path: Path) ->
 @pytest.mark.parametrize("step", range(8))
 def test_crash_in_a_compaction_loses_no_transaction(tmp_path: Path, step: int) -> None:
     fail_compaction(tmp_path, OperationRecorder(dead=True), step)
+    write_empty_manifest(tmp_path)
     plan = plan_of(tmp_path)
     assert plan.verdict == "starts_clean"
     assert plan.journal.transactions["old"].revision == 300
@@ -321,6 +332,7 @@ def test_a_leftover_of_a_compaction_is_neither_read_nor_removed(tmp_path: Path) 
 
 def test_a_finished_transaction_lives_twice_its_expiration(tmp_path: Path) -> None:
     now = NOW
+    write_empty_manifest(tmp_path)
     plan = plan_of(tmp_path)
     store = JournalStore.open(
         files(), str(tmp_path), JournalState.of(plan.journal), clock=lambda: now

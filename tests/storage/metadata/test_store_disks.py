@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.store_help import NOW, Topics, append, files, plan_of, tree_of
+from support.store_help import NOW, Topics, append, files, plan_of, tree_of, write_empty_manifest
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -70,6 +70,7 @@ def until_refused(ask: Callable[[int], object], most: int = 5000) -> tuple[int, 
 
 
 def journal_of(place: Path) -> JournalStore:
+    write_empty_manifest(place)
     return JournalStore.open(
         files(), str(place), JournalState.of(plan_of(place).journal), clock=lambda: NOW
     )

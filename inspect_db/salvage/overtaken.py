@@ -1,0 +1,131 @@
+"""Take back the copies of lost records that a broker has overtaken since the loss.
+
+A broker starts on a log with a gap, and knows nothing of the records that were in it. So later
+records can conflict with the copies that a backup or the journal puts into the gap::
+
+    copy in the gap            later record                  what happens to the copy
+    sequence 7 of producer P   the same record, sent again   omitted; nothing is lost
+    version 5 of aggregate A   another event with version 5  lost, with the later versions of A
+    version 3 of aggregate B   no event of aggregate B       kept
+
+The later record always stays, because applications have seen it. A restore keeps the first event of
+each version, so the copy of version 5 would otherwise hide the newer event.
+
+Most records conflict with nothing. They are read as columns, to find the few that must be compared.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import islice, repeat
+from typing import Final
+
+import numpy as np
+
+from cursus import layout
+from cursus.formats.record import Record
+from cursus.formats.segment.columns import RecordColumns, from_records
+from inspect_db.salvage import blocks
+from inspect_db.salvage.extents import Extents
+from inspect_db.salvage.log import Log
+
+#: Records of short extents are converted to columns in groups of this size.
+_GROUP_SIZE: Final = 4096
+
+
+@dataclass(slots=True)
+class Overtaken:
+    """The offsets of the copies that were ``resent``, and of the ``events`` that stay lost."""
+
+    resent: list[int] = field(default_factory=list)
+    events: list[int] = field(default_factory=list)
+    aggregates: set[str] = field(default_factory=set)
+
+
+def withdraw_overtaken_copies(log: Log, known_end: int = 0) -> Overtaken:
+    """Remove the overtaken copies from a log whose gaps have just been filled.
+
+    The source of the copies also has the records below ``known_end``, so these precede the loss.
+    """
+    result = Overtaken()
+    for gap in log.gaps_between_segments:
+        copies = log.slice_extents(gap.first, gap.last + 1)
+        later = log.slice_extents(max(gap.last + 1, known_end), layout.MAX_OFFSET)
+        if len(copies) and len(later):
+            _compare_copies(log, copies, later, result)
+    if result.resent or result.events:
+        log.withdraw_copies(superseded=result.resent, lost=result.events)
+    return result
+
+
+def _compare_copies(log: Log, copies: Extents, later: Extents, result: Overtaken) -> None:
+    """Add the ``copies`` that the ``later`` records have overtaken to ``result``."""
+    sequences, versions = _find_highest(log, copies)
+    if not (sequences or versions):
+        return
+    resent: set[tuple[object, ...]] = set()
+    first_reused: dict[bytes, int] = {}
+    for columns in _read_columns(log, later):
+        for record in _select_reusing(columns, sequences, versions).records():
+            resent.add(_identify(record))
+            if 0 < record.aggregate_version <= versions.get(record.key, 0):
+                first_reused.setdefault(record.key, record.aggregate_version)
+    for _, record in log.read_records(copies) if resent else ():
+        reuses_version = record.aggregate_version >= first_reused.get(record.key, 1 << 64)
+        if (record.sequence or reuses_version) and _identify(record) in resent:
+            result.resent.append(record.offset)
+        elif reuses_version:
+            result.events.append(record.offset)
+            result.aggregates.add(os.fsdecode(record.key))
+
+
+def _identify(record: Record) -> tuple[object, ...]:
+    """Return what two records have in common if a producer has sent the same one twice."""
+    sender = (record.producer_id, record.epoch, record.sequence)
+    return *sender, record.key, record.aggregate_version, record.payload
+
+
+def _find_highest(
+    log: Log, extents: Extents
+) -> tuple[dict[bytes, tuple[int, ...]], dict[bytes, int]]:
+    """Return the highest epoch and sequence of each producer, and version of each aggregate."""
+    sequences: dict[bytes, tuple[int, ...]] = {}
+    versions: dict[bytes, int] = {}
+    may_have_aggregates = log.definition is None or log.definition.event_sourcing
+    for it in _read_columns(log, extents):
+        for name, highest in blocks.find_highest_by_name(it.producer_id, it.epoch, it.sequence):
+            sequences[name] = max(highest, sequences.get(name, highest))
+        if may_have_aggregates:
+            for key, (version,) in blocks.find_highest_by_name(it.key, it.aggregate_version):
+                versions[key] = max(version, versions.get(key, 0))
+    return sequences, versions
+
+
+def _select_reusing(
+    columns: RecordColumns, sequences: dict[bytes, tuple[int, ...]], versions: dict[bytes, int]
+) -> RecordColumns:
+    """Select the records whose sequence or version is not above that of the copies."""
+    names, name_indexes = columns.producer_id.factorize()
+    highest = [sequences.get(name, (-1, 0)) for name in names]
+    epoch = np.array([it[0] for it in highest], np.int64)[name_indexes]
+    sequence = np.array([it[1] for it in highest], np.uint64)[name_indexes]
+    selected = (columns.epoch < epoch) | ((columns.epoch == epoch) & (columns.sequence <= sequence))
+    selected &= columns.sequence != 0
+    if versions:
+        keys, key_indexes = columns.key.factorize()
+        version = np.array([versions.get(key, 0) for key in keys], np.uint64)[key_indexes]
+        selected |= (columns.aggregate_version != 0) & (columns.aggregate_version <= version)
+    return columns.rows(selected)
+
+
+def _read_columns(log: Log, extents: Extents) -> Iterator[RecordColumns]:
+    """Yield all records of the extents as columns, in the order of their offsets."""
+    for group, long_extent in blocks.group_extents(extents):
+        if long_extent and (columns := blocks.read_sorted_columns(log, long_extent)):
+            yield columns
+            continue
+        records = (record for _, record in log.read_records(group))
+        while some := list(islice(records, _GROUP_SIZE)):
+            yield from_records(some, positions=repeat(0), lengths=repeat(0))

@@ -146,7 +146,7 @@ class GroupOffsets:
         topic, _ = key
         if key not in self._plan.partitions or topic in self._damage.orphan_topics:
             return 0
-        return self._plan.partitions[key].log.next_offset
+        return self._plan.partitions[key].first_new_offset
 
     @cached_property
     def _replayed_offsets(self) -> OffsetsByGroup:

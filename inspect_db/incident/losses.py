@@ -25,7 +25,7 @@ from typing import Final
 from cursus.formats import record
 from cursus.formats.record import Record
 from cursus.formats.recovery.event_order import EventOrder
-from cursus.formats.recovery.salvage_report import Salvaged
+from cursus.formats.recovery.salvage_report import FilledRange, Salvaged
 from cursus.formats.segment import control_record
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import never_loses_log_start
@@ -91,6 +91,10 @@ class Loss:
     salvaged_records: int = 0
     backup_records: int = 0
     restored_backup_records: int = 0
+    #: The restored ranges in which a running broker may have served nothing, and the offset of each
+    #: group in a backup, which shows what it had read before the loss.
+    refilled_gaps: list[FilledRange] = field(default_factory=list)
+    offsets_in_backups: dict[str, int] = field(default_factory=dict)
     #: Why a backup does not fill a hole.
     fill_refusals: tuple[str, ...] = ()
     #: The number of saved versions of each aggregate, and the highest one.
@@ -118,6 +122,16 @@ class Loss:
         return Count(
             max(0, offsets_from_start - most_markers),
             min(offsets_from_start, all_offsets - self.markers.low),
+        )
+
+    def count_passed(self, group: str, offset: int) -> Count:
+        """The restored records below a group's ``offset``, which it may have passed as a gap."""
+        start = self.offsets_in_backups.get(group, 0)
+        return Count.at_most(
+            sum(
+                min(it.records, max(0, min(it.last + 1, offset) - max(it.first, start)))
+                for it in self.refilled_gaps
+            )
         )
 
     def count_left_out(self, start: int = 0) -> Count:
@@ -218,6 +232,15 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.salvaged_records = salvaged.records
     loss.backup_records = sum(item.records for item in salvaged.filled)
     loss.fill_refusals = salvaged.fill_refusals
+    loss.refilled_gaps = [
+        item
+        for item in salvaged.filled
+        if any(
+            gap.first <= item.last and item.first <= gap.last for gap in log.gaps_between_segments
+        )
+    ]
+    if loss.refilled_gaps:
+        loss.offsets_in_backups = _find_offsets_in_backups(directory, log.key)
     # Of the records from backups, a restore does not send the blocked events.
     loss.restored_backup_records = loss.backup_records - sum(
         bisect_right(loss.blocked_events, item.last) - bisect_left(loss.blocked_events, item.first)
@@ -226,6 +249,22 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.end = log.end
     loss.holes = [(gap.first, gap.last + 1) for gap in salvaged.lost]
     return salvaged
+
+
+def _find_offsets_in_backups(directory: DirectorySalvage, key: PartitionKey) -> dict[str, int]:
+    """Return how far each group had read a log, in the backups that have no gap in it."""
+    topic, number = key
+    offsets: dict[str, int] = {}
+    for comparison in directory.backup_comparisons:
+        plan = comparison.backup.plan
+        has_gap = key not in plan.partitions or any(
+            gap.is_loss for gap in comparison.backup.read_log(key).gaps
+        )
+        if not has_gap and comparison.find_relation(topic) == "same":
+            for name, group in plan.consumers.groups.items():
+                offset = group.offsets.get(topic, {}).get(number, 0)
+                offsets[name] = max(offset, offsets.get(name, 0))
+    return offsets
 
 
 def _is_in_hole(loss: Loss, offset: int) -> bool:

@@ -73,6 +73,11 @@ def can_replace(comparison: Comparison, context: CommandContext) -> bool:
     return usable and comparison.has_all_of_the_directory()
 
 
+def has_only_journal(plan: Plan) -> bool:
+    """Is an intact transaction journal all that is left of the directory?"""
+    return any(item.code == "journal_without_manifest" for item in plan.findings)
+
+
 def assess_empty_directory(
     directory: DirectorySalvage, context: CommandContext
 ) -> tuple[Backup, Assessment] | None:
@@ -92,6 +97,13 @@ def assess_empty_directory(
     except output_folder.NoOutputDirectory:
         return None  # the offer says what is needed
     warning = f" Afterwards {risk}, unless you raise it first." if risk else ""
+    state = "is empty"
+    if has_only_journal(directory.plan):
+        state = "has only a transaction journal"
+        warning += (
+            " The journal may have commits that are newer than the backup. To save their records, "
+            "run `inspect-db salvage` on the archive that this command creates."
+        )
     steps = [
         cutover.STOP,
         *([Step("Unpack the backup.", unpack)] if unpack else []),
@@ -100,7 +112,7 @@ def assess_empty_directory(
         Step(f"{cutover.START_APPLICATIONS.text} {applications.REBUILD_PROJECTIONS}"),
     ]
     text = (
-        f"Data is missing. The directory is empty, but {backup.label} has "
+        f"Data is missing. The directory {state}, but {backup.label} has "
         f"{_describe_records(leftovers)}. "
         "Whatever was written after that backup is gone. "
         "If a volume is just not mounted, mount it instead of following the recovery steps."

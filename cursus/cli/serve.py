@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any, Final
 
 import click
@@ -34,6 +36,9 @@ _SECTIONS: Final = {
     "--client-request-timeout-ms --max-inflight-requests --max-inflight-request-bytes "
     "--max-stream-connections",
 }
+#: Only for Booleans. With any ``flag_value``, even ``None``, click lets an option stand alone, and
+#: takes a negative number for the next option.
+_OPTIONAL_VALUE: Final = {"is_flag": False, "flag_value": "true"}
 
 
 def _add_setting_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -52,10 +57,34 @@ def _add_setting_options(command: Callable[..., Any]) -> Callable[..., Any]:
             setting.key,
             help=text,
             metavar="BOOL" if is_boolean else setting.form.upper(),
-            is_flag=False,
-            flag_value="true" if is_boolean else None,
+            **(_OPTIONAL_VALUE if is_boolean else {}),
         )(command)
     return command
+
+
+class _ServeCommand(Command):
+    """A command that does not take an option as the value of the option before it."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Reject ``--log-dir --tls``, with which click would start a broker in ``./--tls``."""
+        for option, word in pairwise(args):
+            if not ctx.resilient_parsing and _lacks_value(option, word):
+                ctx.fail(f"Option {option!r} requires an argument, but {word!r} is an option.")
+        return super().parse_args(ctx, args)
+
+
+def _lacks_value(option: str, next_word: str) -> bool:
+    """Does ``option`` need a value, while ``next_word`` looks like another option?"""
+    # One dash is enough, as in upstream's -tls. A negative number is a value.
+    if not re.match(r"-[^\d.]", next_word):
+        return False
+    if option == "--config":
+        return not os.path.exists(next_word)
+    return any(
+        setting.flag == option and not isinstance(setting.default, bool)
+        for setting in SETTINGS.values()
+        if setting.flag
+    )
 
 
 def _convert_to_setting_unit(key: str, text: str) -> str:
@@ -67,7 +96,7 @@ def _convert_to_setting_unit(key: str, text: str) -> str:
     return text if converted is None else f"{converted.normalize():f}"
 
 
-@click.command(cls=Command)
+@click.command(cls=_ServeCommand)
 @click.option("--config", "file", help="Configuration file, YAML or JSON.", metavar="FILE")
 @_add_setting_options
 def serve(file: str | None, **options: str | None) -> None:
@@ -82,6 +111,8 @@ def serve(file: str | None, **options: str | None) -> None:
     The configuration file overrides options, and environment variables override the file. Options
     for times and sizes accept a unit, as in 5s, 7d, 1GB and 1GiB.
     """
+    if (log_dir := options["log_dir"]) is not None and not log_dir.strip():
+        raise click.UsageError("the path after --log-dir is empty; is a variable not set?")
     logs.set_up("info")
     arguments = {
         key: _convert_to_setting_unit(key, text)

@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -38,6 +39,7 @@ from typing import Final, Self
 from cursus.arguments import argument_error, read_flag
 from cursus.broker.machine import Machine, this_machine
 from cursus.broker.settings import Settings
+from cursus.broker.startup_report import report_check, report_startup
 from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep
 from cursus.catalogue import FINDINGS, REFUSALS
@@ -236,7 +238,8 @@ class Runtime:
         ``locked`` and ``progress``, see :func:`judge`.
 
         Raises the same errors as :func:`judge`. Problems *in* the directory never raise an error,
-        but are stored in :attr:`diagnostics`.
+        but are stored in :attr:`diagnostics`. If the storage opens although data may be missing,
+        the logger ``cursus.broker.startup`` gets a warning.
         """
         loop, log_dir = asyncio.get_running_loop(), os.fspath(log_dir)
         machine = this_machine() if machine is None else machine
@@ -246,6 +249,7 @@ class Runtime:
         threads = ThreadExecutor(loop) if door is None else None
         executor = door or threads
         assert executor is not None
+        started = time.monotonic()
         try:
             judgement = await run_job(
                 executor, loop, partial(judge, log_dir, settings, machine, locked, progress)
@@ -256,8 +260,11 @@ class Runtime:
             if threads is not None:
                 threads.close()
             raise
+        report_check(runtime.plan, time.monotonic() - started)
         if runtime.diagnostics is None:
             await runtime._open(Storage(log_dir, settings, machine, loop, executor), loop, upkeep)
+        if runtime.ready:
+            report_startup(runtime.plan)
         return runtime
 
     async def _open(self, storage: Storage, loop: asyncio.AbstractEventLoop, upkeep: bool) -> None:

@@ -36,12 +36,11 @@ from starlette.types import ASGIApp
 
 from cursus import __version__
 from cursus.broker.runtime import Progress, Runtime
+from cursus.broker.startup_report import count_losses
 from cursus.console.terminal import format_quantity
 from cursus.evidence.directory import LogDirectoryError
 from cursus.host.access import Account, directory_warning
-from cursus.replay.losses import find_signs_of_loss
-from cursus.replay.plan import Plan
-from cursus.replay.verdict_text import format_report, headline
+from cursus.replay.verdict_text import format_report
 from cursus.server import gc_tuning, logs
 from cursus.server.backup_endpoint import BackupEndpoint
 from cursus.server.monitoring import health, metrics
@@ -180,11 +179,10 @@ class Process:
         except _STARTUP_ERRORS as error:
             raise FatalError(f"lock broker storage: {error}") from error
         self.readiness.plan = runtime.plan
-        _log_check_summary(runtime.plan, started)
         if runtime.storage is None:
             await self._enter_diagnostics_mode(runtime)
             return
-        _log_report_if_damaged(runtime.plan)
+        self.readiness.losses = count_losses(runtime.plan)
         # Free the parts of the plan that grow with the data.
         runtime._reduce_plan()
         self.readiness.plan = runtime.plan
@@ -309,23 +307,6 @@ class Process:
                 self._client_server.stop_threads()
             if self._health_server is not None:
                 await self._health_server.stop()
-
-
-def _log_check_summary(plan: Plan, started: float) -> None:
-    records = sum(partition.log.record_count for partition in plan.partitions.values())
-    verdict_phrase = headline(plan.verdict, plan.findings)[0]
-    log.info(
-        "checked %s and %s in %.1f s: %s",
-        format_quantity(len(plan.topics.topics), "topic"),
-        format_quantity(records, "record"),
-        time.monotonic() - started,
-        verdict_phrase.lower(),
-    )
-
-
-def _log_report_if_damaged(plan: Plan) -> None:
-    if plan.verdict == "starts_with_damage" or find_signs_of_loss(plan.findings):
-        log.warning("%s", "\n".join(format_report(plan)))
 
 
 class _ProgressLogger:

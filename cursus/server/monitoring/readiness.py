@@ -8,7 +8,7 @@ Source: docs/spec/broker.md, sections 2.4, 4 and 9.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Final
 
@@ -47,6 +47,8 @@ class Readiness:
         self.diagnostics: Diagnostics | None = None
         #: The result of the startup check, once it has finished.
         self.plan: Plan | None = None
+        #: How many findings of the startup check can mean a loss, by topic and code.
+        self.losses: Mapping[tuple[str, str], int] = {}
         self.services: Services | None = None
         #: Returns the reason why clients cannot be accepted, or ``None``.
         self.get_accept_failure: Callable[[], str | None] = lambda: None

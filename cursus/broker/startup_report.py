@@ -1,0 +1,194 @@
+"""Tell the operator what a startup has found and changed, in the log and for the metrics.
+
+The *plan* is the result of the startup check. The advice in its findings is written for somebody
+who has not started the broker yet, so it is never logged here. Once the storage is open, the next
+step is the same for every loss: stop the broker, and run ``inspect-db verdict``.
+
+Source: docs/spec/broker.md, sections 5 and 10.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from cursus import layout
+from cursus.catalogue import Trait, codes_with
+from cursus.console.display import safe_text
+from cursus.console.name_lists import format_names
+from cursus.console.shell import quote
+from cursus.console.terminal import format_quantity
+from cursus.findings import Finding
+from cursus.replay.losses import find_signs_of_loss, select_faults
+from cursus.replay.openings import Action
+from cursus.replay.plan import Plan
+from cursus.replay.suspects import collect_names, find_involved_parts, find_suspects
+from cursus.replay.verdict_text import (
+    MAX_MESSAGE_LENGTH,
+    describe_lost_data,
+    format_location,
+    headline,
+)
+
+_logger = logging.getLogger("cursus.broker.startup")
+
+#: The log shows this many findings of each code, and changes of each kind. There can be millions.
+_MAX_EXAMPLES: Final = 3
+#: What the broker has done, for each kind of action.
+CHANGES: Final[Mapping[str, str]] = {
+    "cut_log": "removed an incomplete record from the end of a log",
+    "skip_lost_offsets": "continued a log after its lost offsets, which consumers will skip",
+    "create_index": "created an offset index",
+    "truncate_index": "truncated an offset index",
+    "remove_stale_marker": "removed an outdated compaction marker",
+    "remove_temp": "removed a temporary file",
+    "remove_deleted_segment": "deleted a segment that retention had removed from its log",
+    "create_internal_topic": f"created {layout.INTERNAL_TOPIC}",
+    "grow_internal_topic": f"added partitions to {layout.INTERNAL_TOPIC}",
+    "resume_truncation": "finished the truncation of a topic",
+    "create_journal": "created an empty transaction journal",
+    "cut_journal": "removed an incomplete frame from the end of the transaction journal",
+    "expire_transaction": "removed expired transactions from the transaction journal",
+    "finish_transaction": "finished the commit of a transaction",
+    "raise_hwm": "raised a high watermark to the end of its log",
+    "lower_hwm": "lowered a high watermark, so new records get the offsets of the lost records",
+    "rebuild_checkpoint": "rebuilt a checkpoint from its log",
+    "rebuild_aggregate_index": "rebuilt an aggregate index from its log",
+    "cut_aggregate_snapshots": "removed an incomplete aggregate snapshot",
+}
+
+
+# -- what is lost -----------------------------------------------------------------------
+
+
+def find_losses(plan: Plan) -> list[Finding]:
+    """Return the findings that mean, or can mean, that a broker starts without some of its data.
+
+    These are the findings for which a strict verdict fails, except those that a crash leaves too.
+    An alert after every power cut would teach the operator to ignore it.
+    """
+    certain = [item for item in select_faults(plan.findings) if item.effect == "data_missing"]
+    return certain + [
+        item
+        for item in find_signs_of_loss(plan.findings)
+        if item.effect != "data_missing" and not _can_follow_from_crash(item, plan)
+    ]
+
+
+def _can_follow_from_crash(item: Finding, plan: Plan) -> bool:
+    """Can a crash that has lost no acknowledged data leave this sign of loss?"""
+    name = layout.classify(tuple(item.path.split("/")), directory=False)
+    topic = plan.topics.topics.get(name.topic or item.path)
+    if topic is not None and topic.state == "resumable":
+        return True  # the broker was deleting these files, to truncate the topic
+    if item.code == "index_without_log":
+        partition = plan.partitions.get((name.topic or "", name.partition or 0))
+        if partition is not None and partition.is_opened_by_broker and name.base is not None:
+            # The broker was beginning a segment at the end of the log, which may have grown since.
+            # At any other offset, the index can be all that is left of a segment.
+            log = partition.log
+            return name.base == log.next_offset or any(
+                scan.segment.base < name.base < scan.expected_next for scan in log.segments
+            )
+    return item.code in codes_with(Trait.CRASH_LEAVES)
+
+
+def count_losses(plan: Plan) -> Counter[tuple[str, str]]:
+    """Count the results of :func:`find_losses` by topic and code.
+
+    The topic is empty for a loss outside the declared topics, such as one in the transaction
+    journal. So the manifest limits the number of keys, and has validated their names.
+    """
+    return Counter(
+        (topic, item.code) for item in find_losses(plan) for topic in _find_topics(item, plan)
+    )
+
+
+def _find_topics(item: Finding, plan: Plan) -> Iterable[str]:
+    """Return the declared topics that a loss is about, or one empty name."""
+    declared = plan.after.definitions if plan.after is not None else {}
+    for parts in (find_suspects(item, plan), find_involved_parts([item], plan)):
+        if topics := [name for name in collect_names(parts) if name in declared]:
+            return topics
+    return [""]
+
+
+# -- the log ----------------------------------------------------------------------------
+
+
+def report_check(plan: Plan, seconds: float) -> None:
+    """Log one line about the startup check, which took ``seconds``."""
+    losses = find_losses(plan)
+    verdict = plan.verdict
+    if verdict == "starts_with_damage" and not losses:
+        verdict = "starts_with_repairs"  # an unfinished commit has the missing records
+    records = sum(partition.log.record_count for partition in plan.partitions.values())
+    _logger.info(
+        "checked %s and %s in %.1f s: %s",
+        format_quantity(len(plan.topics.topics), "topic"),
+        format_quantity(records, "record"),
+        seconds,
+        headline(verdict, losses)[0].lower(),
+    )
+
+
+def report_startup(plan: Plan) -> None:
+    """Log the losses and the changes, after the broker has carried out ``plan``."""
+    if losses := find_losses(plan):
+        _logger.warning("%s", "\n".join(_format_losses(plan, losses)))
+    elif plan.openings and not plan.holds_nothing and _logger.isEnabledFor(logging.INFO):
+        lines = ["the broker has made these changes at startup; no action is needed"]
+        _logger.info("%s", "\n".join([*lines, *_format_changes(plan.actions)]))
+
+
+def _format_losses(plan: Plan, losses: Sequence[Finding]) -> Iterator[str]:
+    topics = sorted({topic for item in losses for topic in _find_topics(item, plan)} - {""})
+    is_certain = any(item.effect == "data_missing" for item in losses)
+    result = f"the broker has started, but data {'is' if is_certain else 'may be'} missing"
+    if topics:
+        result += f" in {'topics' if len(topics) > 1 else 'topic'} {format_names(topics)}"
+    yield result
+    yield "What the broker has found"
+    by_code: dict[str, list[Finding]] = {}
+    for item in losses:
+        by_code.setdefault(item.code, []).append(item)
+    for code, items in by_code.items():
+        yield from _format_examples(code, map(_describe_finding, items[:_MAX_EXAMPLES]), len(items))
+    if plan.openings:
+        yield "What the broker has done"
+        yield from _format_changes(plan.actions)
+    yield "What to do now"
+    yield "  1. Save this message. A later check may no longer find everything that it lists."
+    yield "  2. Stop the applications and the broker, because new writes make a recovery harder."
+    yield "  3. Run this command, and follow the recovery steps that it prints."
+    yield "     If you have a backup, add --fill-from BACKUP."
+    yield "     If the broker has a configuration file, add --config FILE."
+    yield f"       inspect-db verdict {quote(os.path.abspath(plan.log_dir))}"
+
+
+def _describe_finding(item: Finding) -> str:
+    text = f"{format_location(item, length=False)}: {safe_text(item.message, MAX_MESSAGE_LENGTH)}"
+    lost = describe_lost_data(item.lost)
+    return f"{text} (lost: {lost})" if lost else text
+
+
+def _format_changes(actions: Iterable[Action]) -> Iterator[str]:
+    by_kind: dict[str, list[Action]] = {}
+    for action in actions:
+        by_kind.setdefault(action.kind, []).append(action)
+    for kind, group in by_kind.items():
+        examples = (
+            f"{safe_text(action.path)}: {safe_text(action.message, MAX_MESSAGE_LENGTH)}"
+            for action in group[:_MAX_EXAMPLES]
+        )
+        yield from _format_examples(CHANGES.get(kind, kind), examples, len(group))
+
+
+def _format_examples(title: str, examples: Iterable[str], count: int) -> Iterator[str]:
+    yield f"  {title} ({count:,} times)" if count > 1 else f"  {title}"
+    yield from (f"    {text}" for text in examples)
+    if count > _MAX_EXAMPLES:
+        yield f"    … and {count - _MAX_EXAMPLES:,} more"

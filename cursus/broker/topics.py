@@ -26,7 +26,7 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.aggregates import ScannedEvents
-from cursus.replay.checks.transaction_records import TransactionIndex
+from cursus.replay.checks.transaction_records import Decide, TransactionIndex
 from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import LogContext, PartitionLog
@@ -150,9 +150,17 @@ class Topics:
 
     def markers_between(self, key: Key, first: int, end: int) -> int:
         """Count the transaction markers in a range of offsets, without opening any files."""
-        partition = self._partitions.get(key)
-        visibility = self._visibility.get(key) if partition is None else partition.visibility
+        visibility = self._find_visibility(key)
         return 0 if visibility is None else visibility.markers_between(first, end)
+
+    def is_blocked(self, key: Key, journal_state_of: Decide) -> bool:
+        """Does a lost marker stop the read-committed consumers? This does not open any files."""
+        visibility = self._find_visibility(key)
+        return visibility is not None and visibility.is_blocked(journal_state_of)
+
+    def _find_visibility(self, key: Key) -> Visibility | None:
+        partition = self._partitions.get(key)
+        return self._visibility.get(key) if partition is None else partition.visibility
 
     def segment_stats(self, key: Key) -> tuple[int, int]:
         """Return the number of closed segments and the size of the active segment.

@@ -61,6 +61,8 @@ class Visibility:
         self._unfinished.markers = {
             key: marker for key, marker in index.markers.items() if key in index.data_records
         }
+        #: The transactions from before startup that :meth:`is_blocked` has not seen finished.
+        self._maybe_blocking = list(index.data_records)
         #: The offset of the first record that a commit has added since startup.
         self._first_added_offset: int | None = None
         #: The offsets of all markers, so that consumer lag and record counts can exclude them.
@@ -119,14 +121,27 @@ class Visibility:
         unfinished = self._unfinished
         for key, marker in list(unfinished.markers.items()):
             records = unfinished.data_records.get(key)
-            follows_records = records is None or records.first_offset < marker.offset
-            if (
-                follows_records
-                and marker.offset < hwm
-                and marker_is_valid(marker, journal_state_of(*key))
-            ):
+            if marker.offset < hwm and _resolves(marker, records, journal_state_of(*key)):
                 self.mark_committed(*key)
         return last_stable_offset(unfinished, journal_state_of, first_offset=log_start, high=hwm)
+
+    def is_blocked(self, journal_state_of: Decide) -> bool:
+        """Is the last stable offset held back by a transaction that the broker will not finish?
+
+        Such a transaction is from before startup, and its marker is lost or contradicts the
+        journal. It still blocks after retention has removed its records, until the next startup.
+        A finished transaction is examined only once, so that repeated calls are cheap.
+        """
+        unfinished, keys = self._unfinished, self._maybe_blocking
+        for position in reversed(range(len(keys))):
+            key = keys[position]
+            records, marker = unfinished.data_records.get(key), unfinished.markers.get(key)
+            decision = journal_state_of(*key)
+            if records is None or (marker is not None and _resolves(marker, records, decision)):
+                del keys[position]
+            elif decision is None or decision[0] != "committing":
+                return True
+        return False
 
     def find_maybe_hidden_keys(self, first: int, end: int) -> Collection[TransactionKey]:
         """Return the transactions whose records in a range of offsets may have to be hidden.
@@ -158,6 +173,14 @@ class Visibility:
             offset=record.offset,
             high=hwm,
         )
+
+
+def _resolves(
+    marker: Marker, records: DataRecords | None, decision: tuple[str, int] | None
+) -> bool:
+    """Does a marker follow the records of its transaction, and agree with the journal?"""
+    follows_records = records is None or records.first_offset < marker.offset
+    return follows_records and marker_is_valid(marker, decision)
 
 
 def _find_maybe_hidden_ranges(index: TransactionIndex) -> Iterator[tuple[int, int, TransactionKey]]:

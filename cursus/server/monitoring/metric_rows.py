@@ -72,6 +72,8 @@ class Rows:
     """A copy of the values of all partitions and groups."""
 
     partitions: list[Row] = field(default_factory=list)
+    #: Only the partitions whose read-committed consumers are blocked.
+    blocked: list[Row] = field(default_factory=list)
     groups: list[Row] = field(default_factory=list)
     #: Two rows for each group, for the states ``stable`` and ``empty``. The current one has a 1.
     states: list[Row] = field(default_factory=list)
@@ -86,6 +88,7 @@ class Rows:
         """Yield the name of each gauge, its rows and its column."""
         for column, name in enumerate(_PARTITION_GAUGES, 1):
             yield f"cursus_partition_{name}", self.partitions, column
+        yield "cursus_partition_blocked", self.blocked, 1
         for column, name in enumerate(_GROUP_GAUGES, 1):
             yield f"cursus_consumer_group_{name}", self.groups, column
         yield "cursus_consumer_group_state", self.states, 1
@@ -119,7 +122,10 @@ async def collect_rows(storage: Storage, services: Services | None) -> Rows:
         topic = definition.name
         for partition in range(definition.partitions):
             labels = f'{{partition="{partition}",topic="{topic}"}} '
-            rows.partitions.append((labels, *topics.offsets((topic, partition))))
+            key = (topic, partition)
+            rows.partitions.append((labels, *topics.offsets(key)))
+            if topics.is_blocked(key, storage.decision):
+                rows.blocked.append((labels, 1))
         if yielder.should_pause:
             await yielder.pause()
     for group in storage.groups.states.values():

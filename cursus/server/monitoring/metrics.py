@@ -43,6 +43,9 @@ from cursus.wire.frame import Command
 #: Every metric of the broker with its meaning.
 METRICS: Final[Mapping[str, str]] = {
     "cursus_broker_ready": "1 when /ready answers 200.",
+    "cursus_startup_loss_findings": "Findings of the last start that mean or can mean missing "
+    "data, by topic and code. The topic is empty for other files, such as the transaction journal. "
+    "The values stay until the next start. There is no series without such a finding.",
     "cursus_topic_metadata_restored_topics": "Topics that the last start restored.",
     "cursus_topic_metadata_manifest_load_failure": "1 when the last start refused the manifest "
     "or the topics.",
@@ -65,6 +68,8 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_partition_log_start_offset": "First offset that is kept.",
     "cursus_partition_log_end_offset": "Offset of the next record.",
     "cursus_partition_high_watermark": "Offset up to which consumers can read.",
+    "cursus_partition_blocked": "1 while read-committed consumers cannot read past a transaction, "
+    "because its marker is lost or contradicts the journal. Other partitions have no series.",
     "cursus_consumer_group_members": "Members of a group.",
     "cursus_consumer_group_generation": "Generation of a group. Each rebalance increases it.",
     "cursus_consumer_group_assigned_partitions": "Partitions that are assigned to a member.",
@@ -160,9 +165,13 @@ def _single_counter(name: str, value: float) -> CounterMetricFamily:
 
 
 def collect(readiness: Readiness, runtime: Runtime, clients: Clients | None) -> Iterator[Metric]:
-    """Yield the metrics whose number does not depend on the number of partitions and groups."""
+    """Yield all metrics except those that each partition and each group has."""
     yield _single_gauge("cursus_broker_ready", readiness.is_ready)
     yield from _recovery_metrics(readiness, runtime)
+    losses = _gauge("cursus_startup_loss_findings", ["topic", "code"])
+    for label_values, count in readiness.losses.items():
+        losses.add_metric(label_values, count)
+    yield losses
     yield _single_gauge("cursus_distribution_enabled", 0)
     if runtime.storage is not None:
         yield from _storage_metrics(runtime.storage)

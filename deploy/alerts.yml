@@ -24,6 +24,33 @@ groups:
           description: >-
             Read /ready and follow the runbook. Do not restart the broker in a loop.
 
+      - alert: CursusDataMissing
+        expr: >-
+          sum without (code) (cursus_startup_loss_findings) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            The broker has started, but data may be missing in
+            {{ with $labels.topic }}topic {{ . }}{{ else }}its log directory{{ end }}.
+          description: >-
+            Save the warning that the broker logged at startup. Stop the applications and the
+            broker. Then run `inspect-db verdict LOG_DIR`, with `--fill-from BACKUP` if you have a
+            backup, and follow its steps. A restart can end this alert, but brings no data back.
+
+      - alert: CursusPartitionBlocked
+        expr: >-
+          cursus_partition_blocked == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            Read-committed consumers are blocked in topic {{ $labels.topic }}, partition
+            {{ $labels.partition }}.
+          description: >-
+            The marker of a transaction is lost or contradicts the journal. Stop the applications
+            and the broker. Then run `inspect-db verdict LOG_DIR`, with `--fill-from BACKUP` if you
+            have a backup, and follow its steps.
+
       - alert: CursusPartitionUnwritable
         expr: >-
           cursus_storage_unwritable_partitions > 0
@@ -127,6 +154,42 @@ groups:
             Group {{ $labels.group }} has members and unread records, but commits nothing.
           description: >-
             Check the consumer of topic {{ $labels.topic }}, partition {{ $labels.partition }}.
+
+      # Only for a group that had members during more than 18 of the last 48 hours (108 samples),
+      # because a batch job normally has none.
+      - alert: CursusConsumerGone
+        expr: >-
+          sum without (partition) (delta(cursus_consumer_group_record_lag[6h])) > 0
+          and on (instance, group) cursus_consumer_group_members == 0
+          and on (instance, group)
+          sum_over_time(cursus_consumer_group_state{state="stable"}[48h:10m]) > 108
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Group {{ $labels.group }} has lost its members, and its lag in {{ $labels.topic }} grows.
+          description: >-
+            Start the consumers again, before retention deletes records that they have not read.
+            Run `cursus group describe GROUP` to see the lag.
+
+      # Eight days leave room for a weekly job. A group that has never committed, such as an unused
+      # default-group, does not count.
+      - alert: CursusGroupAbandoned
+        expr: >-
+          sum without (partition) (cursus_consumer_group_record_lag)
+          > sum without (partition) (cursus_consumer_group_record_lag offset 8d)
+          and sum without (partition) (cursus_consumer_group_committed_offset)
+          == sum without (partition) (cursus_consumer_group_committed_offset offset 8d) > 0
+          and on (instance, group) cursus_consumer_group_members == 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Group {{ $labels.group }} has no members and has committed nothing for eight days, and
+            its lag in {{ $labels.topic }} grows.
+          description: >-
+            Start the consumers again, before retention deletes records that they have not read.
+            If nobody needs the group, silence this alert for it.
 
       - alert: CursusTransactionStuck
         expr: >-

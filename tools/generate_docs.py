@@ -207,6 +207,42 @@ def protocol_page() -> str:
     return "\n".join(lines)
 
 
+ALERTS = """\
+## Alerts about missing and unread data
+
+Four of the [alert rules](../deploy/README.md#alerts) tell you that a ready broker lacks data, or
+that records do not reach a group. The [runbook](runbook.md) has the recovery steps.
+
+| Alert | Begins | Ends |
+|---|---|---|
+| `CursusDataMissing` | When the broker has started although its check found a loss, or a possible \
+loss. There is one alert for each topic. | When the broker stops. The alert returns if the next \
+start finds the loss again. |
+| `CursusPartitionBlocked` | When a lost transaction marker has stopped read-committed consumers \
+for a minute. | After a recovery, or when the topic is truncated or deleted. If retention removes \
+the records of the transaction, the consumers stay blocked until you restart the broker. |
+| `CursusConsumerGone` | When a group has had no members for 30 minutes and its lag has grown, if \
+it had members during more than 18 of the last 48 hours. | When a member joins, when the lag has \
+not grown for 6 hours, or at most 30 hours after the last member left. |
+| `CursusGroupAbandoned` | When a group has no members, its last commit is eight days old, and \
+its lag has grown in that time. | When a member joins, the group commits, or its lag has not grown \
+for eight days. |
+
+**The end of `CursusDataMissing` does not mean that the data is back.** A start can change the files
+that showed the loss, for example by creating a missing transaction journal. So save the warning
+that the broker logs at startup. A gap in a log is reported at every start, until a recovery or
+retention removes the gap. If you accept the loss, silence the alert for that topic.
+
+A crash or a power cut does not raise `CursusDataMissing`. Neither does a loss that leaves the same
+files as a crash or as retention: records above the last high-watermark checkpoint, or the oldest
+segments together with their indexes. To find such a loss, pass a backup to `inspect-db verdict`
+with `--fill-from`.
+
+A batch job that commits at least once a week, and has members for less than 9 hours a day, raises
+no alert about its group. Neither does an unused `default-group`.
+"""
+
+
 def broker_page() -> str:
     """The page with the settings, commands and metrics of the broker."""
     from cursus.server.commands.registry import COMMANDS
@@ -258,6 +294,8 @@ def broker_page() -> str:
         "The names of counters end in `_total`.\n",
         "| Metric | Meaning |\n|---|---|",
         *(f"| `{name}` | {meaning} |" for name, meaning in METRICS.items()),
+        "",
+        ALERTS,
     ]
     return "\n".join(lines)
 

@@ -1,0 +1,247 @@
+"""The rules in deploy/alerts.yml fire when they must, and at no other time, as promtool says."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from server.process_help import fetch, get, run_process
+from server.running import Client
+from support.broker_process import BrokerProcess
+from support.lost_data import build_orders, cut, segment, set_checkpoint
+
+from cursus.client import sync
+from cursus.server.monitoring.metrics import METRICS
+from cursus.server.process import Process
+
+ALERTS = Path(__file__).resolve().parents[2] / "deploy" / "alerts.yml"
+needs_promtool = pytest.mark.skipif(
+    shutil.which("promtool") is None, reason="promtool is missing; Debian has it in prometheus"
+)
+#: For each metric its labels, its values on a good day, and its values on a bad day.
+SERIES = {
+    "up": ('job="cursus"', "1x30", "0x30"),
+    "cursus_broker_ready": ("", "1x30", "0x30"),
+    "cursus_startup_loss_findings": ('topic="t",code="c"', "_x30", "1x30"),
+    "cursus_partition_blocked": ('topic="t",partition="0"', "_x30", "1x30"),
+    "cursus_storage_unwritable_partitions": ("", "0x30", "1x30"),
+    "cursus_storage_filesystem_headroom_ready": ("", "1x30", "1x30"),
+    "cursus_storage_filesystem_refused_writes_total": ("", "7x30", "0+1x30"),
+    "cursus_storage_filesystem_free_bytes": ("", "50x30", "10x30"),
+    "cursus_storage_filesystem_total_bytes": ("", "100x30", "100x30"),
+    "cursus_storage_maintenance_failures": ('work="retention"', "0x30", "1x30"),
+    "cursus_broker_client_connections_active": ("", "50x30", "95x30"),
+    "cursus_broker_client_connections_limit": ("", "100x30", "100x30"),
+    "cursus_broker_slow_client_disconnects_total": ('during="answer"', "3x30", "0+1x30"),
+    "cursus_consumer_group_offset_out_of_range": ('group="g",partition="0"', "0x30", "1x30"),
+    "cursus_consumer_group_committed_offset": ('group="g",partition="0"', "1+1x30", "5x30"),
+    "cursus_consumer_group_record_lag": ('group="g",partition="0"', "9x30", "9x30"),
+    "cursus_consumer_group_members": ('group="g"', "1x30", "1x30"),
+    "cursus_consumer_group_state": ('group="g",state="stable"', "1x30", "1x30"),
+    "cursus_consumer_group_unread_partitions": ('group="g"', "0x30", "2x30"),
+    "cursus_transaction_oldest_active_seconds": ("", "20x30", "0+60x30"),
+}
+#: These need days, and have tests of their own.
+ABOUT_EMPTY_GROUPS = {"CursusConsumerGone", "CursusGroupAbandoned"}
+
+
+def run_promtool(
+    tmp_path: Path,
+    series: Mapping[str, str],
+    interval: str = "1m",
+    step: str = "5m",
+    **checks: list[dict[str, Any]],
+) -> None:
+    """Run the rules once in each ``step`` on ``series``, which have a value each ``interval``."""
+    test = {
+        "interval": interval,
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        **checks,
+    }
+    file = {"rule_files": [str(ALERTS)], "evaluation_interval": step, "tests": [test]}
+    (tmp_path / "test.yml").write_text(yaml.safe_dump(file))
+    words = ["promtool", "test", "rules", str(tmp_path / "test.yml")]
+    found = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert found.returncode == 0, found.stdout + found.stderr
+
+
+def expect(time: str, names: set[str], during: str = "1m") -> dict[str, Any]:
+    """The check that exactly these alerts have fired in the period before ``time``."""
+    return {
+        "expr": f'group by (alertname) (last_over_time(ALERTS{{alertstate="firing"}}[{during}]))',
+        "eval_time": time,
+        "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in names],
+    }
+
+
+def test_the_alerts_use_only_metrics_that_exist() -> None:
+    used = set(re.findall(r"\bcursus_\w+", ALERTS.read_text("utf-8")))
+    assert used == set(SERIES) - {"up"}
+    assert {name.removesuffix("_total") for name in used} <= set(METRICS)
+
+
+@needs_promtool
+@pytest.mark.parametrize("bad", [False, True])
+def test_every_alert_fires_on_a_bad_day_and_none_on_a_good_one(tmp_path: Path, bad: bool) -> None:
+    names = set(re.findall(r"- alert: (\w+)", ALERTS.read_text("utf-8"))) - ABOUT_EMPTY_GROUPS
+    series = {f"{name}{{{labels}}}": values[bad] for name, (labels, *values) in SERIES.items()}
+    run_promtool(tmp_path, series, promql_expr_test=[expect("25m", names if bad else set())])
+
+
+@needs_promtool
+@pytest.mark.parametrize(
+    ("topic", "place"), [("orders", "topic orders"), ("", "its log directory")]
+)
+def test_one_alert_names_the_topic_and_the_command(tmp_path: Path, topic: str, place: str) -> None:
+    series = {f'cursus_startup_loss_findings{{topic="{topic}",code="{c}"}}': "1" for c in "ab"}
+    alert = {
+        "exp_labels": {"severity": "critical"} | ({"topic": topic} if topic else {}),
+        "exp_annotations": {
+            "summary": f"The broker has started, but data may be missing in {place}.",
+            "description": "Save the warning that the broker logged at startup. Stop the "
+            "applications and the broker. Then run `inspect-db verdict LOG_DIR`, with "
+            "`--fill-from BACKUP` if you have a backup, and follow its steps. A restart can end "
+            "this alert, but brings no data back.",
+        },
+    }
+    check = {"alertname": "CursusDataMissing", "eval_time": "0m", "exp_alerts": [alert]}
+    run_promtool(tmp_path, series, alert_rule_test=[check])
+
+
+# -- groups without members: a value every 5 minutes, so 12 in an hour and 288 in a day ----------
+
+
+def batch_job(runs: int, busy: int, idle: int) -> tuple[str, str, str]:
+    """The members, committed offset and lag of a job that works, pauses, and begins again."""
+    starts = (1 + run * busy for run in range(runs))
+    committed = " ".join(f"{at}+1x{busy - 1} {at + busy}x{idle - 1}" for at in starts)
+    return f"1x{busy - 1} 0x{idle - 1} " * runs, committed, f"0x{busy - 1} 1+1x{idle - 1} " * runs
+
+
+@needs_promtool
+@pytest.mark.parametrize(
+    ("values", "checks"),
+    [
+        (
+            ("1x287 0x500", "1+1x287 288x500", "0x287 1+1x500"),
+            [
+                expect("24h", set(), during="1d"),
+                expect("24h30m", {"CursusConsumerGone"}),
+                expect("53h", {"CursusConsumerGone"}),
+                expect("55h", set()),
+            ],
+        ),
+        (("1x287 0x100", "1+1x287 288x100", "0x287 0x100"), [expect("30h", set(), during="2d")]),
+        (
+            ("0x2400", "5x2400", "1+1x2400"),
+            [expect("8d", set(), during="8d"), expect("8d1h", {"CursusGroupAbandoned"})],
+        ),
+        (("0x2400", "0x2400", "1+1x2400"), [expect("8d4h", set(), during="9d")]),
+        (batch_job(runs=9, busy=96, idle=192), [expect("8d23h", set(), during="9d")]),
+        (batch_job(runs=2, busy=12, idle=2004), [expect("13d23h", set(), during="14d")]),
+    ],
+    ids=["service ends", "no new records", "abandoned", "unused", "nightly job", "weekly job"],
+)
+def test_a_group_without_members(
+    tmp_path: Path, values: tuple[str, str, str], checks: list[dict[str, Any]]
+) -> None:
+    members, committed, lag = (text.strip() for text in values)
+    # The group is on a pattern, so its series do not all have the same topic.
+    group, partition = 'group="g",topic="order*"', 'group="g",topic="orders",partition="0"'
+    series = {
+        f"cursus_consumer_group_members{{{group}}}": members,
+        f'cursus_consumer_group_state{{{group},state="stable"}}': members,
+        f"cursus_consumer_group_committed_offset{{{partition}}}": committed,
+        f"cursus_consumer_group_record_lag{{{partition}}}": lag,
+    }
+    run_promtool(tmp_path, series, "5m", step="30m", promql_expr_test=checks)
+
+
+# -- real brokers ---------------------------------------------------------------------------------
+
+
+def scrape_after_start(log_dir: Path) -> str:
+    pages = []
+
+    async def scrape(process: Process) -> None:
+        pages.append((await get(process.config.exporter_port, "/metrics")).body.decode())
+
+    run_process(log_dir, scrape)
+    return pages[0]
+
+
+def require_alerts(tmp_path: Path, page: str, names: set[str]) -> None:
+    """Check which alerts fire if a broker serves this page for 20 minutes."""
+    assert "cursus_broker_ready 1.0" in page
+    rows = re.findall(r"(?m)^(cursus_.*) (\S+)$", page)
+    # The disk of the test machine may really be almost full.
+    series = {name: f"{float(value):f}x20" for name, value in rows if "_free_bytes" not in name}
+    run_promtool(tmp_path, series, promql_expr_test=[expect("20m", names, during="20m")])
+
+
+def commit_a_transaction(port: int) -> None:
+    with sync.Client(f"127.0.0.1:{port}") as client:
+        client.create_topic("orders", 1)
+        with client.transaction("pay") as transaction:
+            transaction.put("orders", "a")
+
+
+@needs_promtool
+def test_a_healthy_broker_and_a_crash_raise_no_alert(tmp_path: Path) -> None:
+    log_dir = tmp_path / "logs"
+    with BrokerProcess(log_dir) as broker, broker.client() as client:
+        commit_a_transaction(broker.port)
+        owner = client.values("INIT_PRODUCER_ID", transactional_id="open")
+        client.ask("BEGIN_TXN", **owner)
+        client.ask("TXN_PUBLISH", **owner, topic="orders", seqNum=1, message="x")
+        client.ask("PUBLISH", topic="orders", partition=0, producerId="p", acks=1, message="x")
+        page = fetch(broker.metrics_port, "/metrics").body.decode()
+        broker.kill()
+    assert 'record_lag{group="default-group",partition="0",topic="orders"} 2.0' in page
+    require_alerts(tmp_path, page, set())
+    with segment(log_dir, 0).open("ab") as log:
+        log.write(b"\0\0\1\0torn")
+    set_checkpoint(log_dir, 1)
+    page = scrape_after_start(log_dir)
+    assert 'cursus_transactions{state="open"} 1.0' in page
+    require_alerts(tmp_path, page, set())
+
+
+@needs_promtool
+def test_a_gap_raises_the_alert_at_every_start(tmp_path: Path) -> None:
+    log_dir = build_orders(tmp_path / "logs", committed=9)
+    segment(log_dir, 3).unlink()
+    for _ in range(2):
+        page = scrape_after_start(log_dir)
+        assert 'cursus_startup_loss_findings{code="segment_offsets_gap",topic="orders"} 1.0' in page
+        require_alerts(tmp_path, page, {"CursusDataMissing"})
+
+
+@needs_promtool
+def test_a_lost_marker_raises_the_alert_until_the_topic_is_truncated(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    log_dir, pages = tmp_path / "logs", []
+
+    def truncate(process: Process) -> None:
+        pages.append(fetch(process.config.exporter_port, "/metrics").body.decode())
+        with Client(process.config.broker_port) as client:
+            client.ask("TRUNCATE", topic="orders", expected_revision=1)
+        pages.append(fetch(process.config.exporter_port, "/metrics").body.decode())
+
+    run_process(log_dir, lambda p: asyncio.to_thread(commit_a_transaction, p.config.broker_port))
+    cut(segment(log_dir, 0), 1)
+    run_process(log_dir, lambda process: asyncio.to_thread(truncate, process))
+    assert 'cursus_partition_blocked{partition="0",topic="orders"} 1.0' in pages[0]
+    require_alerts(tmp_path, pages[0], {"CursusDataMissing", "CursusPartitionBlocked"})
+    require_alerts(tmp_path, pages[1], {"CursusDataMissing"})
+    assert 'but data is missing in topic "orders"' in caplog.text
+    assert "committed_transaction_missing_in_log" in caplog.text
+    assert "Do not start" not in caplog.text

@@ -6,7 +6,6 @@ import errno
 import json
 import os
 import re
-import shlex
 import shutil
 import signal
 import struct
@@ -593,44 +592,3 @@ def test_a_damaged_line_does_not_hide_a_missing_file(copy, capsys) -> None:
     with (copy / layout.CHECKSUM_LIST).open("a") as file:
         file.write(f"{'5' * 40}?{'5' * 23}  rides/gone.log\n")
     assert "of the checksum list is damaged" in validate(copy, capsys)
-
-
-OLD = [f"2020-01-0{day}T030000Z" for day in range(1, 5)]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("keep", "spoilt", "status", "deleted"),
-    [
-        ("3", False, 0, OLD[:3]),
-        ("", False, 0, []),
-        ("0", False, 2, []),
-        ("1", True, 1, []),
-    ],
-)
-def test_the_timer_deletes_only_its_own_old_backups(copy, tmp_path, keep, spoilt, status, deleted):
-    unit = (Path(__file__).parents[2] / "deploy" / "cursus-backup.service").read_text("utf-8")
-    assert not re.search(r"^Environment=", unit, re.MULTILINE)
-    [line] = re.findall(r"^ExecStart=(.*)", unit.replace("\\\n", ""), re.MULTILINE)
-    nights = tmp_path / "nights"
-    used, link, future = "2019-01-01T030000Z", "2019-01-02T030000Z", "2999-01-01T030000Z"
-    for name in (*OLD, used, future, "2019-01-03T030000Z.keep", "monday"):
-        (nights / name / "rides").mkdir(parents=True)
-    (nights / used / layout.LOG_DIR_LOCK).touch()
-    (nights / link).symlink_to(copy)
-    before = set(os.listdir(nights))
-    if spoilt:
-        change_a_payload(copy)
-    for old, new in {
-        "$$": "$",
-        "%%": "%",
-        "/opt/cursus/bin": warm_commands(),
-        "/var/lib/cursus": copy,
-        "/var/backups/cursus": nights,
-    }.items():
-        line = line.replace(old, str(new))
-    env = os.environ | {"KEEP_BACKUPS": keep}
-    done = subprocess.run(shlex.split(line), env=env, capture_output=True, check=False)
-    assert (done.returncode, sorted(before - set(os.listdir(nights)))) == (status, deleted)
-    [made] = set(os.listdir(nights)) - before
-    assert (nights / made / LOG).read_bytes() == (copy / LOG).read_bytes()

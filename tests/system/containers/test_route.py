@@ -111,6 +111,13 @@ def follow(site, backup, *, by_verdict):
         for command in backup:
             shell.run(command)
         assert shop(shell, ["order", 400, 800], ["bill", 500])[1] == ORDERS[:500]
+        *_, compare = backup
+        assert "none differs" in shell.run(compare + site.options)
+    intact = (data / SEGMENT).read_bytes()
+    (data / SEGMENT).write_bytes(intact.replace(b"order 0100", b"order 9100"))
+    with site.broker() as shell:
+        assert "has changed since" in " ".join(shell.run(compare + site.options, 4).split())
+    (data / SEGMENT).write_bytes(intact)
     with (data / SEGMENT).open("r+b") as file:
         file.seek(4096)
         file.write(bytes(512))

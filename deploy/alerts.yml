@@ -155,41 +155,24 @@ groups:
           description: >-
             Check the consumer of topic {{ $labels.topic }}, partition {{ $labels.partition }}.
 
-      # Only for a group that had members during more than 18 of the last 48 hours (108 samples),
-      # because a batch job normally has none.
+      # The broker registers default-group itself, so that group counts only after a commit.
+      # To exempt a job that runs less often than hourly, add {group!="NAME"} to the members.
       - alert: CursusConsumerGone
         expr: >-
           sum without (partition) (delta(cursus_consumer_group_record_lag[6h])) > 0
+          and sum without (partition) (changes(cursus_consumer_group_committed_offset[30m])) == 0
           and on (instance, group) cursus_consumer_group_members == 0
-          and on (instance, group)
-          sum_over_time(cursus_consumer_group_state{state="stable"}[48h:10m]) > 108
+          unless sum without (partition)
+          (cursus_consumer_group_committed_offset{group="default-group"}) == 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: >-
-            Group {{ $labels.group }} has lost its members, and its lag in {{ $labels.topic }} grows.
+            Group {{ $labels.group }} has no members, and its lag in {{ $labels.topic }} grows.
           description: >-
             Start the consumers again, before retention deletes records that they have not read.
-            Run `cursus group describe GROUP` to see the lag.
-
-      # Eight days leave room for a weekly job. A group that has never committed, such as an unused
-      # default-group, does not count.
-      - alert: CursusGroupAbandoned
-        expr: >-
-          sum without (partition) (cursus_consumer_group_record_lag)
-          > sum without (partition) (cursus_consumer_group_record_lag offset 8d)
-          and sum without (partition) (cursus_consumer_group_committed_offset)
-          == sum without (partition) (cursus_consumer_group_committed_offset offset 8d) > 0
-          and on (instance, group) cursus_consumer_group_members == 0
-        for: 30m
-        labels: {severity: warning}
-        annotations:
-          summary: >-
-            Group {{ $labels.group }} has no members and has committed nothing for eight days, and
-            its lag in {{ $labels.topic }} grows.
-          description: >-
-            Start the consumers again, before retention deletes records that they have not read.
-            If nobody needs the group, silence this alert for it.
+            Run `cursus group describe GROUP` to see the lag. If nobody needs the group, silence
+            this alert for it.
 
       - alert: CursusTransactionStuck
         expr: >-

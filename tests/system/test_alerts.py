@@ -44,12 +44,11 @@ SERIES = {
     "cursus_consumer_group_committed_offset": ('group="g",partition="0"', "1+1x30", "5x30"),
     "cursus_consumer_group_record_lag": ('group="g",partition="0"', "9x30", "9x30"),
     "cursus_consumer_group_members": ('group="g"', "1x30", "1x30"),
-    "cursus_consumer_group_state": ('group="g",state="stable"', "1x30", "1x30"),
     "cursus_consumer_group_unread_partitions": ('group="g"', "0x30", "2x30"),
     "cursus_transaction_oldest_active_seconds": ("", "20x30", "0+60x30"),
 }
-#: These need days, and have tests of their own.
-ABOUT_EMPTY_GROUPS = {"CursusConsumerGone", "CursusGroupAbandoned"}
+#: This needs hours, and has a test of its own.
+GONE = {"CursusConsumerGone"}
 
 
 def run_promtool(
@@ -90,7 +89,7 @@ def test_the_alerts_use_only_metrics_that_exist() -> None:
 @needs_promtool
 @pytest.mark.parametrize("bad", [False, True])
 def test_every_alert_fires_on_a_bad_day_and_none_on_a_good_one(tmp_path: Path, bad: bool) -> None:
-    names = set(re.findall(r"- alert: (\w+)", ALERTS.read_text("utf-8"))) - ABOUT_EMPTY_GROUPS
+    names = set(re.findall(r"- alert: (\w+)", ALERTS.read_text("utf-8"))) - GONE
     series = {f"{name}{{{labels}}}": values[bad] for name, (labels, *values) in SERIES.items()}
     run_promtool(tmp_path, series, promql_expr_test=[expect("25m", names if bad else set())])
 
@@ -115,7 +114,7 @@ def test_one_alert_names_the_topic_and_the_command(tmp_path: Path, topic: str, p
     run_promtool(tmp_path, series, alert_rule_test=[check])
 
 
-# -- groups without members: a value every 5 minutes, so 12 in an hour and 288 in a day ----------
+# -- groups without members: a value every 5 minutes, so 12 in an hour ---------------------------
 
 
 def batch_job(runs: int, busy: int, idle: int) -> tuple[str, str, str]:
@@ -127,41 +126,28 @@ def batch_job(runs: int, busy: int, idle: int) -> tuple[str, str, str]:
 
 @needs_promtool
 @pytest.mark.parametrize(
-    ("values", "checks"),
+    ("group", "values", "quiet_until", "fires_at"),
     [
-        (
-            ("1x287 0x500", "1+1x287 288x500", "0x287 1+1x500"),
-            [
-                expect("24h", set(), during="1d"),
-                expect("24h30m", {"CursusConsumerGone"}),
-                expect("53h", {"CursusConsumerGone"}),
-                expect("55h", set()),
-            ],
-        ),
-        (("1x287 0x100", "1+1x287 288x100", "0x287 0x100"), [expect("30h", set(), during="2d")]),
-        (
-            ("0x2400", "5x2400", "1+1x2400"),
-            [expect("8d", set(), during="8d"), expect("8d1h", {"CursusGroupAbandoned"})],
-        ),
-        (("0x2400", "0x2400", "1+1x2400"), [expect("8d4h", set(), during="9d")]),
-        (batch_job(runs=9, busy=96, idle=192), [expect("8d23h", set(), during="9d")]),
-        (batch_job(runs=2, busy=12, idle=2004), [expect("13d23h", set(), during="14d")]),
+        ("g", ("1x23 0x50", "1+1x23 24x50", "0x23 1+1x50"), "2h50m", "3h"),
+        ("g", ("0x74", "0x74", "1+1x74"), "30m", "40m"),
+        ("default-group", ("0x74", "5x74", "1+1x74"), "30m", "40m"),
+        ("default-group", ("0x74", "0x74", "1+1x74"), "6h", None),
+        ("g", ("1x23 0x50", "1+1x23 24x50", "0x74"), "6h", None),
+        ("g", batch_job(runs=7, busy=1, idle=11), "6h", None),
     ],
-    ids=["service ends", "no new records", "abandoned", "unused", "nightly job", "weekly job"],
+    ids=["service ends", "never came", "used default", "unused default", "idle", "hourly job"],
 )
-def test_a_group_without_members(
-    tmp_path: Path, values: tuple[str, str, str], checks: list[dict[str, Any]]
-) -> None:
+def test_a_group_without_members(tmp_path, group, values, quiet_until, fires_at):
     members, committed, lag = (text.strip() for text in values)
     # The group is on a pattern, so its series do not all have the same topic.
-    group, partition = 'group="g",topic="order*"', 'group="g",topic="orders",partition="0"'
+    partition = f'group="{group}",topic="orders",partition="0"'
     series = {
-        f"cursus_consumer_group_members{{{group}}}": members,
-        f'cursus_consumer_group_state{{{group},state="stable"}}': members,
+        f'cursus_consumer_group_members{{group="{group}",topic="order*"}}': members,
         f"cursus_consumer_group_committed_offset{{{partition}}}": committed,
         f"cursus_consumer_group_record_lag{{{partition}}}": lag,
     }
-    run_promtool(tmp_path, series, "5m", step="30m", promql_expr_test=checks)
+    checks = [expect(quiet_until, set(), during="7h"), *([expect(fires_at, GONE)] * bool(fires_at))]
+    run_promtool(tmp_path, series, "5m", promql_expr_test=checks)
 
 
 # -- real brokers ---------------------------------------------------------------------------------

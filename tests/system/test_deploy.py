@@ -17,7 +17,6 @@ from server.process_help import run_process
 from server.running import free_port
 
 import cursus
-from cursus.server.monitoring.metrics import METRICS
 from cursus.server.monitoring.readiness import Phase
 from cursus.settings.load import load
 
@@ -90,60 +89,6 @@ def test_the_pod_advertises_its_name_in_the_service() -> None:
     loaded = load(environment={namespace["name"]: "shop", host["name"]: value})
     name = f"{stateful['metadata']['name']}-0.{service['metadata']['name']}.shop.svc"
     assert (loaded.config.advertised_address, list(loaded.warnings)) == ((name, 9000), [])
-
-
-ALERTS = ROOT / "deploy" / "alerts.yml"
-#: For each metric its labels, its values on a good day, and its values on a bad day.
-SERIES = {
-    "up": ('job="cursus"', "1x30", "0x30"),
-    "cursus_broker_ready": ("", "1x30", "0x30"),
-    "cursus_storage_unwritable_partitions": ("", "0x30", "1x30"),
-    "cursus_storage_filesystem_headroom_ready": ("", "1x30", "1x30"),
-    "cursus_storage_filesystem_refused_writes_total": ("", "7x30", "0+1x30"),
-    "cursus_storage_filesystem_free_bytes": ("", "50x30", "10x30"),
-    "cursus_storage_filesystem_total_bytes": ("", "100x30", "100x30"),
-    "cursus_storage_maintenance_failures": ('work="retention"', "0x30", "1x30"),
-    "cursus_broker_client_connections_active": ("", "50x30", "95x30"),
-    "cursus_broker_client_connections_limit": ("", "100x30", "100x30"),
-    "cursus_broker_slow_client_disconnects_total": ('during="answer"', "3x30", "0+1x30"),
-    "cursus_consumer_group_offset_out_of_range": ('group="g",partition="0"', "0x30", "1x30"),
-    "cursus_consumer_group_committed_offset": ('group="g",partition="0"', "1+1x30", "5x30"),
-    "cursus_consumer_group_record_lag": ('group="g",partition="0"', "9x30", "9x30"),
-    "cursus_consumer_group_members": ('group="g"', "1x30", "1x30"),
-    "cursus_consumer_group_unread_partitions": ('group="g"', "0x30", "2x30"),
-    "cursus_transaction_oldest_active_seconds": ("", "20x30", "0+60x30"),
-}
-
-
-def test_the_alerts_use_only_metrics_that_exist() -> None:
-    used = set(re.findall(r"\bcursus_\w+", ALERTS.read_text("utf-8")))
-    assert used == set(SERIES) - {"up"}
-    assert {name.removesuffix("_total") for name in used} <= set(METRICS)
-
-
-@pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="promtool is missing; Debian has it in prometheus"
-)
-def test_every_alert_fires_on_a_bad_day_and_none_on_a_good_one(tmp_path: Path) -> None:
-    count = ALERTS.read_text("utf-8").count("- alert:")
-    firing = 'count(count by (alertname) (ALERTS{alertstate="firing"})) or vector(0)'
-    days = [
-        {
-            "interval": "1m",
-            "input_series": [
-                {"series": f"{name}{{{labels}}}", "values": values[bad]}
-                for name, (labels, *values) in SERIES.items()
-            ],
-            "promql_expr_test": [
-                {"expr": firing, "eval_time": "25m", "exp_samples": [{"value": count * bad}]}
-            ],
-        }
-        for bad in (0, 1)
-    ]
-    (tmp_path / "days.yml").write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": days}))
-    for words in (["check", "rules", ALERTS], ["test", "rules", tmp_path / "days.yml"]):
-        found = subprocess.run(["promtool", *words], capture_output=True, text=True, check=False)
-        assert found.returncode == 0, found.stdout + found.stderr
 
 
 def test_the_newest_entry_of_the_changelog_is_this_version() -> None:

@@ -15,6 +15,7 @@ from campaigns.incidents import (
     access_invariants,
     copy_invariants,
     figure_invariants,
+    restarts,
     step_invariants,
     witness_invariants,
 )
@@ -45,6 +46,8 @@ def history(number, recovered=False):
 def scenario_for_seed(seed, only=WEIGHTS):
     """Return the fault scenario of a seed. Its ``story`` describes the injected faults."""
     days = history(seed // PER_HISTORY, is_at(AFTER_A_RECOVERY, seed, only))
+    if restarts.is_restarted(seed):
+        return restarts.RestartScenario(seed, days)
     return (
         BackupFaultScenario(seed, days)
         if seed >= WITNESSED_FROM
@@ -99,6 +102,10 @@ def _check(scenario, operator, counts, story):
     verdict = json.loads(operator.verdict())
     yield from copy_invariants.the_verdict_is_about_the_files(verdict, operator)
     yield from copy_invariants.a_salvage_knows_what_it_lacks(scenario, operator)
+    if restart := scenario.restart:
+        counts.update(restart.count())
+        yield from restarts.only_proven_losses_get_a_gap(restart)
+        yield from restarts.the_strict_verdict_shows_the_loss(restart, operator)
     if witnessed := isinstance(scenario, BackupFaultScenario):
         witnesses = witness_invariants.Witnesses(scenario)
         operator.has_rotten_backup = scenario.has_rotten_backup
@@ -200,6 +207,8 @@ def _check(scenario, operator, counts, story):
                 scenario, verdict, operator, outcome
             )
             found += witness_invariants.wanted_orphans_come_back(scenario, outcome)
+            if restart:
+                found += restarts.check_restarted_application(scenario, outcome)
             if other:
                 counts["compared with a recovery"] += 1
                 found += step_invariants.a_recovery_is_no_better(scenario, outcome, other, offers)

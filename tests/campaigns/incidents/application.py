@@ -137,10 +137,19 @@ class Application:
             unread = self.served(topic, partition, committed.get(partition, 0))
             if taken := unread[:most]:
                 entries += [entry for entry, _ in taken]
-                end = self.storage.partition(topic, partition).hwm
+                end = self._find_readable_end(topic, partition)
                 offsets[partition] = end if taken == unread else taken[-1][1] + 1
         self.received[group] += entries
         return entries, offsets
+
+    def _find_readable_end(self, topic, number):
+        """This is below the high watermark if a lost marker blocks the consumers."""
+        engine = self.storage.inner
+        partition = engine.topics.partition(topic, number)
+        log = partition.log
+        return partition.visibility.advance_last_stable_offset(
+            engine.decision, log.log_start, log.hwm
+        )
 
     def read(self, group, most=None):
         entries, offsets = self.poll(group, most)

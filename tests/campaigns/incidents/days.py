@@ -115,7 +115,7 @@ def run_days(seed: int, root: Path, earlier=(), ledger=None) -> Days:
                 _age(app, day)
             _open_the_office(app, len(earlier) + day, witnessed)
             [_first_morning, _second_morning, _third_morning][day](app)
-            for step in _work(app):
+            for step in list_work(app):
                 if day == 2:
                     days.moments += recorder.moments_of(step, app)
                 else:
@@ -136,12 +136,12 @@ def run_broker_on(start: CrashImage, rng, work) -> CrashImage:
 def another_day(app):
     """Less work than on a usual day, or as much."""
     app.set_up()
-    steps = list(_work(app))
+    steps = list(list_work(app))
     for step in steps[: app.rng.choice([4, len(steps) // 3, len(steps)])]:
         step()
 
 
-def _work(app):
+def list_work(app):
     """Each round ends with unread records, so that a wrong position shows in both directions."""
     rng = app.rng
     for _ in range(3):

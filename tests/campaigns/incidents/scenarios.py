@@ -150,6 +150,8 @@ class FaultScenario:
     #: The records of a compacted topic that only a backup shows as lost, the removed records that
     #: an accident has put back, and the orphans that the operator wants back.
     lost_keys = revived = wanted_back = frozenset()
+    #: What a broker has done on the damage before anybody looked (``restarts.py``).
+    restart = None
 
     def __init__(self, seed: int, days: Days, only=WEIGHTS, chosen=None):
         self.rng = rng = random.Random(f"mishap {seed}")

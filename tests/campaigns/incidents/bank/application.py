@@ -9,7 +9,7 @@ import asyncio
 import random
 import shutil
 import zlib
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
@@ -22,6 +22,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.broker.machine import this_machine
 from cursus.formats.record import Record
+from cursus.storage.errors import StoreError
 from cursus.storage.log.compaction import compact_copies
 
 TOPICS = {
@@ -100,12 +101,13 @@ class Bank:
                 self.storage.register_group(GROUP, "orders", 1)
             yield
 
-    def run_day(self):
+    def run_day(self, *, checkpoints=0):
         """Work in a random order. The day may end with an open transaction."""
         rng = self.rng
         steps = [self._transfer] * 10 + [self._take_orders, self.run_worker] * 4
         steps += [self._book] * 8 + [self._set_limits, self._roll] * 3
         steps += [self.storage.compact_journal] * (rng.random() < 0.6)
+        steps += [self.storage.checkpoint] * checkpoints
         for step in rng.sample(steps, len(steps)):
             step()
         self.storage.compact("limits", 0)
@@ -113,6 +115,13 @@ class Bank:
             self.storage.run(self._run_transaction("teller0", self._make_transfer(), "open"))
         if rng.random() < 0.25:
             self.storage.compact_journal()
+
+    def resume_work(self):
+        """Do a little of each kind of work on a store that may have lost records."""
+        steps = [self._transfer, self._take_orders, self.run_worker, self._book, self._set_limits]
+        for step in self.rng.choices(steps, k=self.rng.choice([0, 4, 12, 12])):
+            with suppress(StoreError):  # the aggregates of a partition that lacks a version
+                step()
 
     def outdate_snapshots(self):
         """Lose events but not their snapshots, which the broker withdraws at the next event."""

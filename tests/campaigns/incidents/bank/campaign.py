@@ -18,13 +18,16 @@ from multiprocessing import get_context
 from pathlib import Path
 from types import SimpleNamespace
 
+from campaigns.incidents import restarts
 from campaigns.incidents.advice import read_results
 from campaigns.incidents.application import Entry
 from campaigns.incidents.bank import invariants
 from campaigns.incidents.bank.application import Bank
 from campaigns.incidents.bank.damage import Damage, IntactFrames, find_lost_heads, read_logs
 from campaigns.incidents.days import Days
+from campaigns.incidents.history import copy_of
 from campaigns.incidents.recovery import Operator
+from inspect_db.check.judgement import judge
 
 LIST = "incomplete_transactions"
 #: For these incidents, the lists may have ``MAX_RATIO`` times the really incomplete transactions.
@@ -43,7 +46,11 @@ _NO_FILES = SimpleNamespace(
 
 
 class Trial:
-    """One seed: two days, an incident, two more days and a second incident."""
+    """One seed: two days, an incident, two more days and a second incident.
+
+    In the even seeds, the broker and the bank restart on the damage before anybody looks. The days
+    before it may then end with a kill.
+    """
 
     def __init__(self, seed: int, work: Path, *, keeps_evidence: bool):
         self.rng, self.work = random.Random(f"bank {seed}"), work
@@ -52,11 +59,13 @@ class Trial:
         self.bank = Bank(self.operator.logs, self.rng, reuses_ids=seed % 3 != 2)
         self.story = [f"seed {seed}, {'reused' if self.bank.reuses_ids else 'unique'} IDs"]
         self.counts = Counter()
+        self.restarts = seed % 2 == 0
         #: The history and the records of each backup.
         self.backups = {}
         #: The kinds of faults since the last recovery. A verdict also lists a gap that was kept.
         self.faults = set()
         self.without_first_events = set()
+        self.has_unprovable_loss = False
 
     def run(self):
         """Yield the violations."""
@@ -64,6 +73,8 @@ class Trial:
             before = self._run_days(self.work / f"backup-{number}")
             yield from _prefix("before the damage", self._check_snapshots(before))
             yield from _prefix(f"incident {number}", self._run_incident(number, before))
+            if self.has_unprovable_loss:
+                return  # the ledger and the store differ in ways that no file shows
 
     def _run_days(self, backup):
         bank = self.bank
@@ -75,10 +86,17 @@ class Trial:
         if self.rng.random() < 0.5:
             bank.outdate_snapshots()
             self.counts["incidents with withdrawn snapshots"] += 1
+        is_killed, killed = self.restarts and self.rng.random() < 0.5, self.work / "killed"
         with bank.running():
             bank.reuse_versions()
-            bank.run_day()
+            bank.run_day(checkpoints=4 * is_killed)
             view = bank.read_view()
+            if is_killed:
+                _copy(bank.logs, killed)
+        if is_killed:
+            shutil.rmtree(bank.logs)
+            killed.rename(bank.logs)
+            self.story.append("killed")
         committed = {entry for it in bank.ledger.commits[known:] for entry in it.entries}
         assert committed <= set(view.records), "new commits are not delivered"
         return view
@@ -96,11 +114,18 @@ class Trial:
 
     def _inject_damage(self, number, before):
         bank, operator = self.bank, self.operator
-        healthy = read_logs(bank.logs)
-        damage = Damage(bank.logs, self.rng)
-        intact = IntactFrames(healthy, read_logs(bank.logs))
+        healthy, healthy_files = read_logs(bank.logs), copy_of(bank.logs)
+        damage = Damage(bank.logs, self.rng, before_a_restart=self.restarts)
+        intact, lost_heads = IntactFrames(healthy, read_logs(bank.logs)), find_lost_heads(healthy)
+        restart = self._restart(healthy_files) if self.restarts else None
+        if restart:
+            damage.story.append("restarted")
+            intact = IntactFrames(read_logs(bank.logs), read_logs(bank.logs))
+            # Concurrent tellers do not finish in the order of their records.
+            new_records = sorted(restart.new_records, key=intact.offsets.get)
+            before = replace(before, records=before.records + new_records)
         truth = invariants.Truth(
-            deepcopy(bank.ledger), before, intact, self._choose_backup(), find_lost_heads(healthy)
+            deepcopy(bank.ledger), before, intact, self._choose_backup(), lost_heads
         )
         self.faults |= damage.kinds
         story = [*damage.story, *(f"with {path.name}" for path in operator.backups)]
@@ -109,17 +134,32 @@ class Trial:
         if self.keeps_evidence:
             _copy(bank.logs, self.work / f"damaged-{number}")
             (self.work / f"verdict-{number}.txt").write_text(operator.verdict(""))
-        return damage, truth
+        return damage, truth, restart
+
+    def _restart(self, healthy):
+        """Run the bank on the damage. Return ``None`` if the broker refuses to start."""
+        bank, damaged = self.bank, copy_of(self.bank.logs)
+        if judge(str(bank.logs)).verdict == "refuses":
+            return None
+        known = len(bank.ledger.written)
+        with bank.running():
+            restart = restarts.Restart(healthy, damaged, bank.storage)
+            bank.resume_work()
+        restart.new_records = bank.ledger.written[known:]
+        self.counts.update(restart.count())
+        return restart
 
     def _run_incident(self, number, before):
         bank, operator = self.bank, self.operator
-        damage, truth = self._inject_damage(number, before)
+        damage, truth, restart = self._inject_damage(number, before)
+        if restart:
+            yield from restarts.only_proven_losses_get_a_gap(restart)
+            yield from restarts.the_strict_verdict_shows_the_loss(restart, operator)
         verdict = json.loads(operator.verdict())
         steps, listed = verdict["way_out"], verdict[LIST]
         rows, stored_findings = self._read_tables(LIST, "findings")
         salvage = self._prepare_salvage(steps, number)
         saved_text = self._follow(steps)
-        yield from _prefix("salvage", self._check_salvage(truth, salvage))
         with bank.running():
             view = bank.read_view()
             bank.run_worker(["commit"])
@@ -127,6 +167,13 @@ class Trial:
             later = bank.read_view()
 
         delivered = view.records
+        if restart:
+            yield from invariants.the_restart_hides_nothing(truth, restart, bank.ledger, delivered)
+            self.has_unprovable_loss = restart.reuses_offsets
+        if self.has_unprovable_loss:
+            yield from invariants.only_committed_records_are_delivered(truth, delivered)
+            return
+        yield from _prefix("salvage", self._check_salvage(truth, salvage))
         yield from _check_records(truth, delivered)
         yield from _prefix("verdict", _check_list(truth, delivered, listed))
         if operator.recovered:

@@ -39,13 +39,19 @@ def find_lost_heads(before: dict[Path, bytes]) -> set[Entry]:
 
 
 class Damage:
-    """Injects one to three faults. ``kinds`` has their methods, and ``story`` describes them."""
+    """Injects one to three faults. ``kinds`` has their methods, and ``story`` describes them.
 
-    def __init__(self, logs: Path, rng: random.Random):
+    ``before_a_restart`` prefers the faults on which a broker starts.
+    """
+
+    def __init__(self, logs: Path, rng: random.Random, *, before_a_restart=False):
         self.logs, self.rng, self.story, self.topics = logs, rng, [], set()
         in_logs = [self.zero_sectors, self.lose_tail, self.lose_segment]
-        faults = rng.choices(in_logs, [7, 2, 1], k=rng.choice([1, 1, 1, 2]))
-        if rng.random() < 0.35:
+        weights = [7, 2, 1]
+        if before_a_restart:
+            in_logs, weights = [*in_logs, self.lose_last_segment], [1, 12, 2, 5]
+        faults = rng.choices(in_logs, weights, k=rng.choice([1, 1, 1, 2]))
+        if rng.random() < 0.35 and not before_a_restart:
             others = [self.zero_journal, self.cut_journal, self.lose_journal, self.zero_snapshots]
             faults = faults * (rng.random() < 0.75) + rng.choices(others, [2, 1, 2, 4])
         self.kinds = {fault.__name__ for fault in faults}
@@ -63,7 +69,12 @@ class Damage:
         self._cut(path, self.rng.choice([size, frame_start]))
 
     def lose_segment(self):
-        path = self.rng.choice(self._choose_log())
+        self._remove_segment(self.rng.choice(self._choose_log()))
+
+    def lose_last_segment(self):
+        self._remove_segment(self._choose_log()[-1])
+
+    def _remove_segment(self, path):
         self._remove(path)
         if self.rng.random() < 0.5:
             self._remove(path.with_suffix(".index"))

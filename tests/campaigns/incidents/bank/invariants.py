@@ -8,6 +8,7 @@ import re
 from collections import Counter
 from dataclasses import dataclass
 
+from campaigns.incidents import restarts
 from campaigns.incidents.advice_invariants import bounds
 from campaigns.incidents.application import Entry
 from campaigns.incidents.bank.application import Commit, Ledger, View
@@ -188,6 +189,18 @@ def each_order_is_processed_once(truth, written, view, impact):
     announced = sum(bounds(row)[1] for row in impact if row["measure"] == "read_again")
     if repeated > announced:
         yield f"{repeated} orders get a second receipt, but {announced} were announced"
+
+
+def the_restart_hides_nothing(truth, restart, ledger, delivered):
+    """Compaction may remove a limit, so only the other topics count. The worker has caught up."""
+    kept = {it for it in (*restart.new_records, *truth.in_backup) if it.topic != "limits"}
+    served = set(delivered).union(it for it in ledger.written if it not in kept)
+    yield from restarts.no_new_record_is_hidden(restart, served)
+    yield from restarts.a_backup_fills_the_gap(restart, truth.in_backup, served)
+    processed = {entry.key for entry in ledger.written if entry.topic == "receipts"}
+    yield from restarts.no_group_skips_a_new_record(
+        restart, "the worker", "orders", lambda entry: entry.key in processed
+    )
 
 
 def count_transactions(truth, delivered, listed) -> Counter:

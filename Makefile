@@ -140,11 +140,13 @@ fuzz: setup
 		tests/inspector/diff tests/inspector/fleet -n $(JOBS) --full-size --accidents 500
 
 # The salvage of 2,000 directories after accidents, and the verdict's advice for 500 of them and
-# for 500 with two backups. Then what a bank sees after two incidents, 300 times; over an hour.
+# for 500 with two backups. Then 300 of which half restart before the verdict, and what a bank sees
+# after two incidents, 300 times; over an hour.
 incidents: setup
 	@$(CAMPAIGN) -m campaigns.incidents.campaign
 	@$(CAMPAIGN) -m campaigns.incidents.advice
 	@$(CAMPAIGN) -m campaigns.incidents.advice --first 1000000
+	@$(CAMPAIGN) -m campaigns.incidents.advice --first 500000 --count 300
 	@$(CAMPAIGN) -m campaigns.incidents.pairs
 	@$(CAMPAIGN) -m campaigns.incidents.bank.campaign
 

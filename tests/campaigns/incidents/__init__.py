@@ -19,5 +19,9 @@ only the verdicts::
     cd tests && python -m campaigns.incidents.advice --first 1000000 --count 500
     cd tests && python -m campaigns.incidents.pairs --first 0 --count 300
 
+``restarts`` lets the broker and the application run on the damage before the verdict::
+
+    cd tests && python -m campaigns.incidents.advice --first 500000 --count 300
+
 The package ``bank`` follows the advice in the same way, and checks transactions and aggregates.
 """

@@ -119,6 +119,7 @@ def _describe_aggregates(
     salvage: DirectorySalvage, losses: Losses, lost_versions: LostVersions, *, rebuilds: bool
 ) -> Iterator[str]:
     """Name the aggregates that go back furthest, and count the others."""
+    yield from _describe_overtaken_aggregates(losses)
     rollbacks: list[_Rollback] = []
     uncertain_topics = set()
     for key, loss in losses.items():
@@ -148,6 +149,20 @@ def _describe_aggregates(
         )
     if rollbacks or uncertain_topics:
         yield "New events reuse those versions, so rebuild projections that store versions."
+
+
+def _describe_overtaken_aggregates(losses: Losses) -> Iterator[str]:
+    """Name the aggregates that have continued without their lost events."""
+    names_by_topic: dict[str, list[str]] = {}
+    for (topic, _), loss in losses.items():
+        if loss.overtaken_aggregates:
+            names_by_topic.setdefault(topic, []).extend(loss.overtaken_aggregates)
+    for topic, names in sorted(names_by_topic.items()):
+        yield (
+            f'New events of {format_names(sorted(names))} in "{shorten(topic)}" have taken the '
+            "versions of lost events, so a recovery cannot put those back. The state of these "
+            "aggregates lacks the lost events until the application appends them again."
+        )
 
 
 def _find_rollbacks(

@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 import os
 from bisect import bisect_left, bisect_right
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -97,6 +97,8 @@ class Loss:
     offsets_in_backups: dict[str, int] = field(default_factory=dict)
     #: Why a backup does not fill a hole.
     fill_refusals: tuple[str, ...] = ()
+    #: The aggregates whose lost events cannot come back, because newer ones have their versions.
+    overtaken_aggregates: Collection[str] = ()
     #: The number of saved versions of each aggregate, and the highest one.
     versions: dict[bytes, tuple[int, int]] = field(default_factory=dict)
     #: The version of each aggregate after a restore, which stops at the first missing one.
@@ -232,6 +234,7 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.salvaged_records = salvaged.records
     loss.backup_records = sum(item.records for item in salvaged.filled)
     loss.fill_refusals = salvaged.fill_refusals
+    loss.overtaken_aggregates = log.overtaken_aggregates
     loss.refilled_gaps = [
         item
         for item in salvaged.filled

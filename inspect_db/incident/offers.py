@@ -309,7 +309,12 @@ def _list_warnings(item: Leftover, plan: Plan, context: CommandContext) -> Itera
     """Yield what the operator must know before using the saved records."""
     if may_fail_checksum(item.backup.plan.findings, item.topic):
         yield "In this topic, the backup differs from its checksum list, so records may be wrong."
-    definitions = (it.manifest.by_name.get(item.topic) for it in (plan, item.backup.plan))
+    definitions = [it.manifest.by_name.get(item.topic) for it in (plan, item.backup.plan)]
+    if item.kind == "more_records" and any(it and it.event_sourcing for it in definitions):
+        yield (
+            "The broker rejects a saved event whose version a newer event has taken, so let the "
+            "application append it as a new event."
+        )
     is_compacted = any(it and "compact" in it.policy.cleanup_policy for it in definitions)
     if is_compacted and item.kind in _KINDS_SENT_BY_HAND:
         yield (

@@ -102,7 +102,8 @@ def assess_empty_directory(
         state = "has only a transaction journal"
         warning += (
             " The journal may have commits that are newer than the backup. To save their records, "
-            "run `inspect-db salvage` on the archive that this command creates."
+            "run `inspect-db salvage` on the archive that this command creates. That also saves "
+            "records which the backup has, so compare them before you send any."
         )
     steps = [
         cutover.STOP,

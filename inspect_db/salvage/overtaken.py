@@ -41,7 +41,6 @@ class Overtaken:
 
     resent: list[int] = field(default_factory=list)
     events: list[int] = field(default_factory=list)
-    aggregates: set[str] = field(default_factory=set)
 
 
 def withdraw_overtaken_copies(log: Log, known_end: int = 0) -> Overtaken:
@@ -78,7 +77,7 @@ def _compare_copies(log: Log, copies: Extents, later: Extents, result: Overtaken
             result.resent.append(record.offset)
         elif reuses_version:
             result.events.append(record.offset)
-            result.aggregates.add(os.fsdecode(record.key))
+            log.overtaken_aggregates.add(os.fsdecode(record.key))
 
 
 def _identify(record: Record) -> tuple[object, ...]:

@@ -33,6 +33,7 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.evidence.checksums import is_verified, may_fail_checksum
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
@@ -427,7 +428,8 @@ class Comparison:
         """May a topic that has lost all its records to damage count as the backup's topic?
 
         It may if both manifests declare it, the directory's manifest is up to date, and neither the
-        settings nor the groups suggest that the topic was created again.
+        settings nor the groups suggest that the topic was created again. Records that a broker has
+        added after the loss change nothing about that.
         """
         plan = self.plan
         ours = plan.manifest.by_name.get(topic)
@@ -435,7 +437,7 @@ class Comparison:
         if ours is None or theirs is None or topic == layout.INTERNAL_TOPIC:
             return False
         logs = (item.log for key, item in plan.partitions.items() if key[0] == topic)
-        if topic not in self._damaged_topics or any(log.record_count for log in logs):
+        if topic not in self._damaged_topics or not all(map(_was_emptied, logs)):
             return False
         if any(item.code in codes_with(Trait.STALE_MANIFEST) for item in plan.findings):
             return False
@@ -457,6 +459,15 @@ class Comparison:
             group = ours.groups.get(name)
             if group is not None and group.epoch > theirs.epoch and topic in theirs.offsets:
                 yield name
+
+
+def _was_emptied(log: CheckedLog) -> bool:
+    """Has the log no record, except those after the gap that a start on an emptied log leaves?"""
+    if not log.record_count:
+        return True
+    # A broker closes an empty segment for no other reason, and compaction would leave a marker.
+    first = log.segments[0].segment
+    return not (first.size or first.gaps_allowed)
 
 
 def _find_lifecycle_epoch(plan: Plan, topic: str) -> int:

@@ -62,6 +62,22 @@ def test_the_verdict_counts_the_loss_after_the_start(logs):
     assert figures(document)["rides", "destroyed"] == ("exact", 10)
 
 
+@pytest.mark.parametrize(("read_before", "missed"), [(13, 10), (26, 4), (30, None)])
+def test_a_group_that_has_passed_the_gap_may_miss_what_a_backup_restores(logs, read_before, missed):
+    def commit(offset):
+        with BlockingRuntime.start(str(logs)) as runtime:
+            runtime.storage.commit_offsets("notify", "rides", {0: offset})
+
+    commit(read_before)
+    backup = copy(logs, Path("backup").resolve())
+    os.truncate(logs / ACTIVE, 10)
+    commit(30)
+    rows = figures(verdict_document(logs, backup))
+    assert rows["rides", "recoverable"] == ("exact", 10)
+    assert rows.get(("notify", "never_read")) == (missed and ("at_most", missed))
+    assert ("billing", "never_read") not in rows
+
+
 def keep_only_journal(logs):
     for path in logs.iterdir():
         if path.name != layout.JOURNAL:

@@ -78,8 +78,12 @@ def test_the_report_names_the_events_that_stay_lost_and_asks_for_no_other_backup
         'no backup fills 2 events of "a", because newer events have taken the same versions',
     )
     document = verdict_document("logs", "backup")
-    assert not any("another backup" in step["text"] for step in document["way_out"])
-    assert [it["records"] for it in document["offers"] if it["kind"] == "more_records"] == [2]
+    steps = " ".join(step["text"] for step in document["way_out"])
+    assert "another backup" not in steps
+    assert 'New events of "a" in "t" have taken the versions of lost events' in steps
+    [offer] = (it for it in document["offers"] if it["kind"] == "more_records")
+    assert offer["records"] == 2
+    assert "append it as a new event" in offer["text"]
 
 
 @pytest.mark.parametrize(
@@ -102,3 +106,27 @@ def test_long_runs_are_compared_too(restart):
 
     report, lines = restart(publish, make(1, 100), make(100, 200), make(100, 300))
     assert (" ".join(it["value"] for it in lines), report.complete) == (make(1, 300), True)
+
+
+def test_a_backup_fills_a_log_that_had_lost_all_its_records(restart):
+    report, lines = restart(publish, "", "p1=a p2=b", "q1=c")
+    assert (" ".join(it["value"] for it in lines), report.complete) == ("p1=a p2=b q1=c", True)
+
+
+def test_a_backup_of_a_deleted_topic_does_not_fill_its_successor(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for life in ("old", "new"):
+        with BlockingRuntime.start("logs") as runtime:
+            if life == "new":
+                runtime.storage.delete_topic("t")
+            runtime.storage.create_topic("t", {"partitions": 1})
+            runtime.storage.register_group("g", "t", 1)
+            publish(runtime.storage, f"p1={life} p2={life}")
+            runtime.storage.commit_offsets("g", "t", {0: 2})
+        if life == "old":
+            copy("logs", "backup")
+    os.truncate(f"logs/{LOG}", 0)
+    with BlockingRuntime.start("logs") as runtime:
+        publish(runtime.storage, "q1=c")
+    report = salvage_with_report("logs", "saved", fill_from=["backup"])
+    assert (report.partitions[0].records, report.complete) == (1, False)

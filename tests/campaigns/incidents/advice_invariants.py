@@ -92,9 +92,12 @@ def facts(scenario, outcome):
     before_renames = _intact(scenario, scenario.unmoved)
     # A startup writes the records of a decided commit in any case.
     due = {entry for entry in scenario.traces.absent() if scenario.traces.is_due(entry)}
+    new_records = scenario.restart.new_records if scenario.restart else ()
+    new_versions = {(entry.key, entry.version) for entry in new_records}
     for entry in ledger.records.keys() - served:
         found["lost"][None, *entry[:2]] += 1
-        if entry.version and entry not in before_renames:
+        is_reused = (entry.key, entry.version) in new_versions
+        if entry.version and entry not in before_renames and not is_reused:
             found["missing_versions"][entry.key, *entry[:2]] += 1
     kept = _intact(scenario, scenario.files) | due | outcome.changed
     for entry in (served & ledger.records.keys()) - kept:
@@ -102,6 +105,8 @@ def facts(scenario, outcome):
     for group, topic in GROUPS.items():
         received = set(outcome.received[group])
         for entry in (entry for entry in outcome.published if entry.topic == topic):
+            if (group, entry) in scenario.passed_in_gaps and entry not in served:
+                continue  # the figures predict the future, and count this record as destroyed
             before = (group, entry) in ledger.processed
             if before == (entry in received):
                 found["read_again" if before else "never_read"][group, *entry[:2]] += 1
@@ -220,7 +225,8 @@ def _may_be_unnamed(scenario, outcome, key):
     version, state = scenario.ledger.snapshots.get(key, (0, ""))
     if state.encode() in scenario.traces.snapshots:
         shown.append(version)
-    return all(entry in known for entry in events[: max(shown, default=0)])
+    versions = {entry.version for entry in events if entry in known}
+    return versions >= set(range(1, max(shown, default=0) + 1))
 
 
 def no_figure_is_needlessly_unknown(scenario, impact):

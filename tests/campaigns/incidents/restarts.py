@@ -263,6 +263,14 @@ class RestartScenario(FaultScenario):
             with suppress(StoreError):  # the aggregates of a partition that lacks a version
                 step()
         restart.new_records = [it for it in app.ledger.records if it not in self.ledger.records]
+        self.passed_in_gaps = {
+            (group, entry)
+            for entry in traces.Traces(self.files, self.ledger).absent()
+            for group, topic in GROUPS.items()
+            if entry.topic == topic and (group, entry) not in app.ledger.processed
+            if self.ledger.records[entry]
+            < storage.groups[group].offsets.get(topic, {}).get(entry.partition, 0)
+        }
         self.ledger = app.ledger
         # The start has removed the signs of a crash, and those of the losses without a whole gap.
         self.accidents = [

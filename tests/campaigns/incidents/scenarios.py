@@ -152,6 +152,8 @@ class FaultScenario:
     lost_keys = revived = wanted_back = frozenset()
     #: What a broker has done on the damage before anybody looked (``restarts.py``).
     restart = None
+    #: Each group with each lost record that it has passed after that restart, without reading it.
+    passed_in_gaps = frozenset()
 
     def __init__(self, seed: int, days: Days, only=WEIGHTS, chosen=None):
         self.rng = rng = random.Random(f"mishap {seed}")

@@ -96,6 +96,7 @@ def no_group_skips_a_record(scenario, outcome, verdict, recovered):
 
     If a step gives the consumers a new group, the old one does not count. If records were
     published after a loss and the directory is kept, the impact may announce the skip instead.
+    It may also announce restored records that a group has passed while they were missing.
     """
     if scenario.accidents[0].names[0] == "another history":
         return  # the ledger does not have what groups have read in the other directory
@@ -108,5 +109,9 @@ def no_group_skips_a_record(scenario, outcome, verdict, recovered):
         skipped = due - done - set(outcome.received[group])
         rows = (it for it in verdict["impact"] if it["measure"] == "never_read")
         announced = sum(bounds(it)[1] for it in rows if it["group"] in {None, group})
-        if len(skipped) > (announced if may_announce else 0) and f'"{group}"' not in replaced:
+        were_passed = all((group, entry) in scenario.passed_in_gaps for entry in skipped)
+        if (
+            len(skipped) > (announced if may_announce or were_passed else 0)
+            and f'"{group}"' not in replaced
+        ):
             yield f"{group} skips {len(skipped)} records that exist, such as {min(skipped)}"

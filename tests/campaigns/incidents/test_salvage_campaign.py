@@ -39,6 +39,12 @@ def test_the_way_out_costs_what_the_verdict_announces(size):
     assert counts["recoveries"] >= 3
 
 
+def test_a_backup_fills_the_gap_on_which_the_application_has_run():
+    counts, broken = advice.run([500_020])
+    assert broken == []
+    assert (counts["lost ends: proven"], counts["recoveries"]) == (2, 1)
+
+
 @pytest.mark.full_size
 def test_a_backup_restores_a_changed_record_unless_it_has_the_damage_itself():
     """These seeds compare with backups. One record is restored, and one good record is kept."""

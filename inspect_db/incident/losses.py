@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 import os
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -91,9 +91,9 @@ class Loss:
     salvaged_records: int = 0
     backup_records: int = 0
     restored_backup_records: int = 0
-    #: The restored ranges in which a running broker may have served nothing, and the offset of each
-    #: group in a backup, which shows what it had read before the loss.
-    refilled_gaps: list[FilledRange] = field(default_factory=list)
+    #: The restored ranges that consumers can have skipped, each with the end of its gap.
+    refilled_gaps: list[tuple[int, FilledRange]] = field(default_factory=list)
+    #: The offset of each group in a backup, which shows what it had read before the loss.
     offsets_in_backups: dict[str, int] = field(default_factory=dict)
     #: Why a backup does not fill a hole.
     fill_refusals: tuple[str, ...] = ()
@@ -127,14 +127,13 @@ class Loss:
         )
 
     def count_passed(self, group: str, offset: int) -> Count:
-        """The restored records below a group's ``offset``, which it may have passed as a gap."""
+        """The restored records that a group may have passed as a gap, to reach ``offset``.
+
+        An offset inside a gap was committed before the loss.
+        """
         start = self.offsets_in_backups.get(group, 0)
-        return Count.at_most(
-            sum(
-                min(it.records, max(0, min(it.last + 1, offset) - max(it.first, start)))
-                for it in self.refilled_gaps
-            )
-        )
+        passed = (part for gap_end, part in self.refilled_gaps if gap_end <= offset)
+        return Count.at_most(sum(min(it.records, max(0, it.last + 1 - start)) for it in passed))
 
     def count_left_out(self, start: int = 0) -> Count:
         """The intact records from ``start`` on that a restore does not send."""
@@ -235,13 +234,7 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.backup_records = sum(item.records for item in salvaged.filled)
     loss.fill_refusals = salvaged.fill_refusals
     loss.overtaken_aggregates = log.overtaken_aggregates
-    loss.refilled_gaps = [
-        item
-        for item in salvaged.filled
-        if any(
-            gap.first <= item.last and item.first <= gap.last for gap in log.gaps_between_segments
-        )
-    ]
+    loss.refilled_gaps = list(_list_refilled_gaps(log))
     if loss.refilled_gaps:
         loss.offsets_in_backups = _find_offsets_in_backups(directory, log.key)
     # Of the records from backups, a restore does not send the blocked events.
@@ -252,6 +245,15 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.end = log.end
     loss.holes = [(gap.first, gap.last + 1) for gap in salvaged.lost]
     return salvaged
+
+
+def _list_refilled_gaps(log: Log) -> Iterator[tuple[int, FilledRange]]:
+    """Omit a gap before the first segment, where a consumer gets an error instead of skipping."""
+    for gap in log.gaps_between_segments:
+        if gap.first >= log.own_segments[0].ref.base:
+            for part in log.filled_ranges:
+                if gap.first <= part.first <= gap.last:
+                    yield gap.last + 1, part
 
 
 def _find_offsets_in_backups(directory: DirectorySalvage, key: PartitionKey) -> dict[str, int]:

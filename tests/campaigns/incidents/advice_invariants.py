@@ -223,7 +223,9 @@ def _may_be_unnamed(scenario, outcome, key):
     events = [entry for entry in scenario.ledger.records if entry.key == key]
     shown = [entry.version for entry in events if entry in known]
     version, state = scenario.ledger.snapshots.get(key, (0, ""))
-    if state.encode() in scenario.traces.snapshots:
+    # A new event withdraws a snapshot of lost events.
+    has_continued = scenario.restart and any(it in scenario.restart.new_records for it in events)
+    if state.encode() in scenario.traces.snapshots and not has_continued:
         shown.append(version)
     versions = {entry.version for entry in events if entry in known}
     return versions >= set(range(1, max(shown, default=0) + 1))

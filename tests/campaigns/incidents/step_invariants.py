@@ -105,6 +105,8 @@ def no_group_skips_a_record(scenario, outcome, verdict, recovered):
     for group, topic in GROUPS.items():
         real = scenario.ledger.records.keys() | scenario.revived
         due = {it for it in outcome.served if it.topic == topic and it in real}
+        if restart := scenario.restart:  # the limit of the rule of proof, which the totals count
+            due -= {it for it in restart.new_records if it[:2] in restart.unproven}
         done = {entry for name, entry in scenario.ledger.processed if name == group}
         skipped = due - done - set(outcome.received[group])
         rows = (it for it in verdict["impact"] if it["measure"] == "never_read")

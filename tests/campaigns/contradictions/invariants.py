@@ -8,7 +8,7 @@ it, and shrinks it if it fails.
    certain contradictions (``refusals``) every verdict refuses.
 3. *finished*: what the journal holds for a transaction that is decided is in the
    logs and groups afterwards.
-4. *settled*: the next verdict is not worse, and leaves nothing to do.
+4. *settled*: the next verdict is not worse, except for an announced gap, and leaves nothing to do.
 5. *reported*: what is certainly lost (``proofs``) is in the verdict, before the start.
 6. *retried*: a producer can send again what is certainly lost, and it is appended.
 7. *explained*: what changed on the disk is what the actions said (``changes``).
@@ -101,6 +101,8 @@ def find_unfinished_commits(before: Files, after: Files) -> list[str]:
 def unsettled(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[str]:
     found = []
     one, other = first["verdict"], second["verdict"]
+    if any(item["kind"] == "skip_lost_offsets" for item in first["actions"]):
+        one = "starts_with_damage"  # the announced gap keeps the loss visible
     if VERDICTS.index(other) > VERDICTS.index(one):
         cause = [item for item in second["findings"] if item["severity"] != "info"][:1]
         found.append(f"{one} became {other}: {[(c['code'], c['message']) for c in cause]}")

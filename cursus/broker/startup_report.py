@@ -146,7 +146,7 @@ def report_startup(plan: Plan) -> None:
 
 def _format_losses(plan: Plan, losses: Sequence[Finding]) -> Iterator[str]:
     topics = sorted({topic for item in losses for topic in _find_topics(item, plan)} - {""})
-    is_certain = any(item.effect == "data_missing" for item in losses)
+    is_certain = any(it.effect == "data_missing" or "continues_at" in it.detail for it in losses)
     result = f"the broker has started, but data {'is' if is_certain else 'may be'} missing"
     if topics:
         result += f" in {'topics' if len(topics) > 1 else 'topic'} {format_names(topics)}"

@@ -53,6 +53,15 @@ def test_another_account_than_root_starts_on_a_read_only_segment(committed, firs
             assert child() == [first_new]
 
 
+@pytest.mark.parametrize(("committed", "certainty"), [(4, "is"), (0, "may be")])
+def test_the_log_calls_only_a_proven_loss_certain(tmp_path, caplog, committed, certainty):
+    write_two_segments(tmp_path, committed)
+    os.truncate(tmp_path / LAST, 0)
+    BlockingRuntime.start(str(tmp_path)).close()
+    assert f'but data {certainty} missing in topic "orders"' in caplog.text
+    assert ("continued a log after its lost offsets" in caplog.text) == (certainty == "is")
+
+
 def test_the_index_of_a_lost_segment_expires_with_the_segment_after_the_gap(tmp_path):
     write_two_segments(tmp_path)
     (tmp_path / LAST).unlink()

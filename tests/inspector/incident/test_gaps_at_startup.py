@@ -5,11 +5,12 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.rides import ACTIVE, copy, figures, follow, verdict_document
+from support.rides import ACTIVE, PAYMENTS, bill, copy, figures, follow, verdict_document
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.metadata import manifest
+from cursus.formats.record import Record
 from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report
 
@@ -76,6 +77,24 @@ def test_a_group_that_has_passed_the_gap_may_miss_what_a_backup_restores(logs, r
     assert rows["rides", "recoverable"] == ("exact", 10)
     assert rows.get(("notify", "never_read")) == (missed and ("at_most", missed))
     assert ("billing", "never_read") not in rows
+
+
+def test_no_transaction_that_a_backup_restores_at_the_log_start_is_incomplete(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.create_topic("payments", {"partitions": 2})
+        runtime.storage.publish("payments", 1, [Record(payload=b"shows the common history")])
+    backup = copy(logs, Path("backup").resolve())
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.publish("payments", 0, [Record(payload=b"only in the lost segment")])
+        runtime.storage.partition("payments", 0).roll()
+        bill(runtime.storage, 15)
+    for path in (logs / PAYMENTS, (logs / PAYMENTS).with_suffix(".index")):
+        path.unlink()
+    report = salvage_with_report(
+        str(logs), "saved", fill_from=[str(backup)], settings={"log_retention_hours": 168}
+    )
+    assert [it.records for it in report.partitions if it.topic == "payments"] == [16, 1]
+    assert [it for it in report.incomplete_transactions if it.certainty == "certain"] == []
 
 
 def keep_only_journal(logs):

@@ -18,6 +18,9 @@ import msgspec
 Certainty = Literal["certain", "possible", "unknown"]
 #: No ``possible`` entries are added beyond this number for one partition.
 MAX_NAMED: Final = 100_000
+#: The file of a salvage with the records of these transactions. Its name does not end in
+#: ``.jsonl``, so that no script takes its lines for records to restore.
+FILE_NAME: Final = "incomplete-transactions.ndjson"
 
 
 class SurvivingOffsets(msgspec.Struct, frozen=True, order=True):

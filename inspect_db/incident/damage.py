@@ -40,7 +40,7 @@ from inspect_db.incident.losses import Loss, count_loss
 from inspect_db.salvage import DirectorySalvage
 from inspect_db.salvage.orphans import Orphan
 
-_OFFSET_OUT_OF_RANGE: Final = "committed_offset_out_of_range"
+OFFSET_OUT_OF_RANGE: Final = "committed_offset_out_of_range"
 #: Findings that suggest files of different ages, if a broker was running. A log may have been
 #: copied before its checkpoint. And without the journal, an interrupted commit stays in only some
 #: of its logs.
@@ -96,7 +96,7 @@ class Damage:
     def list_groups_ahead(self) -> list[str]:
         """Return the groups that would skip new records, because no gap covers their offsets."""
         groups = set()
-        for item in (it.detail for it in self.faults if it.code == _OFFSET_OUT_OF_RANGE):
+        for item in (it.detail for it in self.faults if it.code == OFFSET_OUT_OF_RANGE):
             partition = self.plan.partitions[str(item["topic"]), int(str(item["partition"]))]
             if int(str(item["offset"])) > partition.first_new_offset:
                 groups.add(str(item["group"]))

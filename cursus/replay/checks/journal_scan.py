@@ -96,7 +96,8 @@ class JournalScan:
     """The result of a scan.
 
     ``latest`` contains the last state of each transactional ID, and ``positions`` the position of
-    its frame. ``commits`` has the offsets that transactions have committed, by group. With
+    its frame. ``superseded`` has the last state of each earlier epoch that has staged records.
+    ``commits`` has the offsets that transactions have committed, by group. With
     ``summarize_finished``, finished transactions do not keep the content of their records.
 
     ``next_epoch`` is the next unused producer epoch. Later releases store a lower bound for it in
@@ -114,6 +115,7 @@ class JournalScan:
     searched_to_end: bool = False
     watermark: int | None = None
     next_epoch: int = 0
+    superseded: list[Transaction] = field(default_factory=list)
 
     @property
     def end(self) -> int:
@@ -256,6 +258,9 @@ def _apply_frame(
         scan.watermark = max(scan.watermark or 0, envelope.watermark)
         scan.next_epoch = max(scan.next_epoch, envelope.watermark)
     if transaction is not None:
+        previous = scan.latest.get(transaction.id)
+        if previous is not None and previous.epoch != transaction.epoch and previous.messages:
+            scan.superseded.append(previous)
         scan.latest[transaction.id] = transaction
         scan.positions[transaction.id] = position
         unpacked = envelope.transaction or transaction

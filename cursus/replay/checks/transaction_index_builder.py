@@ -11,7 +11,7 @@ phases:
    ``batch.transactions``, and go into the index. If a marker then settles one, it is taken out of
    the index and packed too.
 2. ``finish`` gets the transactions of the journal, and unpacks those that are needed into the
-   index. Of the rest, it keeps only the offsets of their markers and the highest epoch of each ID.
+   index. Of the rest, it keeps only the offsets of their markers and each ID's range of epochs.
 
 A transaction is identified by its transactional ID and epoch. In the arrays, a small integer, the
 *code*, stands for the ID, and ``code << EPOCH_BITS | epoch`` for the pair.
@@ -48,13 +48,16 @@ _NO_EPOCH: Final = -1
 
 def list_journal_epochs(journal: JournalReplay) -> dict[bytes, set[int]]:
     """The epochs that the journal names for each transactional ID, also for expired ones."""
-    return {
+    epochs = {
         name.encode("utf-8", "surrogateescape"): {
             state.epoch,
             *(item.message.epoch for item in state.messages),
         }
         for name, state in journal.transactions.items()
     }
+    for state in journal.superseded:
+        epochs[state.id.encode("utf-8", "surrogateescape")].add(state.epoch)
+    return epochs
 
 
 class TransactionIndexBuilder:
@@ -150,9 +153,10 @@ class TransactionIndexBuilder:
         if not names:
             return
         needed_keys = self._list_needed_keys(journal_epochs)
-        # Of the other transactions, only these two summaries remain.
+        # Of the other transactions, only these summaries remain.
         marker_offsets = []
         highest_epochs = np.full(len(names), _NO_EPOCH, np.int64)
+        lowest_epochs = np.full(len(names), _EPOCH_LIMIT, np.int64)
         for columns, batch_numbers in self._iter_columns():
             keys = _combine_keys(columns)
             # Like ``np.isin``, but by a binary search.
@@ -169,10 +173,13 @@ class TransactionIndexBuilder:
                     )
             marker_offsets.append(columns.marker_offset[~is_needed])
             np.maximum.at(highest_epochs, columns.id[~is_needed], columns.epoch[~is_needed])
+            np.minimum.at(lowest_epochs, columns.id, columns.epoch)
         index.settled_offsets = np.concatenate(marker_offsets).view(np.uint64)
         index.settled_offsets.sort()
         pairs = zip(names, highest_epochs.tolist(), strict=True)
         index.settled_epochs = {name: epoch for name, epoch in pairs if epoch != _NO_EPOCH}
+        known = journal_epochs.keys() & self._id_codes.keys()
+        index.first_epochs = {name: int(lowest_epochs[self._id_codes[name]]) for name in known}
 
     def _list_needed_keys(self, journal_epochs: Mapping[bytes, Set[int]]) -> Int64s:
         """The sorted keys that the journal names, that are objects already, or that occur twice."""

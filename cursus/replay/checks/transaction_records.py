@@ -133,6 +133,9 @@ class TransactionIndex:
         self.settled_offsets = _NO_OFFSETS
         # The highest settled epoch of each transactional ID.
         self.settled_epochs: dict[bytes, int] = {}
+        #: The lowest epoch of a regular commit, for each ID that the journal has. Only the builder
+        #: fills this.
+        self.first_epochs: dict[bytes, int] = {}
         #: Only if another log is damaged: all records of transactions, so that the inspector finds
         #: the other parts of the damaged ones without a second scan. The elements of the first
         #: list have the same ``ids``. The second has the records before the end of a batch.

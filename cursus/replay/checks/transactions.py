@@ -85,6 +85,8 @@ class JournalReplay:
     #: The highest offsets that each group has committed in any frame, even after damage. They
     #: reveal commits that ``__consumer_offsets`` has lost. Empty for a later release.
     commits: dict[str, GroupCommits] = field(default_factory=dict)
+    #: The last state of each earlier epoch that has staged records. Empty for a later release.
+    superseded: tuple[Transaction, ...] = ()
 
     @property
     def frames_after_damage(self) -> tuple[JournalFrame, ...]:
@@ -200,6 +202,7 @@ def _build_replay(
         broker_running=bool(evidence.in_use),
         later_complete=later_scan is not None and later_scan.problem is None,
         commits=scan.commits if later_scan is None else {},
+        superseded=tuple(scan.superseded) if later_scan is None else (),
     )
 
 

@@ -59,6 +59,9 @@ _DOUBTFUL = "doubtful"
 _SNAPSHOTS, _DOUBTFUL_SNAPSHOTS = "snapshots", "doubtful-snapshots"
 _REPLACED, _DIFFERING = "replaced", "differing"
 _FOLDERS: Final = {"committed": _MAIN, "undecided": _UNDECIDED, "doubtful": _DOUBTFUL}
+_UNPROVEN_COPIES: Final = (
+    "the journal has commits that the log lacks, but nothing shows that they belong to this log"
+)
 #: The directory, the record and the offset of a line.
 _Line = tuple[str, Record, int | None]
 _Lines = Iterator[_Line]
@@ -95,7 +98,7 @@ class PartitionSalvage:
         self._trusted = trusted
         self._has_lost_offsets = any(gap.is_loss for gap in log.gaps)
         self._decisions = history.decide_transactions(log)
-        self._unplaced_copies = history.list_unplaced_copies(log.key)
+        self._history = history
         self._report_vanished_segments()
 
     def _report_vanished_segments(self) -> None:
@@ -336,13 +339,17 @@ class PartitionSalvage:
             if not record.is_control:
                 self._from_journal += 1
                 yield _MAIN, record, record.offset
-        copies = list(self._unplaced_copies)
+        copies = dict.fromkeys(self._history.list_unplaced_copies(self._log.key))
         # ``_decisions`` also sees a changed record, and the formats of other releases. But if
         # retention or compaction explains all gaps, the records that it has not seen are no loss.
         if has_lost_records or (self._trusted and not self._log.gaps):
-            copies += (*skipped_records, *self._decisions.list_lost_records())
+            for record in (*skipped_records, *self._decisions.list_lost_records()):
+                if record not in copies and self._history.rejects_copy(self._log.key, record):
+                    self._add_problem(_UNPROVEN_COPIES)
+                else:
+                    copies[record] = None
         # Their place in the log is unknown. At its end, they could replace newer values.
-        for record in dict.fromkeys(copies):
+        for record in copies:
             self._add_problem("the journal has committed records that the log has lost")
             yield _DOUBTFUL, record, None
         for record in self._decisions.list_unwritten():
@@ -468,6 +475,10 @@ class PartitionSalvage:
         if count := self._decisions.possibly_committed:
             self._add_problem(
                 f"neither a marker nor the journal decides {format_quantity(count, 'record')}"
+            )
+        if (offset := self._history.find_hidden_loss(self._log.key)) is not None:
+            self._add_problem(
+                f"the log has lost a commit marker at offset {offset}, and perhaps later records"
             )
         if self._decisions.lacks_records():
             self._add_problem("the log is missing records of a commit that the journal has decided")

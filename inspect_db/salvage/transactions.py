@@ -22,6 +22,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from copy import copy
 from functools import cached_property
 from operator import attrgetter
 from typing import Final, Literal, NamedTuple
@@ -124,11 +125,30 @@ class Journal:
             if state.state == "prepare_commit":
                 self._add_unfinished(key, state)
 
+    def copy_without_states(self) -> Journal:
+        """Return a journal that decides nothing, to replace one of another history."""
+        empty = copy(self)
+        empty.states, empty.staged = {}, {}
+        return empty
+
+    def read_superseded_states(self) -> list[Transaction]:
+        """Read the last state of each transaction whose ID has been used again since."""
+        last_frames = {
+            (frame.transactional_id, frame.epoch): frame
+            for frame in (*self._replay.frames, *self._replay.frames_after_damage)
+        }
+        for state in self.latest.values():
+            last_frames.pop((state.id, state.epoch), None)
+        with suppress(OSError):  # a running broker may have compacted the file
+            return list(_read_states(self._evidence, last_frames.values(), "A"))
+        return []
+
     @cached_property
     def commits(self) -> dict[_TransactionKey, Commit]:
         """The decided transactions of all frames, even if their ID has been used again since.
 
-        Compaction removes such frames, so a commit that is not here may still have happened.
+        Compaction removes such frames, so a commit that is not here may still have happened. One
+        that is here may be from an earlier life of its topics, which ``commits.witness`` decides.
         """
         if self._replay.later_versions:
             return {}
@@ -153,7 +173,7 @@ class Journal:
                 staged = staged_records(state)
             commits[key] = Commit(
                 state,
-                {partition: _index_by_sequence(it) for partition, it in staged.items()},
+                {partition: index_by_sequence(it) for partition, it in staged.items()},
                 is_finished=self.states.get(key) != "committing",
                 decided_at=decided_at.get(key, state.created_at),
             )
@@ -179,7 +199,7 @@ class Journal:
             self.events.setdefault(partition, {})[key] = records
 
 
-def _index_by_sequence(records: Iterable[Record]) -> dict[int, Record]:
+def index_by_sequence(records: Iterable[Record]) -> dict[int, Record]:
     """Keep the first record of each sequence number, as the broker does when it commits."""
     by_sequence: dict[int, Record] = {}
     for record in records:
@@ -238,7 +258,7 @@ class Decisions:
         #: The sequence number of the last staged record that has been seen in the log.
         self._last_seen_sequence: dict[_TransactionKey, int] = {}
         for key, records in journal.staged.get(partition, {}).items():
-            self._staged_unseen[key] = _index_by_sequence(records)
+            self._staged_unseen[key] = index_by_sequence(records)
         #: The unsettled keys that have a marker.
         self._keys_with_marker: set[_TransactionKey] = set()
         self._uncommitted: dict[_TransactionKey, list[_UncommittedSpan]] = {}

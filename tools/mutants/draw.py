@@ -44,7 +44,8 @@ SOURCES = (
     # The outcome of transactions
     "cursus/broker/coordinator/transaction_coordinator.py",
     "cursus/broker/coordinator/transaction_state.py",
-    "inspect_db/salvage/commits/history.py",
+    "inspect_db/salvage/commits/outcomes.py",
+    "inspect_db/salvage/commits/witness.py",
     "inspect_db/salvage/transactions.py",
 )
 

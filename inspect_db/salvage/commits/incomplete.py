@@ -1,30 +1,32 @@
 """Name the transactions that have lost records in one partition.
 
-* It is *certain* if the journal has a record that the log lacks, if a sequence is missing, or if a
-  marker directly follows a lost range.
-* It is *possible* for a run without a marker, and for a transaction of another partition that was
-  committed at about the same time.
-* A transaction that was wholly inside a lost range is *unknown*.
+Each lost offset held one record or marker. Those that are accounted for leave no room for others::
 
-Each lost offset held one record or marker. Those that are accounted for leave no room for others:
-if one offset is lost after a run, it was the marker, and the transaction is whole.
+    offset   10   11 … 15   16            17
+    log      a:1  (lost)    a:3, seq. 2   marker
+
+One of the five lost offsets held the first record of a:3, and one the marker of a:1. Three are
+*unexplained*. They may have held more records of a:1, or another commit, which needs two. If only
+two offsets were lost, a:1 would be whole, and no other transaction could be affected.
+
+If a broker has reused the lost offsets, their number is unknown. Such a place is a *seam*.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from cursus.formats.recovery.incomplete_transactions import MAX_NAMED, Certainty
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.rows.completed_transactions import EPOCH_BITS
+from cursus.replay.rows.completed_transactions import EPOCH_BITS, NUMBER_LIMIT
 from inspect_db.salvage.commits.commit_order import find_commits_between
-from inspect_db.salvage.commits.journal_copies import MissingPart, locate_part
 from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRange, LostRanges
+from inspect_db.salvage.commits.missing_parts import MissingPart
 from inspect_db.salvage.commits.runs import ABORT, NO_MARKER, Run, group_runs, is_among
 from inspect_db.salvage.commits.survey import Survey
 
@@ -35,102 +37,157 @@ _SMALLEST_COMMIT: Final = 2
 _MAX_SEARCHED_RANGES: Final = 100
 
 
-class IncompleteSearch:
-    """Collects the incomplete transactions of one log, in ``certainties``.
+class Incomplete(NamedTuple):
+    """The named transactions of a log, and whether unknown ones may be incomplete too."""
 
-    ``parts`` is what the log lacks of the journal's commits. ``proven`` are the transactions whose
-    records are delivered although they have no marker here.
+    certainties: dict[int, Certainty]
+    may_have_others: bool
+
+
+def find_incomplete(
+    survey: Survey,
+    key: PartitionKey,
+    lost: LostRanges,
+    parts: Sequence[MissingPart],
+    known: Collection[int],
+    proven: Collection[int],
+) -> Incomplete:
+    """Find the incomplete transactions of a log, from the strongest evidence to the weakest.
+
+    ``parts`` is what the log lacks of the journal's ``known`` commits. ``proven`` are the
+    transactions whose records are delivered although they have no marker here.
     """
+    search = _Search(survey, key, lost, known)
+    search.name_changed_commits()
+    search.name_missing_parts(parts)
+    irregular = search.list_irregular_transactions()
+    for runs in irregular:
+        search.name_missing_sequences(runs)
+    # Only now is it known how many offsets the other side of each range accounts for.
+    for *_, last_run in irregular:
+        if last_run.marker == NO_MARKER:
+            search.name_lost_end(last_run, is_proven=last_run.transaction in proven)
+    search.name_concurrent_commits()
+    return Incomplete(search.certainties, search.may_have_others())
+
+
+class _Search:
+    """The steps of :func:`find_incomplete`. Each adds names, and explains lost offsets."""
 
     def __init__(
-        self,
-        survey: Survey,
-        key: PartitionKey,
-        lost: LostRanges,
-        parts: Sequence[MissingPart],
-        proven: Collection[int],
+        self, survey: Survey, key: PartitionKey, lost: LostRanges, known: Collection[int]
     ) -> None:
-        self._survey, self._key, self._lost = survey, key, lost
-        self._runs = runs = survey.runs[key]
-        #: The commits of which the journal shows every record, so that nothing is left to infer.
-        self._known = {} if survey.differing else survey.commits
-        #: The number of offsets in each range that nothing accounts for.
+        self._survey, self._key, self._lost, self._known = survey, key, lost, known
+        self._runs = survey.runs[key]
         self._unexplained = {it: it.stop - it.start for it in lost.ranges}
-        self.certainties: dict[int, Certainty] = dict.fromkeys(
-            survey.differing.get(key, ()), "possible"
-        )
-        for part in parts:
-            self._add_missing_part(part)
-        is_irregular = (
-            (runs["marker"] == NO_MARKER) | (runs["first_sequence"] != 1) | (runs["records"] == 0)
-        )
-        irregular = [
-            own_runs
-            for number, own_runs in group_runs(
-                runs, runs["transaction"][is_irregular].tolist()
-            ).items()
-            if number not in self._known and own_runs[-1].marker != ABORT
-        ]
-        for own_runs in irregular:
-            self._check_sequences(own_runs)
-        for *_, last_run in irregular:
-            if last_run.marker == NO_MARKER:
-                self._check_end(last_run, is_proven=last_run.transaction in proven)
-        roomy = [it for it, count in self._unexplained.items() if count >= _SMALLEST_COMMIT]
-        # A recovery turns committed records into ordinary ones, which need no marker. They precede
-        # the first transaction of the new history.
-        first_offset = int(runs["offset"][0]) if len(runs) else OPEN_END
-        self.may_have_others = bool(roomy) or any(
-            self._unexplained[it] > 0 for it in lost.select(0, first_offset)
-        )
-        for lost_range in roomy[:_MAX_SEARCHED_RANGES]:
-            for transaction in self._find_concurrent(lost_range):
-                if len(self.certainties) >= MAX_NAMED:
-                    return
-                if transaction not in self._known:
-                    self._name(transaction, is_certain=False)
+        #: For each seam, the offsets of the present log between which it lies.
+        self._seams: dict[LostRange, None] = {}
+        self.certainties: dict[int, Certainty] = {}
 
     def _name(self, transaction: int, *, is_certain: bool) -> None:
         if is_certain or transaction not in self.certainties:
             self.certainties[transaction] = "certain" if is_certain else "possible"
 
-    def _add_missing_part(self, part: MissingPart) -> None:
-        is_known = part.transaction in self._known
-        lost_range = locate_part(part, self._lost, is_serial=self._survey.is_serial)
-        if lost_range and is_known:
-            self._unexplained[lost_range] -= len(part.records)
-        if part.application_records:
-            may_have_expired = not lost_range and part.start < self._lost.expired_below
-            self._name(part.transaction, is_certain=is_known and not may_have_expired)
+    def name_changed_commits(self) -> None:
+        """Name those with a record that differs from the journal's copy, and may be damaged."""
+        comparison = self._survey.comparison
+        for name in () if comparison.is_foreign else comparison.differing.get(self._key, ()):
+            self._name(self._survey.numbers.encode(*name), is_certain=False)
 
-    def _check_sequences(self, runs: Sequence[Run]) -> None:
-        """Look for the records that a transaction has lost before each of its runs."""
-        start, next_sequence = 0, 1
-        for run in runs:
-            if ranges := self._lost.select(start, run.offset):
-                nearest = ranges[-1]
-                # A marker has no place in the sequence, but follows at least one record.
-                missing = run.first_sequence - next_sequence if run.records else int(not start)
-                if start and self._survey.is_serial and nearest == (start, run.offset):
-                    missing = missing if run.records else run.offset - start
-                if missing > 0 or not run.records:
-                    self._name(run.transaction, is_certain=missing > 0)
-                if missing > 0 and (self._survey.is_serial or len(ranges) == 1):
-                    self._unexplained[nearest] -= missing
-            start, next_sequence = run.stop, run.first_sequence + run.records
+    def name_missing_parts(self, parts: Sequence[MissingPart]) -> None:
+        """Name those of which the journal has a record that the log lacks."""
+        for part in parts:
+            if part.application_records:
+                self._name(part.transaction, is_certain=part.is_proven)
+            if part.follows_run and not self._list_ranges_after(part.start):
+                self._add_seam(part.start, part.start)
+            elif not self._lost.select(part.start, part.stop):
+                self._add_seam(part.start, part.stop)
+            elif part.is_proven and (
+                lost_range := part.locate(self._lost, is_serial=self._survey.is_serial)
+            ):
+                self._unexplained[lost_range] -= len(part.records)
 
-    def _check_end(self, run: Run, *, is_proven: bool) -> None:
-        """Decide whether a transaction may have lost more than the marker after its last run."""
-        ranges = self._lost.select(run.stop, OPEN_END)
-        if self._survey.is_serial:
-            ranges = ranges[:1]
-        if len(ranges) == 1:
+    def _list_ranges_after(self, stop: int) -> list[LostRange]:
+        """Return the ranges that can hold the rest of a transaction whose run ends at ``stop``."""
+        return self._lost.select(stop, stop + 1 if self._survey.is_serial else OPEN_END)
+
+    def _add_seam(self, start: int, stop: int) -> None:
+        self._seams[LostRange(start, stop)] = None
+
+    def list_irregular_transactions(self) -> list[list[Run]]:
+        """Return the runs of each transaction with a partial run, unless the journal has it."""
+        runs = self._runs
+        is_irregular = (
+            (runs["marker"] == NO_MARKER) | (runs["first_sequence"] != 1) | (runs["records"] == 0)
+        )
+        grouped = group_runs(runs, runs["transaction"][is_irregular].tolist())
+        return [
+            own_runs
+            for number, own_runs in grouped.items()
+            if number not in self._known and own_runs[-1].marker != ABORT
+        ]
+
+    def name_missing_sequences(self, runs: Sequence[Run]) -> None:
+        """Name a transaction that has lost records before one of its runs."""
+        for previous, run in zip((None, *runs), runs, strict=False):
+            ranges = self._lost.select(previous.stop if previous else 0, run.offset)
+            if not ranges:
+                continue
+            missing = self._count_missing_records(previous, run, ranges[-1])
+            if missing > 0 or not run.records:
+                self._name(run.transaction, is_certain=missing > 0)
+            if missing > 0 and (self._survey.is_serial or len(ranges) == 1):
+                self._unexplained[ranges[-1]] -= missing
+
+    def _count_missing_records(self, previous: Run | None, run: Run, nearest: LostRange) -> int:
+        """Count the records that are certainly lost between two runs of one transaction."""
+        if run.records:
+            next_sequence = previous.first_sequence + previous.records if previous else 1
+            return run.first_sequence - next_sequence
+        # Only the marker is left, and it has no place in the sequence.
+        if previous is None:
+            return 1  # a commit has at least one record
+        is_enclosed = nearest == (previous.stop, run.offset)
+        return run.offset - previous.stop if is_enclosed and self._survey.is_serial else 0
+
+    def name_lost_end(self, run: Run, *, is_proven: bool) -> None:
+        """Name a transaction that may have lost more than the marker after its last run."""
+        ranges = self._list_ranges_after(run.stop)
+        if not ranges:
+            self._add_seam(run.stop, run.stop)
+        elif len(ranges) == 1:
             self._unexplained[ranges[0]] -= 1
-        if not is_proven or len(ranges) != 1 or self._unexplained[ranges[0]]:
+        is_whole = is_proven and len(ranges) == 1 and not self._unexplained[ranges[0]]
+        if not is_whole:
             self._name(run.transaction, is_certain=False)
 
-    def _find_concurrent(self, lost: LostRange) -> Iterator[int]:
-        """Yield the transactions of other partitions that may have written to a lost range.
+    def _list_places_with_room(self) -> list[LostRange]:
+        """Return the ranges and seams in which a whole commit can have been lost."""
+        roomy = (it for it, count in self._unexplained.items() if count >= _SMALLEST_COMMIT)
+        return [*roomy, *self._seams]
+
+    def may_have_others(self) -> bool:
+        """May a transaction that nothing names have lost records?"""
+        # A recovery turns committed records into ordinary ones, which need no marker. They precede
+        # the first transaction of the new history.
+        first_offset = int(self._runs["offset"][0]) if len(self._runs) else OPEN_END
+        early_ranges = self._lost.select(0, first_offset)
+        return bool(self._list_places_with_room()) or any(
+            self._unexplained[it] > 0 for it in early_ranges
+        )
+
+    def name_concurrent_commits(self) -> None:
+        """Name the transactions of other partitions that were committed at the time of a loss."""
+        for place in self._list_places_with_room()[:_MAX_SEARCHED_RANGES]:
+            for transaction in self._find_concurrent(place):
+                if len(self.certainties) >= MAX_NAMED:
+                    return
+                if transaction not in self._known:
+                    self._name(transaction, is_certain=False)
+
+    def _find_concurrent(self, place: LostRange) -> Iterator[int]:
+        """Yield the transactions of other partitions that may have written to a place.
 
         Those of unrelated applications are left out: the ID or the partition of a candidate must be
         known to write together with this log. So there is none if no transaction of this log spans
@@ -140,17 +197,18 @@ class IncompleteSearch:
             return
         survey, own = self._survey, self._runs["transaction"]
         others = {key: it["transaction"] for key, it in survey.runs.items() if key != self._key}
-        split = np.count_nonzero(self._runs["offset"] < min(lost.start, np.iinfo(np.int64).max))
+        start, stop = np.searchsorted(self._runs["offset"], [min(it, NUMBER_LIMIT) for it in place])
         windows = find_commits_between(
-            own[:split],
-            own[split:],
+            own[:start],
+            own[stop:],
             list(others.values()),
             len(survey.numbers.ids),
             is_serial=survey.is_serial,
         )
+        present = np.sort(own[start:stop])  # the bounds of a seam can enclose runs
         for key, window in zip(others, windows, strict=True):
             is_related = self._is_own_id[window >> EPOCH_BITS] | (key in self._partners)
-            yield from window[is_related][:MAX_NAMED].tolist()
+            yield from window[is_related & ~is_among(window, present)][:MAX_NAMED].tolist()
 
     @cached_property
     def _is_own_id(self) -> NDArray[np.bool_]:

@@ -194,7 +194,7 @@ def test_a_journal_that_differs_from_a_surviving_record_fills_nothing(tmp_path):
     bank.logs["credits"][6] = replace(bank.logs["credits"][6], payload=b"another history")
     bank.write(zeroed=[3], in_journal=5).salvage()
     assert bank.read_debits() == "0a 0b 1b 2a 2b 3a 3b 4a 4b"
-    assert bank.read_debits("doubtful") == "1a"
+    assert not (bank.saved / "doubtful/debits-0.jsonl").exists()
 
 
 def test_the_journal_does_not_bring_back_expired_records(tmp_path):
@@ -264,5 +264,5 @@ def test_an_earlier_commit_after_the_end_of_an_intact_log_is_saved_too(tmp_path)
     del bank.logs["debits"][3:]
     bank.write(in_journal=3)
     (bank.log_dir / "debits" / layout.hwm_file_name(0)).write_text("3\n")
-    assert list_named(bank.salvage()) == [("t", 1, "certain"), ("t", 2, "certain")]
+    assert list_named(bank.salvage()) == [("t", 1, "certain"), ("t", 2, "certain"), UNKNOWN]
     assert bank.read_debits("doubtful") == "1a 1b 2a 2b"

@@ -1,0 +1,110 @@
+"""Survey the transactions of a damaged directory, and fill its logs from the journal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from cursus.console.progress import stage
+from cursus.findings import FormatError
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.interfaces import Evidence
+from cursus.replay.plan import Plan
+from inspect_db.salvage.commits.incomplete import Incomplete, find_incomplete
+from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRanges
+from inspect_db.salvage.commits.missing_parts import MissingPart, find_missing_parts
+from inspect_db.salvage.commits.outcomes import prove_commits
+from inspect_db.salvage.commits.placement import place_copies
+from inspect_db.salvage.commits.runs import insert_runs, iter_runs, select_runs
+from inspect_db.salvage.commits.survey import Survey
+from inspect_db.salvage.commits.suspects import Suspects
+from inspect_db.salvage.commits.witness import JournalWitness
+from inspect_db.salvage.log import Log
+from inspect_db.salvage.overtaken import withdraw_overtaken_copies
+from inspect_db.salvage.transactions import Decisions, Entry, Journal
+
+
+@dataclass(frozen=True, slots=True)
+class Examination:
+    """The result of :func:`examine_directory`. A foreign ``journal`` has lost its states."""
+
+    survey: Survey
+    witness: JournalWitness
+    journal: Journal
+    suspects: Suspects
+
+    def decide(self, key: PartitionKey, entries: Iterable[Entry]) -> Decisions:
+        """Return the outcomes of the transactions that have these ``entries`` in a log."""
+        proven = self._prove_commits(key) if self.suspects.is_affected(key) else ()
+        return Decisions(self.journal, key, entries, set(map(self.survey.numbers.decode, proven)))
+
+    def list_missing_parts(self, key: PartitionKey) -> list[MissingPart]:
+        """Return what the journal has and the filled log lacks, in the order of the commits."""
+        log = self.suspects.get_log(key)
+        parts = self.witness.list_missing_parts(log, LostRanges(log))
+        return sorted(parts, key=lambda part: (part.commit.decided_at, part.transaction))
+
+    def find_incomplete(self, key: PartitionKey, lost: LostRanges) -> Incomplete:
+        """Name the transactions that have lost records in the filled log."""
+        parts = self.witness.list_missing_parts(self.suspects.get_log(key), lost)
+        known = self.witness.known_commits
+        return find_incomplete(self.survey, key, lost, parts, known, self._prove_commits(key))
+
+    def find_lost_marker(self, key: PartitionKey) -> int | None:
+        """Return the first offset at which a commit has lost its marker, if no gap follows."""
+        lost = LostRanges(self.suspects.get_log(key))
+        for run in iter_runs(select_runs(self.survey.runs[key], list(self._prove_commits(key)))):
+            state = self.journal.states.get(self.survey.numbers.decode(run.transaction))
+            if state != "committing" and not lost.select(run.stop, OPEN_END):
+                return run.stop
+        return None
+
+    def _prove_commits(self, key: PartitionKey) -> set[int]:
+        return prove_commits(self.survey, key, self.journal, self.witness.known_commits)
+
+
+def examine_directory(
+    evidence: Evidence,
+    plan: Plan,
+    journal: Journal,
+    suspects: Suspects,
+    read_log: Callable[[PartitionKey], Log],
+) -> Examination:
+    """Survey all partitions, and add the journal's copies to the faulty logs of ``suspects``."""
+    survey = Survey(journal)
+    faulty_logs = [suspects.get_log(key) for key in sorted(suspects.faulty)]
+    with stage("reading the transactions"):
+        for log in faulty_logs:
+            survey.add_log(log)
+        # Before the journal may add anything, all records that it shares with the logs must agree.
+        compare = suspects.disagree_with_journal or any(
+            find_missing_parts(log.key, survey.runs[log.key], survey.commits, LostRanges(log))
+            for log in faulty_logs
+        )
+        for key in sorted(suspects.members - suspects.faulty):
+            if plan.partitions[key].log.deleted:
+                survey.add_log(read_log(key))
+            elif key[0] in suspects.transactional_topics:
+                survey.add_intact_log(evidence, plan.partitions[key], compare=compare)
+    witness = JournalWitness(plan, journal, survey, is_older=suspects.is_journal_older)
+    if not suspects.is_journal_older:
+        for log in faulty_logs:
+            _fill_from_journal(log, survey, witness)
+    usable_journal = journal.copy_without_states() if survey.comparison.is_foreign else journal
+    return Examination(survey, witness, usable_journal, suspects)
+
+
+def _fill_from_journal(log: Log, survey: Survey, witness: JournalWitness) -> None:
+    """Add the copies whose place is proven to a log, and to its runs in the survey."""
+    lost = LostRanges(log)
+    parts = witness.list_missing_parts(log, lost) if lost.ranges else []
+    try:
+        if not (records := place_copies(log, parts, lost, is_serial=survey.is_serial)):
+            return
+        log.add_journal_records(records)
+    except FormatError:
+        return  # no broker can have written such a record
+    overtaken = withdraw_overtaken_copies(log)
+    withdrawn = {*overtaken.resent, *overtaken.events}
+    added = survey.numbers.convert_records(it for it in records if it.offset not in withdrawn)
+    survey.runs[log.key] = insert_runs(survey.runs[log.key], added)

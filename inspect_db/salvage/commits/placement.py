@@ -1,0 +1,77 @@
+"""Give the journal's copies their offsets in a lost range, if their place is proven.
+
+A wrong place would change the order of a key, or hide the records that were really lost. So a
+proven part goes back into the log only in these cases::
+
+    offset   10   11     12      13     14      15     16
+    log      a:1  ·      ·       ·      ·       ·      marker of a:2
+
+    exact         a:1/2  marker  b:4/1  marker  a:2/1
+    adjacent      a:1/2  marker  ·      ·       a:2/1
+
+* *Exact*: the parts, in a known order, have as many offsets and bytes as the range (``room``).
+* *Adjacent*: a run of the same transaction borders on the range. A commit has consecutive offsets,
+  unless the logs show that the broker interleaved commits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from operator import attrgetter
+
+from msgspec import structs
+
+from cursus.formats.record import Record
+from inspect_db.salvage.commits.lost_ranges import LostRange, LostRanges
+from inspect_db.salvage.commits.missing_parts import MissingPart
+from inspect_db.salvage.commits.room import Room
+from inspect_db.salvage.log import Log
+
+
+def place_copies(
+    log: Log, parts: Sequence[MissingPart], lost: LostRanges, *, is_serial: bool
+) -> list[Record]:
+    """Return the records and markers whose offsets are proven, with these offsets."""
+    by_range: dict[LostRange, list[MissingPart]] = {}
+    for part in filter(attrgetter("is_proven"), parts):
+        if lost_range := part.locate(lost, is_serial=is_serial):
+            by_range.setdefault(lost_range, []).append(part)
+    return [
+        record
+        for lost_range in sorted(by_range)
+        for record in _arrange(log, lost_range, by_range[lost_range], is_serial=is_serial)
+    ]
+
+
+def _arrange(
+    log: Log, lost: LostRange, parts: Sequence[MissingPart], *, is_serial: bool
+) -> Iterator[Record]:
+    """Yield the records that have a proven place in one range."""
+    first: list[MissingPart] = []
+    inner: list[MissingPart] = []
+    last: list[MissingPart] = []
+    for part in sorted(parts, key=attrgetter("commit.decided_at", "transaction")):
+        if is_serial and part.follows_run:
+            first.append(part)
+        elif is_serial and part.precedes_run:
+            last.append(part)
+        else:
+            inner.append(part)
+    records = [record for part in (*first, *inner, *last) for record in part.records]
+    records, room = _number_records(records, lost.start), Room(log, lost)
+    if not room.can_hold(records):
+        return
+    is_ordered = all(one.commit.precedes(other.commit) for one, other in pairwise(inner))
+    if is_ordered and room.is_filled_by(records):
+        yield from records
+        return
+    for part in first:
+        if not part.precedes_run:  # a part between two of its own runs must fill the range
+            yield from _number_records(part.records, lost.start)
+    for part in last:
+        yield from _number_records(part.records, lost.stop - len(part.records))
+
+
+def _number_records(records: Sequence[Record], start: int) -> list[Record]:
+    return [structs.replace(it, offset=offset) for offset, it in enumerate(records, start)]

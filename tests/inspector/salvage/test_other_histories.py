@@ -1,0 +1,174 @@
+"""The journal supplies and names only what belongs to this history, this life and this hole."""
+
+import json
+import shutil
+import tarfile
+from pathlib import Path
+
+import pytest
+from support.rides import copy, verdict_document
+from support.tellers import Teller, list_frames, run_teller, zero_frames
+
+from cursus import layout
+from cursus.formats.record import Record, encode_frame
+from inspect_db.cli.program import run
+from inspect_db.salvage import salvage_with_report
+
+
+@pytest.fixture
+def logs(tmp_path):
+    return tmp_path / "logs"
+
+
+def salvage(logs):
+    """Return the report, and the values of the debits by subdirectory."""
+    saved = logs.with_name("saved")
+    report = salvage_with_report(str(logs), str(saved))
+    values = {
+        "" if path.parent == saved else path.parent.name: [
+            json.loads(line)["value"].rstrip("_") for line in path.read_text().splitlines()
+        ]
+        for path in saved.rglob("debits-0.jsonl")
+    }
+    return report, values
+
+
+def list_named(report, certainty):
+    entries = report.incomplete_transactions
+    return [(it.transactional_id, it.epoch) for it in entries if it.certainty == certainty]
+
+
+def pad_like(frames):
+    """Return plain values whose frames have the sizes of these."""
+    overhead = len(encode_frame(Record(b"debits")))
+    return ["new".ljust(stop - start - overhead, "_") for start, stop, _ in frames]
+
+
+@pytest.mark.parametrize("renew", [Teller.truncate, Teller.recreate])
+@pytest.mark.parametrize("has_same_size", [True, False])
+@pytest.mark.parametrize("later_transfers", [[], [7]])
+def test_an_earlier_life_fills_no_hole(renew, has_same_size, later_transfers, logs):
+    with run_teller(logs) as teller:
+        teller.commit("teller", debits="wrong1 wrong2", credits="right")
+        teller.commit("teller", audit="the import was wrong")
+        _, frames = list_frames(logs, "debits")
+        renew(teller, "debits")
+        teller.publish("debits", ["a", *(pad_like(frames) if has_same_size else "xyz"), "b"])
+        teller.transfer(later_transfers)
+    zero_frames(logs, "debits", range(1, 4), spared=4)
+    report, values = salvage(logs)
+    assert values[""] == ["a", "b", *("7=-17" for _ in later_transfers)]
+    assert (report.complete, list_named(report, "certain")) == (False, [])
+    # Only a topic that may always have had transactions gets the copies, as doubtful ones.
+    is_doubtful = has_same_size and bool(renew is Teller.recreate or later_transfers)
+    assert ("doubtful" in values, bool(list_named(report, "possible"))) == (is_doubtful,) * 2
+
+
+@pytest.mark.parametrize("renew", [Teller.truncate, Teller.recreate])
+def test_the_present_life_is_filled_beside_an_earlier_one(renew, logs):
+    with run_teller(logs) as teller:
+        teller.commit("teller", debits="wrong")
+        teller.commit("teller", audit="the import was wrong")
+        renew(teller, "debits")
+        teller.transfer([0], "other")
+        teller.transfer([1, 2], "other")
+    zero_frames(logs, "debits", range(2, 4))
+    report, values = salvage(logs)
+    assert (report.complete, values) == (True, {"": ["0=-10", "1=-11", "2=-12"]})
+
+
+def test_a_journal_from_before_a_truncation_fills_no_hole(logs, tmp_path):
+    with run_teller(logs) as teller:
+        teller.commit("teller", debits="wrong1 wrong2", credits="right")
+        shutil.copy(logs / layout.JOURNAL, tmp_path)
+        _, frames = list_frames(logs, "debits")
+        teller.truncate("debits")
+        teller.publish("debits", ["a", *pad_like(frames), "b"])
+    shutil.copy(tmp_path / layout.JOURNAL, logs)
+    zero_frames(logs, "debits", range(1, 4), spared=4)
+    report, values = salvage(logs)
+    assert (values[""], list_named(report, "certain")) == (["a", "b"], [])
+
+
+@pytest.mark.parametrize("has_same_size", [True, False])
+def test_a_commit_that_a_restored_topic_lacks_fills_no_later_hole(has_same_size, logs, tmp_path):
+    with run_teller(logs) as teller:
+        teller.transfer([0])
+    copy(logs / "debits", tmp_path / "debits")
+    with run_teller(logs) as teller:
+        teller.transfer([1])
+    _, frames = list_frames(logs, "debits")
+    shutil.rmtree(logs / "debits")
+    copy(tmp_path / "debits", logs / "debits")
+    with run_teller(logs) as teller:
+        teller.publish("debits", pad_like(frames[2:]) if has_same_size else "xy")
+        teller.transfer([2])
+    # With the same size, only the remains of the first record tell the two apart.
+    zero_frames(logs, "debits", range(2, 4), spared=60 if has_same_size else 4)
+    report, values = salvage(logs)
+    assert (values[""], report.complete) == (["0=-10", "2=-12"], False)
+    assert list_named(report, "certain") == [("teller", 1)]
+
+
+def test_a_journal_from_before_a_recovery_names_and_offers_nothing(logs, tmp_path):
+    with run_teller(tmp_path / "earlier") as teller:
+        teller.transfer(range(3))
+    with run_teller(logs) as teller:
+        teller.publish("debits", ["0=-10", "1=-11", "2=-12"])
+        teller.publish("credits", ["0=10", "1=11", "2=12"])
+    shutil.copy(tmp_path / "earlier" / layout.JOURNAL, logs)
+    report, values = salvage(logs)
+    assert (list(values), report.complete) == ([""], False)
+    assert {it.certainty for it in report.incomplete_transactions} == {"unknown"}
+    assert {it["certainty"] for it in verdict_document(logs)["incomplete_transactions"]} == {
+        "unknown"
+    }
+
+
+@pytest.mark.parametrize("name", ["teller", "teller{}"])
+@pytest.mark.parametrize("abandoned", [range(1, 3), range(1, 5)])
+def test_the_journal_of_an_abandoned_branch_changes_nothing(name, abandoned, logs, tmp_path):
+    with run_teller(logs) as teller:
+        teller.transfer([0], name)
+    with run_teller(copy(logs, tmp_path / "branch")) as teller:
+        teller.transfer(abandoned, name)
+    with run_teller(logs) as teller:
+        teller.transfer([7, 8], name)
+    shutil.copy(tmp_path / "branch" / layout.JOURNAL, logs)
+    zero_frames(logs, "credits", [1], spared=4)
+    report, values = salvage(logs)
+    assert values == {"": ["0=-10", "7=-17", "8=-18"]}
+    assert {it.certainty for it in report.incomplete_transactions} <= {"unknown"}
+
+
+@pytest.fixture
+def started_by_0_9_0(tmp_path):
+    """Five transfers were made, and debits/0 was cut. Then 0.9.0 started, and made one more."""
+    with tarfile.open(Path(__file__).parents[2] / "released/0.9.0/restarted.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    return tmp_path
+
+
+def test_a_debit_stays_although_the_offset_of_its_marker_was_reused(started_by_0_9_0):
+    report, values = salvage(started_by_0_9_0 / "lost-marker")
+    assert values == {"": [f"{n}={-10 - n}" for n in range(6)]}
+    assert {it.certainty for it in report.incomplete_transactions} == {"unknown"}
+    assert not report.complete  # other records may have followed the marker
+
+
+def test_another_partition_proves_that_debit_without_the_journal(started_by_0_9_0):
+    with run_teller(started_by_0_9_0 / "lost-marker") as teller:
+        teller.storage.compact_journal()
+    report, values = salvage(started_by_0_9_0 / "lost-marker")
+    assert values == {"": [f"{n}={-10 - n}" for n in range(6)]}
+    assert list_named(report, "possible") == [("teller", 4)]
+
+
+def test_commits_whose_offsets_were_reused_are_named(started_by_0_9_0):
+    logs = started_by_0_9_0 / "lost-commits"
+    assert run(["verdict", str(logs), "--strict"]) == 4
+    report, values = salvage(logs)
+    assert list_named(report, "certain") == [("teller", 3), ("teller", 4)]
+    assert values["doubtful"] == ["3=-13", "4=-14"]
+    entries = verdict_document(logs)["incomplete_transactions"]
+    assert [it["epoch"] for it in entries if it["certainty"] == "certain"] == [3, 4]

@@ -9,9 +9,12 @@ an entry without a transactional ID.
 
 from __future__ import annotations
 
+import json
 from typing import Final, Literal
 
 import msgspec
+
+from cursus.formats.recovery.jsonl import RecordLine
 
 #: ``certain``: the transaction has lost records. ``possible``: it may have had records at the lost
 #: offsets. ``unknown``: further transactions, which cannot be named, may have had records there.
@@ -59,3 +62,35 @@ class IncompleteTransaction(msgspec.Struct, frozen=True, kw_only=True):
 
 #: The list for storage that was not examined, and in the reports and databases of older releases.
 NOT_EXAMINED: Final = (IncompleteTransaction(certainty="unknown"),)
+
+
+class DamagedPartition(msgspec.Struct, frozen=True):
+    """Both fields are ``None`` if it can be any partition."""
+
+    topic: str | None
+    partition: int | None
+
+
+class TransactionLine(msgspec.Struct, frozen=True, kw_only=True):
+    """One line of the file :data:`FILE_NAME`: a transaction, with its records in all partitions."""
+
+    transactional_id: str | None
+    epoch: int | None
+    certainty: Certainty
+    damaged_partitions: list[DamagedPartition]
+    #: Consumers get these.
+    surviving_records: list[RecordLine] = []
+    #: The journal's copies of records that a log has lost.
+    lost_records: list[RecordLine] = []
+    #: Copies that retention, a truncation or a return to a backup may have removed on purpose.
+    doubtful_records: list[RecordLine] = []
+    #: A log has these, but consumers do not get them, because nothing proves their commit.
+    undecided_records: list[RecordLine] = []
+    consumer_offsets: tuple[ConsumerOffset, ...] = ()
+
+
+def encode_line(line: TransactionLine) -> bytes:
+    """Encode a line, including the newline."""
+    text = json.dumps(msgspec.to_builtins(line), ensure_ascii=False, separators=(",", ":"))
+    # A name that is not valid UTF-8 has surrogates, which this turns into escapes of JSON.
+    return text.encode("utf-8", "backslashreplace") + b"\n"

@@ -22,7 +22,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from copy import copy
 from functools import cached_property
 from operator import attrgetter
 from typing import Final, Literal, NamedTuple
@@ -124,12 +123,6 @@ class Journal:
                     self.staged.setdefault(partition, {})[key] = records
             if state.state == "prepare_commit":
                 self._add_unfinished(key, state)
-
-    def copy_without_states(self) -> Journal:
-        """Return a journal that decides nothing, to replace one of another history."""
-        empty = copy(self)
-        empty.states, empty.staged = {}, {}
-        return empty
 
     def read_superseded_states(self) -> list[Transaction]:
         """Read the last state of each transaction whose ID has been used again since."""

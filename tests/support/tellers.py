@@ -19,6 +19,7 @@ class Teller:
             storage.create_topic(topic, {"partitions": 1})
 
     def commit(self, name, **values_by_topic):
+        """A topic such as ``debits_1`` stands for another partition than the first."""
         self.storage.run(self._commit(name, values_by_topic))
 
     async def _commit(self, name, values_by_topic):
@@ -27,8 +28,10 @@ class Teller:
         owner = Owner(name, state.producer, state.epoch)
         engine.coordinator.begin(owner)
         pairs = [(topic, it) for topic, text in values_by_topic.items() for it in text.split()]
-        for number, (topic, value) in enumerate(pairs, 1):
-            engine.coordinator.stage_record(owner, StageRequest(number, topic, 0, "key", value), 0)
+        for number, (where, value) in enumerate(pairs, 1):
+            topic, _, partition = where.partition("_")
+            request = StageRequest(number, topic, int(partition or 0), "key", value)
+            engine.coordinator.stage_record(owner, request, request.partition)
         engine.coordinator.decide(owner)
         await engine.transactions.finish(name)
 

@@ -120,7 +120,7 @@ class JournalReplay:
         }
 
 
-def _make_empty_replay(read_problem: Finding | None = None) -> JournalReplay:
+def make_empty_replay(read_problem: Finding | None = None) -> JournalReplay:
     """Return the result for a journal that is absent, or with ``read_problem`` unreadable."""
     return JournalReplay(
         present=read_problem is not None,
@@ -142,10 +142,10 @@ def replay_journal(evidence: Evidence, *, summarize_finished: bool = False) -> J
     path = layout.JOURNAL
     entry = evidence.get(path)
     if entry is None:
-        return _make_empty_replay()
+        return make_empty_replay()
     if entry.type != "file":
         text = describe_wrong_type("the transaction journal", entry.type)
-        return _make_empty_replay(finding("journal_not_regular", path, message=text))
+        return make_empty_replay(finding("journal_not_regular", path, message=text))
     try:
         with evidence.open(path) as source:
             # A running broker may have compacted the journal since the directory was listed.
@@ -157,10 +157,10 @@ def replay_journal(evidence: Evidence, *, summarize_finished: bool = False) -> J
                     source, size, LATER_RELEASES, summarize_finished=summarize_finished
                 )
     except UnreadableError as error:
-        return _make_empty_replay(replace(error.finding, step=JOURNAL_STEP))
+        return make_empty_replay(replace(error.finding, step=JOURNAL_STEP))
     except OSError as error:
         text = f"cannot be read: {error.strerror or error}"
-        return _make_empty_replay(finding("file_unreadable", path, message=text, step=JOURNAL_STEP))
+        return make_empty_replay(finding("file_unreadable", path, message=text, step=JOURNAL_STEP))
     return _build_replay(evidence, scan, later_scan)
 
 

@@ -22,8 +22,8 @@ Records without a marker (``outcomes``)
   another partition or the journal proves the commit   delivered             see below
   nothing proves it, or something shows an abort       not delivered         possible
 A part that only the journal has (``witness``)
-  the journal shares nothing with the logs             ignored               unknown
-  the journal has other records than the logs          ignored               unknown
+  the journal shares no record with the logs           ignored               unknown
+  the journal has continued differently                ignored               unknown
   the part is from an earlier life of the topic        ignored
   nothing proves its life or its history               saved, not placed     possible
   all is proven, but not its place (``placement``)     saved, not placed     certain
@@ -44,7 +44,8 @@ Start with ``history``. It reads nothing unless ``suspects`` finds a log that ma
 of a transaction. Then ``examination`` takes the steps: ``survey`` reads the ``runs`` of all
 partitions, and makes the ``comparison`` with the journal. For each such log, ``lost_ranges`` says
 where records are gone, and ``missing_parts`` what the journal has of them. Last, ``records_file``
-writes the incomplete transactions for the application's team.
+writes the incomplete transactions for the application's team. If the journal turns out to be
+another history's, the salvage begins again without it (``foreign_journal``).
 
 Source: docs/spec/journal.md, section 3.1.
 """

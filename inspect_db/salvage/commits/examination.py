@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from cursus.console.progress import stage
@@ -26,7 +26,7 @@ from inspect_db.salvage.transactions import Decisions, Entry, Journal
 
 @dataclass(frozen=True, slots=True)
 class Examination:
-    """The result of :func:`examine_directory`. A foreign ``journal`` has lost its states."""
+    """The result of :func:`examine_directory`."""
 
     survey: Survey
     witness: JournalWitness
@@ -88,18 +88,31 @@ def examine_directory(
                 survey.add_intact_log(evidence, plan.partitions[key], compare=compare)
     witness = JournalWitness(plan, journal, survey, is_older=suspects.is_journal_older)
     if not suspects.is_journal_older:
+        parts = {it.key: witness.list_missing_parts(it, LostRanges(it)) for it in faulty_logs}
+        vanished = _find_vanished_commits(faulty_logs, parts)
         for log in faulty_logs:
-            _fill_from_journal(log, survey, witness)
-    usable_journal = journal.copy_without_states() if survey.comparison.is_foreign else journal
-    return Examination(survey, witness, usable_journal, suspects)
+            _fill_from_journal(log, survey, parts[log.key], vanished.get(log.key[0], ()))
+    return Examination(survey, witness, journal, suspects)
 
 
-def _fill_from_journal(log: Log, survey: Survey, witness: JournalWitness) -> None:
+def _find_vanished_commits(
+    logs: Iterable[Log], parts: Mapping[PartitionKey, Sequence[MissingPart]]
+) -> dict[str, set[int]]:
+    """Return, by topic, the commits that one of its logs has lost without showing a gap."""
+    vanished: dict[str, set[int]] = {}
+    for log in logs:
+        lost = LostRanges(log)
+        without_gap = (it for it in parts[log.key] if not lost.select(it.start, it.stop))
+        vanished.setdefault(log.key[0], set()).update(it.transaction for it in without_gap)
+    return vanished
+
+
+def _fill_from_journal(
+    log: Log, survey: Survey, parts: Sequence[MissingPart], vanished: Collection[int]
+) -> None:
     """Add the copies whose place is proven to a log, and to its runs in the survey."""
-    lost = LostRanges(log)
-    parts = witness.list_missing_parts(log, lost) if lost.ranges else []
     try:
-        if not (records := place_copies(log, parts, lost, is_serial=survey.is_serial)):
+        if not (records := place_copies(log, parts, vanished, is_serial=survey.is_serial)):
             return
         log.add_journal_records(records)
     except FormatError:

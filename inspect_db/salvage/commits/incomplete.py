@@ -90,8 +90,7 @@ class _Search:
 
     def name_changed_commits(self) -> None:
         """Name those with a record that differs from the journal's copy, and may be damaged."""
-        comparison = self._survey.comparison
-        for name in () if comparison.is_foreign else comparison.differing.get(self._key, ()):
+        for name in self._survey.comparison.differing.get(self._key, ()):
             self._name(self._survey.numbers.encode(*name), is_certain=False)
 
     def name_missing_parts(self, parts: Sequence[MissingPart]) -> None:

@@ -16,26 +16,34 @@ proven part goes back into the log only in these cases::
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 from operator import attrgetter
 
 from msgspec import structs
 
 from cursus.formats.record import Record
-from inspect_db.salvage.commits.lost_ranges import LostRange, LostRanges
+from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRange, LostRanges
 from inspect_db.salvage.commits.missing_parts import MissingPart
 from inspect_db.salvage.commits.room import Room
 from inspect_db.salvage.log import Log
 
 
 def place_copies(
-    log: Log, parts: Sequence[MissingPart], lost: LostRanges, *, is_serial: bool
+    log: Log, parts: Sequence[MissingPart], vanished: Collection[int], *, is_serial: bool
 ) -> list[Record]:
-    """Return the records and markers whose offsets are proven, with these offsets."""
+    """Return the records and markers whose offsets are proven, with these offsets.
+
+    The ``vanished`` commits are missing from a log of this topic that has no gap for them. If the
+    topic went back to a backup, this log lost them too, and then continued with other records.
+    """
+    lost = LostRanges(log)
     by_range: dict[LostRange, list[MissingPart]] = {}
     for part in filter(attrgetter("is_proven"), parts):
-        if lost_range := part.locate(lost, is_serial=is_serial):
+        if (lost_range := part.locate(lost, is_serial=is_serial)) is None:
+            continue
+        has_run = part.follows_run or part.precedes_run
+        if has_run or part.transaction not in vanished or lost_range.stop == OPEN_END:
             by_range.setdefault(lost_range, []).append(part)
     return [
         record

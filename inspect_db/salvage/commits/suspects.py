@@ -15,6 +15,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import OLDER_PART, StoragePart, find_involved_parts, have_common_part
+from inspect_db.salvage.commits.foreign_journal import find_disowned_journal
 from inspect_db.salvage.commits.lost_ranges import LostRanges
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import Journal
@@ -99,7 +100,7 @@ class Suspects:
         )
 
     def _find_any_transaction(self) -> bool:
-        return bool(self._plan.journal.size) or any(
+        return bool(self._plan.journal.size or find_disowned_journal(self._plan)) or any(
             # The records of an earlier recovery no longer show their transactions.
             self.shows_transactions(key) or RESTORE_PRODUCER in partition.producers.from_log
             for key, partition in self._plan.partitions.items()

@@ -3,7 +3,8 @@
 A frame has a transactional ID, an epoch and the name of a topic, and all three can be used again.
 So a part is *proven* only if these questions have a positive answer:
 
-1. Does the journal have a common history with the logs? If not, it gives no part at all.
+1. Does the journal have a common history with the logs? If not, it gives no part at all,
+   unless those logs are wholly gone, so that its copies are the only ones.
 2. Is this commit in that history? A journal can also continue with commits that were abandoned,
    when the directory went back to a backup.
 3. Is it from the present life of the topic?
@@ -47,6 +48,18 @@ class _Life(NamedTuple):
     was_truncated: bool
 
 
+class _Clues(NamedTuple):
+    """What the files show about one missing part."""
+
+    #: Does any log or checkpoint have something of its commit?
+    has_trace: bool
+    fits_a_gap: bool
+    may_have_expired: bool
+    is_in_life_by_files: bool
+    is_in_life_by_journal: bool
+    life: _Life
+
+
 class JournalWitness:
     """The journal of a surveyed directory. ``is_older`` means that a finding says so."""
 
@@ -57,39 +70,80 @@ class JournalWitness:
 
     def list_missing_parts(self, log: Log, lost: LostRanges) -> list[MissingPart]:
         """Return the proven and the doubtful parts that a log lacks."""
+        if self._is_all_that_is_left:
+            return self._find_parts(log, lost)
         if not self.has_common_history:
             return []
-        survey = self._survey
-        parts = find_missing_parts(log.key, survey.runs[log.key], survey.commits, lost)
-        if self._plan.in_use:  # a running broker has finished more commits since its logs were read
-            parts = [it for it in parts if it.stop != OPEN_END]
-        return list(self._weigh_parts(log, parts)) if parts else []
+        return [
+            part._replace(is_proven=self._is_proven(part, clues))
+            for part, clues in self._collect_clues(log, lost)
+            if not self._is_from_earlier_life(clues) and not self._was_abandoned(clues)
+        ]
 
-    def _weigh_parts(self, log: Log, parts: Sequence[MissingPart]) -> Iterator[MissingPart]:
-        # A lost end that only the journal suggests cannot confirm the journal.
-        lost, life = LostRanges(log), self._find_life(log.key[0])
-        rooms = {it: Room(log, it) for it in lost.ranges}
+    def explain_rejection(self, faulty_logs: Sequence[Log]) -> str | None:
+        """Say why nothing in the journal may be used, not even its states and consumer offsets."""
+        if self._survey.comparison.is_foreign:
+            return "it has other records than the logs, so it is from another history"
+        if self._is_all_that_is_left or self._survey.comparison.is_contradicted:
+            return None
+        all_clues = [
+            it for log in faulty_logs for _, it in self._collect_clues(log, LostRanges(log))
+        ]
+        if all_clues and not self.has_common_history:
+            return "the logs have none of its records, so it may be from another history"
+        if any(it.is_in_life_by_files and self._was_abandoned(it) for it in all_clues):
+            return (
+                "it has continued with other commits than the logs, so it is from another history"
+            )
+        return None
+
+    def _find_parts(self, log: Log, lost: LostRanges) -> list[MissingPart]:
+        parts = find_missing_parts(log.key, self._survey.runs[log.key], self._survey.commits, lost)
+        # A running broker has finished more commits since its logs were read.
+        return [it for it in parts if it.stop != OPEN_END] if self._plan.in_use else parts
+
+    def _collect_clues(self, log: Log, lost: LostRanges) -> Iterator[tuple[MissingPart, _Clues]]:
+        if not (parts := self._find_parts(log, lost)):
+            return
+        shown = LostRanges(log)  # a lost end that only the journal suggests cannot confirm it
+        rooms = {it: Room(log, it) for it in shown.ranges}
         surviving = self._survey.find_runs([part.transaction for part in parts])
         with_runs = {run.transaction for _, run in surviving}
+        life = self._find_life(log.key[0])
         for part in parts:
             name = part.commit.state.id, part.commit.state.epoch
-            ranges = lost.select(part.start, part.stop)
-            is_in_gap = any(rooms[it].can_hold(part.records) for it in ranges)
-            has_trace = part.transaction in with_runs or self._is_checkpointed(part.commit)
-
-            was_abandoned = not (has_trace or is_in_gap) and self._is_behind
-            could_be_first_of_life = is_in_gap and (bool(life.by_files) or not life.was_truncated)
-            if was_abandoned or not (name in life.by_journal or could_be_first_of_life):
-                continue
-
-            is_in_history = has_trace or self._continues_logs(part, is_in_gap=is_in_gap)
-            is_in_life = name in life.by_files or (
-                name in life.by_journal and is_in_gap and not life.was_truncated
+            ranges = shown.select(part.start, part.stop)
+            is_located = part.locate(shown, is_serial=self._survey.is_serial) is not None
+            clues = _Clues(
+                has_trace=part.transaction in with_runs or self._is_checkpointed(part.commit),
+                fits_a_gap=any(rooms[it].can_hold(part.records) for it in ranges),
+                may_have_expired=part.start < shown.expired_below and not is_located,
+                is_in_life_by_files=name in life.by_files,
+                is_in_life_by_journal=name in life.by_journal,
+                life=life,
             )
-            may_have_expired = part.start < lost.expired_below and not part.locate(
-                lost, is_serial=self._survey.is_serial
-            )
-            yield part._replace(is_proven=is_in_history and is_in_life and not may_have_expired)
+            yield part, clues
+
+    def _is_proven(self, part: MissingPart, clues: _Clues) -> bool:
+        is_in_history = clues.has_trace or (
+            not self._is_behind and (clues.fits_a_gap or self._knows_last_commit_of_id(part))
+        )
+        # A journal from before a truncation looks like the latest one, until an ID is used again.
+        is_in_life = clues.is_in_life_by_files or (
+            clues.is_in_life_by_journal and not clues.life.was_truncated
+        )
+        return is_in_history and is_in_life and not clues.may_have_expired
+
+    def _is_from_earlier_life(self, clues: _Clues) -> bool:
+        """Without a proof of its life, a part counts only if damage can have taken that proof."""
+        has_had_no_commit_since_truncation = clues.life.was_truncated and not clues.life.by_files
+        return not clues.is_in_life_by_journal and (
+            not clues.fits_a_gap or has_had_no_commit_since_truncation
+        )
+
+    def _was_abandoned(self, clues: _Clues) -> bool:
+        """Have the logs continued without this commit, and the journal without theirs?"""
+        return not (clues.has_trace or clues.fits_a_gap) and self._is_behind
 
     # -- the history -----------------------------------------------------------------------
 
@@ -101,6 +155,14 @@ class JournalWitness:
             comparison.has_equal_record
             or any(map(self._is_checkpointed, self._survey.commits.values()))
         )
+
+    @cached_property
+    def _is_all_that_is_left(self) -> bool:
+        """Have all logs of the journal's commits lost everything that could prove or refute it?"""
+        keys = {key for commit in self._survey.commits.values() for key in commit.records}
+        logs = (self._plan.partitions[key].log for key in keys & self._plan.partitions.keys())
+        is_empty = not any(scan.segment.size for log in logs for scan in log.segments)
+        return is_empty and not self.has_common_history
 
     @property
     def known_commits(self) -> dict[int, Commit]:
@@ -129,11 +191,10 @@ class JournalWitness:
         checkpoint = partition.producers.checkpoint if partition else None
         return checkpoint.producers if checkpoint else {}
 
-    def _continues_logs(self, part: MissingPart, *, is_in_gap: bool) -> bool:
-        """Does a commit that has left no trace follow what the logs have, and not a branch?"""
+    def _knows_last_commit_of_id(self, part: MissingPart) -> bool:
+        """If not, that commit may be one that the journal's own history has never had."""
         last_in_logs = int(self._last_numbers[part.transaction >> EPOCH_BITS])
-        knows_last = last_in_logs < 0 or last_in_logs in self._survey.commits
-        return not self._is_behind and (is_in_gap or knows_last)
+        return last_in_logs < 0 or last_in_logs in self._survey.commits
 
     @cached_property
     def _last_numbers(self) -> Int64s:

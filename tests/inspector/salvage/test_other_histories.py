@@ -110,6 +110,31 @@ def test_a_commit_that_a_restored_topic_lacks_fills_no_later_hole(has_same_size,
     assert list_named(report, "certain") == [("teller", 1)]
 
 
+def test_a_sibling_partition_shows_that_a_lost_segment_had_other_records(logs, tmp_path):
+    with run_teller(logs) as teller:
+        teller.storage.create_topic("debits", {"partitions": 2})
+        teller.commit("teller", debits="first", debits_1="first")
+    copy(logs / "debits", tmp_path / "debits")
+    with run_teller(logs) as teller:
+        teller.commit("teller", debits="undone", debits_1="undone")
+    shutil.rmtree(logs / "debits")
+    copy(tmp_path / "debits", logs / "debits")
+    with run_teller(logs) as teller:
+        for values in ("xy", "z"):
+            teller.storage.partition("debits", 0).roll()
+            teller.publish("debits", values)
+    (logs / "debits" / layout.segment_log(0, 2)).unlink()
+    assert salvage(logs)[1][""] == ["first", "z"]
+
+
+def test_the_copies_are_saved_if_the_logs_are_wholly_gone(logs):
+    with run_teller(logs) as teller:
+        teller.commit("teller", debits="only")
+    shutil.rmtree(logs / "debits")
+    report, values = salvage(logs)
+    assert (values, list_named(report, "possible")) == ({"doubtful": ["only"]}, [("teller", 0)])
+
+
 def test_a_journal_from_before_a_recovery_names_and_offers_nothing(logs, tmp_path):
     with run_teller(tmp_path / "earlier") as teller:
         teller.transfer(range(3))

@@ -536,6 +536,11 @@ class Transaction:
         source = None if consumer is None else consumer.inner
         self.inner = client.inner.transaction(transactional_id, consumer=source)
 
+    @property
+    def epoch(self) -> int:
+        """The producer epoch. With the ID, it names this transaction in a recovery's reports."""
+        return self.inner.epoch
+
     def __enter__(self) -> Self:
         self.begin()
         return self

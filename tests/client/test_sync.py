@@ -54,6 +54,18 @@ def test_the_counts_of_the_asyncio_classes_exist(served: BrokerProcess) -> None:
             assert len(second.held_by_others) == 1
 
 
+def test_a_transaction_shows_the_epoch_by_which_a_verdict_names_it(served: BrokerProcess) -> None:
+    with sync.Client(served.address, tls=served.tls) as client:
+        client.create_topic("epochs", 1)
+        epochs = []
+        for value in "ab":
+            with client.transaction("shows-its-epoch") as transaction:
+                transaction.put("epochs", value)
+            epochs.append(transaction.epoch)
+        with sync.Consumer(client, "epochs", until="end") as records:
+            assert [record.epoch for record in records] == epochs == [0, 1]
+
+
 def test_what_was_lost_is_raised(served: BrokerProcess) -> None:
     with (
         sync.Client(served.address, tls=served.tls) as client,

@@ -137,13 +137,20 @@ def recover_command(
     expect: str | None = None,
 ) -> str:
     """Return the ``recover`` command for a step. It exits with 0 even if data is missing."""
+    options = format_input_options(fill_from, config, expect)
+    return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
+
+
+def format_input_options(
+    fill_from: Sequence[str], config: str | None, expect: str | None = None
+) -> str:
+    """Return the options that pass these files to a command, each after a space."""
     path_options = [
         ("--config", config),
         ("--expect", expect),
         *(("--fill-from", path) for path in fill_from),
     ]
-    options = "".join(f" {flag} {quote(path)}" for flag, path in path_options if path)
-    return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
+    return "".join(f" {flag} {quote(path)}" for flag, path in path_options if path)
 
 
 def replace_command(

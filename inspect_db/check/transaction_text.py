@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cursus.console.display import shorten
 from cursus.console.terminal import format_quantity
-from cursus.formats.recovery.incomplete_transactions import MAX_NAMED, IncompleteTransaction
+from cursus.formats.recovery.incomplete_transactions import (
+    FILE_NAME,
+    MAX_NAMED,
+    IncompleteTransaction,
+)
 
 _SHOWN: Final = 3
 
@@ -35,23 +40,41 @@ def summarize_incomplete(entries: Sequence[IncompleteTransaction]) -> str:
     return f"{_format_count(names, is_certain=bool(certain))}{more}." if names else ""
 
 
-def advise_on_incomplete(entries: Sequence[IncompleteTransaction]) -> Iterator[str]:
-    """Yield the sentence for the step that starts the applications."""
-    if any(it.certainty != "unknown" for it in entries):
-        yield "Complete or reverse the incomplete transactions, because no worker repeats them."
+def select_named(entries: Sequence[IncompleteTransaction]) -> list[IncompleteTransaction]:
+    """Return the entries that name a transaction. Only those are in a salvage's file."""
+    return [it for it in entries if it.certainty != "unknown"]
+
+
+def advise_on_incomplete(
+    entries: Sequence[IncompleteTransaction], salvage_dir: str | None
+) -> Iterator[str]:
+    """Yield the sentence for the step that starts the applications, if it applies."""
+    if select_named(entries):
+        yield ask_to_complete(salvage_dir)
+
+
+def ask_to_complete(salvage_dir: str | None) -> str:
+    """Say what the application's team must do. ``salvage_dir`` is ``None`` if no step writes a salvage."""
+    where = f" that {os.path.join(salvage_dir, FILE_NAME)} lists" if salvage_dir else ""
+    return (
+        f"Complete or reverse the incomplete transactions{where}, because no worker repeats them."
+    )
 
 
 def describe_incomplete(
-    entries: Sequence[IncompleteTransaction], full_list: str, *, everything: bool = False
+    entries: Sequence[IncompleteTransaction], salvage_dir: str | None, *, everything: bool = False
 ) -> Iterator[str]:
-    """Yield unescaped sentences. ``full_list`` says where the reader finds all entries."""
+    """Yield unescaped sentences. ``salvage_dir`` is ``None`` if no salvage exists yet."""
     certain, possible = _list_names(entries)
     for names in filter(None, (certain, possible)):
         shown = names if everything else names[:_SHOWN]
         more = f" and {len(names) - len(shown):,} more" if len(names) > len(shown) else ""
         yield f"{_format_count(names, is_certain=names is certain)}: {', '.join(shown)}{more}."
-    if certain or possible:
-        yield f"Consumers get their surviving committed records, which {full_list} lists."
+    if (certain or possible) and salvage_dir:
+        file = os.path.join(salvage_dir, FILE_NAME)
+        yield f"Consumers get their surviving committed records, which {file} lists."
+    elif (certain or possible) and everything:
+        yield "Consumers get their surviving committed records."
     if len(entries) > MAX_NAMED:
         yield f"The search stops at {MAX_NAMED:,} transactions of a partition."
     if any(it.certainty == "unknown" for it in entries):

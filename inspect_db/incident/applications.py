@@ -69,7 +69,9 @@ def list_notes(
     yield from _describe_compacted_topics(salvage, losses)
 
 
-def list_notes_from_report(salvage: DirectorySalvage, report: Report) -> Iterator[str]:
+def list_notes_from_report(
+    salvage: DirectorySalvage, report: Report, salvage_dir: str
+) -> Iterator[str]:
     """Yield the sentences for a recovery. Only damaged logs with such state are read again."""
     if report.losses or any(it.gaps or it.markers or it.undecided for it in report.partitions):
         yield REBUILD_PROJECTIONS
@@ -81,7 +83,7 @@ def list_notes_from_report(salvage: DirectorySalvage, report: Report) -> Iterato
     lost_versions = find_lost_versions(salvage, losses)
     yield from _describe_aggregates(salvage, losses, lost_versions, rebuilds=True)
     yield from _describe_compacted_topics(salvage, losses)
-    yield from advise_on_incomplete(report.incomplete_transactions)
+    yield from advise_on_incomplete(report.incomplete_transactions, salvage_dir)
 
 
 def _has_lost_end(salvage: DirectorySalvage, loss: Loss) -> bool:

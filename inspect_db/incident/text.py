@@ -219,7 +219,7 @@ def _format_impact(
             yield f"  … and {len(rows) - ROWS:,} more (--all shows them)"
         yield f"  {_COUNTED}"
         for sentence in describe_incomplete(
-            assessment.incomplete_transactions, "--json", everything=everything
+            assessment.incomplete_transactions, salvage_dir=None, everything=everything
         ):
             yield f"  {safe_text(sentence)}"
     elif is_harmless(assessment):

@@ -24,7 +24,7 @@ from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.files import names_in
 from cursus.findings import Finding
 from cursus.formats.metadata import access_risks
-from cursus.formats.recovery import positions, salvage_report
+from cursus.formats.recovery import incomplete_transactions, positions, salvage_report
 from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.changes.storage_state import PartitionKey
@@ -37,6 +37,7 @@ from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
 from inspect_db.bootstrap.steps import find_unused_paths, format_address_options, quote
 from inspect_db.check.assessment import Step
 from inspect_db.check.renames import UNPACK_COMMANDS, Rename
+from inspect_db.check.transaction_text import ask_to_complete
 from inspect_db.incident import output_folder
 from inspect_db.incident.output_folder import SpaceNeeded
 from inspect_db.salvage.backups.passed_records import warn_from_report
@@ -62,6 +63,11 @@ class CommandContext:
         """The option with the broker's address and a leading space, or ``""`` if it is unknown."""
         option, _ = format_address_options(self.settings)
         return option
+
+    @property
+    def backup_paths(self) -> list[str]:
+        """The absolute paths of the user's backups."""
+        return [os.path.abspath(path) for path in self.fill_from]
 
     def quote_path(self, relative: str) -> str:
         """Return a path in the log directory, quoted for the shell."""
@@ -253,17 +259,29 @@ def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> Ste
     )
 
 
-def build_save_copies_step(
-    context: CommandContext, records: int, topic: str | None, size: int
+def build_save_transactions_step(
+    context: CommandContext, output: str, topic: str | None, copies: int, *, are_named: bool
 ) -> Step:
-    """Return the step that salvages one topic or all, of ``size`` bytes, before a start."""
-    output = context.choose_new_path("saved", SpaceNeeded(cutover.estimate_salvage_bytes(size)))
+    """Return the step that salvages one topic or all to ``output``, before a broker starts.
+
+    The journal has ``copies`` of lost records. ``are_named`` means that the salvage names
+    incomplete transactions, and so writes a file with their records.
+    """
+    writes_file = f"writes {os.path.join(output, incomplete_transactions.FILE_NAME)}"
+    if copies:
+        text = (
+            f"Save the transaction journal's copies of {format_quantity(copies, 'lost record')}. "
+            "A running broker soon removes them. Their place in the log is unknown, so the command "
+            f"puts them into its directory doubtful/,{f' and {writes_file}' if are_named else ''}"
+        )
+    else:
+        text = f"Save the records of the incomplete transactions. The command {writes_file}"
     only_topic = f" --topic {quote(topic)}" if topic else ""
+    # With other backups or settings, the salvage would name other transactions than the verdict.
+    options = cutover.format_input_options(context.backup_paths, context.config)
     return Step(
-        f"Save the transaction journal's copies of {format_quantity(records, 'lost record')}. "
-        "A running broker soon removes them. Their place in the log is unknown, so the command "
-        "puts them into its directory doubtful/, for the application's team.",
-        f"inspect-db salvage {quote(context.log_dir)}{only_topic} -o {quote(output)} "
+        f"{text} for the application's team.",
+        f"inspect-db salvage {quote(context.log_dir)}{only_topic} -o {quote(output)}{options} "
         + _ACCEPT_INCOMPLETE,
     )
 
@@ -475,9 +493,8 @@ def build_recovery_steps(
             "that `recover` prints, and continue with its steps."
         )
     text += "".join(f" Check the result: {warning}." for warning in backup_warnings)
-    backups = [os.path.abspath(path) for path in context.fill_from]
     command = cutover.recover_command(
-        context.log_dir, paths.new_dir, fill_from=backups, config=context.config
+        context.log_dir, paths.new_dir, fill_from=context.backup_paths, config=context.config
     )
     yield from cutover.list_steps(
         context.log_dir,
@@ -533,7 +550,13 @@ def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Itera
             *cutover.list_steps_after_replace(_list_offset_steps(context, paths)),
         )
         note = f"First read this step in {paths.text_report}, which may have warnings for them."
-        yield from add_application_notes(steps, [note])
+        yield from add_application_notes(steps, [note, *_advise_on_transactions(paths)])
+
+
+def _advise_on_transactions(paths: cutover.RecoveryPaths) -> Iterator[str]:
+    """Name the file of incomplete transactions, if a finished recovery has written one."""
+    if _probe_file(os.path.join(paths.salvage, incomplete_transactions.FILE_NAME)) == "present":
+        yield ask_to_complete(paths.salvage)
 
 
 def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) -> Iterator[Step]:

@@ -194,7 +194,9 @@ def _salvage(
     with salvage_and_keep_open(
         source, staging.salvage, fill_from=request.fill_from, settings=request.settings
     ) as (salvage_report, directory):
-        application_notes = list(applications.list_notes_from_report(directory, salvage_report))
+        application_notes = list(
+            applications.list_notes_from_report(directory, salvage_report, request.paths.salvage)
+        )
         is_manifest_outdated = causes.is_manifest_outdated(causes.classify_findings(directory.plan))
     return salvage_report, application_notes, is_manifest_outdated
 

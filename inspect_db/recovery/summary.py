@@ -115,7 +115,8 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
         if number < detailed_kinds:
             yield from _list_details(item, max_details)
     if result.missing:
-        yield from map(safe_text, describe_incomplete(result.incomplete_transactions, "the report"))
+        salvage_dir = os.path.basename(result.salvage_dir)
+        yield from map(safe_text, describe_incomplete(result.incomplete_transactions, salvage_dir))
     # The step that restores the offsets already says where the groups start.
     if result.groups and not any(step.restores_offsets for step in result.steps):
         yield "Consumer groups start at the first record."

@@ -110,6 +110,11 @@ SUGGEST_BACKUP: Final = Step(
 OUTDATED_MANIFEST: Final = (
     "The manifest is older than the logs, so the ACLs and retention of any topic may be outdated."
 )
+RECOVERY_REMOVES_GAP: Final = "A recovery removes the gap."
+PREPARE_APPLICATIONS: Final = "Prepare the applications before they continue."
+#: These sentences enclose the hints about backups in the first step of a recovery.
+BEFORE_HINTS: Final = "Stop the applications and the broker."
+AFTER_HINTS: Final = "To stop the broker, for example:"
 #: Exit code 3 of ``inspect-db salvage`` means that it has saved what it could.
 _ACCEPT_INCOMPLETE: Final = "|| [ $? -eq 3 ]"
 
@@ -157,35 +162,38 @@ def add_application_notes(steps: Sequence[Step], notes: Sequence[str]) -> list[S
     text = " ".join(notes)
     if _is_recovery(steps):
         return _append_text(steps, steps.index(START_APPLICATIONS), text)
-    return _add_before_start(steps, f"Prepare the applications before they continue. {text}")
+    return _add_before_start(steps, f"{PREPARE_APPLICATIONS} {text}")
 
 
 def add_gap_warning(steps: Sequence[Step], topics: Sequence[str]) -> list[Step]:
     """Warn that the steps leave gaps in the logs of ``topics``, if there are any."""
     if not topics:
         return list(steps)
+    if START in steps and START_APPLICATIONS not in steps:
+        steps = [*steps, START_APPLICATIONS]
     return _add_before_start(
         steps,
         f"Decide whether to keep the gap in {format_names(topics)}. While it remains, new backups "
-        "fail their validation, and the nightly check fails too. A recovery removes the gap.",
+        f"fail their validation, and the nightly check fails too. {RECOVERY_REMOVES_GAP}",
     )
 
 
 def add_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]:
-    """Put hints about backups in front of the steps.
+    """Put hints about backups in front of the steps, but after the one that stops the broker.
 
     In a recovery, the hints are added to the text of the first step instead, so that the steps have
     the same numbers as those that ``recover`` prints.
     """
     if not _is_recovery(steps):
-        return (*hints, *steps)
+        index = steps.index(STOP) + 1 if STOP in steps else 0
+        return (*steps[:index], *hints, *steps[index:])
     if not hints:
         return tuple(steps)
     first = steps[0]
     notes = " ".join(hint.text for hint in hints)
     text = f"{first.text} {notes}"
     if first == STOP:
-        text = f"Stop the applications and the broker. {notes} To stop the broker, for example:"
+        text = f"{BEFORE_HINTS} {notes} {AFTER_HINTS}"
     return (structs.replace(first, text=text), *steps[1:])
 
 

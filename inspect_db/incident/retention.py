@@ -89,7 +89,7 @@ def warn_of_overtaken_groups(plan: Plan, *, has_config: bool, has_backups: bool)
     if groups:
         records = format_quantity(sum(most_missed_by_log.values()), "unread record")
         config = "" if has_config else "--config, and with "
-        backup = "another backup" if has_backups else "a backup"
+        backup = "another backup" if has_backups else "--fill-from for a backup"
         compared = " The backups that you passed do not bring them back." if has_backups else ""
         yield Offer(
             "overtaken_groups",
@@ -98,6 +98,6 @@ def warn_of_overtaken_groups(plan: Plan, *, has_config: bool, has_backups: bool)
             f"{format_names(sorted(groups))} will miss up to "
             f"{records} of {format_names(sorted(most_missed_by_log))}. Retention "
             f"may have removed them.{compared} If segments were deleted, rerun this command before "
-            f"consumers start, with {config}--fill-from for {backup} that contains them.",
+            f"consumers start, with {config}{backup} that contains them.",
             command=None,
         )

@@ -85,6 +85,8 @@ EXIT_CODES: Final[Mapping[str, int]] = {
 _REFERRAL: Final = re.compile(
     r"([Ff]ollow the) (?:way out|recovery steps) that `inspect-db verdict` prints[^.]*"
 )
+#: Matches a sentence of a finding's advice that asks for a backup.
+_ASKS_FOR_BACKUP: Final = re.compile(r"(?<=\.) [^.]*`--fill-from[^.]*\.")
 #: The number of differences and of losses of keys that are shown without ``--all``.
 _DIFFERENCES: Final = 3
 _AFTER_SAVING_BOTH: Final = (
@@ -146,10 +148,35 @@ def check_and_assess(
                 *offers,
                 *retention.warn_of_overdue_segments(evidence, plan, settings or {}),
             )
-        judgement = Judgement.of(plan)
-        return replace(
-            judgement, assessment=assessment, offers=offers, behind_copy=behind_backup, scrub=scrub
+        judgement = replace(
+            Judgement.of(plan),
+            assessment=assessment,
+            offers=offers,
+            behind_copy=behind_backup,
+            scrub=scrub,
         )
+        return _drop_requests_for_backups(judgement, assessment) if fill_from else judgement
+
+
+def _drop_requests_for_backups(judgement: Judgement, assessment: Assessment) -> Judgement:
+    """Remove the advice to pass a backup, because the user has passed one."""
+
+    def revise(findings: Sequence[Finding]) -> tuple[Finding, ...]:
+        return tuple(
+            replace(item, action=_ASKS_FOR_BACKUP.sub("", item.action)) for item in findings
+        )
+
+    # The step for a manual fix quotes the advice of its finding.
+    recovery_steps = tuple(
+        msgspec.structs.replace(step, text=_ASKS_FOR_BACKUP.sub("", step.text))
+        for step in assessment.recovery_steps
+    )
+    return replace(
+        judgement,
+        steps=tuple(replace(step, findings=revise(step.findings)) for step in judgement.steps),
+        findings=revise(judgement.findings),
+        assessment=msgspec.structs.replace(assessment, way_out=recovery_steps),
+    )
 
 
 def compute_assessment(

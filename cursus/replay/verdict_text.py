@@ -18,8 +18,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
+from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.console.display import safe_text
+from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity, format_range
 from cursus.findings import STEP_NAMES, Finding, Lost
 from cursus.formats import timestamps
@@ -64,6 +66,8 @@ _LEAVES_GAP: Final = (
     "STARTS WITH REPAIRS",
     "a broker starts, but a log has lost records at its end, so new records follow a gap.",
 )
+#: The code of a record whose transaction has no marker, and is not going to get one.
+LOST_MARKER: Final = "txn_record_unresolved"
 PARTIAL: Final = ("UNDETERMINED", "the evidence is only a part of a log directory.")
 # Codes which say that the input is only a part of a log directory.
 _PARTIAL_INPUT_CODES: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS, partial.INCREMENTAL})
@@ -165,11 +169,42 @@ def format_opening(result: CheckResult, *, may_lack_data: bool = False) -> Itera
         yield safe_text(notice)
         yield ""
     yield format_headline(result, may_lack_data=may_lack_data)
+    yield from _announce_blocked_consumers(result, may_lack_data=may_lack_data)
     yield ""
     yield f"  {safe_text(result.log_dir)}"
     # The time of the check, rounded down to a whole second.
     second = result.as_of - result.as_of % timestamps.SECOND
     yield f"  checked as of {timestamps.format_rfc3339(second)}; {_describe_use(result.in_use)}"
+
+
+def _announce_blocked_consumers(result: CheckResult, *, may_lack_data: bool) -> Iterator[str]:
+    """Yield a line if a transaction that no broker will finish holds the last stable offset."""
+    # A running broker may have written the marker since it was looked for. So a directory in use
+    # gets the line only beside another sign of a loss.
+    if result.verdict == "refuses" or (result.in_use and not may_lack_data):
+        return
+    offsets: dict[str, int] = {}
+    contradicted = set()
+    for item in result.findings:
+        if item.code == LOST_MARKER and "offset" in item.detail:
+            name = f"{item.detail['topic']}/{item.detail['partition']}"
+            offset = int(str(item.detail["offset"]))
+            offsets[name] = min(offset, offsets.get(name, offset))
+        elif item.code == "txn_marker_decision_conflict":
+            log = layout.classify(tuple(item.path.split("/")), directory=False)
+            contradicted.add(f"{log.topic}/{log.partition}")
+    places = [f"{name} at offset {offset}" for name, offset in sorted(offsets.items())]
+    places += sorted(contradicted.difference(offsets))
+    faults = [
+        *(["is lost"] if offsets else []),
+        *(["contradicts the journal"] if contradicted else []),
+    ]
+    if places:
+        yield (
+            f"CONSUMERS {'MAY BE' if result.in_use else 'ARE'} BLOCKED in "
+            f"{join_first([safe_text(place) for place in places])}: read-committed consumers "
+            f"cannot pass a transaction whose marker {' or '.join(faults)}."
+        )
 
 
 def format_headline(result: CheckResult, *, may_lack_data: bool = False) -> str:

@@ -430,7 +430,7 @@ def _format_findings(
     judgement: Judgement, result: Assessment, *, everything: bool
 ) -> Iterator[str]:
     """Yield the findings: in full if the incidents do not explain them, or else as a summary."""
-    if everything or any(item.kind == "unknown" for item in result.incidents):
+    if everything or any(map(causes.has_unknown_cause, result.incidents)):
         for line in verdict_text.format_details(judgement, everything=everything):
             yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.recovery_steps else line
     else:

@@ -162,7 +162,9 @@ def format_report(result: CheckResult, *, everything: bool = False) -> Iterator[
     yield from format_details(result, everything=everything)
 
 
-def format_opening(result: CheckResult, *, may_lack_data: bool = False) -> Iterator[str]:
+def format_opening(
+    result: CheckResult, *, may_lack_data: bool = False, is_brief: bool = False
+) -> Iterator[str]:
     """Return the first lines of the report: the headline and the directory."""
     # There is a notice if an older or a later release wrote the directory.
     if notice := Release.of(result.findings).notice:
@@ -171,10 +173,11 @@ def format_opening(result: CheckResult, *, may_lack_data: bool = False) -> Itera
     yield format_headline(result, may_lack_data=may_lack_data)
     yield from _announce_blocked_consumers(result, may_lack_data=may_lack_data)
     yield ""
-    yield f"  {safe_text(result.log_dir)}"
     # The time of the check, rounded down to a whole second.
     second = result.as_of - result.as_of % timestamps.SECOND
-    yield f"  checked as of {timestamps.format_rfc3339(second)}; {_describe_use(result.in_use)}"
+    log_dir = safe_text(result.log_dir)
+    checked = f"checked as of {timestamps.format_rfc3339(second)}; {_describe_use(result.in_use)}"
+    yield from [f"  {log_dir}, {checked}"] if is_brief else [f"  {log_dir}", f"  {checked}"]
 
 
 def _announce_blocked_consumers(result: CheckResult, *, may_lack_data: bool) -> Iterator[str]:

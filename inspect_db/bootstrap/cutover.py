@@ -28,7 +28,7 @@ from inspect_db.bootstrap.steps import (
     quote,
     warn_of_address,
 )
-from inspect_db.check.assessment import Step
+from inspect_db.check.assessment import Step, split_sentences
 
 # Nothing in a log directory says how its broker is run.
 STOP: Final = Step("Stop the applications and the broker, for example:", "systemctl stop cursus")
@@ -38,6 +38,9 @@ BUILT: Final = Step("Already done.")
 NEW_BACKUP: Final = Step("Take a new backup, because older ones cannot repair this directory.")
 RESTORE_OFFSETS: Final = "Restore the consumer offsets before you start any consumer."
 ASK_CONSUMER_TEAM: Final = "Check with the team that runs them first: offsets cannot be moved back."
+_ASK_BEFORE_ACTION: Final = (
+    "Check with the team that runs the consumers, because offsets cannot be moved back."
+)
 _REMOVE_TOPIC: Final = (
     "remove the topic's lines from the file, which step 2 writes, before you run this command. "
     "Its groups then reprocess the whole topic"
@@ -264,6 +267,40 @@ def build_offsets_step(
         owner=True,
         without=if_skipped,
     )
+
+
+def put_in_order(text: str) -> str:
+    """Return the text of a step for a person: what must be done before its action comes first.
+
+    The stored text always begins with the action, by which scripts recognise a step.
+    """
+    action, *notes = split_sentences(text)
+    if action == START_APPLICATIONS.text and notes:
+        return " ".join([*notes, as_next_action(action)])
+    if ASK_CONSUMER_TEAM in notes:
+        notes.remove(ASK_CONSUMER_TEAM)
+        return " ".join([_ASK_BEFORE_ACTION, as_next_action(action), *notes])
+    return text
+
+
+def as_next_action(text: str) -> str:
+    """Turn "Start it." into "Then start it."."""
+    return f"Then {text[:1].lower()}{text[1:]}"
+
+
+def drop_needless_question(text: str) -> str:
+    """Do not send the reader to the consumers' team if the offsets are exact.
+
+    They are if the step has no warning, but at most advice on how to connect to the broker.
+    """
+    action, *notes = split_sentences(text)
+    if action != RESTORE_OFFSETS or ASK_CONSUMER_TEAM not in notes:
+        return text
+    notes.remove(ASK_CONSUMER_TEAM)
+    all_advice = advise_on_connection({}) + advise_on_connection(
+        {"use_tls": True, "enable_sasl": True}
+    )
+    return " ".join([action, *notes]) if all(note in all_advice for note in notes) else text
 
 
 def describe_skipping(records: int) -> str:

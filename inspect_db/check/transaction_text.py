@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cursus.console.display import shorten
+from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
 from cursus.formats.recovery.incomplete_transactions import (
     FILE_NAME,
@@ -54,7 +55,7 @@ def advise_on_incomplete(
 
 
 def ask_to_complete(salvage_dir: str | None) -> str:
-    """Say what the application's team must do. ``salvage_dir`` is ``None`` if no step writes a salvage."""
+    """Say what the application's team must do. Without ``salvage_dir``, no step writes a file."""
     where = f" that {os.path.join(salvage_dir, FILE_NAME)} lists" if salvage_dir else ""
     return (
         f"Complete or reverse the incomplete transactions{where}, because no worker repeats them."
@@ -66,10 +67,14 @@ def describe_incomplete(
 ) -> Iterator[str]:
     """Yield unescaped sentences. ``salvage_dir`` is ``None`` if no salvage exists yet."""
     certain, possible = _list_names(entries)
-    for names in filter(None, (certain, possible)):
-        shown = names if everything else names[:_SHOWN]
-        more = f" and {len(names) - len(shown):,} more" if len(names) > len(shown) else ""
-        yield f"{_format_count(names, is_certain=names is certain)}: {', '.join(shown)}{more}."
+    if everything:
+        for names in filter(None, (certain, possible)):
+            yield f"{_format_count(names, is_certain=names is certain)}: {', '.join(names)}."
+    elif names := certain or possible:
+        # A few names serve as examples, so the certain ones are enough.
+        examples = join_first(names, limit=_SHOWN)
+        others = f" Another {len(possible):,} may be incomplete." if certain and possible else ""
+        yield f"{_format_count(names, is_certain=bool(certain))}: {examples}.{others}"
     if (certain or possible) and salvage_dir:
         file = os.path.join(salvage_dir, FILE_NAME)
         yield f"Consumers get their surviving committed records, which {file} lists."

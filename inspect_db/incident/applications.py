@@ -27,6 +27,13 @@ from inspect_db.salvage import DirectorySalvage
 REBUILD_PROJECTIONS: Final = (
     "First rebuild projections that store their own offsets, or they may skip records."
 )
+REUSED_VERSIONS: Final = (
+    "New events reuse those versions, so rebuild projections that store versions."
+)
+KEEP_LATER_EVENTS: Final = (
+    "The recovered directory lacks the events after a lost one. To keep them, follow "
+    '"Keep the events after a lost one" in docs/salvage.md instead of installing that directory.'
+)
 _SHOWN: Final = 3
 Losses = Mapping[PartitionKey, Loss]
 #: The highest version that each aggregate has lost, by partition and key.
@@ -150,7 +157,7 @@ def _describe_aggregates(
             f"{format_names(sorted(uncertain_topics))} may go back to an earlier version."
         )
     if rollbacks or uncertain_topics:
-        yield "New events reuse those versions, so rebuild projections that store versions."
+        yield REUSED_VERSIONS
 
 
 def _describe_overtaken_aggregates(losses: Losses) -> Iterator[str]:

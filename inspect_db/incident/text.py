@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from cursus.console.display import safe_text
+from cursus.console.display import safe_text, shorten
+from cursus.console.name_lists import MAX_NAMES, join_first, join_with_and
 from cursus.console.terminal import Command, display_width, format_quantity, pad_to_width
 from inspect_db.check.assessment import Assessment, Impact, Offer, split_sentences
 from inspect_db.check.transaction_text import describe_incomplete, summarize_incomplete
@@ -46,6 +47,7 @@ _TOTALS: Final = {
     "possibly_missing": "may be lost",
     "recoverable": "recoverable",
 }
+_LOSSES: Final = frozenset({"destroyed", "possibly_missing"})
 _HOST_FIXES: Final = {
     "space": "free some disk space",
     "permissions": "correct the permissions or the mount",
@@ -55,6 +57,9 @@ _OVERDUE: Final = "Overdue segments"
 _OPTIONAL: Final = "Optional steps"
 _RENUMBERED: Final = "Offsets can change, because a recovery renumbers the records."
 _COUNTED: Final = "These figures count application records, without transaction markers."
+_LOST_GROUPS: Final = (
+    "If a whole group is lost, its consumers read their topics from the beginning."
+)
 NO_IMPACT: Final = "No lost or redelivered records detected."
 #: Reconciles ``NO_IMPACT`` with a headline that reports missing data.
 _DAMAGE_WITHOUT_IMPACT: Final = (
@@ -162,6 +167,27 @@ def format_figure(item: Impact) -> str:
     return f"{bound}{item.records:,}"
 
 
+def recovers(assessment: Assessment) -> bool:
+    """Do the steps build a new directory with ``inspect-db recover``, and install it?"""
+    commands = [step.command or "" for step in assessment.recovery_steps]
+    return all(
+        any(command.startswith(name) for command in commands)
+        for name in ("inspect-db recover ", "cursus replace ")
+    )
+
+
+def has_full_procedure(assessment: Assessment) -> bool:
+    """Do the steps lead from a loss or from damage to a running broker?
+
+    Only such a verdict is long, and only its reader can do without the findings.
+    """
+    kinds = {item.kind for item in assessment.incidents}
+    steps = assessment.recovery_steps
+    starts = any((step.command or "").startswith("systemctl start ") for step in steps)
+    is_serious = bool(assessment.impact) or recovers(assessment)
+    return starts and is_serious and "other_release" not in kinds
+
+
 def format_assessment(
     assessment: Assessment,
     *,
@@ -170,18 +196,29 @@ def format_assessment(
     before_steps: Iterable[str] = (),
     damaged: bool = False,
     is_journal_in_doubt: bool = False,
+    notes: Sequence[str] = (),
+    hides_findings: bool = False,
 ) -> Iterator[str]:
     """Yield the sections of an assessment, each after an empty line.
 
     ``host_fixes`` are problems of the machine that must be fixed before the recovery steps.
     ``before_steps`` are further lines that the reader must see before a step starts a broker.
     ``damaged`` means that the headline reports missing data. ``is_journal_in_doubt`` means that the
-    transaction journal may be incomplete.
+    transaction journal may be incomplete. ``notes`` follow the figures of the impact.
     """
-    yield from _format_incidents(assessment, everything=everything)
-    yield from _format_impact(
-        assessment, everything=everything, damaged=damaged, is_journal_in_doubt=is_journal_in_doubt
-    )
+    yield from _format_incidents(assessment, everything=everything, hides_findings=hides_findings)
+    if assessment.impact or is_harmless(assessment):
+        yield ""
+        yield (
+            "Expected result of the steps below" if assessment.recovery_steps else "Expected result"
+        )
+    if assessment.impact:
+        yield from _format_impact(assessment, everything=everything)
+    elif is_harmless(assessment):
+        yield from _format_no_impact(
+            assessment, damaged=damaged, is_journal_in_doubt=is_journal_in_doubt
+        )
+    yield from (f"  {note}" for note in notes)
     if host_fixes:
         yield from ("", "Before you start a broker here", *_format_each_offer(host_fixes))
     yield from before_steps
@@ -192,10 +229,13 @@ def format_assessment(
         yield from _format_step(f"{number}.", text, step.command)
 
 
-def _format_incidents(assessment: Assessment, *, everything: bool) -> Iterator[str]:
+def _format_incidents(
+    assessment: Assessment, *, everything: bool, hides_findings: bool
+) -> Iterator[str]:
     # The notice about another release is the first line of the verdict.
     if incidents := [item for item in assessment.incidents if item.kind != "other_release"]:
-        yield from ("", "What happened")
+        yield ""
+        yield "What happened (--all has the details)" if hides_findings else "What happened"
         for item in incidents:
             # Beside a worse incident, the signs of a crash only distract.
             brief = item.kind == "crash" and len(incidents) > 1 and not everything
@@ -203,44 +243,80 @@ def _format_incidents(assessment: Assessment, *, everything: bool) -> Iterator[s
             yield "  " + safe_text(f"{first_sentence}." if brief else item.text)
 
 
-def _format_impact(
-    assessment: Assessment, *, everything: bool, damaged: bool, is_journal_in_doubt: bool
+def _format_impact(assessment: Assessment, *, everything: bool) -> Iterator[str]:
+    rows = [item for item in assessment.impact if not is_redundant(item, assessment.impact)]
+    shown, sentences = (rows, []) if everything else _select_figures(rows, assessment)
+    is_cut = not everything and len(shown) > ROWS
+    # The reader can add up a short table, and the last line of a long verdict has the total too.
+    if (everything or is_cut) and sum(item.measure in _TOTALS for item in rows) > 1:
+        yield f"  {format_totals(rows)}"
+    if shown:
+        yield from _format_table(pick_largest_impacts(shown, ROWS) if is_cut else shown)
+    if is_cut:
+        yield f"  … and {len(shown) - ROWS:,} more (--all shows them)"
+    if everything:
+        sentences.append(_COUNTED)
+    sentences += describe_incomplete(
+        assessment.incomplete_transactions, salvage_dir=None, everything=everything
+    )
+    # Otherwise the step for the applications says what follows from new offsets.
+    if everything and recovers(assessment):
+        sentences.append(_RENUMBERED)
+    yield from (f"  {safe_text(sentence)}" for sentence in sentences)
+
+
+def _select_figures(
+    rows: Sequence[Impact], assessment: Assessment
+) -> tuple[list[Impact], list[str]]:
+    """Return the rows that tell the reader something, and sentences that replace the others."""
+    shown, sentences = list(rows), []
+    if any(it.measure in _LOSSES and it.precision in {"unknown", "at_least"} for it in rows):
+        # If a loss has no bound, it goes without saying that what consumers miss has none.
+        shown = [it for it in shown if it.measure in _TOTALS or it.precision != "unknown"]
+    if recovers(assessment):
+        # The step for the applications names the aggregates, with their versions.
+        shown = [it for it in shown if it.measure != "missing_versions"]
+    suspected = [it for it in shown if (it.measure, it.records) == ("possibly_missing", None)]
+    if len(suspected) > 1 or any(it.topic is None for it in suspected):
+        shown = [it for it in shown if it not in suspected]
+        has_other_rows = any(it.measure in _TOTALS for it in shown)
+        sentences.append(_describe_suspected(suspected, has_other_rows=has_other_rows))
+    # No file shows such a group, so its figure is just the size of all logs.
+    lost_groups = [it for it in shown if (it.measure, it.group) == ("read_again", None)]
+    if lost_groups and _find_offsets_step(assessment):
+        shown = [it for it in shown if it not in lost_groups]
+        sentences.append(_LOST_GROUPS)
+    return shown, sentences
+
+
+def _describe_suspected(rows: Sequence[Impact], *, has_other_rows: bool) -> str:
+    """Say in one sentence which partitions may have lost an unknown number of records."""
+    names = [shorten(format_subject(item)) for item in rows if item.topic]
+    places = join_first(names) if len(names) > MAX_NAMES else join_with_and(names)
+    if any(item.topic is None for item in rows):
+        anywhere = "any other partition" if places or has_other_rows else "any partition"
+        places = f"{places}, or in {anywhere}" if places else anywhere
+    return f"An unknown number of records may be lost in {places}."
+
+
+def _format_no_impact(
+    assessment: Assessment, *, damaged: bool, is_journal_in_doubt: bool
 ) -> Iterator[str]:
-    result_heading = (
-        "Expected result of the steps below" if assessment.recovery_steps else "Expected result"
-    )
-    if assessment.impact:
-        yield from ("", result_heading)
-        rows = [item for item in assessment.impact if not is_redundant(item, assessment.impact)]
-        if sum(item.measure in _TOTALS for item in rows) > 1:
-            yield f"  {format_totals(rows)}"
-        yield from _format_table(rows if everything else pick_largest_impacts(rows, ROWS))
-        if not everything and len(rows) > ROWS:
-            yield f"  … and {len(rows) - ROWS:,} more (--all shows them)"
-        yield f"  {_COUNTED}"
-        for sentence in describe_incomplete(
-            assessment.incomplete_transactions, salvage_dir=None, everything=everything
-        ):
-            yield f"  {safe_text(sentence)}"
-    elif is_harmless(assessment):
-        yield from ("", result_heading, f"  {NO_IMPACT}")
-        if damaged:
-            yield f"  {_DAMAGE_WITHOUT_IMPACT}"
-    recovers = any(
-        str(step.command).startswith("inspect-db recover ") for step in assessment.recovery_steps
-    )
-    if recovers and is_journal_in_doubt and is_harmless(assessment):
-        yield f"  {_JOURNAL_DOUBT}"
-    if recovers and (assessment.impact or is_harmless(assessment)):
+    yield f"  {NO_IMPACT}"
+    if damaged:
+        yield f"  {_DAMAGE_WITHOUT_IMPACT}"
+    if recovers(assessment):
+        if is_journal_in_doubt:
+            yield f"  {_JOURNAL_DOUBT}"
         yield f"  {_RENUMBERED}"
 
 
 def _format_step(label: str, text: str, command: str | None) -> Iterator[str]:
-    """Yield the action, then a line for each condition or warning, and then the command."""
-    action, *notes = split_sentences(safe_text(text))
+    """Yield a line for each sentence, and then the command."""
+    first, *others = split_sentences(safe_text(text))
     indent = " " * (len(label) + 3)
-    yield f"  {label} {action}"
-    yield from (indent + note for note in notes)
+    yield f"  {label} {first}"
+    yield from (indent + sentence for sentence in others)
     if command is not None:
         yield Command(f"{indent}    {command}")
 

@@ -45,7 +45,6 @@ import re
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -59,6 +58,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
+from cursus.formats.segment.control_record import PRODUCER_PREFIX
 from cursus.replay import verdict_text
 from cursus.replay.losses import may_hide_loss
 from cursus.replay.openings import Action, FileOutcome
@@ -87,6 +87,8 @@ _REFERRAL: Final = re.compile(
 )
 #: Matches a sentence of a finding's advice that asks for a backup.
 _ASKS_FOR_BACKUP: Final = re.compile(r"(?<=\.) [^.]*`--fill-from[^.]*\.")
+#: The optional steps that come too late once the recovery steps have started everything.
+_BEFORE_A_START: Final = frozenset({"newer_copy", "unproven_positions", "overtaken_groups"})
 #: The number of differences and of losses of keys that are shown without ``--all``.
 _DIFFERENCES: Final = 3
 _AFTER_SAVING_BOTH: Final = (
@@ -154,8 +156,28 @@ def check_and_assess(
             offers=offers,
             behind_copy=behind_backup,
             scrub=scrub,
+            plain_topics=_find_plain_topics(plan, assessment),
         )
         return _drop_requests_for_backups(judgement, assessment) if fill_from else judgement
+
+
+def _find_plain_topics(plan: Plan, assessment: Assessment) -> frozenset[str]:
+    """Of the topics that may have lost transactions, return those in which no file shows one."""
+    topics = {item.topic for item in assessment.incomplete_transactions if item.topic}
+    if not topics or not plan.journal.complete:
+        return frozenset()
+    in_journal = (key for item in plan.journal.transactions.values() for key in item.partitions())
+    topics.difference_update(topic for topic, _ in in_journal)
+    with_records = set()
+    for (topic, _), item in plan.partitions.items():
+        # A checkpoint remembers the producer of a marker even if the marker's segment is lost.
+        producers = item.producers.checkpoint.producers if item.producers.checkpoint else ()
+        had_markers = any(name.startswith(PRODUCER_PREFIX.decode()) for name in producers)
+        if had_markers or any(item.markers.values()) or not item.transactions.is_empty:
+            topics.discard(topic)
+        if item.log.record_count:
+            with_records.add(topic)
+    return frozenset(topics & with_records)
 
 
 def _drop_requests_for_backups(judgement: Judgement, assessment: Assessment) -> Judgement:
@@ -383,13 +405,23 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
     assessment = judgement.assessment
     # A lack of disk space comes even before the headline.
     yield from host_checks.announce_shortage(judgement.offers)
-    yield from verdict_text.format_opening(judgement, may_lack_data=judgement.data_may_be_missing)
-    # An older database or a partial directory has only the results of the startup check.
-    if assessment is None:
-        yield from verdict_text.format_details(judgement, everything=everything)
-        if judgement.built_at is not None and judgement.verdict != "starts_clean":
-            yield from ("", text.NOT_STORED)
+    is_brief = not everything and assessment is not None and text.has_full_procedure(assessment)
+    yield from verdict_text.format_opening(
+        judgement, may_lack_data=judgement.data_may_be_missing, is_brief=is_brief
+    )
+    if assessment is not None:
+        yield from _format_assessed(judgement, assessment, everything=everything)
         return
+    # An older database or a partial directory has only the results of the startup check.
+    yield from verdict_text.format_details(judgement, everything=everything)
+    if judgement.built_at is not None and judgement.verdict != "starts_clean":
+        yield from ("", text.NOT_STORED)
+
+
+def _format_assessed(
+    judgement: Judgement, assessment: Assessment, *, everything: bool
+) -> Iterator[str]:
+    """Yield the sections that follow the headline."""
     # The offers go to three sections: fixes to the machine (unless a recovery step has the same
     # command), warnings about retention, and the remaining optional steps.
     step_commands = {step.command for step in assessment.recovery_steps if step.command}
@@ -399,13 +431,30 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
         if item.kind in host_checks.KINDS and item.command not in step_commands
     ]
     overdue = [item for item in judgement.offers if item.kind == retention.KIND]
-    before_steps = text.format_overdue(overdue, retention.ADVICE, everything=everything)
-    comparison_lines = list(
-        _describe_scrub(judgement.scrub, judgement.log_dir, everything=everything)
-    )
-    # The differences must be read before the steps that decide them.
+    optional_steps: Sequence[Offer] = [
+        item for item in judgement.offers if item.kind not in {*host_checks.KINDS, retention.KIND}
+    ]
+    findings = judgement.findings
+    notes: Sequence[str] = ()
+    if assessment.recovery_steps or optional_steps:
+        from inspect_db.incident import brief  # a healthy directory does not need this module
+
+        assessment, optional_steps, findings, notes = brief.arrange(
+            judgement, assessment, optional_steps, everything=everything
+        )
+    explains_all = everything or any(map(causes.has_unknown_cause, assessment.incidents))
+
+    before_steps = list(text.format_overdue(overdue, retention.ADVICE, everything=everything))
+    after_steps = list(text.format_offers(optional_steps, everything=everything))
+    if any(item.kind in _BEFORE_A_START for item in optional_steps) and assessment.recovery_steps:
+        before_steps, after_steps = before_steps + after_steps, []
+    comparison = list(_describe_scrub(judgement.scrub, judgement.log_dir, everything=everything))
+    # The differences must be read before the steps that decide them. Beside an incident, a
+    # comparison that found no difference would only distract.
     if judgement.scrub.has_findings:
-        before_steps = chain(comparison_lines, before_steps)
+        before_steps = comparison + before_steps
+    elif everything or not assessment.incidents:
+        after_steps = comparison + after_steps
     yield from text.format_assessment(
         assessment,
         everything=everything,
@@ -415,31 +464,30 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
         is_journal_in_doubt=any(
             item.path == layout.JOURNAL and may_hide_loss(item) for item in judgement.findings
         ),
+        notes=notes,
+        hides_findings=not explains_all and findings != judgement.findings,
     )
-    # Beside an incident, a comparison that found no difference would only distract.
-    if not judgement.scrub.has_findings and (everything or not assessment.incidents):
-        yield from comparison_lines
-    optional_steps = [
-        item for item in judgement.offers if item.kind not in {*host_checks.KINDS, retention.KIND}
-    ]
-    yield from text.format_offers(optional_steps, everything=everything)
-    yield from _format_findings(judgement, assessment, everything=everything)
+    yield from after_steps
+    if explains_all:
+        yield from _explain_findings(judgement, assessment, everything=everything)
+    else:
+        yield from _summarize_findings(replace(judgement, findings=findings), assessment)
 
 
-def _format_findings(
+def _explain_findings(
     judgement: Judgement, result: Assessment, *, everything: bool
 ) -> Iterator[str]:
-    """Yield the findings: in full if the incidents do not explain them, or else as a summary."""
-    if everything or any(map(causes.has_unknown_cause, result.incidents)):
-        for line in verdict_text.format_details(judgement, everything=everything):
-            yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.recovery_steps else line
-    else:
-        incident_texts = " ".join(item.text for item in result.incidents)
-        for line in verdict_text.summarize_findings(judgement):
-            # A line reads "CODE in PATH". Omit the path if an incident above has already named it.
-            code, _, where = line.partition(" in ")
-            is_single_code = where and ", " not in code
-            yield code if is_single_code and f" {where}:" in incident_texts else line
+    for line in verdict_text.format_details(judgement, everything=everything):
+        yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.recovery_steps else line
+
+
+def _summarize_findings(judgement: Judgement, result: Assessment) -> Iterator[str]:
+    incident_texts = " ".join(item.text for item in result.incidents)
+    for line in verdict_text.summarize_findings(judgement):
+        # A line reads "CODE in PATH". Omit the path if an incident above has already named it.
+        code, _, where = line.partition(" in ")
+        is_single_code = where and ", " not in code
+        yield code if is_single_code and f" {where}:" in incident_texts else line
 
 
 def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator[str]:

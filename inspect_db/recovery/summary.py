@@ -17,9 +17,16 @@ from typing import Final, NamedTuple
 from cursus.console.display import safe_text
 from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.formats.metadata import access_risks
-from inspect_db.bootstrap.cutover import BUILT, STOP, RecoveryPaths
+from inspect_db.bootstrap.cutover import (
+    BUILT,
+    STOP,
+    RecoveryPaths,
+    drop_needless_question,
+    put_in_order,
+)
 from inspect_db.check.assessment import Step, split_sentences
 from inspect_db.check.transaction_text import describe_incomplete
+from inspect_db.incident.applications import KEEP_LATER_EVENTS, REUSED_VERSIONS
 from inspect_db.incident.way_out import OUTDATED_MANIFEST
 from inspect_db.recovery.result import Missing, RecoveryReport
 
@@ -127,6 +134,9 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
     more = f" with {format_quantity(hidden_count, noun)}" if hidden_count else ""
     report = shorten_path(RecoveryPaths(result.new_dir).report)
     yield f"Report{more}: {report}. Salvaged records: {shorten_path(result.salvage_dir)}."
+    aggregates_go_back = any(REUSED_VERSIONS in step.text for step in result.steps)
+    if aggregates_go_back and any(item.kind == "left_out" for item in result.missing):
+        yield KEEP_LATER_EVENTS
     yield from _format_steps(result.steps)
 
 
@@ -158,7 +168,7 @@ def _list_details(item: Missing, limit: int) -> Iterator[str]:
 
 
 def _format_steps(steps: Sequence[Step]) -> Iterator[str]:
-    """Yield each step's action, then a line for each condition or warning, then its command."""
+    """Yield a line for each sentence of a step, and then its command."""
     # The first two steps, to stop the broker and to build the directory, are already done. But only
     # the operator knows whether the broker is still stopped.
     steps_done = 2 if tuple(steps[:2]) == (STOP, BUILT) else 0
@@ -166,10 +176,10 @@ def _format_steps(steps: Sequence[Step]) -> Iterator[str]:
         yield "Make sure that the broker and applications are stopped. Continue with step 3."
     for number, step in enumerate(steps[steps_done:], steps_done + 1):
         text, example_label, example = step.text.partition(EXAMPLE_LABEL)
-        action, *warnings = split_sentences(text)
-        yield f"{number}. {action}"
+        first, *others = split_sentences(put_in_order(drop_needless_question(text)))
+        yield f"{number}. {first}"
         yield from (
-            f"   {line}" for line in (*warnings, step.if_skipped, example_label.strip()) if line
+            f"   {line}" for line in (*others, step.if_skipped, example_label.strip()) if line
         )
         if command := step.command or example:
             yield Command(f"   {command}")

@@ -123,7 +123,8 @@ def test_a_kept_log_that_has_lost_its_end_reuses_offsets_but_has_no_gap(logs, hi
     swap(logs, history, "payments")
     document = verdict_document(logs)
     transactions = (
-        "Complete or reverse the incomplete transactions, because no worker repeats them."
+        f"Complete or reverse the incomplete transactions that {logs.parent}/it_s_here-saved/"
+        "incomplete-transactions.ndjson lists, because no worker repeats them."
     )
     assert list_notes(document["way_out"]) == [REBUILD_PROJECTIONS, transactions]
     assert document["offers"] == []

@@ -35,7 +35,7 @@ def test_a_shortened_table_hides_no_destroyed_record():
         text.format_assessment(Assessment((Incident("missing", "Gone."),), rows), everything=False)
     )
     assert lines[lines.index("Expected result") + 1].endswith("60 records known to be lost.")
-    assert lines[-2] == "  … and 12 more (--all shows them)"
+    assert lines[-1] == "  … and 12 more (--all shows them)"
 
 
 @pytest.mark.parametrize("options", [[], ["--all"]])
@@ -86,11 +86,3 @@ def test_a_step_has_its_action_first_then_a_line_for_each_warning_and_then_its_c
         "     Otherwise it stays.",
         "         true",
     ]
-
-
-def test_a_hint_about_backups_follows_the_action_of_the_first_step(logs, capsys):
-    zero(logs / SECOND, 2, 6)
-    run(["verdict", str(logs)])
-    first, second = capsys.readouterr().out.partition("Recovery steps\n")[2].splitlines()[:2]
-    assert first == "  1. Stop the applications and the broker."
-    assert second.startswith("     Look for a backup")

@@ -1,0 +1,239 @@
+"""Without ``--all``, a verdict prints what applies to its incident, in the order of the work."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from support.rides import (
+    ACTIVE,
+    CARTS,
+    PAYMENTS,
+    SECOND,
+    copy,
+    follow,
+    swap,
+    verdict_document,
+    zero,
+)
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.client.sync import Client
+from cursus.formats.metadata import journal
+from cursus.formats.record import Record, encode_frame
+from cursus.testing import Broker
+from inspect_db.check.judgement import open_and_check
+from inspect_db.cli.program import run
+
+FILE = "incomplete-transactions.ndjson"
+
+
+def compact_journal(logs):
+    """Keep only the last state of each transactional ID, and so no copy of an earlier record."""
+    with open_and_check(str(logs)) as (_, plan):
+        frames = list(map(journal.encode_frame, plan.journal.transactions.values()))
+    (logs / layout.JOURNAL).write_bytes(b"".join(frames))
+
+
+def read_frames(path):
+    data, frames = path.read_bytes(), []
+    while data:
+        length = 4 + int.from_bytes(data[:4])
+        frames.append(data[:length])
+        data = data[length:]
+    return frames
+
+
+def zero_payments(logs, history):
+    compact_journal(logs)
+    zero(logs / PAYMENTS, 23, 26)
+
+
+def lose_segment(logs, history):
+    (logs / SECOND).unlink()
+
+
+def cut_payments(logs, history):
+    compact_journal(logs)
+    (logs / PAYMENTS).write_bytes(b"".join(read_frames(logs / PAYMENTS)[:24]))
+
+
+def cut_rides(logs, history):
+    (logs / ACTIVE).write_bytes((logs / ACTIVE).read_bytes()[:300])
+
+
+def zero_journal(logs, history):
+    with (logs / layout.JOURNAL).open("r+b") as file:
+        file.seek(4096)
+        file.write(bytes(4096))
+
+
+def restore_journal(logs, history):
+    shutil.copy(history / "old" / layout.JOURNAL, logs)
+
+
+def restore_payments(logs, history):
+    compact_journal(logs)
+    swap(logs, history, "payments")
+
+
+def zero_offsets(logs, history):
+    path = max(logs.glob("__consumer_offsets/*.log"), key=lambda path: path.stat().st_size)
+    path.write_bytes(path.read_bytes()[:-600] + bytes(600))
+
+
+def lose_marker(logs, history):
+    """Another record has the offset 3, where the marker of the second payment was."""
+    compact_journal(logs)
+    frames = read_frames(logs / PAYMENTS)
+    frames[3] = encode_frame(Record(b"payments", offset=3, payload=b"new"))
+    (logs / PAYMENTS).write_bytes(b"".join(frames))
+
+
+@pytest.fixture
+def show(logs, capsys):
+    """Return a function that runs a command on ``logs``, and returns its unwrapped output."""
+    Path("broker.yaml").write_text("broker_port: 9400\n")
+
+    def run_command(*options, command="verdict"):
+        run([command, str(logs), "--config", "broker.yaml", *map(str, options)])
+        return capsys.readouterr().out
+
+    return run_command
+
+
+def assert_in_order(text, *parts):
+    assert [part for part in parts if part not in text] == [], text
+    positions = [text.index(part) for part in parts]
+    assert positions == sorted(positions), text
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        *(zero_payments, lose_segment, cut_payments, cut_rides, zero_journal),
+        *(restore_journal, restore_payments, zero_offsets, lose_marker),
+    ],
+)
+def test_an_ordinary_verdict_has_at_most_30_lines_of_text(logs, history, show, damage):
+    damage(logs, history)
+    # The backup has the lost marker, and a conflict with a backup is no ordinary case.
+    for options in [[]] if damage is lose_marker else [[], ["--fill-from", history / "old"]]:
+        text = show(*options)
+        assert "Recovery steps" in text
+        assert len(list(filter(None, text.splitlines()))) <= 30, text
+
+
+@pytest.mark.parametrize(
+    ("damage", "needless"),
+    [
+        (zero_payments, ["Check with the team", "txn_record_unresolved", "These figures count"]),
+        (lose_segment, ["If transactions wrote"]),
+        (restore_journal, ["rebuild projections", "any group", "any aggregate"]),
+        (zero_offsets, ["other groups, if any"]),
+        (lose_marker, ["Startup steps"]),
+    ],
+)
+def test_only_all_prints_what_does_not_apply(logs, history, show, damage, needless):
+    damage(logs, history)
+    brief, whole = show(), show("--all")
+    assert [text for text in needless if text in brief or text not in whole] == []
+
+
+def test_the_first_lines_say_where_consumers_are_blocked(logs, history, show):
+    lose_marker(logs, history)
+    text = show()
+    assert text.startswith("STARTS, BUT DATA MAY BE MISSING: ")
+    assert text.splitlines()[1].startswith("CONSUMERS ARE BLOCKED in payments/0 at offset 2: ")
+    assert "A transaction marker is lost. payments/" in text
+
+
+@pytest.mark.slow
+def test_a_recovery_prints_each_preparation_before_its_action(logs, history, show):
+    zero_payments(logs, history)
+    zero_offsets(logs, history)
+    zero(logs / CARTS, 4, 4)
+    verdict = show()
+    assert_in_order(verdict, "systemctl stop", "Look for a backup", "inspect-db recover")
+    report = show("-o", "it_s_here-recovered", command="recover")
+    for text in (verdict, report):
+        assert_in_order(
+            text,
+            '"Keep the events after a lost one"',
+            "cursus replace",
+            "Check with the team",
+            "restore the consumer offsets",
+            "rebuild projections",
+            f"{logs.parent}/it_s_here-recovered-salvage/{FILE}",
+            "start the applications",
+        )
+
+
+def test_steps_that_keep_a_gap_stop_first_and_name_the_file(logs, history, show):
+    cut_payments(logs, history)
+    assert_in_order(
+        show(),
+        "systemctl stop",
+        "Look for a backup",
+        f"{logs.parent}/it_s_here-saved/{FILE}",
+        "inspect-db salvage",
+        "inspect-db recover",
+        "systemctl start",
+        "Start the applications.",
+    )
+    backup = copy(history / "old", logs.parent / "backup")
+    steps = json.loads(show("--json", "--fill-from", backup))["way_out"]
+    (command,) = (it["command"] for it in steps if "salvage" in (it["command"] or ""))
+    assert f" --config {logs.parent}/broker.yaml --fill-from {backup} " in command
+
+
+@pytest.mark.slow
+def test_a_kept_directory_is_salvaged_for_the_file_even_if_the_journal_has_no_copies(logs):
+    with Broker(logs) as broker, Client(broker.address) as client:
+        client.create_topic("tips", 1)
+        for topics in (["payments", "tips"], ["payments", "tips"], ["payments"]):
+            with client.transaction("tip") as transaction:
+                for topic in topics:
+                    transaction.put(topic, "5")
+    compact_journal(logs)
+    tips = logs / "tips" / layout.segment_log(0, 0)
+    tips.write_bytes(b"".join(read_frames(tips)[:2]))
+    document = verdict_document(logs)
+    (step,) = (it for it in document["way_out"] if "--topic tips" in (it["command"] or ""))
+    assert step["text"] == (
+        "Save the records of the incomplete transactions. "
+        f"The command writes {logs.parent}/it_s_here-saved/{FILE} for the application's team."
+    )
+    follow(document)
+    report = json.loads(Path("it_s_here-saved/salvage.json").read_text())
+    assert ("tip", 1) in {
+        (it["transactional_id"], it["epoch"]) for it in report["incomplete_transactions"]
+    }
+
+
+def test_a_running_broker_is_stopped_before_the_search_for_a_backup(logs, history):
+    lose_segment(logs, history)
+    assert verdict_document(logs)["way_out"][-1]["text"] == "Start the applications."
+    with BlockingRuntime.start(str(logs)):
+        texts = [step["text"] for step in verdict_document(logs)["way_out"]]
+    assert [text.split()[0] for text in texts] == ["Stop", "Look", "Decide", "Start", "Start"]
+
+
+def test_no_advice_asks_for_a_backup_that_was_passed(logs, history, show):
+    lose_marker(logs, history)
+    advice = "pass it with `--fill-from`"
+    assert advice in show("--all")
+    for option in ("--all", "--json"):
+        assert advice not in show(option, "--fill-from", history / "old")
+
+
+def test_similar_optional_steps_are_folded(logs, history, show):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        for topic in ("carts", "payments"):
+            runtime.storage.delete_topic(topic)
+    options = ("--fill-from", history / "new")
+    brief = show(*options)
+    assert brief.count("inspect-db salvage") == 1
+    assert 'There is a similar step for "payments", which --all prints.' in brief
+    assert show("--all", *options).count("inspect-db salvage") == 2

@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 @options.evidence_argument
 @click.option("--json", "as_json", is_flag=True, help="Print the whole verdict as JSON.")
 @click.option(
-    "--all", "everything", is_flag=True, help="Also print all findings and startup actions."
+    "--all",
+    "everything",
+    is_flag=True,
+    help="Print all figures, notes, findings and startup actions.",
 )
 @click.option(
     "--fill-from",

@@ -196,6 +196,8 @@ def test_a_kept_directory_is_salvaged_for_the_file_even_if_the_journal_has_no_co
             with client.transaction("tip") as transaction:
                 for topic in topics:
                     transaction.put(topic, "5")
+    with BlockingRuntime.start(str(logs)):
+        pass  # writes the checkpoint that shows the loss
     compact_journal(logs)
     tips = logs / "tips" / layout.segment_log(0, 0)
     tips.write_bytes(b"".join(read_frames(tips)[:2]))

@@ -557,7 +557,7 @@ def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Itera
             finish,
             *cutover.list_steps_after_replace(_list_offset_steps(context, paths)),
         )
-        note = f"First read this step in {paths.text_report}, which may have warnings for them."
+        note = f"First read this step in {paths.text_report}, which may have further warnings."
         yield from add_application_notes(steps, [note, *_advise_on_transactions(paths)])
 
 

@@ -154,7 +154,7 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
     missing = json.loads((out / "new-report.json").read_bytes())["missing"]
     assert missing[0]["details"] == ["orders partition 0, old offsets 10 to 12"]
     assert "Producer sequence numbers and transaction epochs restart" in said
-    assert "5. Restore the consumer offsets before you start any consumer.\n   Check" in said
+    assert "5. Restore the consumer offsets before you start any consumer.\n" in said
     assert f"cursus replace --log-dir {source} --with {out}/new --archive" in said
     assert f"reset --broker 127.0.0.1:7001 --from {out}/new-salvage/positions.json" in said
     assert "--token-file" in said

@@ -10,12 +10,13 @@ import random
 import shutil
 import zlib
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 from unittest.mock import patch
 
 from campaigns.incidents.application import Entry
+from campaigns.incidents.bank.ledger import Commit, Ledger
 from campaigns.incidents.days import SETTINGS
 from campaigns.incidents.invariants import consume_all
 from cursus.broker.blocking import BlockingRuntime
@@ -35,26 +36,6 @@ TOPICS = {
 PARTITIONS = [(name, number) for name, it in TOPICS.items() for number in range(it["partitions"])]
 CUSTOMERS = ("alice", "bob", "carol", "dave")
 GROUP = "worker"
-
-
-@dataclass(frozen=True)
-class Commit:
-    """``name`` is the transactional ID and the epoch. It is unique only within one ``history``."""
-
-    name: tuple[str, int]
-    history: int
-    entries: tuple[Entry, ...]
-
-
-@dataclass
-class Ledger:
-    #: Every record that was ever acknowledged or committed.
-    written: list[Entry] = field(default_factory=list)
-    commits: list[Commit] = field(default_factory=list)
-    #: The records of transactions that were aborted or left open.
-    uncommitted: set[Entry] = field(default_factory=set)
-    #: The number of recoveries so far. Each begins the offsets and epochs anew.
-    history: int = 0
 
 
 @dataclass

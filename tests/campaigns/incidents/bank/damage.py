@@ -1,41 +1,14 @@
-"""Damage the bank's log directory, and tell what its files still show.
+"""Damage the bank's log directory."""
 
-A frame is *intact* if the damage has changed none of its bytes. The inspector plays no part here.
-"""
-
-import json
 import os
 import random
-from collections import defaultdict
 from pathlib import Path
 
-from campaigns.incidents.application import Entry
-from campaigns.incidents.bank.application import TOPICS, Commit, to_entry
+from campaigns.incidents.bank.application import TOPICS
 from campaigns.incidents.days import JOURNAL
-from cursus.formats.record import decode
 
 SECTOR = 512
 _TOPIC_WEIGHTS = {"postings": 10, "receipts": 3, "accounts": 3, "limits": 2, "orders": 1}
-
-
-def read_logs(root: Path) -> dict[Path, bytes]:
-    """Read the journal and the segments of the bank's topics."""
-    paths = [path for topic in TOPICS for path in sorted(root.glob(f"{topic}/*.log"))]
-    return {path: path.read_bytes() for path in (*paths, *root.glob(JOURNAL))}
-
-
-def find_lost_heads(before: dict[Path, bytes]) -> set[Entry]:
-    """Return the records of the oldest segments that are gone with their indexes.
-
-    Retention by size leaves the same files, and its limit need not be stored in the directory.
-    """
-    heads = {}
-    for path in before.keys() - filter(Path.exists, before):
-        partition, _, _ = path.name.partition("segment_")
-        left = [it.stem for it in path.parent.glob(f"{partition}segment_*")]
-        if left and path.stem < min(left):
-            heads[path] = before[path]
-    return set(IntactFrames(heads, heads).offsets)
 
 
 class Damage:
@@ -123,51 +96,3 @@ class Damage:
         path.chmod(0o600)
         path.write_bytes(data)
         os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
-
-
-class IntactFrames:
-    """The frames that are equal in two results of :func:`read_logs`."""
-
-    def __init__(self, before: dict[Path, bytes], after: dict[Path, bytes]):
-        #: The offset of each intact record.
-        self.offsets = {}
-        #: The IDs and epochs that have a commit marker, and those with a ``committed`` frame.
-        self.marked, self.in_journal = set(), set()
-        #: The IDs and epochs of the records and markers in each partition.
-        self.names = defaultdict(set)
-        for path, data in before.items():
-            is_journal, start = path.name == JOURNAL, 0
-            while length := int.from_bytes(data[start : start + 4]):
-                end = start + 4 + length + 4 * is_journal
-                if end <= len(data) and after.get(path, b"")[start:end] == data[start:end]:
-                    add = self._add_state if is_journal else self._add_record
-                    add(data[start + 4 : start + 4 + length])
-                start = end
-
-    def _add_state(self, payload):
-        state = json.loads(payload)["transaction"]
-        if state["state"] == "committed":
-            self.in_journal.add((state["id"], state["epoch"]))
-
-    def _add_record(self, body):
-        record = decode(body)
-        name = (record.transactional_id.decode(), record.epoch)
-        self.names[record.topic.decode(), record.partition].add(name)
-        if record.is_control:
-            self.marked.add(name)
-        else:
-            self.offsets[to_entry(record)] = record.offset
-
-    def prove(self, commit: Commit) -> bool:
-        return commit.name in self.marked or commit.name in self.in_journal
-
-    def show_loss(self, commit: Commit, partition) -> bool:
-        """Do the files connect a partly delivered commit with a partition in which it has a loss?
-
-        They do if the journal has the commit, if the partition still has one of its frames, or if
-        the partition has an earlier and a later epoch of its ID.
-        """
-        own_id, own_epoch = commit.name
-        epochs = [epoch for name, epoch in self.names[partition] if name == own_id]
-        is_enclosed = bool(epochs) and min(epochs) <= own_epoch <= max(epochs)
-        return commit.name in self.in_journal or is_enclosed

@@ -1,0 +1,263 @@
+"""Run one seed: let the bank work, damage its store, follow the steps, and check the result."""
+
+import json
+import random
+import shlex
+import shutil
+import sqlite3
+import subprocess
+from collections import Counter
+from contextlib import closing
+from copy import deepcopy
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+from campaigns.incidents import restarts
+from campaigns.incidents.application import Entry
+from campaigns.incidents.bank import invariants
+from campaigns.incidents.bank.application import Bank
+from campaigns.incidents.bank.damage import Damage
+from campaigns.incidents.bank.frames import IntactFrames, find_lost_heads, read_logs
+from campaigns.incidents.bank.truth import Truth
+from campaigns.incidents.days import Days
+from campaigns.incidents.history import copy_of
+from campaigns.incidents.recovery import Operator
+from inspect_db.check.judgement import judge
+
+LIST = "incomplete_transactions"
+#: For these incidents, the lists may have ``MAX_RATIO`` times the really incomplete transactions.
+SECTORS = "zeroed sectors and reused IDs"
+MAX_RATIO = 2
+#: The operator begins with an empty directory, which the bank fills.
+_NO_FILES = SimpleNamespace(
+    files={},
+    interruption=(None, False, 0),
+    older=SimpleNamespace(records=()),
+    days=Days(),
+    named=(),
+    full=False,
+    forbidden=None,
+)
+
+
+class Trial:
+    """One seed: two days, an incident, two more days and a second incident.
+
+    In the even seeds, the broker and the bank restart on the damage before anybody looks. The days
+    before it may then end with a kill.
+    """
+
+    def __init__(self, seed: int, work: Path, *, keeps_evidence: bool):
+        self.rng, self.work = random.Random(f"bank {seed}"), work
+        self.keeps_evidence = keeps_evidence
+        self.operator = Operator(work, _NO_FILES)
+        self.bank = Bank(self.operator.logs, self.rng, reuses_ids=seed % 3 != 2)
+        self.story = [f"seed {seed}, {'reused' if self.bank.reuses_ids else 'unique'} IDs"]
+        self.counts = Counter()
+        self.restarts = seed % 2 == 0
+        #: The history and the records of each backup.
+        self.backups = {}
+        #: The kinds of faults since the last recovery. A verdict also lists a gap that was kept.
+        self.faults = set()
+        self.without_first_events = set()
+        self.has_unprovable_loss = False
+
+    def run(self):
+        """Yield the violations."""
+        for number in (1, 2):
+            before = self._run_days(self.work / f"backup-{number}")
+            yield from _prefix("before the damage", self._check_snapshots(before))
+            yield from _prefix(f"incident {number}", self._run_incident(number, before))
+            if self.has_unprovable_loss:
+                return  # the ledger and the store differ in ways that no file shows
+
+    def _run_days(self, backup):
+        bank = self.bank
+        known = len(bank.ledger.commits)
+        with bank.running():
+            bank.run_day()
+            self.backups[backup] = (bank.ledger.history, set(bank.read_view().records))
+        _copy(bank.logs, backup)
+        if self.rng.random() < 0.5:
+            bank.outdate_snapshots()
+            self.counts["incidents with withdrawn snapshots"] += 1
+        is_killed, killed = self.restarts and self.rng.random() < 0.5, self.work / "killed"
+        with bank.running():
+            bank.reuse_versions()
+            bank.run_day(checkpoints=4 * is_killed)
+            view = bank.read_view()
+            if is_killed:
+                _copy(bank.logs, killed)
+        if is_killed:
+            shutil.rmtree(bank.logs)
+            killed.rename(bank.logs)
+            self.story.append("killed")
+        committed = {entry for it in bank.ledger.commits[known:] for entry in it.entries}
+        assert committed <= set(view.records), "new commits are not delivered"
+        return view
+
+    def _choose_backup(self):
+        """Pass at most one backup. Return the records that it must bring back."""
+        chosen = self.rng.choice([None, None, *self.backups])
+        self.operator.backups = [chosen] if chosen else []
+        if not chosen:
+            return set()
+        history, records = self.backups[chosen]
+        is_current = history == self.bank.ledger.history
+        self.counts[f"incidents with a backup{'' if is_current else ' of another history'}"] += 1
+        return records if is_current else set()
+
+    def _inject_damage(self, number, before):
+        bank, operator = self.bank, self.operator
+        healthy, healthy_files = read_logs(bank.logs), copy_of(bank.logs)
+        damage = Damage(bank.logs, self.rng, before_a_restart=self.restarts)
+        intact, lost_heads = IntactFrames(healthy, read_logs(bank.logs)), find_lost_heads(healthy)
+        restart = self._restart(healthy_files) if self.restarts else None
+        if restart:
+            damage.story.append("restarted")
+            intact = IntactFrames(read_logs(bank.logs), read_logs(bank.logs))
+            # Concurrent tellers do not finish in the order of their records.
+            new_records = sorted(restart.new_records, key=intact.offsets.get)
+            before = replace(before, records=before.records + new_records)
+        truth = Truth(deepcopy(bank.ledger), before, intact, self._choose_backup(), lost_heads)
+        self.faults |= damage.kinds
+        story = [*damage.story, *(f"with {path.name}" for path in operator.backups)]
+        self.story.append(f"incident {number}: {', '.join(story)}")
+        self.counts.update(["incidents", *(f"faults: {kind}" for kind in damage.kinds)])
+        if self.keeps_evidence:
+            _copy(bank.logs, self.work / f"damaged-{number}")
+            (self.work / f"verdict-{number}.txt").write_text(operator.verdict(""))
+        return damage, truth, restart
+
+    def _restart(self, healthy):
+        """Run the bank on the damage. Return ``None`` if the broker refuses to start."""
+        bank, damaged = self.bank, copy_of(self.bank.logs)
+        if judge(str(bank.logs)).verdict == "refuses":
+            return None
+        known = len(bank.ledger.written)
+        with bank.running():
+            restart = restarts.Restart(healthy, damaged, bank.storage)
+            bank.resume_work()
+        restart.new_records = bank.ledger.written[known:]
+        self.counts.update(restart.count())
+        return restart
+
+    def _run_incident(self, number, before):
+        bank, operator = self.bank, self.operator
+        damage, truth, restart = self._inject_damage(number, before)
+        if restart:
+            yield from restarts.only_proven_losses_get_a_gap(restart)
+            yield from restarts.the_strict_verdict_shows_the_loss(restart, operator)
+        verdict = json.loads(operator.verdict())
+        steps, listed = verdict["way_out"], verdict[LIST]
+        rows, stored_findings = self._read_tables(LIST, "findings")
+        salvage = self._prepare_salvage(steps, number)
+        saved_text = self._follow(steps)
+        with bank.running():
+            view = bank.read_view()
+            bank.run_worker(["commit"])
+            bank.reuse_versions()
+            later = bank.read_view()
+
+        delivered = view.records
+        if restart:
+            yield from invariants.the_restart_hides_nothing(truth, restart, bank.ledger, delivered)
+            self.has_unprovable_loss = restart.reuses_offsets
+        if self.has_unprovable_loss:
+            yield from invariants.only_committed_records_are_delivered(truth, delivered)
+            return
+        yield from _prefix("salvage", self._check_salvage(truth, salvage))
+        yield from _check_records(truth, delivered)
+        yield from _prefix("verdict", _check_list(truth, delivered, listed))
+        if operator.recovered:
+            reported = operator.recovered.report[LIST]
+            yield from _prefix("recovery report", _check_list(truth, delivered, reported))
+        yield from _prefix("SQL", self._check_rows(truth, delivered, rows, listed))
+        for findings in (verdict["findings"], stored_findings):
+            yield from invariants.untraceable_losses_are_admitted(truth, delivered, findings)
+        yield from invariants.copies_in_the_journal_are_saved(truth, delivered, saved_text)
+        self.without_first_events = invariants.find_announced_without_first_events(view, steps)
+        yield from self._check_snapshots(view, later)
+        yield from invariants.older_values_are_announced(truth, view, damage.topics, steps)
+        yield from invariants.each_order_is_processed_once(
+            truth, bank.ledger.written, later, verdict["impact"]
+        )
+        self._add_totals(invariants.count_transactions(truth, delivered, listed))
+        if operator.recovered:
+            self.faults.clear()
+
+    def _check_snapshots(self, *views):
+        for view in views:
+            yield from invariants.snapshots_agree_with_events(view, self.without_first_events)
+
+    def _add_totals(self, totals):
+        exception = "aggregates: EXCEPTION, the steps say that their first events are lost"
+        self.counts[exception] += len(self.without_first_events)
+        self.counts.update({f"transactions: {name}": total for name, total in totals.items()})
+        if self.bank.reuses_ids and self.faults == {"zero_sectors"}:
+            self.counts.update({f"{SECTORS}: {name}": total for name, total in totals.items()})
+
+    def _follow(self, steps):
+        """Run the printed commands, and return the record lines that they have saved."""
+        earlier, self.operator.recovered = set(self.work.rglob("*.jsonl")), None
+        self.operator.follow(steps)
+        shutil.rmtree(self.work / "without", ignore_errors=True)
+        if self.operator.recovered:
+            self.bank.ledger.history += 1
+            self.counts["recoveries"] += 1
+        return "".join(path.read_text() for path in set(self.work.rglob("*.jsonl")) - earlier)
+
+    def _read_tables(self, *tables):
+        self.operator.run("inspect-db build logs --config cursus.json -o bank.db --force")
+        with closing(sqlite3.connect(self.work / "bank.db")) as database:
+            database.row_factory = sqlite3.Row
+            return [database.execute(f"SELECT * FROM {table}").fetchall() for table in tables]
+
+    def _check_rows(self, truth, delivered, rows, listed):
+        """A database knows no backup. Without one, it has the list of the verdict."""
+        columns = ("transactional_id", "epoch", "topic", "partition", "certainty")
+        ours, theirs = ({tuple(it[name] for name in columns) for it in x} for x in (rows, listed))
+        if self.operator.backups:
+            alone = replace(truth, in_backup=set())
+            yield from invariants.each_loss_is_named_or_admitted(alone, delivered, rows)
+        elif ours != theirs:
+            yield f"the table and the verdict differ in {sorted(ours ^ theirs, key=str)}"
+
+    def _prepare_salvage(self, steps, number):
+        """Return the folder of the recovery's salvage. Make a salvage if no step recovers."""
+        for words in (shlex.split(step["command"] or "") for step in steps):
+            if words[:2] == ["inspect-db", "recover"]:
+                return self.work / f"{words[words.index('-o') + 1]}-salvage"
+        self.operator.run(f"inspect-db salvage {self.operator.evidence} -o saved-{number}", (0, 3))
+        return self.work / f"saved-{number}"
+
+    def _check_salvage(self, truth, folder):
+        saved = [
+            Entry(*map(it.get, Entry._fields[:4]), version=it.get("aggregate_version", 0))
+            for path in sorted(folder.glob("*.jsonl"))
+            for it in map(json.loads, path.read_text().splitlines())
+        ]
+        report = json.loads((folder / "salvage.json").read_text())
+        yield from _check_records(truth, saved)
+        yield from _check_list(truth, saved, report[LIST])
+
+
+def _check_records(truth, delivered):
+    yield from invariants.only_committed_records_are_delivered(truth, delivered)
+    yield from invariants.records_keep_their_order(truth, delivered)
+    yield from invariants.no_intact_record_of_a_proven_commit_is_dropped(truth, delivered)
+
+
+def _check_list(truth, delivered, listed):
+    yield from invariants.each_loss_is_named_or_admitted(truth, delivered, listed)
+    yield from invariants.each_entry_is_true(truth, delivered, listed)
+
+
+def _prefix(source, violations):
+    return (f"{source}: {text}" for text in violations)
+
+
+def _copy(source, target):
+    """Unlike ``shutil``, ``cp`` keeps the offset indexes sparse."""
+    subprocess.run(["cp", "-a", source, target], check=True)

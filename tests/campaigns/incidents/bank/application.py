@@ -22,7 +22,7 @@ from campaigns.incidents.invariants import consume_all
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.broker.machine import this_machine
-from cursus.formats.record import Record
+from cursus.formats.record import Record, encoded_size
 from cursus.storage.errors import StoreError
 from cursus.storage.log.compaction import compact_copies
 
@@ -58,12 +58,14 @@ def apply_events(state: str, events) -> str:
 
 
 class Bank:
-    def __init__(self, logs: Path, rng: random.Random, *, reuses_ids: bool):
+    def __init__(self, logs: Path, rng: random.Random, *, reuses_ids: bool, first_serial=0):
         self.logs, self.rng, self.reuses_ids = logs, rng, reuses_ids
         self.tellers = rng.choice([1, 1, 2, 3])
         #: Do the tellers commit at the same time, so that their records can interleave?
         self.is_concurrent = self.tellers > 1 and rng.random() < 0.5
-        self.ledger, self.storage, self._serial = Ledger(), None, count()
+        self.ledger, self.storage, self._serial = Ledger(), None, count(first_serial)
+        #: Do some transfers also write a fee to ``receipts``, so that they span two topics?
+        self.charges_fees = False
 
     @contextmanager
     def running(self):
@@ -82,24 +84,24 @@ class Bank:
                 self.storage.register_group(GROUP, "orders", 1)
             yield
 
-    def run_day(self, *, checkpoints=0):
+    def run_day(self, *, checkpoints=0, compacts_journal=True):
         """Work in a random order. The day may end with an open transaction."""
         rng = self.rng
-        steps = [self._transfer] * 10 + [self._take_orders, self.run_worker] * 4
+        steps = [self.transfer] * 10 + [self._take_orders, self.run_worker] * 4
         steps += [self._book] * 8 + [self._set_limits, self._roll] * 3
-        steps += [self.storage.compact_journal] * (rng.random() < 0.6)
+        steps += [self.storage.compact_journal] * (rng.random() < 0.6 and compacts_journal)
         steps += [self.storage.checkpoint] * checkpoints
         for step in rng.sample(steps, len(steps)):
             step()
         self.storage.compact("limits", 0)
         if rng.random() < 0.4:
             self.storage.run(self._run_transaction("teller0", self._make_transfer(), "open"))
-        if rng.random() < 0.25:
+        if rng.random() < 0.25 and compacts_journal:
             self.storage.compact_journal()
 
     def resume_work(self):
         """Do a little of each kind of work on a store that may have lost records."""
-        steps = [self._transfer, self._take_orders, self.run_worker, self._book, self._set_limits]
+        steps = [self.transfer, self._take_orders, self.run_worker, self._book, self._set_limits]
         for step in self.rng.choices(steps, k=self.rng.choice([0, 4, 12, 12])):
             with suppress(StoreError):  # the aggregates of a partition that lacks a version
                 step()
@@ -120,6 +122,42 @@ class Bank:
     def read_view(self) -> View:
         records = [entry for where in PARTITIONS for entry in self._read(*where).values()]
         return View(records, {key: self._load_states(key) for key in CUSTOMERS})
+
+    def transfer(self):
+        async def run_tellers():
+            await asyncio.gather(*transactions)
+
+        transactions = [
+            self._run_transaction(
+                f"teller{number}",
+                self._make_transfer(),
+                self.rng.choices(["commit", "abort", "open"], [16, 3, 1])[0],
+            )
+            for number in self.rng.sample(range(self.tellers), 1 + self.is_concurrent)
+        ]
+        self.storage.run(run_tellers())
+
+    def move_ids_on(self, *, only_unfinished):
+        """Give the IDs their next epoch, so that their last states name no topic."""
+
+        async def initialise(name):
+            self.storage.inner.coordinator.initialise(name)
+            await self.storage.inner.transactions.journal.wait_for_latest_state(name)
+
+        for name, state in sorted(self.storage.transactions.items()):
+            if state.state == "open" or not only_unfinished:
+                self.storage.run(initialise(name))
+
+    def publish_plain(self, topic, partition, frame_sizes):
+        """Publish a record outside any transaction for each size in bytes. 0 means any size."""
+        for size in frame_sizes:
+            entry = self._make_entry(topic, partition, f"plain-{next(self._serial)}")
+            if size:
+                entry = entry._replace(value=entry.value.rstrip("v"))
+                padding = size - 4 - encoded_size(_to_record(entry))
+                entry = entry._replace(value=entry.value + "v" * padding)
+            self.storage.publish(topic, partition, [_to_record(entry)])
+            self.ledger.written.append(entry)
 
     def run_worker(self, outcomes=("commit",) * 5 + ("abort",)):
         start = self.storage.groups[GROUP].offsets.get("orders", {}).get(0, 0)
@@ -164,25 +202,15 @@ class Bank:
 
     def _make_transfer(self):
         rng = self.rng
-        return [
+        entries = [
             self._make_entry("postings", number, CUSTOMERS[number])
             for number in rng.sample(range(3), rng.choice([2, 2, 3]))
             for _ in range(rng.choice([1, 1, 2, 4]))
         ]
-
-    def _transfer(self):
-        async def run_tellers():
-            await asyncio.gather(*transactions)
-
-        transactions = [
-            self._run_transaction(
-                f"teller{number}",
-                self._make_transfer(),
-                self.rng.choices(["commit", "abort", "open"], [16, 3, 1])[0],
-            )
-            for number in self.rng.sample(range(self.tellers), 1 + self.is_concurrent)
-        ]
-        self.storage.run(run_tellers())
+        if self.charges_fees and rng.random() < 0.4:
+            key = f"fee-{next(self._serial)}"
+            entries.append(self._make_entry("receipts", rng.randrange(2), key))
+        return entries
 
     async def _run_transaction(self, role, entries, outcome, offsets=None):
         engine = self.storage.inner
@@ -199,7 +227,8 @@ class Bank:
         if outcome == "commit":
             coordinator.decide(owner)
             await engine.transactions.finish(owner.id)
-            ledger.commits.append(Commit((owner.id, owner.epoch), ledger.history, tuple(entries)))
+            name, offset = (owner.id, owner.epoch), offsets and offsets[0]
+            ledger.commits.append(Commit(name, ledger.history, tuple(entries), offset))
             ledger.written += entries
             return
         ledger.uncommitted.update(entries)
@@ -239,6 +268,10 @@ class Bank:
         version, state = self._aggregates.snapshot(key.encode()) or (0, b"")
         later = [event for event in events if event.version > version]
         return apply_events(state.decode(errors="replace"), later), apply_events("", events)
+
+
+def _to_record(entry: Entry) -> Record:
+    return Record(entry.topic.encode(), key=entry.key.encode(), payload=entry.value.encode())
 
 
 def to_entry(record: Record) -> Entry:

@@ -10,6 +10,7 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from campaigns.incidents.advice import read_results
+from campaigns.incidents.bank.history_trial import FIRST_SEED, HistoryTrial
 from campaigns.incidents.bank.trial import MAX_RATIO, SECTORS, Trial
 
 
@@ -19,7 +20,9 @@ def run_seed(seed: int, keep: Path | None = None) -> dict:
     with tempfile.TemporaryDirectory() as name:
         work = keep.resolve() / str(seed) if keep else Path(name) / "work"
         work.mkdir(parents=True)
-        trial = Trial(seed, work, keeps_evidence=bool(keep))
+        trial = (HistoryTrial if seed >= FIRST_SEED else Trial)(
+            seed, work, keeps_evidence=bool(keep)
+        )
         try:
             violations += trial.run()
         except Exception as error:

@@ -2,23 +2,35 @@
 
 import os
 import random
+import subprocess
 from pathlib import Path
 
 from campaigns.incidents.bank.application import TOPICS
 from campaigns.incidents.days import JOURNAL
 
 SECTOR = 512
-_TOPIC_WEIGHTS = {"postings": 10, "receipts": 3, "accounts": 3, "limits": 2, "orders": 1}
+TOPIC_WEIGHTS = {"postings": 10, "receipts": 3, "accounts": 3, "limits": 2, "orders": 1}
+
+
+def copy_directory(source, target):
+    """Unlike ``shutil``, ``cp`` keeps the offset indexes sparse."""
+    subprocess.run(["cp", "-a", source, target], check=True)
 
 
 class Damage:
-    """Injects one to three faults. ``kinds`` has their methods, and ``story`` describes them.
+    """The faults of one incident. ``kinds`` has their methods, and ``story`` describes them."""
 
-    ``before_a_restart`` prefers the faults on which a broker starts.
-    """
+    def __init__(self, logs: Path, rng: random.Random):
+        self.logs, self.rng, self.weights = logs, rng, TOPIC_WEIGHTS
+        self.kinds, self.story, self.topics = set(), [], set()
+        #: The records that are lost although their logs look whole.
+        self.without_hole = set()
+        #: Further names for the totals of the campaign.
+        self.cases = []
 
-    def __init__(self, logs: Path, rng: random.Random, *, before_a_restart=False):
-        self.logs, self.rng, self.story, self.topics = logs, rng, [], set()
+    def inject_faults(self, *, before_a_restart=False):
+        """Inject one to three. ``before_a_restart`` prefers faults on which a broker starts."""
+        rng = self.rng
         in_logs = [self.zero_sectors, self.lose_tail, self.lose_segment]
         weights = [7, 2, 1]
         if before_a_restart:
@@ -27,7 +39,7 @@ class Damage:
         if rng.random() < 0.35 and not before_a_restart:
             others = [self.zero_journal, self.cut_journal, self.lose_journal, self.zero_snapshots]
             faults = faults * (rng.random() < 0.75) + rng.choices(others, [2, 1, 2, 4])
-        self.kinds = {fault.__name__ for fault in faults}
+        self.kinds |= {fault.__name__ for fault in faults}
         for fault in faults:
             fault()
 
@@ -68,7 +80,7 @@ class Damage:
     def _choose_log(self):
         """Return the segments of one partition that have data."""
         while True:
-            [topic] = self.rng.choices(list(_TOPIC_WEIGHTS), _TOPIC_WEIGHTS.values())
+            [topic] = self.rng.choices(list(self.weights), self.weights.values())
             number = self.rng.randrange(TOPICS[topic]["partitions"])
             paths = self.logs.glob(f"{topic}/partition_{number}_segment_*.log")
             if paths := sorted(path for path in paths if path.stat().st_size):
@@ -76,9 +88,12 @@ class Damage:
                 return paths
 
     def _zero(self, path, sectors):
+        size = path.stat().st_size
+        start = self.rng.randrange(0, size or 1, SECTOR)
+        self._zero_bytes(path, start, min(size, start + sectors * SECTOR))
+
+    def _zero_bytes(self, path, start, stop):
         data = path.read_bytes()
-        start = self.rng.randrange(0, len(data) or 1, SECTOR)
-        stop = min(len(data), start + sectors * SECTOR)
         self._rewrite(path, data[:start] + bytes(stop - start) + data[stop:])
         self.story.append(f"zeroed {path.relative_to(self.logs)} from {start} to {stop}")
 

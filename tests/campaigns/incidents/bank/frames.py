@@ -34,12 +34,28 @@ def find_lost_heads(before: dict[Path, bytes]) -> set[Entry]:
     return set(IntactFrames(heads, heads).offsets)
 
 
+def find_absent_frames(other_logs, logs) -> dict[tuple[str, int], list[int]]:
+    """Return the sizes of the frames in ``other_logs`` that each partition of ``logs`` lacks.
+
+    Only the records and markers of the commits in the journal of ``logs`` count.
+    """
+    present = IntactFrames(logs, logs)
+    sizes = defaultdict(list)
+    for record, size in IntactFrames(other_logs, other_logs).sizes.items():
+        name = (record.transactional_id.decode(), record.epoch)
+        if name in present.in_journal and record not in present.sizes:
+            sizes[record.topic.decode(), record.partition].append(size)
+    return sizes
+
+
 class IntactFrames:
     """The frames that are equal in two results of :func:`read_logs`."""
 
     def __init__(self, before: dict[Path, bytes], after: dict[Path, bytes]):
         #: The offset of each intact record.
         self.offsets = {}
+        #: The size of the frame of each intact record and marker, in bytes.
+        self.sizes = {}
         #: The IDs and epochs that have a commit marker, and those with a ``committed`` frame.
         self.marked, self.in_journal = set(), set()
         #: The IDs and epochs of the records and markers in each partition.
@@ -60,6 +76,7 @@ class IntactFrames:
 
     def _add_record(self, body):
         record = decode(body)
+        self.sizes[record] = 4 + len(body)
         name = (record.transactional_id.decode(), record.epoch)
         self.names[record.topic.decode(), record.partition].add(name)
         if record.is_control:
@@ -69,14 +86,3 @@ class IntactFrames:
 
     def prove(self, commit: Commit) -> bool:
         return commit.name in self.marked or commit.name in self.in_journal
-
-    def show_loss(self, commit: Commit, partition) -> bool:
-        """Do the files connect a partly delivered commit with a partition in which it has a loss?
-
-        They do if the journal has the commit, if the partition still has one of its frames, or if
-        the partition has an earlier and a later epoch of its ID.
-        """
-        own_id, own_epoch = commit.name
-        epochs = [epoch for name, epoch in self.names[partition] if name == own_id]
-        is_enclosed = bool(epochs) and min(epochs) <= own_epoch <= max(epochs)
-        return commit.name in self.in_journal or is_enclosed

@@ -6,16 +6,17 @@
 
 import re
 from collections import Counter
+from dataclasses import replace
 
 from campaigns.incidents import restarts
 from campaigns.incidents.advice_invariants import bounds
 
 
-def _name_of(row):
+def name_of(row):
     return row["transactional_id"], row["epoch"]
 
 
-def _partition_of(row):
+def partition_of(row):
     return row["topic"], row["partition"]
 
 
@@ -23,25 +24,38 @@ def _is_partial(commit, delivered):
     return 0 < len(set(commit.entries).intersection(delivered)) < len(commit.entries)
 
 
-def _label(entries):
+def label(entries):
     return sorted(f"{it.value.partition('/')[0]} in partition {it.partition}" for it in entries)
 
 
 def only_committed_records_are_delivered(truth, delivered):
     if aborted := truth.ledger.uncommitted.intersection(delivered):
-        yield f"records of aborted or open transactions are delivered: {_label(aborted)}"
-    if invented := set(delivered) - set(truth.ledger.written) - aborted:
+        yield f"records of aborted or open transactions are delivered: {label(aborted)}"
+    yield from nothing_of_another_life_is_delivered(truth.ledger, delivered)
+    if invented := set(delivered) - set(truth.ledger.written) - truth.ledger.removed - aborted:
         yield f"records that nobody wrote are delivered: {sorted(invented)}"
     if repeated := [entry for entry, times in Counter(delivered).items() if times > 1]:
-        yield f"records are delivered twice: {_label(repeated)}"
+        yield f"records are delivered twice: {label(repeated)}"
+
+
+def nothing_of_another_life_is_delivered(ledger, delivered):
+    if revived := ledger.removed.intersection(delivered):
+        yield f"records that were removed on purpose are delivered: {label(revived)}"
+
+
+def a_new_life_is_no_loss(status, verdict):
+    """The arguments are the exit code and the JSON of a strict verdict on an undamaged store."""
+    listed = [name_of(row) for row in verdict["incomplete_transactions"]]
+    if status or listed:
+        yield f"the strict verdict exits with {status} after a new life, and lists {listed}"
 
 
 def records_keep_their_order(truth, delivered):
-    common = set(delivered).intersection(truth.before.records)
+    common = set(delivered).intersection(truth.ledger.order)
     for partition in sorted({entry[:2] for entry in common}):
         old, new = (
             [entry for entry in records if entry[:2] == partition and entry in common]
-            for records in (truth.before.records, delivered)
+            for records in (truth.ledger.order, delivered)
         )
         if old != new:
             yield f"the records of {partition} have another order"
@@ -52,26 +66,49 @@ def no_intact_record_of_a_proven_commit_is_dropped(truth, delivered):
         lost = set(commit.entries).difference(delivered)
         is_proven = not truth.is_current(commit) or truth.intact.prove(commit)
         if is_proven and (dropped := lost & truth.intact.offsets.keys()):
-            yield f"intact records of the commit {commit.name} are dropped: {_label(dropped)}"
+            yield f"intact records of the commit {commit.name} are dropped: {label(dropped)}"
         if dropped := lost & truth.in_backup.intersection(truth.before.records):
-            yield f"the backup has lost records of {commit.name}: {_label(dropped)}"
+            yield f"the backup has lost records of {commit.name}: {label(dropped)}"
 
 
 def each_loss_is_named_or_admitted(truth, delivered, listed):
     """The list names what the files show. For any other loss, it has an ``unknown`` entry."""
-    named = {(_name_of(row), _partition_of(row)) for row in listed}
-    unknown = {_partition_of(row) for row in listed if row["certainty"] == "unknown"}
+    named = {(name_of(row), partition_of(row)) for row in listed}
+    unknown = {partition_of(row) for row in listed if row["certainty"] == "unknown"}
     for commit, partition in truth.find_losses(delivered):
         is_current = truth.is_current(commit)
         if is_current and (commit.name, partition) in named:
             continue
         is_partial = _is_partial(commit, delivered)
         what = f"the {'incomplete' if is_partial else 'absent'} transaction {commit.name}"
-        if is_current and is_partial and truth.intact.show_loss(commit, partition):
+        if is_partial and truth.shows_loss(commit, partition):
             yield f"the files show {what} in {partition}, but it is not named"
         elif unknown.isdisjoint({partition, (None, None)}):
             what += "" if is_current else " of an earlier history"
             yield f"no entry covers {what} in {partition}"
+
+
+def find_losses_in_journal(truth, delivered):
+    """Yield each commit and partition with lost records of which the journal has copies."""
+    for commit, partition in truth.find_losses(delivered):
+        lost = {it for it in commit.entries if it[:2] == partition}.difference(delivered)
+        if lost - truth.intact.offsets.keys() and truth.has_copies(commit, partition):
+            yield commit, partition
+
+
+def each_loss_in_the_journal_is_named(truth, delivered, listed):
+    """This also holds for a commit of which nothing is left, and for reused offsets."""
+    named = {(name_of(row), partition_of(row)) for row in listed}
+    for commit, partition in find_losses_in_journal(truth, delivered):
+        if (commit.name, partition) not in named:
+            yield f"the journal has what {commit.name} has lost in {partition}, but it is not named"
+
+
+def a_loss_in_the_journal_fails_the_strict_verdict(truth, run_strict_verdict):
+    """It needs no backup for that."""
+    losses = find_losses_in_journal(replace(truth, in_backup=set()), truth.intact.offsets)
+    if (names := sorted({commit.name for commit, _ in losses})) and not run_strict_verdict()[0]:
+        yield f"the strict verdict passes, although the journal has lost records of {names}"
 
 
 def untraceable_losses_are_admitted(truth, delivered, findings):
@@ -87,21 +124,21 @@ def each_entry_is_true(truth, delivered, listed):
     """A ``certain`` entry has lost records, and the surviving offsets are those of the ledger."""
     delivered = set(delivered)
     for row in listed:
-        name, partition = _name_of(row), _partition_of(row)
+        name, partition = name_of(row), partition_of(row)
         commits = [it for it in truth.ledger.commits if it.name == name and truth.is_current(it)]
         entries = {entry for commit in commits for entry in commit.entries}
         if row["certainty"] == "certain" and all(it[:2] != partition for it in entries - delivered):
             yield f"{name} is listed as certain, but has lost nothing in {partition}"
         claimed = {
-            (*_partition_of(run), offset)
+            (*partition_of(run), offset)
             for run in row["surviving_offsets"]
             for offset in range(run["first"], run["last"] + 1)
         }
         covered = {it for it, at in truth.intact.offsets.items() if (*it[:2], at) in claimed}
         if foreign := covered - entries:
-            yield f"the surviving offsets of {name} include other records: {_label(foreign)}"
+            yield f"the surviving offsets of {name} include other records: {label(foreign)}"
         if omitted := (entries & delivered & truth.intact.offsets.keys()) - covered:
-            yield f"the surviving offsets of {name} omit {_label(omitted)}"
+            yield f"the surviving offsets of {name} omit {label(omitted)}"
 
 
 def copies_in_the_journal_are_saved(truth, delivered, saved_text):
@@ -110,8 +147,8 @@ def copies_in_the_journal_are_saved(truth, delivered, saved_text):
         unsaved = [
             entry for entry in set(lost) - truth.untraceable if entry.value not in saved_text
         ]
-        if unsaved and truth.is_current(commit) and commit.name in truth.intact.in_journal:
-            yield f"no step saves the journal's copies of {commit.name}: {_label(unsaved)}"
+        if unsaved and truth.has_copies(commit, partition):
+            yield f"no step saves the journal's copies of {commit.name}: {label(unsaved)}"
 
 
 def find_announced_without_first_events(view, steps) -> set[str]:
@@ -149,7 +186,7 @@ def each_order_is_processed_once(truth, written, view, impact):
     """
     processed = {entry.key for entry in written if entry.topic == "receipts"}
     if skipped := [entry for entry in view.select("orders") if entry.key not in processed]:
-        yield f"the worker skips orders: {_label(skipped)}"
+        yield f"the worker skips orders: {label(skipped)}"
     old, new = (Counter(it.key for it in each.select("receipts")) for each in (truth.before, view))
     repeated = sum(times > max(old[key], 1) for key, times in new.items())
     announced = sum(bounds(row)[1] for row in impact if row["measure"] == "read_again")
@@ -169,13 +206,19 @@ def the_restart_hides_nothing(truth, restart, ledger, delivered):
     )
 
 
+def count_records_from_journal(truth, delivered, in_backups) -> int:
+    """Count the delivered records that neither a log nor a passed backup has."""
+    committed = {entry for commit in truth.ledger.commits for entry in commit.entries}
+    return len(committed.intersection(delivered) - truth.intact.offsets.keys() - in_backups)
+
+
 def count_transactions(truth, delivered, listed) -> Counter:
     """Count those that this incident has left incomplete, and those in the list."""
     hit = {commit for commit, _ in truth.find_losses(delivered)}
     incomplete = {commit for commit in hit if _is_partial(commit, delivered)}
     current = list(filter(truth.is_current, incomplete))
-    names = {_name_of(row) for row in listed if row["certainty"] != "unknown"}
-    certain = {_name_of(row) for row in listed if row["certainty"] == "certain"}
+    names = {name_of(row) for row in listed if row["certainty"] != "unknown"}
+    certain = {name_of(row) for row in listed if row["certainty"] == "certain"}
     untraceable = truth.untraceable.difference(delivered)
     return Counter(
         {

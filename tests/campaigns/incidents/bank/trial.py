@@ -5,7 +5,6 @@ import random
 import shlex
 import shutil
 import sqlite3
-import subprocess
 from collections import Counter
 from contextlib import closing
 from copy import deepcopy
@@ -15,9 +14,9 @@ from types import SimpleNamespace
 
 from campaigns.incidents import restarts
 from campaigns.incidents.application import Entry
-from campaigns.incidents.bank import invariants
+from campaigns.incidents.bank import file_invariants, invariants
 from campaigns.incidents.bank.application import Bank
-from campaigns.incidents.bank.damage import Damage
+from campaigns.incidents.bank.damage import Damage, copy_directory
 from campaigns.incidents.bank.frames import IntactFrames, find_lost_heads, read_logs
 from campaigns.incidents.bank.truth import Truth
 from campaigns.incidents.days import Days
@@ -46,6 +45,8 @@ class Trial:
 
     In the even seeds, the broker and the bank restart on the damage before anybody looks. The days
     before it may then end with a kill.
+
+    Releases are compared on these seeds, so no change may alter what they draw from ``rng``.
     """
 
     def __init__(self, seed: int, work: Path, *, keeps_evidence: bool):
@@ -67,35 +68,53 @@ class Trial:
         """Yield the violations."""
         for number in (1, 2):
             before = self._run_days(self.work / f"backup-{number}")
-            yield from _prefix("before the damage", self._check_snapshots(before))
+            yield from _prefix("before the damage", self._check_before_damage(before))
             yield from _prefix(f"incident {number}", self._run_incident(number, before))
             if self.has_unprovable_loss:
                 return  # the ledger and the store differ in ways that no file shows
 
     def _run_days(self, backup):
+        """Return what the bank reads at the end of two days."""
+        known = len(self.bank.ledger.commits)
+        self._take_backup(backup, self.bank.run_day)
+        view = self._run_second_day()
+        committed = {entry for it in self.bank.ledger.commits[known:] for entry in it.entries}
+        assert committed <= set(view.records), "new commits are not delivered"
+        return view
+
+    def _take_backup(self, backup, work_first):
         bank = self.bank
-        known = len(bank.ledger.commits)
         with bank.running():
-            bank.run_day()
+            work_first()
             self.backups[backup] = (bank.ledger.history, set(bank.read_view().records))
-        _copy(bank.logs, backup)
+        copy_directory(bank.logs, backup)
+
+    def _run_second_day(self, *, compacts_journal=True):
+        bank = self.bank
         if self.rng.random() < 0.5:
             bank.outdate_snapshots()
             self.counts["incidents with withdrawn snapshots"] += 1
         is_killed, killed = self.restarts and self.rng.random() < 0.5, self.work / "killed"
         with bank.running():
             bank.reuse_versions()
-            bank.run_day(checkpoints=4 * is_killed)
+            bank.run_day(checkpoints=4 * is_killed, compacts_journal=compacts_journal)
             view = bank.read_view()
             if is_killed:
-                _copy(bank.logs, killed)
+                copy_directory(bank.logs, killed)
         if is_killed:
             shutil.rmtree(bank.logs)
             killed.rename(bank.logs)
             self.story.append("killed")
-        committed = {entry for it in bank.ledger.commits[known:] for entry in it.entries}
-        assert committed <= set(view.records), "new commits are not delivered"
         return view
+
+    def _check_before_damage(self, view):
+        yield from self._check_snapshots(view)
+
+    def _discount_backups(self, is_gone):
+        """Expect nothing from a backup for a partition in which it has records of another life."""
+        for _, records in self.backups.values():
+            diverged = {entry[:2] for entry in records if is_gone(entry)}
+            records.difference_update([entry for entry in records if entry[:2] in diverged])
 
     def _choose_backup(self):
         """Pass at most one backup. Return the records that it must bring back."""
@@ -111,24 +130,51 @@ class Trial:
     def _inject_damage(self, number, before):
         bank, operator = self.bank, self.operator
         healthy, healthy_files = read_logs(bank.logs), copy_of(bank.logs)
-        damage = Damage(bank.logs, self.rng, before_a_restart=self.restarts)
+        damage = self._damage_store()
         intact, lost_heads = IntactFrames(healthy, read_logs(bank.logs)), find_lost_heads(healthy)
         restart = self._restart(healthy_files) if self.restarts else None
         if restart:
             damage.story.append("restarted")
-            intact = IntactFrames(read_logs(bank.logs), read_logs(bank.logs))
+            damage.without_hole |= _find_overwritten(healthy, restart)
+            restarted = read_logs(bank.logs)
             # Concurrent tellers do not finish in the order of their records.
-            new_records = sorted(restart.new_records, key=intact.offsets.get)
-            before = replace(before, records=before.records + new_records)
-        truth = Truth(deepcopy(bank.ledger), before, intact, self._choose_backup(), lost_heads)
+            restart.new_records.sort(key=IntactFrames(restarted, restarted).offsets.get)
+            before = replace(before, records=before.records + restart.new_records)
+            self._damage_after_restart(damage)
+            intact = IntactFrames(restarted, read_logs(bank.logs))
+            destroyed = IntactFrames(restarted, restarted).offsets.keys() - intact.offsets.keys()
+            restart.new_records = [it for it in restart.new_records if it not in destroyed]
+        if bank.ledger.has_foreign_journal:
+            intact.in_journal.clear()  # it proves nothing, even where the histories begin alike
+        bank.ledger.extend_order(before.records)
+        self._discount_backups(damage.without_hole.__contains__)
+        in_backup = self._choose_backup()
+        truth = Truth(
+            deepcopy(bank.ledger), before, intact, in_backup, lost_heads, damage.without_hole
+        )
         self.faults |= damage.kinds
         story = [*damage.story, *(f"with {path.name}" for path in operator.backups)]
         self.story.append(f"incident {number}: {', '.join(story)}")
         self.counts.update(["incidents", *(f"faults: {kind}" for kind in damage.kinds)])
+        self.counts.update(damage.cases)
         if self.keeps_evidence:
-            _copy(bank.logs, self.work / f"damaged-{number}")
+            copy_directory(bank.logs, self.work / f"damaged-{number}")
             (self.work / f"verdict-{number}.txt").write_text(operator.verdict(""))
         return damage, truth, restart
+
+    def _damage_store(self):
+        damage = Damage(self.bank.logs, self.rng)
+        damage.inject_faults(before_a_restart=self.restarts)
+        return damage
+
+    def _resume_work(self):
+        self.bank.resume_work()
+
+    def _damage_after_restart(self, damage):
+        """These seeds have no further damage."""
+
+    def _must_end_after(self, restart):
+        return restart.reuses_offsets
 
     def _restart(self, healthy):
         """Run the bank on the damage. Return ``None`` if the broker refuses to start."""
@@ -138,7 +184,7 @@ class Trial:
         known = len(bank.ledger.written)
         with bank.running():
             restart = restarts.Restart(healthy, damaged, bank.storage)
-            bank.resume_work()
+            self._resume_work()
         restart.new_records = bank.ledger.written[known:]
         self.counts.update(restart.count())
         return restart
@@ -149,11 +195,14 @@ class Trial:
         if restart:
             yield from restarts.only_proven_losses_get_a_gap(restart)
             yield from restarts.the_strict_verdict_shows_the_loss(restart, operator)
+        yield from invariants.a_loss_in_the_journal_fails_the_strict_verdict(
+            truth, self._run_strict_verdict
+        )
         verdict = json.loads(operator.verdict())
         steps, listed = verdict["way_out"], verdict[LIST]
         rows, stored_findings = self._read_tables(LIST, "findings")
         salvage = self._prepare_salvage(steps, number)
-        saved_text = self._follow(steps)
+        saved_text, salvages_of_steps = self._follow(steps)
         with bank.running():
             view = bank.read_view()
             bank.run_worker(["commit"])
@@ -163,10 +212,7 @@ class Trial:
         delivered = view.records
         if restart:
             yield from invariants.the_restart_hides_nothing(truth, restart, bank.ledger, delivered)
-            self.has_unprovable_loss = restart.reuses_offsets
-        if self.has_unprovable_loss:
-            yield from invariants.only_committed_records_are_delivered(truth, delivered)
-            return
+            self.has_unprovable_loss = self._must_end_after(restart)
         yield from _prefix("salvage", self._check_salvage(truth, salvage))
         yield from _check_records(truth, delivered)
         yield from _prefix("verdict", _check_list(truth, delivered, listed))
@@ -177,6 +223,12 @@ class Trial:
         for findings in (verdict["findings"], stored_findings):
             yield from invariants.untraceable_losses_are_admitted(truth, delivered, findings)
         yield from invariants.copies_in_the_journal_are_saved(truth, delivered, saved_text)
+        yield from file_invariants.the_steps_write_the_file(salvages_of_steps, listed)
+        for folder in salvages_of_steps:
+            yield from _prefix("steps", file_invariants.check_file(truth, delivered, folder))
+        self._count_results(truth, delivered, listed, restart)
+        if self.has_unprovable_loss:
+            return  # groups may skip records, and aggregates may have lost versions
         self.without_first_events = invariants.find_announced_without_first_events(view, steps)
         yield from self._check_snapshots(view, later)
         yield from invariants.older_values_are_announced(truth, view, damage.topics, steps)
@@ -186,6 +238,24 @@ class Trial:
         self._add_totals(invariants.count_transactions(truth, delivered, listed))
         if operator.recovered:
             self.faults.clear()
+
+    def _run_strict_verdict(self):
+        """Return the exit code and the JSON of a strict verdict without backups."""
+        command = "inspect-db verdict logs --config cursus.json --strict --json; echo $?"
+        text, _, status = self.operator.run(command).rstrip().rpartition("\n")
+        return int(status), json.loads(text)
+
+    def _count_results(self, truth, delivered, listed, restart):
+        backups = map(read_logs, self.operator.backups)
+        in_backups = {entry for logs in backups for entry in IntactFrames(logs, logs).offsets}
+        filled = invariants.count_records_from_journal(truth, delivered, in_backups)
+        self.counts["results: records filled from the journal"] += filled
+        named = {invariants.name_of(row) for row in listed if row["certainty"] != "unknown"}
+        self.counts["results: transactions named"] += len(named)
+        if restart and restart.reuses_offsets:
+            in_journal = invariants.find_losses_in_journal(truth, truth.intact.offsets)
+            self.counts["reused offsets: restarts"] += 1
+            self.counts["reused offsets: lost commits in the journal"] += len(dict(in_journal))
 
     def _check_snapshots(self, *views):
         for view in views:
@@ -199,14 +269,17 @@ class Trial:
             self.counts.update({f"{SECTORS}: {name}": total for name, total in totals.items()})
 
     def _follow(self, steps):
-        """Run the printed commands, and return the record lines that they have saved."""
+        """Run the printed commands. Return the record lines that they save, and their salvages."""
         earlier, self.operator.recovered = set(self.work.rglob("*.jsonl")), None
+        earlier_reports = set(self.work.glob("*/salvage.json"))
         self.operator.follow(steps)
         shutil.rmtree(self.work / "without", ignore_errors=True)
         if self.operator.recovered:
-            self.bank.ledger.history += 1
+            self.bank.ledger.begin_history()
             self.counts["recoveries"] += 1
-        return "".join(path.read_text() for path in set(self.work.rglob("*.jsonl")) - earlier)
+        text = "".join(path.read_text() for path in set(self.work.rglob("*.jsonl")) - earlier)
+        reports = set(self.work.glob("*/salvage.json")) - earlier_reports
+        return text, sorted(path.parent for path in reports)
 
     def _read_tables(self, *tables):
         self.operator.run("inspect-db build logs --config cursus.json -o bank.db --force")
@@ -241,6 +314,18 @@ class Trial:
         report = json.loads((folder / "salvage.json").read_text())
         yield from _check_records(truth, saved)
         yield from _check_list(truth, saved, report[LIST])
+        yield from file_invariants.check_file(truth, saved, folder)
+
+
+def _find_overwritten(healthy, restart):
+    """Return the records of the ``healthy`` logs whose offsets the restart has made free."""
+    first_reused = {key: restart.lost_ends[key].end for key in restart.unproven}
+    for key in restart.partly_reused:
+        first_reused[key] = restart.gap_ends.get(key, restart.lost_ends[key].end)
+    offsets = IntactFrames(healthy, healthy).offsets
+    return {
+        it for it, at in offsets.items() if it[:2] in first_reused and at >= first_reused[it[:2]]
+    }
 
 
 def _check_records(truth, delivered):
@@ -251,13 +336,9 @@ def _check_records(truth, delivered):
 
 def _check_list(truth, delivered, listed):
     yield from invariants.each_loss_is_named_or_admitted(truth, delivered, listed)
+    yield from invariants.each_loss_in_the_journal_is_named(truth, delivered, listed)
     yield from invariants.each_entry_is_true(truth, delivered, listed)
 
 
 def _prefix(source, violations):
     return (f"{source}: {text}" for text in violations)
-
-
-def _copy(source, target):
-    """Unlike ``shutil``, ``cp`` keeps the offset indexes sparse."""
-    subprocess.run(["cp", "-a", source, target], check=True)

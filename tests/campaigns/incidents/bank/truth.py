@@ -19,6 +19,9 @@ class Truth:
     in_backup: set[Entry]
     #: The lost records that retention could have removed.
     lost_heads: set[Entry]
+    #: The lost records that have left no hole, because their offsets were reused or because an
+    #: older directory of their topic was put back.
+    without_hole: set[Entry]
 
     @property
     def untraceable(self) -> set[Entry]:
@@ -30,9 +33,71 @@ class Truth:
         """A recovery removes the IDs and markers, so no file shows an earlier commit."""
         return commit.history == self.ledger.history
 
+    def find_commit(self, name) -> Commit:
+        """Return the current commit of this name, or else one without records."""
+        commits = (it for it in self.ledger.commits if it.name == name and self.is_current(it))
+        return next(commits, Commit(name, None, ()))
+
     def find_losses(self, delivered):
-        """Yield each commit with each partition in which this incident has cost it records."""
+        """Yield each commit with each partition in which this incident has cost it records.
+
+        A loss without a hole counts only if the files show it.
+        """
         lost = set(self.before.records) - set(delivered) - self.untraceable
         for commit in self.ledger.commits:
             for partition in sorted({it[:2] for it in lost.intersection(commit.entries)}):
-                yield commit, partition
+                if self._has_hole(commit, partition) or self.shows_loss(commit, partition):
+                    yield commit, partition
+
+    def shows_loss(self, commit: Commit, partition) -> bool:
+        """Do the files connect a commit with a partition in which it has a loss?
+
+        They do if the journal has its copies, if the partition still has one of its frames, or if
+        the partition has a hole, and an earlier and a later epoch of its ID.
+        """
+        names, (own_id, own_epoch) = self.intact.names[partition], commit.name
+        epochs = [epoch for name, epoch in names if name == own_id]
+        is_enclosed = bool(epochs) and min(epochs) <= own_epoch <= max(epochs)
+        return self.is_current(commit) and (
+            self.has_copies(commit, partition)
+            or commit.name in names
+            or (is_enclosed and self._has_hole(commit, partition))
+        )
+
+    def has_copies(self, commit: Commit, partition) -> bool:
+        """Does the journal have a commit's records, and do the files show that they belong here?
+
+        The frames of an earlier life of the topic also lack their records. So if the topic had such
+        a life, or if there is no hole, the logs must show that the commit is of the present one.
+        """
+        if not self.is_current(commit) or commit.name not in self.intact.in_journal:
+            return False
+        topic, _ = partition
+        if self._has_hole(commit, partition) and topic not in self.ledger.renewed_topics:
+            return True
+        return self._journal_shares_a_record() and self._shows_life(commit, topic)
+
+    def _has_hole(self, commit, partition):
+        lost = {it for it in commit.entries if it[:2] == partition} - self.intact.offsets.keys()
+        return not lost or not lost <= self.without_hole
+
+    def _journal_shares_a_record(self):
+        return any(
+            entry in self.intact.offsets
+            for commit in filter(self.is_current, self.ledger.commits)
+            if commit.name in self.intact.in_journal
+            for entry in commit.entries
+        )
+
+    def _shows_life(self, commit, topic):
+        """Does the topic have a record of this commit, or of one that is known to be earlier?
+
+        The journal tells the order of its own commits, and the epochs tell that of one ID.
+        """
+        until_now = self.ledger.commits[: self.ledger.commits.index(commit) + 1]
+        return any(
+            entry.topic == topic and entry in self.intact.offsets
+            for other in filter(self.is_current, until_now)
+            if other.name in self.intact.in_journal or other.name[0] == commit.name[0]
+            for entry in other.entries
+        )

@@ -144,8 +144,11 @@ class HistoryTrial(Trial):
         super()._resume_work()
 
     def _damage_after_restart(self, damage):
+        """Only a second partition that lacks commits shows that they were not in the hole."""
         if self.incident == "older topic" and self.rng.random() < 0.5:
-            damage.make_fitting_hole(self.other_logs)
+            absent = find_absent_frames(self.other_logs, read_logs(self.bank.logs))
+            if len(absent) > 1:
+                damage.make_fitting_hole(self.other_logs)
 
     def _must_end_after(self, restart):
         """The ledger can follow reused offsets, unless groups or aggregates depend on them."""

@@ -147,8 +147,14 @@ def copies_in_the_journal_are_saved(truth, delivered, saved_text):
         unsaved = [
             entry for entry in set(lost) - truth.untraceable if entry.value not in saved_text
         ]
-        if unsaved and truth.has_copies(commit, partition):
+        if unsaved and truth.must_save_copies(commit, partition):
             yield f"no step saves the journal's copies of {commit.name}: {label(unsaved)}"
+
+
+def no_copy_of_another_history_is_offered(truth, doubtful):
+    """An application's team may send the ``doubtful`` records of a salvage again."""
+    if foreign := set(doubtful) - set(truth.ledger.written) - truth.ledger.uncommitted:
+        yield f"records of another history are offered as copies: {label(foreign)}"
 
 
 def find_announced_without_first_events(view, steps) -> set[str]:
@@ -210,6 +216,15 @@ def count_records_from_journal(truth, delivered, in_backups) -> int:
     """Count the delivered records that neither a log nor a passed backup has."""
     committed = {entry for commit in truth.ledger.commits for entry in commit.entries}
     return len(committed.intersection(delivered) - truth.intact.offsets.keys() - in_backups)
+
+
+def count_unproven_copies(truth) -> int:
+    """Count the commits in the journal that have lost records, and need not be named for that."""
+    lost = set(truth.before.records) - truth.intact.offsets.keys() - truth.untraceable
+    return sum(
+        any(not truth.has_copies(commit, entry[:2]) for entry in lost.intersection(commit.entries))
+        for commit in filter(truth.is_in_journal, truth.ledger.commits)
+    )
 
 
 def count_transactions(truth, delivered, listed) -> Counter:

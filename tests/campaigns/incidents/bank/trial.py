@@ -252,6 +252,8 @@ class Trial:
         self.counts["results: records filled from the journal"] += filled
         named = {invariants.name_of(row) for row in listed if row["certainty"] != "unknown"}
         self.counts["results: transactions named"] += len(named)
+        exception = "transactions: EXCEPTION, in the journal, but nothing proves their life"
+        self.counts[exception] += invariants.count_unproven_copies(truth)
         if restart and restart.reuses_offsets:
             in_journal = invariants.find_losses_in_journal(truth, truth.intact.offsets)
             self.counts["reused offsets: restarts"] += 1
@@ -306,15 +308,21 @@ class Trial:
         return self.work / f"saved-{number}"
 
     def _check_salvage(self, truth, folder):
-        saved = [
-            Entry(*map(it.get, Entry._fields[:4]), version=it.get("aggregate_version", 0))
-            for path in sorted(folder.glob("*.jsonl"))
-            for it in map(json.loads, path.read_text().splitlines())
-        ]
+        saved = _read_saved_records(folder)
         report = json.loads((folder / "salvage.json").read_text())
         yield from _check_records(truth, saved)
         yield from _check_list(truth, saved, report[LIST])
         yield from file_invariants.check_file(truth, saved, folder)
+        doubtful = _read_saved_records(folder / "doubtful")
+        yield from invariants.no_copy_of_another_history_is_offered(truth, doubtful)
+
+
+def _read_saved_records(folder):
+    return [
+        Entry(*map(it.get, Entry._fields[:4]), version=it.get("aggregate_version", 0))
+        for path in sorted(folder.glob("*.jsonl"))
+        for it in map(json.loads, path.read_text().splitlines())
+    ]
 
 
 def _find_overwritten(healthy, restart):

@@ -59,23 +59,32 @@ class Truth:
         epochs = [epoch for name, epoch in names if name == own_id]
         is_enclosed = bool(epochs) and min(epochs) <= own_epoch <= max(epochs)
         return self.is_current(commit) and (
-            self.has_copies(commit, partition)
+            self.must_save_copies(commit, partition)
             or commit.name in names
             or (is_enclosed and self._has_hole(commit, partition))
         )
 
     def has_copies(self, commit: Commit, partition) -> bool:
-        """Does the journal have a commit's records, and do the files show that they belong here?
+        """Does the journal have a commit's records, and do the files prove that they belong here?
 
-        The frames of an earlier life of the topic also lack their records. So if the topic had such
-        a life, or if there is no hole, the logs must show that the commit is of the present one.
+        The logs also lack the commits of another history, and of an earlier life of the topic.
         """
-        if not self.is_current(commit) or commit.name not in self.intact.in_journal:
-            return False
+        topic, _ = partition
+        return (
+            self.is_in_journal(commit)
+            and self._journal_shares_a_record()
+            and self._shows_life(commit, topic)
+        )
+
+    def must_save_copies(self, commit: Commit, partition) -> bool:
+        """A hole is proof enough for this, unless the topic has really had an earlier life."""
         topic, _ = partition
         if self._has_hole(commit, partition) and topic not in self.ledger.renewed_topics:
-            return True
-        return self._journal_shares_a_record() and self._shows_life(commit, topic)
+            return self.is_in_journal(commit)
+        return self.has_copies(commit, partition)
+
+    def is_in_journal(self, commit: Commit) -> bool:
+        return self.is_current(commit) and commit.name in self.intact.in_journal
 
     def _has_hole(self, commit, partition):
         lost = {it for it in commit.entries if it[:2] == partition} - self.intact.offsets.keys()
@@ -84,8 +93,7 @@ class Truth:
     def _journal_shares_a_record(self):
         return any(
             entry in self.intact.offsets
-            for commit in filter(self.is_current, self.ledger.commits)
-            if commit.name in self.intact.in_journal
+            for commit in filter(self.is_in_journal, self.ledger.commits)
             for entry in commit.entries
         )
 
@@ -98,6 +106,6 @@ class Truth:
         return any(
             entry.topic == topic and entry in self.intact.offsets
             for other in filter(self.is_current, until_now)
-            if other.name in self.intact.in_journal or other.name[0] == commit.name[0]
+            if self.is_in_journal(other) or other.name[0] == commit.name[0]
             for entry in other.entries
         )

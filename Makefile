@@ -141,7 +141,7 @@ fuzz: setup
 
 # The salvage of 2,000 directories after accidents, and the verdict's advice for 500 of them and
 # for 500 with two backups. Then 300 of which half restart before the verdict, and what a bank sees
-# after two incidents, 300 times; over an hour.
+# after two incidents: 300 times, and 300 times with files of other histories; over an hour.
 incidents: setup
 	@$(CAMPAIGN) -m campaigns.incidents.campaign
 	@$(CAMPAIGN) -m campaigns.incidents.advice
@@ -149,6 +149,7 @@ incidents: setup
 	@$(CAMPAIGN) -m campaigns.incidents.advice --first 500000 --count 300
 	@$(CAMPAIGN) -m campaigns.incidents.pairs
 	@$(CAMPAIGN) -m campaigns.incidents.bank.campaign
+	@$(CAMPAIGN) -m campaigns.incidents.bank.campaign --first 100000
 
 # Ratios inside one run on this machine; minutes. BENCH="scan --runs 3 --json" picks and shapes.
 bench: setup

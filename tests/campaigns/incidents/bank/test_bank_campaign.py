@@ -1,5 +1,7 @@
 """Run a sample of the bank's campaign. Its option ``--keep`` shows the incidents of a seed."""
 
+import pytest
+
 from campaigns.incidents.bank.campaign import run_seed
 
 
@@ -9,3 +11,12 @@ def test_transfers_and_balances_are_whole_or_named_after_two_incidents():
     assert result["violations"] == []
     assert result["counts"]["incidents"] == 2
     assert result["counts"]["transactions: really incomplete"]
+
+
+@pytest.mark.slow
+def test_no_record_of_an_earlier_life_fills_a_hole():
+    """Seed 100,000 truncates a topic, and later creates it again. A hole fits each earlier life."""
+    result = run_seed(100_000)
+    assert result["violations"] == []
+    assert result["counts"]["lives that leave commits of the earlier one in the journal"] == 2
+    assert result["counts"]["faults: make_fitting_hole"] == 2

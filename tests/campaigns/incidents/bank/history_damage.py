@@ -5,6 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from campaigns.incidents import traces
+from campaigns.incidents.bank.application import TOPICS
 from campaigns.incidents.bank.damage import TOPIC_WEIGHTS, Damage, copy_directory
 from campaigns.incidents.bank.frames import IntactFrames, find_absent_frames, read_logs
 from campaigns.incidents.days import JOURNAL
@@ -42,6 +43,24 @@ class HistoryDamage(Damage):
         self.kinds.add(fault.__name__)
         fault()
 
+    def lose_marker(self) -> bool:
+        """Cut an active segment at a commit marker, if one has any. The commit's records stay."""
+        markers = [
+            (path, start)
+            for topic in TRANSACTIONAL_TOPICS
+            for number in range(TOPICS[topic]["partitions"])
+            for path in self._list_segments(topic, number)[-1:]
+            for start, _, record in _list_decodable_frames(path.read_bytes())[-12:]
+            if record.is_control
+        ]
+        if not markers:
+            return False
+        path, start = self.rng.choice(markers)
+        self._cut(path, start + self.rng.choice([0, 20]))
+        self.kinds.add("lose_marker")
+        self.topics.add(path.parent.name)
+        return True
+
     def remove_checkpoints(self):
         """Without this proof of a lost end, the broker reuses the offsets, as 0.9.0 always did."""
         for topic in self.topics.intersection(TRANSACTIONAL_TOPICS):
@@ -72,10 +91,12 @@ class HistoryDamage(Damage):
         self.cases.append(case + " and bytes" * has_same_size + ", among plain records" * is_plain)
         return True
 
+    def _list_segments(self, topic, number):
+        return sorted(self.logs.glob(f"{topic}/partition_{number}_segment_*.log"))
+
     def _list_holes(self, partition, sizes):
         """Yield each series of ``len(sizes)`` frames, with a rank for how well it deceives."""
-        topic, number = partition
-        for path in sorted(self.logs.glob(f"{topic}/partition_{number}_segment_*.log")):
+        for path in self._list_segments(*partition):
             data = path.read_bytes()
             frames = _list_decodable_frames(data)
             for first in range(len(frames) - len(sizes) + 1):

@@ -97,7 +97,8 @@ class HistoryTrial(Trial):
     def _damage_store(self):
         damage = HistoryDamage(self.bank.logs, self.rng, self.topic)
         if self.incident == "restart":
-            damage.inject_faults(before_a_restart=True)
+            if self.rng.random() < 0.4 or not damage.lose_marker():
+                damage.inject_faults(before_a_restart=True)
             if self.rng.random() < 0.7:
                 damage.remove_checkpoints()
         elif self.incident == "older topic":

@@ -34,6 +34,7 @@ from inspect_db.incident.journal_commits import Commits
 from inspect_db.salvage import DirectorySalvage
 from inspect_db.salvage.frames import LENGTH_BYTES
 from inspect_db.salvage.log import Log
+from inspect_db.salvage.log_end import explain_unproven_end, find_own_end
 
 _MARKER_PRODUCERS: Final = control_record.PRODUCER_PREFIX.decode()
 
@@ -177,7 +178,7 @@ def count_loss(
         offset for offset in loss.untrusted_offsets if not _is_in_hole(loss, offset)
     )
     loss.markers = _count_markers(log, loss, salvaged, commits)
-    loss.lost_after_end = _count_beyond_end(log, loss, stale=stale)
+    loss.lost_after_end = _count_beyond_end(log, loss, salvaged, stale=stale)
 
     # An index or a backup that reaches beyond the end gives a lower bound for the records there.
     # The records of unfinished commits do not count, because the journal restores them.
@@ -351,14 +352,15 @@ def _count_markers(log: Log, loss: Loss, salvaged: Salvaged, commits: Commits) -
     return UNKNOWN if had_markers else Count()
 
 
-def _count_beyond_end(log: Log, loss: Loss, *, stale: bool) -> Count:
-    """Count the records that may have followed the known end of the log.
-
-    A checkpoint follows its log with a delay, so it does not prove where a lost end was.
-    """
+def _count_beyond_end(log: Log, loss: Loss, salvaged: Salvaged, *, stale: bool) -> Count:
+    """Count the records that may be lost without leaving a hole."""
+    if stale or explain_unproven_end(log):
+        return UNKNOWN
+    if salvaged.filled and salvaged.complete:
+        return Count()  # the salvage has compared the filled log with all files that show its end
     partition = log.plan.partitions.get(loss.key)
     active_scan = partition.log.active if partition else None
-    if stale or partition is None or active_scan is None or active_scan.end == "unreadable":
+    if partition is None or active_scan is None or active_scan.end == "unreadable":
         return UNKNOWN
     if max(log.gap_classifier.segment_bases, default=0) > active_scan.segment.base:
         return UNKNOWN  # only the index of a later segment is left
@@ -375,20 +377,8 @@ def _count_beyond_end(log: Log, loss: Loss, *, stale: bool) -> Count:
     is_checkpoint_ahead = any(
         it.code == "producer_checkpoint_ahead_of_log" for it in partition.producers.findings
     )
-    # Find where the directory's own readable records end, without those from backups. An extent is
-    # a range of consecutive intact records.
-    own_extents = log.trusted_extents[log.trusted_extents["segment"] < len(log.own_segments)]
-    last_own_extent = own_extents[-1:]  # the salvage may have repaired it
-    # ``unreachable`` has the runs of readable records after damage, which no broker reads.
-    ends = [run.last_offset + 1 for run in active_scan.unreachable]
-    own_end = max(
-        active_scan.expected_next,
-        *ends,
-        *(last_own_extent["offset"] + last_own_extent["record_count"]).tolist(),
-        0,
-    )
     # Damage before the last record does not explain why the log ends too early.
-    return UNKNOWN if is_checkpoint_ahead or loss.end > own_end else Count()
+    return UNKNOWN if is_checkpoint_ahead or loss.end > find_own_end(log) else Count()
 
 
 def count_unwritten(partition: Partition, commits: Commits) -> int:

@@ -7,8 +7,9 @@ the directory shows a loss. Nothing is written to the log directory.
 
 Start with ``directory``. For each partition, ``log`` finds the records and gaps, ``backfill`` fills
 gaps from backups, ``overtaken`` takes back what conflicts with newer records, ``backups.scrub``
-compares the records with the backups, and ``partition`` writes the lines. ``positions`` decides
-which consumer offsets are provably exact.
+compares the records with the backups, and ``partition`` writes the lines. ``log_end`` decides
+whether more may be lost than the gaps show, and ``positions`` which consumer offsets are provably
+exact.
 
 Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, section 13.
 """

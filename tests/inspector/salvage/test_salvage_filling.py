@@ -291,7 +291,11 @@ def test_nothing_expired_or_compacted_comes_back(tmp_path, seed):
         assert (
             values["prices"] == wanted["prices"] or len(get_partition(report, "prices").filled) > 1
         )
-    assert {item.topic for item in report.losses if values[item.topic]} <= {"prices"}
+    # Most workloads end with a kill or an unfinished commit, so a lost end stays in doubt.
+    problems = (text for item in report.partitions for text in item.problems)
+    doubts = [text for text in problems if "because the broker was not stopped cleanly" in text]
+    losses = {item.topic for item in report.partitions if item.shows_loss(doubts)}
+    assert {topic for topic in losses if values[topic]} <= {"prices"}
 
 
 def test_a_topic_keeps_the_partitions_that_an_older_manifest_lacks(logs):

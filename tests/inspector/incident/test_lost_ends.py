@@ -1,0 +1,98 @@
+"""The verdict and the salvage agree on whether a log may have lost more than its files show."""
+
+import os
+from pathlib import Path
+
+import pytest
+from support.rides import ACTIVE, FIRST, PAYMENTS, SECOND, copy, figures, verdict_document
+
+from cursus.broker.blocking import BlockingRuntime
+from cursus.formats.record import Record
+from inspect_db.salvage import salvage_with_report
+
+NOTHING, UNKNOWN = None, ("unknown", None)
+
+
+def publish(logs, count, *, roll=False):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        if roll:
+            runtime.storage.partition("rides", 0).roll()
+        for _ in range(count):
+            runtime.storage.publish("rides", 0, [Record(payload=b"later")])
+
+
+def predict_and_salvage(logs, topic, *backups):
+    """Return the verdict's figure for records that may be lost, and whether a salvage is whole."""
+    rows = figures(verdict_document(logs, *backups))
+    report = salvage_with_report(str(logs), "saved", fill_from=list(map(str, backups)))
+    return rows.get((topic, "possibly_missing")), report.complete
+
+
+def cut(path):
+    os.truncate(path, 10)
+
+
+@pytest.fixture
+def backup(logs):
+    return copy(logs, Path("backup").resolve())
+
+
+@pytest.mark.parametrize("lose", [cut, Path.unlink])
+@pytest.mark.parametrize(
+    ("checkpoint_of_carts", "expected"), [("10\n", (NOTHING, True)), ("9\n", (UNKNOWN, False))]
+)
+def test_a_backup_that_reaches_the_checkpoint_is_enough_only_after_a_clean_stop(
+    logs, backup, lose, checkpoint_of_carts, expected
+):
+    (logs / "carts/partition_0.hwm").write_text(checkpoint_of_carts)
+    lose(logs / ACTIVE)
+    assert predict_and_salvage(logs, "rides", backup) == expected
+
+
+def test_the_journal_alone_can_fill_a_lost_end(logs):
+    os.truncate(logs / PAYMENTS, (logs / PAYMENTS).stat().st_size - 600)
+    assert predict_and_salvage(logs, "payments") == (NOTHING, True)
+
+
+def test_the_offset_of_a_group_does_not_prove_where_a_log_ended(logs, backup):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.commit_offsets("notify", "rides", {0: 30})
+    (logs / "rides/partition_0.hwm").write_text("25\n")
+    cut(logs / ACTIVE)
+    assert predict_and_salvage(logs, "rides", backup) == (UNKNOWN, False)
+
+
+@pytest.mark.parametrize("rolls_again", [False, True])
+def test_a_gap_that_a_start_has_left_may_be_too_small(logs, backup, rolls_again):
+    publish(logs, 5)
+    (logs / "rides/partition_0.hwm").write_text("30\n")  # as after a kill
+    cut(logs / ACTIVE)
+    publish(logs, 2)  # these get the offsets 30 and 31 again
+    publish(logs, 1, roll=rolls_again)
+    assert figures(verdict_document(logs))["rides", "destroyed"] == ("at_least", 10)
+    assert predict_and_salvage(logs, "rides", backup) == (UNKNOWN, False)
+
+
+def test_a_backup_with_the_next_segment_proves_the_size_of_a_gap(logs, history, backup):
+    (logs / SECOND).unlink()
+    assert predict_and_salvage(logs, "rides", history / "old", backup) == (NOTHING, True)
+
+
+def test_a_lost_segment_between_two_closed_ones_has_an_exact_size(logs):
+    publish(logs, 1, roll=True)
+    (logs / SECOND).unlink()
+    assert figures(verdict_document(logs))["rides", "destroyed"] == ("exact", 10)
+
+
+def test_a_backup_with_half_of_a_damaged_end_does_not_fill_it(logs):
+    publish(logs, 3, roll=True)
+    for name in (FIRST, SECOND, ACTIVE):  # as retention does
+        (logs / name).unlink()
+        (logs / name).with_suffix(".index").unlink()
+    backup = copy(logs, Path("backup").resolve())
+    publish(logs, 3)
+    [active] = logs.glob("rides/*.log")
+    active.write_bytes(bytes(active.stat().st_size))
+    (logs / "rides/partition_0.hwm").write_text("30\n")
+    figure, is_complete = predict_and_salvage(logs, "rides", backup)
+    assert (figure is NOTHING, is_complete) == (False, False)

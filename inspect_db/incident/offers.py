@@ -13,6 +13,7 @@ For each backup, :func:`list_offers` takes the first case that applies:
 * Otherwise, offer a recovery for the older records that one could put back, and a command for each
   remaining leftover.
 
+The backups from before an earlier recovery get none of these, but one line that names them all.
 One offer needs no backup: :func:`offer_to_close_gaps`.
 
 ``backup_number`` is a backup's position on the command line, which keeps output paths apart.
@@ -41,6 +42,7 @@ from inspect_db.salvage import Backup, DirectorySalvage
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.from_copies import sort_newest_first
 from inspect_db.salvage.backups.leftovers import Leftover
+from inspect_db.salvage.backups.superseded import describe_superseded
 
 _SEND: Final = "`cursus produce --jsonl -f FILE`"
 _SAVE_RECORDS: Final = "Save the records that only a backup has."
@@ -85,7 +87,7 @@ def list_offers(
     so fewer leftovers remain ``after_filling``.
     """
     if installed:  # the other backups matter only for what this one lacks
-        others = [backup for backup in directory.backups if backup is not installed]
+        others = [it.backup for it in directory.backup_comparisons if it.backup is not installed]
         installed_directory = DirectorySalvage(
             installed.evidence, installed.plan, others, settings=context.settings
         )
@@ -97,9 +99,10 @@ def list_offers(
         yield from _offer_unproven_positions(directory, context)
     keeps_directory = not (rebuilds or installed)
     final_plan = installed.plan if installed else directory.plan
+    passed_backups = [backup for backup in directory.backups if backup.source is not None]
     for comparison in sort_newest_first(directory.backup_comparisons):
         backup = comparison.backup
-        backup_number = directory.backup_comparisons.index(comparison) + 1
+        backup_number = passed_backups.index(backup) + 1
         leftovers = [item for item in all_leftovers if item.backup is backup]
         if leftovers and keeps_directory and replacement.can_replace(comparison, context):
             yield replacement.offer_replacement(directory, comparison, leftovers, context)
@@ -116,6 +119,9 @@ def list_offers(
             yield from (
                 _offer_leftover(item, final_plan, context, backup_number) for item in leftovers
             )
+    if unused := directory.superseded_backups:
+        # Without a ``backup_path``, because the verdict's last line would ask to look at it.
+        yield Offer("unused_backup", f"{describe_superseded(unused)}.", command=None)
 
 
 def _offer_unproven_positions(

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -63,6 +63,13 @@ _CHUNK_BYTES: Final = 1 << 20
 _WINDOW_BYTES: Final = 4 << 20
 _END: Final = MAX_OFFSET + 1
 _RESTORE: Final = RESTORE_PRODUCER.encode()
+#: The key, the value and the aggregate version of a record, which a recovery does not change.
+Content = tuple[bytes, bytes, int]
+
+
+def get_content(record: Record) -> Content:
+    """Return what identifies a record before and after a recovery."""
+    return record.key, record.payload, record.aggregate_version
 
 
 class Side(NamedTuple):
@@ -238,6 +245,18 @@ class RecordChunk:
         if self.columns is None:
             return [self._records[index] for index in indexes.tolist()]
         return list(self.columns.rows(indexes).records()) if len(indexes) else []
+
+    def select_by_content(self, contents: Collection[Content]) -> list[Record]:
+        """The records that have one of these contents."""
+        if (columns := self.columns) is None:
+            return [it for it in self._records if get_content(it) in contents]
+        matches = [
+            columns.key.equals(key)
+            & columns.payload.equals(value)
+            & (columns.aggregate_version == version)
+            for key, value, version in contents
+        ]
+        return self.decode(np.flatnonzero(np.logical_or.reduce(matches)))
 
     def find_last_offsets(self) -> dict[bytes | int, int]:
         """Map each key to its last offset.

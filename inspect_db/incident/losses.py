@@ -178,7 +178,8 @@ def count_loss(
         offset for offset in loss.untrusted_offsets if not _is_in_hole(loss, offset)
     )
     loss.markers = _count_markers(log, loss, salvaged, commits)
-    loss.lost_after_end = _count_beyond_end(log, loss, salvaged, stale=stale)
+    is_end_unknown = stale or explain_unproven_end(log, directory.journal)
+    loss.lost_after_end = UNKNOWN if is_end_unknown else _count_beyond_end(log, loss, salvaged)
 
     # An index or a backup that reaches beyond the end gives a lower bound for the records there.
     # The records of unfinished commits do not count, because the journal restores them.
@@ -352,10 +353,11 @@ def _count_markers(log: Log, loss: Loss, salvaged: Salvaged, commits: Commits) -
     return UNKNOWN if had_markers else Count()
 
 
-def _count_beyond_end(log: Log, loss: Loss, salvaged: Salvaged, *, stale: bool) -> Count:
-    """Count the records that may be lost without leaving a hole."""
-    if stale or explain_unproven_end(log):
-        return UNKNOWN
+def _count_beyond_end(log: Log, loss: Loss, salvaged: Salvaged) -> Count:
+    """Count the records that may have followed the known end of the log.
+
+    Unless the lost end is restored, even a checkpoint gives only a lower bound.
+    """
     if salvaged.filled and salvaged.complete:
         return Count()  # the salvage has compared the filled log with all files that show its end
     partition = log.plan.partitions.get(loss.key)

@@ -8,7 +8,8 @@ truncated at offset 40, its checkpoint says 95, and a backup supplies 40 to 94::
     the broker was killed            the log may have ended at 100, and no file shows that
 
 If a broker starts on such a log, it continues at 95 in a new segment, and so leaves a gap. The
-start also removes all signs of the kill. So the size of such a gap is never proven.
+start also removes all signs of the kill. So only a backup or the transaction journal can prove the
+size of such a gap.
 
 A salvage lists the result of :func:`explain_unproven_end` as a problem, and the verdict then gives
 its figures no upper bound.
@@ -24,9 +25,12 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import INCIDENTS, Trait, codes_with
+from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.replay.interfaces import SegmentScan
 from cursus.replay.plan import Plan
+from inspect_db.salvage import blocks
 from inspect_db.salvage.log import Log
+from inspect_db.salvage.transactions import Journal
 
 #: Findings that a clean stop does not leave. A missing checkpoint may not have been written yet.
 _SIGNS_OF_NO_CLEAN_STOP: Final = frozenset(
@@ -35,7 +39,7 @@ _SIGNS_OF_NO_CLEAN_STOP: Final = frozenset(
 )
 
 
-def explain_unproven_end(log: Log) -> str | None:
+def explain_unproven_end(log: Log, journal: Journal) -> str | None:
     """Return why more records may be lost than the gaps of ``log`` show, or ``None``."""
     if _has_lost_end(log):
         more = f"the log has lost its end, and may have had records from offset {log.end} on"
@@ -43,11 +47,12 @@ def explain_unproven_end(log: Log) -> str | None:
             return f"{more}, because its checkpoint is missing or outdated"
         if _may_checkpoints_lag(log.plan):
             return f"{more}, because the broker was not stopped cleanly"
-    if (base := next(_find_restarts(log), None)) is not None:
-        return (
-            f"a broker may have continued the log at offset {base} after it had lost its end, and "
-            "the lost records may have reached beyond that offset"
-        )
+    for base in _find_restarts(log):
+        if not _is_end_in_journal(log, journal, base):
+            return (
+                f"a broker may have continued the log at offset {base} after it had lost its end, "
+                "and the lost records may have reached beyond that offset"
+            )
     return None
 
 
@@ -124,3 +129,36 @@ def _looks_repaired(log: Log, scan: SegmentScan) -> bool:
         for item in log.plan.partitions[log.key].log.findings
     )
     return scan.end == "clean" and not (scan.segment.gaps_allowed or has_longer_index)
+
+
+def _is_end_in_journal(log: Log, journal: Journal, end: int) -> bool:
+    """Does the journal show that no lost record has followed the commit before offset ``end``?"""
+    marker = log.find_records([end - 1]).get(end - 1)
+    if marker is None or not marker.transaction_marker:
+        return False
+    last = journal.commits.get((marker.transactional_id, marker.epoch))
+    # Compaction removes this frame. While it is there, the frames of all later commits are too.
+    if last is None or not any(
+        (it.transactional_id, it.epoch, it.state) == (last.state.id, marker.epoch, "committing")
+        for it in log.plan.journal.frames
+    ):
+        return False
+    in_log = {name for name, _, kind in blocks.read_transaction_entries(log) if kind}
+    return not _has_plain_records(log) and all(
+        name in in_log or commit.precedes(last)
+        for name, commit in journal.commits.items()
+        if log.key in commit.records and commit.is_finished
+    )
+
+
+def _has_plain_records(log: Log) -> bool:
+    """Has an application written outside a transaction? The journal knows nothing of that."""
+    restored = log.plan.partitions[log.key].producers.from_log.get(RESTORE_PRODUCER)
+    start = (restored.offset or 0) + 1 if restored else 0
+    for extents, long_extent in blocks.group_extents(log.slice_extents(start, log.end)):
+        if long_extent and (columns := blocks.read_sorted_columns(log, long_extent)):
+            if not columns.transactional_id.is_nonempty.all():
+                return True
+        elif not all(record.transactional_id for _, record in log.read_records(extents)):
+            return True
+    return False

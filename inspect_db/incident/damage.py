@@ -137,13 +137,20 @@ class Damage:
         return len(stale_topics) > 1
 
     @cached_property
-    def losses(self) -> dict[PartitionKey, Loss]:
-        """The loss of each partition that a fault may affect."""
-        stale_topics = {
+    def possibly_stale_topics(self) -> set[str]:
+        """The topics in which any partition may have lost its end without a sign."""
+        topics = {
             *self._stale_topics,
             *self._find_topics_without_last_partitions(),
             *self._find_topics_without_epoch_marker(),
         }
+        saved = {topic for topic, _ in self.salvage.partitions_to_save}
+        return {topic for topic in topics & saved if not self.is_orphan(topic)}
+
+    @cached_property
+    def losses(self) -> dict[PartitionKey, Loss]:
+        """The loss of each partition that a fault may affect."""
+        stale_topics = self.possibly_stale_topics
         scrub = self.salvage.scrub  # compares each record with the backups
         # A ``StoragePart`` is a whole topic, or one of its partitions.
         affected = find_involved_parts(self.faults, self.plan) | set(map(StoragePart, stale_topics))

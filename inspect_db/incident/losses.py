@@ -35,6 +35,7 @@ from inspect_db.salvage import DirectorySalvage
 from inspect_db.salvage.frames import LENGTH_BYTES
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.log_end import explain_unproven_end, find_own_end
+from inspect_db.salvage.problems import list_loss_signs
 
 _MARKER_PRODUCERS: Final = control_record.PRODUCER_PREFIX.decode()
 
@@ -96,6 +97,8 @@ class Loss:
     refilled_gaps: list[tuple[int, FilledRange]] = field(default_factory=list)
     #: The offset of each group in a backup, which shows what it had read before the loss.
     offsets_in_backups: dict[str, int] = field(default_factory=dict)
+    #: The reasons for which a recovery says that records may be missing.
+    loss_signs: tuple[str, ...] = ()
     #: Why a backup does not fill a hole.
     fill_refusals: tuple[str, ...] = ()
     #: The aggregates whose lost events cannot come back, because newer ones have their versions.
@@ -234,6 +237,7 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.restored_versions = order.versions
     loss.salvaged_records = salvaged.records
     loss.backup_records = sum(item.records for item in salvaged.filled)
+    loss.loss_signs = tuple(list_loss_signs(salvaged, directory.harmless_problems))
     loss.fill_refusals = salvaged.fill_refusals
     loss.overtaken_aggregates = log.overtaken_aggregates
     loss.refilled_gaps = list(_list_refilled_gaps(log))

@@ -14,7 +14,7 @@ For each backup, :func:`list_offers` takes the first case that applies:
   remaining leftover.
 
 The backups from before an earlier recovery get none of these, but one line that names them all.
-One offer needs no backup: :func:`offer_to_close_gaps`.
+Two offers need no backup: :func:`offer_to_close_gaps` and :func:`announce_doubt`.
 
 ``backup_number`` is a backup's position on the command line, which keeps output paths apart.
 """
@@ -25,6 +25,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from cursus import layout
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import may_fail_checksum
@@ -32,8 +33,9 @@ from cursus.formats.recovery import positions
 from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap import cutover
-from inspect_db.check.assessment import Offer
+from inspect_db.check.assessment import Impact, Offer
 from inspect_db.incident import offset_mapping, output_folder, replacement
+from inspect_db.incident.damage import Damage
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import count_loss
 from inspect_db.incident.replacement import RERUN_FOR_COMMAND
@@ -45,6 +47,7 @@ from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.backups.superseded import describe_superseded
 
 _SEND: Final = "`cursus produce --jsonl -f FILE`"
+_LOSS_MEASURES: Final = frozenset({"destroyed", "left_out", "possibly_missing"})
 _SAVE_RECORDS: Final = "Save the records that only a backup has."
 #: The first sentence of an optional step, if it is not ``_SAVE_RECORDS``.
 _ACTIONS: Final = {
@@ -217,6 +220,21 @@ def offer_to_close_gaps(directory: DirectorySalvage, context: CommandContext) ->
         f"A recovery renumbers the records, and does not bring the lost ones back. {advice}",
         command,
     )
+
+
+def announce_doubt(damage: Damage, rows: Sequence[Impact]) -> Iterator[Offer]:
+    """Say why a recovery will not be complete, although the ``rows`` count no lost record.
+
+    An unfinished last record or a damaged snapshot is such a reason.
+    """
+    signs = [text for loss in damage.losses.values() for text in loss.loss_signs]
+    # The expected result has a sentence of its own for a damaged journal.
+    is_announced = any(row.measure in _LOSS_MEASURES for row in rows) or any(
+        text.startswith(layout.JOURNAL) for text in signs
+    )
+    if signs and not is_announced:
+        text = f"`recover` will warn that records may be missing. The reason: {signs[0]}."
+        yield Offer("recovery_doubt", text, command=None)
 
 
 def _advise_recovery(

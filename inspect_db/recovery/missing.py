@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
+from msgspec import structs
+
 from cursus import restore
 from cursus.console.terminal import format_quantity, format_range
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
@@ -18,12 +20,23 @@ from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK
 from cursus.formats.recovery.salvage_report import Difference, Report, Salvaged, SavedGroup
 from cursus.replay.finding_limits import format_names
 from inspect_db.check.scrub_result import describe_choice
+from inspect_db.incident.assess import explain_stale_logs
 from inspect_db.recovery.result import Missing, RecoveredTopic
+from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.problems import list_loss_signs
 
 _UNVERIFIED_GROUPS: Final = (
     "The list of consumer groups could not be verified. A group that is not in the report will "
     "read from the beginning"
 )
+
+
+def add_doubt_of_verdict(report: Report, directory: DirectorySalvage) -> Report:
+    """Add the problem that logs may be older copies, which no single partition shows."""
+    if (doubt := explain_stale_logs(directory)) is None:
+        return report
+    partitions = (structs.replace(it, problems=(*it.problems, doubt)) for it in report.partitions)
+    return structs.replace(report, complete=False, partitions=tuple(partitions))
 
 
 def list_missing(
@@ -69,7 +82,9 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
         )
         yield Missing("lost", count, text, tuple(ranges))
     # Besides exact gaps, there can be signs of a loss whose size is unknown.
-    all_signs = (text for item in partitions for text in _list_loss_signs(item, report))
+    # Some problems only say that an old release recorded too little, or that the manifest is lost.
+    harmless = {*report.old_format_limits, *report.manifest_notes}
+    all_signs = (text for item in partitions for text in list_loss_signs(item, harmless))
     if signs := tuple(dict.fromkeys(all_signs)):
         text = f"{'More records' if gaps else 'Records'} may be missing"
         if count := sum(item.possibly_committed for item in partitions):
@@ -178,16 +193,3 @@ def _list_reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
 
 def _name_partition(item: Salvaged | Difference) -> str:
     return f"{item.topic} partition {item.partition}"
-
-
-def _list_loss_signs(item: Salvaged, report: Report) -> Iterator[str]:
-    """The signs of a loss whose size is unknown."""
-    # These problems only say that an old release recorded too little, or that the manifest is lost.
-    harmless = {*report.old_format_limits, *report.manifest_notes}
-    yield from (text for text in item.problems if text not in harmless)
-    yield from (f"{path} is not a regular file" for path in item.skipped)
-    if item.unread_bytes and not item.lost:
-        yield f"{_name_partition(item)} has {format_quantity(item.unread_bytes, 'unreadable byte')}"
-    if item.undecoded and not item.lost:
-        records = format_quantity(item.undecoded, "record")
-        yield f"{_name_partition(item)} has {records} in an unknown format"

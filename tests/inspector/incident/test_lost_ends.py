@@ -4,11 +4,24 @@ import os
 from pathlib import Path
 
 import pytest
-from support.rides import ACTIVE, FIRST, PAYMENTS, SECOND, copy, figures, verdict_document
+from support.rides import (
+    ACTIVE,
+    FIRST,
+    PAYMENTS,
+    SECOND,
+    bill,
+    copy,
+    figures,
+    swap,
+    verdict_document,
+    zero,
+)
 
+from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
-from inspect_db.salvage import salvage_with_report
+from inspect_db.recovery.missing import add_doubt_of_verdict
+from inspect_db.salvage.directory import salvage_and_keep_open, salvage_with_report
 
 NOTHING, UNKNOWN = None, ("unknown", None)
 
@@ -96,3 +109,47 @@ def test_a_backup_with_half_of_a_damaged_end_does_not_fill_it(logs):
     (logs / "rides/partition_0.hwm").write_text("30\n")
     figure, is_complete = predict_and_salvage(logs, "rides", backup)
     assert (figure is NOTHING, is_complete) == (False, False)
+
+
+def test_the_verdict_says_that_a_recovery_will_warn_of_an_unfinished_record(logs, backup):
+    zero(logs / FIRST, 3, 4)
+    with (logs / ACTIVE).open("ab") as file:
+        file.write((logs / SECOND).read_bytes()[:10])
+    document = verdict_document(logs, backup)
+    assert figures(document) == {("rides", "recoverable"): ("exact", 2)}
+    assert [item["text"] for item in document["offers"]] == [
+        "`recover` will warn that records may be missing. "
+        "The reason: rides partition 0 has 10 unreadable bytes."
+    ]
+
+
+def test_a_recovery_doubts_all_logs_if_the_files_were_copied_from_a_running_broker(logs, history):
+    swap(logs, history, layout.INTERNAL_TOPIC)
+    (logs / "carts/partition_0.hwm").write_text("9\n")
+    assert figures(verdict_document(logs))[None, "possibly_missing"] == UNKNOWN
+    with salvage_and_keep_open(str(logs), "saved") as (report, directory):
+        assert (report.complete, add_doubt_of_verdict(report, directory).complete) == (True, False)
+
+
+@pytest.mark.parametrize("has_backup", [False, True])
+@pytest.mark.parametrize(
+    ("accident", "is_proven"), [(None, True), ("plain record", False), ("lagging", False)]
+)
+def test_the_journal_proves_the_size_of_a_gap_if_only_transactions_write(
+    logs, has_backup, accident, is_proven
+):
+    size = (logs / PAYMENTS).stat().st_size
+    with BlockingRuntime.start(str(logs)) as runtime:
+        if accident == "plain record":
+            runtime.storage.publish("payments", 0, [Record(payload=b"plain")])
+            size = (logs / PAYMENTS).stat().st_size
+        bill(runtime.storage, 15)
+    backups = [copy(logs, Path("backup").resolve())] if has_backup else []
+    if accident == "lagging":
+        with BlockingRuntime.start(str(logs)) as runtime:
+            bill(runtime.storage, 16)
+        (logs / "payments/partition_0.hwm").write_text("32\n")
+    os.truncate(logs / PAYMENTS, size + 10)
+    publish(logs, 1)
+    figure, is_complete = predict_and_salvage(logs, "payments", *backups)
+    assert (figure, is_complete) == ((NOTHING, True) if is_proven else (UNKNOWN, False))

@@ -151,6 +151,7 @@ def _check(scenario, operator, counts, story):
         if idle or scenario.changes
         else step_invariants.recover_instead(scenario, verdict, operator)
     )
+    announces_doubt = figure_invariants.announces_doubt(verdict, operator)
     results = operator.follow(verdict["way_out"])
     if witnessed:
         witness_invariants.restore_orphans(scenario, verdict, operator)
@@ -160,6 +161,9 @@ def _check(scenario, operator, counts, story):
         yield from witness_invariants.lost_compaction_is_announced(scenario, verdict, operator)
     if operator.recovered:
         counts["recoveries"] += 1
+        yield from figure_invariants.the_result_is_predicted(
+            verdict, announces_doubt, operator.recovered.report
+        )
         yield from step_invariants.both_lists_have_the_same_numbers(verdict, operator.recovered)
         yield from access_invariants.a_result_names_what_it_opens(scenario, operator.recovered)
     counts.update(filter(None, [operator.killed]))

@@ -1,12 +1,15 @@
-"""An invariant for ``advice.py``: the verdict, ``recover`` and ``replace`` report equal counts.
+"""Invariants for ``advice.py``: the verdict, ``recover`` and ``replace`` report equal results.
 
-It yields a message for each violation.
+Each yields a message for each violation.
 """
 
 import re
 from collections import Counter
 
 from campaigns.incidents.advice_invariants import LOST, bounds, facts
+
+#: The kinds of ``missing`` in the report of a recovery that are about lost records.
+MISSING_RECORDS = ("lost", "possibly_lost", "doubtful", "left_out")
 
 
 def the_commands_agree(scenario, verdict, operator, outcomes):
@@ -20,6 +23,26 @@ def the_commands_agree(scenario, verdict, operator, outcomes):
         yield from _lost_records(verdict["impact"], operator.recovered)
         yield from _records_afterwards(operator, outcomes[True])
         yield from _records_now(scenario, operator.plan_of_replace)
+
+
+def announces_doubt(verdict, operator):
+    """Does a verdict without lost records say that ``recover`` will warn? Ask before the steps."""
+    recovers = any(" recover " in (step["command"] or "") for step in verdict["way_out"])
+    if not recovers or any(row["measure"] in LOST for row in verdict["impact"]):
+        return False
+    return "`recover` will warn" in " ".join(operator.verdict("--all").split())
+
+
+def the_result_is_predicted(verdict, announces_doubt, report):
+    """The verdict expects lost records if and only if ``recover`` reports that some may be."""
+    expected = [row for row in verdict["impact"] if row["measure"] in LOST]
+    reported = [item for item in report["missing"] if item["kind"] in MISSING_RECORDS]
+    if (expected or announces_doubt) and not reported:
+        yield f"the verdict expects a loss, but recover reports none: {expected[:1]}"
+    # The figures omit what only a backup has. The verdict offers a command for that.
+    is_in_backup = any(item["copy"] for item in verdict["offers"])
+    if reported and not (expected or announces_doubt or is_in_backup):
+        yield f"the verdict expects no loss, but recover reports one: {reported[0]}"
 
 
 def _numbers(pattern, text):

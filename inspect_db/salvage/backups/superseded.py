@@ -126,10 +126,16 @@ def _is_only_successor_related(successor: Comparison, old: Comparison) -> bool:
         return False
     # Two recoveries in a row begin with equal records, so those may be shared. But a topic that
     # fits only the old backup was put back from it.
-    shared = list(filter(old.shares_records, old.backup_partitions))
-    if internal in shared or any(successor.find_relation(topic) != "same" for topic in shared):
+    unexplained = (
+        topic
+        for topic in old.backup_partitions
+        if topic not in successor.backup_partitions or successor.find_relation(topic) != "same"
+    )
+    if any(map(old.shares_records, (internal, *unexplained))):
         return False
-    return any(old.find_relation(it) in {"other", "diverged"} for it in old.backup_partitions)
+    # The groups come first, because it is slow to compare large logs that differ.
+    topics = (internal, *old.backup_partitions)
+    return any(old.find_relation(topic) in {"other", "diverged"} for topic in topics)
 
 
 def _has_restored_last_records(logs: Sequence[_RestoredLog]) -> bool:

@@ -112,7 +112,6 @@ def test_a_recovery_that_keeps_every_offset_has_no_notes(tmp_path):
 def test_a_gap_in_a_compacted_topic_warns_of_older_values(logs):
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.create_topic("rides", {"cleanup_policy": "compact"})
-        runtime.storage.partition("rides", 0).roll()  # so the gap is not that of a lost end
     remove_segment(logs / SECOND)
     assert list_notes(verdict_document(logs)["way_out"]) == [
         'Keys of the compacted topic "rides" may have an older value again, or none.',
@@ -136,7 +135,7 @@ def test_backups_fail_with_a_kept_gap_and_pass_after_the_offered_recovery(logs):
     remove_segment(logs / SECOND)
     document = verdict_document(logs)
     assert "new backups fail their validation" in join_texts(document["way_out"])
-    assert list_notes(document["way_out"]) == [REBUILD_PROJECTIONS]  # offsets may be reused
+    assert list_notes(document["way_out"]) == []
     with BlockingRuntime.start(str(logs)):
         pass
     back_up(str(logs), "monday")

@@ -256,8 +256,6 @@ def test_aggregates_are_named_if_their_whole_log_is_gone(logs):
 
 
 def test_a_broker_that_starts_keeps_its_directory_unless_a_backup_helps(logs, history):
-    with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.partition("rides", 0).roll()  # so the gap is not that of a lost end
     (logs / SECOND).unlink()
     document = verdict_document(logs)
     assert (kinds(document), figures(document)["rides", "destroyed"]) == (

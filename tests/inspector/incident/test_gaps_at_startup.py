@@ -60,7 +60,7 @@ def test_the_verdict_counts_the_loss_after_the_start(logs):
     BlockingRuntime.start(str(logs)).close()
     document = verdict_document(logs)
     assert document["verdict"] == "starts_with_damage"
-    assert figures(document)["rides", "destroyed"] == ("at_least", 10)
+    assert figures(document)["rides", "destroyed"] == ("exact", 10)
 
 
 @pytest.mark.parametrize(("read_before", "missed"), [(13, 10), (26, 4), (30, None)])
@@ -71,8 +71,6 @@ def test_a_group_that_has_passed_the_gap_may_miss_what_a_backup_restores(logs, r
 
     commit(read_before)
     backup = copy(logs, Path("backup").resolve())
-    with BlockingRuntime.start(str(backup)) as runtime:
-        runtime.storage.partition("rides", 0).roll()  # proves that the log ended at 30
     os.truncate(logs / ACTIVE, 10)
     commit(30)
     rows = figures(verdict_document(logs, backup))

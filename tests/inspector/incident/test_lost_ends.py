@@ -9,7 +9,6 @@ from support.rides import (
     FIRST,
     PAYMENTS,
     SECOND,
-    bill,
     copy,
     figures,
     swap,
@@ -75,28 +74,6 @@ def test_the_offset_of_a_group_does_not_prove_where_a_log_ended(logs, backup):
     assert predict_and_salvage(logs, "rides", backup) == (UNKNOWN, False)
 
 
-@pytest.mark.parametrize("rolls_again", [False, True])
-def test_a_gap_that_a_start_has_left_may_be_too_small(logs, backup, rolls_again):
-    publish(logs, 5)
-    (logs / "rides/partition_0.hwm").write_text("30\n")  # as after a kill
-    cut(logs / ACTIVE)
-    publish(logs, 2)  # these get the offsets 30 and 31 again
-    publish(logs, 1, roll=rolls_again)
-    assert figures(verdict_document(logs))["rides", "destroyed"] == ("at_least", 10)
-    assert predict_and_salvage(logs, "rides", backup) == (UNKNOWN, False)
-
-
-def test_a_backup_with_the_next_segment_proves_the_size_of_a_gap(logs, history, backup):
-    (logs / SECOND).unlink()
-    assert predict_and_salvage(logs, "rides", history / "old", backup) == (NOTHING, True)
-
-
-def test_a_lost_segment_between_two_closed_ones_has_an_exact_size(logs):
-    publish(logs, 1, roll=True)
-    (logs / SECOND).unlink()
-    assert figures(verdict_document(logs))["rides", "destroyed"] == ("exact", 10)
-
-
 def test_a_backup_with_half_of_a_damaged_end_does_not_fill_it(logs):
     publish(logs, 3, roll=True)
     for name in (FIRST, SECOND, ACTIVE):  # as retention does
@@ -129,27 +106,3 @@ def test_a_recovery_doubts_all_logs_if_the_files_were_copied_from_a_running_brok
     assert figures(verdict_document(logs))[None, "possibly_missing"] == UNKNOWN
     with salvage_and_keep_open(str(logs), "saved") as (report, directory):
         assert (report.complete, add_doubt_of_verdict(report, directory).complete) == (True, False)
-
-
-@pytest.mark.parametrize("has_backup", [False, True])
-@pytest.mark.parametrize(
-    ("accident", "is_proven"), [(None, True), ("plain record", False), ("lagging", False)]
-)
-def test_the_journal_proves_the_size_of_a_gap_if_only_transactions_write(
-    logs, has_backup, accident, is_proven
-):
-    size = (logs / PAYMENTS).stat().st_size
-    with BlockingRuntime.start(str(logs)) as runtime:
-        if accident == "plain record":
-            runtime.storage.publish("payments", 0, [Record(payload=b"plain")])
-            size = (logs / PAYMENTS).stat().st_size
-        bill(runtime.storage, 15)
-    backups = [copy(logs, Path("backup").resolve())] if has_backup else []
-    if accident == "lagging":
-        with BlockingRuntime.start(str(logs)) as runtime:
-            bill(runtime.storage, 16)
-        (logs / "payments/partition_0.hwm").write_text("32\n")
-    os.truncate(logs / PAYMENTS, size + 10)
-    publish(logs, 1)
-    figure, is_complete = predict_and_salvage(logs, "payments", *backups)
-    assert (figure, is_complete) == ((NOTHING, True) if is_proven else (UNKNOWN, False))

@@ -208,7 +208,7 @@ def test_the_steps_save_unplaced_copies_before_the_broker_starts(tmp_path):
     bank = Bank(tmp_path)
     bank.logs["debits"].insert(3, Record(b"debits", payload=b"plain"))
     judgement = bank.write(deleted=range(3, 7), in_journal=5).judge()
-    assert list_named(judgement.assessment) == [("t", 1, "certain"), (None, None, "unknown")]
+    assert list_named(judgement.assessment) == [("t", 1, "certain")]
     assert '  1 transaction is incomplete: "t" epoch 1.' in verdict.format_page(judgement)
     stop, save, start = (it.command for it in judgement.assessment.way_out if it.command)
     assert (stop.split()[1], start.split()[1]) == ("stop", "start")

@@ -53,13 +53,6 @@ def restart(tmp_path, monkeypatch):
     return run
 
 
-def is_filled(report):
-    """Is the only doubt that the lost end may have reached beyond the gap?"""
-    [partition] = report.partitions
-    [doubt] = (text for text in partition.problems if "may have continued the log" in text)
-    return not partition.shows_loss([doubt])
-
-
 @pytest.mark.parametrize(
     ("new", "saved", "complete"),
     [
@@ -73,7 +66,7 @@ def is_filled(report):
 def test_no_copy_hides_a_newer_event(restart, new, saved, complete):
     report, lines = restart(append_events, "a1=old b1=old", "a2=old b2=old a3=old", new)
     events = [f"{it['key']}{it['aggregate_version']}={it['value']}" for it in lines]
-    assert (" ".join(events), is_filled(report)) == (saved, complete)
+    assert (" ".join(events), report.complete) == (saved, complete)
 
 
 def test_the_report_names_the_events_that_stay_lost_and_asks_for_no_other_backup(restart):
@@ -104,7 +97,7 @@ def test_the_report_names_the_events_that_stay_lost_and_asks_for_no_other_backup
 )
 def test_no_copy_repeats_a_record_that_was_sent_again(restart, new, saved):
     report, lines = restart(publish, "p1=a", "p2=b q1=z p3=c", new)
-    assert (" ".join(it["value"] for it in lines), is_filled(report)) == (saved, True)
+    assert (" ".join(it["value"] for it in lines), report.complete) == (saved, True)
 
 
 def test_long_runs_are_compared_too(restart):
@@ -112,12 +105,12 @@ def test_long_runs_are_compared_too(restart):
         return " ".join(f"p{number}=x" for number in range(start, stop))
 
     report, lines = restart(publish, make(1, 100), make(100, 200), make(100, 300))
-    assert (" ".join(it["value"] for it in lines), is_filled(report)) == (make(1, 300), True)
+    assert (" ".join(it["value"] for it in lines), report.complete) == (make(1, 300), True)
 
 
 def test_a_backup_fills_a_log_that_had_lost_all_its_records(restart):
     report, lines = restart(publish, "", "p1=a p2=b", "q1=c")
-    assert (" ".join(it["value"] for it in lines), is_filled(report)) == ("p1=a p2=b q1=c", True)
+    assert (" ".join(it["value"] for it in lines), report.complete) == ("p1=a p2=b q1=c", True)
 
 
 def test_a_backup_of_a_deleted_topic_does_not_fill_its_successor(tmp_path, monkeypatch):

@@ -45,7 +45,7 @@ from inspect_db.check.scrub_result import describe_repairs
 from inspect_db.failure import Failure
 from inspect_db.incident import applications, causes, way_out
 from inspect_db.recovery import finalise, result
-from inspect_db.recovery.missing import list_missing
+from inspect_db.recovery.missing import add_doubt_of_verdict, list_missing
 from inspect_db.recovery.private_broker import PrivateBroker
 from inspect_db.recovery.request import RecoveryRequest, estimate_size, require_outside
 from inspect_db.recovery.restore_step import restore_salvage, to_expected_topics
@@ -198,6 +198,7 @@ def _salvage(
             applications.list_notes_from_report(directory, salvage_report, request.paths.salvage)
         )
         is_manifest_outdated = causes.is_manifest_outdated(causes.classify_findings(directory.plan))
+        salvage_report = add_doubt_of_verdict(salvage_report, directory)
     return salvage_report, application_notes, is_manifest_outdated
 
 

@@ -25,13 +25,13 @@ from cursus.catalogue import Trait, codes_with
 from cursus.findings import Finding
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.suspects import (
-    OLDER_PART,
     StoragePart,
     collect_names,
     collect_suspects,
     find_involved_parts,
     have_common_part,
 )
+from inspect_db.check import classification
 from inspect_db.incident import (
     causes,
     journal_commits,
@@ -45,7 +45,7 @@ OFFSET_OUT_OF_RANGE: Final = "committed_offset_out_of_range"
 #: copied before its checkpoint. And without the journal, an interrupted commit stays in only some
 #: of its logs.
 _SIGNS_OF_A_LIVE_COPY: Final = frozenset(
-    {*causes.AHEAD_OF_LOG_CODES, "journal_missing_with_markers"}
+    {*classification.AHEAD_OF_LOG_CODES, "journal_missing_with_markers"}
 )
 
 
@@ -72,11 +72,13 @@ class Damage:
             name for name in plan.topics.undeclared if name not in self.topic_copies
         ]
         # The findings by their probable cause, such as "crash" or "different_times".
-        self.findings_by_kind = causes.classify_findings(plan)
-        self.faults = causes.select_data_faults(plan)
+        self.findings_by_kind = classification.classify_findings(plan)
+        self.faults = classification.select_data_faults(plan)
         self.is_offsets_topic_suspect = layout.INTERNAL_TOPIC in self.name_suspects(self.faults)
         self._codes = {item.code for item in plan.findings}
-        may_be_live_copy = bool(self._codes & _SIGNS_OF_A_LIVE_COPY) and causes.was_running(plan)
+        may_be_live_copy = bool(self._codes & _SIGNS_OF_A_LIVE_COPY) and classification.was_running(
+            plan
+        )
         self.has_mixed_ages = has_mixed_ages or may_be_live_copy
         #: The empty logs of partitions that a crashed broker had created, but not yet declared.
         self.undeclared_logs = [
@@ -123,7 +125,7 @@ class Damage:
             return False
         # An old journal would not mention the records that a log has lost.
         is_journal_stale = "transactional_id_epoch_behind_log" in self._codes
-        if is_journal_stale or causes.was_running(self.plan):
+        if is_journal_stale or classification.was_running(self.plan):
             return True
         stale_topics = set(self._stale_topics)
         # ``__consumer_offsets`` can be a second stale topic. But if it is from before a truncation,
@@ -174,15 +176,9 @@ class Damage:
 
     @cached_property
     def _stale_topics(self) -> set[str]:
-        """The topics that are older than other files. People restore a topic as a whole."""
-        # Skip the findings in which the manifest, the journal or ``__consumer_offsets`` is the
-        # older file, and not a topic.
-        findings = [
-            item
-            for item in self.findings_by_kind.get("different_times", ())
-            if item.code not in OLDER_PART and item.code != "undeclared_persisted_topic"
-        ]
-        return self.name_suspects(findings) | {topic for topic, _ in self._short_logs}
+        """The topics that are older than other files."""
+        by_findings = classification.find_stale_topics(self.findings_by_kind, self.plan)
+        return by_findings | {topic for topic, _ in self._short_logs}
 
     def _find_topics_without_last_partitions(self) -> Iterator[str]:
         """Yield the topics that may be stale, from before their last partitions were added."""

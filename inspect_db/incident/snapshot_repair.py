@@ -17,7 +17,7 @@ from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Partition
 from inspect_db.check.assessment import Step
-from inspect_db.incident.causes import find_zeroed_snapshots
+from inspect_db.check.classification import find_zeroed_snapshots
 from inspect_db.incident.damage import Damage
 from inspect_db.incident.output_folder import SpaceNeeded
 from inspect_db.incident.way_out import CommandContext

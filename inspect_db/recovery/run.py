@@ -40,10 +40,11 @@ from cursus.user_files import read_limited
 from inspect_db import sources
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.definitions import derive_expectations
+from inspect_db.check import classification
 from inspect_db.check.assessment import Step
 from inspect_db.check.scrub_result import describe_repairs
 from inspect_db.failure import Failure
-from inspect_db.incident import applications, causes, way_out
+from inspect_db.incident import applications, way_out
 from inspect_db.recovery import finalise, result
 from inspect_db.recovery.missing import add_doubt_of_verdict, list_missing
 from inspect_db.recovery.private_broker import PrivateBroker
@@ -197,7 +198,9 @@ def _salvage(
         application_notes = list(
             applications.list_notes_from_report(directory, salvage_report, request.paths.salvage)
         )
-        is_manifest_outdated = causes.is_manifest_outdated(causes.classify_findings(directory.plan))
+        is_manifest_outdated = classification.is_manifest_outdated(
+            classification.classify_findings(directory.plan)
+        )
         salvage_report = add_doubt_of_verdict(salvage_report, directory)
     return salvage_report, application_notes, is_manifest_outdated
 

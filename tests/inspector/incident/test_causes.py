@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from cursus import layout
 from cursus.findings import finding
+from inspect_db.check import classification
 from inspect_db.incident import causes
 
 KINDS = ("damaged_bytes", "missing", "different_times", "orphan", "crash", "unknown")
@@ -25,8 +26,8 @@ def plan(*findings, in_use=False, first_cause=None):
 
 
 def test_the_marks_of_a_crash_are_no_incident_while_a_broker_runs():
-    assert causes.classify_by_code(plan(PENDING))["crash"] == [PENDING]
-    assert causes.classify_by_code(plan(PENDING, in_use=True))["crash"] == []
+    assert classification.classify_by_code(plan(PENDING))["crash"] == [PENDING]
+    assert classification.classify_by_code(plan(PENDING, in_use=True))["crash"] == []
 
 
 def test_an_older_manifest_explains_missing_and_undeclared_topics():
@@ -34,15 +35,15 @@ def test_an_older_manifest_explains_missing_and_undeclared_topics():
     orphan = finding("undeclared_persisted_topic", "b")
     older = finding("lifecycle_marker_ahead", "c")
     found = {"missing": [gone, AHEAD], "orphan": [orphan]}
-    assert apply_pass(causes.blame_older_manifest, **found) == found
-    assert apply_pass(causes.blame_older_manifest, **found, different_times=[older]) == {
+    assert apply_pass(classification.blame_older_manifest, **found) == found
+    assert apply_pass(classification.blame_older_manifest, **found, different_times=[older]) == {
         "missing": [AHEAD],
         "different_times": [older, gone, orphan],
     }
 
 
 def test_a_running_broker_explains_a_checkpoint_ahead_of_an_intact_log():
-    step, raced = causes.blame_running_broker, {"different_times": [AHEAD]}
+    step, raced = classification.blame_running_broker, {"different_times": [AHEAD]}
     assert apply_pass(step, plan(), missing=[AHEAD]) == {"missing": [AHEAD]}
     assert apply_pass(step, plan(finding("archived_while_written", "")), missing=[AHEAD]) == raced
     assert apply_pass(step, plan(), missing=[AHEAD], crash=[TORN]) == raced | {"crash": [TORN]}
@@ -56,24 +57,26 @@ def test_damage_explains_a_difference_only_in_its_own_partition():
         for at in (0, 1)
     )
     found = {"damaged_bytes": [DAMAGE], "different_times": [here, there]}
-    assert apply_pass(causes.drop_explained_differences, plan(), **found)["different_times"] == [
-        there
-    ]
+    assert apply_pass(classification.drop_explained_differences, plan(), **found)[
+        "different_times"
+    ] == [there]
 
 
 def test_an_older_journal_explains_an_unfinished_commit_but_not_a_torn_record():
     older = [finding("transactional_id_epoch_behind_log", layout.JOURNAL)]
     marks = [TORN, PENDING, finding("hwm_checkpoint_behind_log", HWM)]
-    assert apply_pass(causes.drop_explained_crash_signs, plan(), crash=marks)["crash"] == marks
+    assert (
+        apply_pass(classification.drop_explained_crash_signs, plan(), crash=marks)["crash"] == marks
+    )
     found = apply_pass(
-        causes.drop_explained_crash_signs, plan(), crash=marks, different_times=older
+        classification.drop_explained_crash_signs, plan(), crash=marks, different_times=older
     )
     assert found["crash"] == [TORN]
 
 
 def test_after_a_named_incident_only_the_first_cause_stays_unknown():
     first, other = (finding("lifecycle_conflict", name) for name in "ab")
-    found, step = {"unknown": [first, other]}, causes.drop_consequences
+    found, step = {"unknown": [first, other]}, classification.drop_consequences
     assert apply_pass(step, plan(first_cause=first), **found) == found
     assert apply_pass(step, plan(first_cause=first), **found, missing=[AHEAD])["unknown"] == [first]
 

@@ -3,7 +3,7 @@
 This package only reads the result of the startup check, and changes nothing in it. It reads files
 again only if records may be lost.
 
-Start with ``assess``. ``causes`` classifies the incident, ``damage`` and ``group_offsets`` find
+Start with ``assess``. ``causes`` words the incidents, ``damage`` and ``group_offsets`` find
 what it has done to logs and groups, and ``planner`` chooses the recovery steps, which ``way_out``
 writes. ``offers`` adds optional steps, which a person must decide on. ``verdict`` prints all of
 them, after ``brief`` has chosen what applies.

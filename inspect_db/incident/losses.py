@@ -181,7 +181,8 @@ def count_loss(
         offset for offset in loss.untrusted_offsets if not _is_in_hole(loss, offset)
     )
     loss.markers = _count_markers(log, loss, salvaged, commits)
-    is_end_unknown = stale or explain_unproven_end(log)
+    has_hidden_loss = directory.commit_history.find_hidden_loss(key) is not None
+    is_end_unknown = stale or has_hidden_loss or explain_unproven_end(log)
     loss.lost_after_end = UNKNOWN if is_end_unknown else _count_beyond_end(log, loss, salvaged)
 
     # An index or a backup that reaches beyond the end gives a lower bound for the records there.

@@ -23,7 +23,6 @@ from cursus.console.name_lists import join_first
 from cursus.console.terminal import format_quantity
 from cursus.findings import Finding, finding
 from cursus.formats.metadata.journal import Transaction
-from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.checks.topic_lives import TopicLives
 from cursus.replay.checks.transaction_records import TransactionIndex
@@ -39,7 +38,7 @@ class IndexedLog(NamedTuple):
 
 
 def report_vanished_commits(
-    journal: JournalReplay, logs: Mapping[PartitionKey, IndexedLog], truncated: Collection[str]
+    journal: JournalReplay, logs: Mapping[tuple[str, int], IndexedLog], truncated: Collection[str]
 ) -> Iterator[Finding]:
     """Report each intact log that lacks whole commits. ``truncated`` are names of topics."""
     lives: TopicLives | None = None
@@ -65,8 +64,8 @@ def report_vanished_commits(
 
 
 def _find_absent_commits(
-    journal: JournalReplay, logs: Mapping[PartitionKey, IndexedLog]
-) -> Iterator[tuple[PartitionKey, list[Transaction]]]:
+    journal: JournalReplay, logs: Mapping[tuple[str, int], IndexedLog]
+) -> Iterator[tuple[tuple[str, int], list[Transaction]]]:
     """Yield each intact log that lacks commits between its start and its end, with these."""
     for key, commits in sorted(_group_commits(journal, logs).items()):
         log, index, _ = logs[key]
@@ -92,14 +91,14 @@ def _find_absent_commits(
 
 
 def _group_commits(
-    journal: JournalReplay, logs: Mapping[PartitionKey, IndexedLog]
-) -> dict[PartitionKey, list[Transaction]]:
+    journal: JournalReplay, logs: Mapping[tuple[str, int], IndexedLog]
+) -> dict[tuple[str, int], list[Transaction]]:
     """Return the finished commits of each intact log."""
     states: Sequence[Transaction] = journal.superseded
     # Otherwise ``CommittedTransactionCheck`` has compared all last states.
     if journal.broker_running or not all(it.log.has_full_history for it in logs.values()):
         states = (*states, *journal.transactions.values())
-    commits: dict[PartitionKey, list[Transaction]] = {}
+    commits: dict[tuple[str, int], list[Transaction]] = {}
     for state in states:
         for key in state.partitions() if state.state == "committed" else ():
             if key in logs and logs[key].is_intact:
@@ -107,7 +106,7 @@ def _group_commits(
     return commits
 
 
-def _find_first_epochs(logs: Mapping[PartitionKey, IndexedLog], topic: str) -> dict[str, int]:
+def _find_first_epochs(logs: Mapping[tuple[str, int], IndexedLog], topic: str) -> dict[str, int]:
     """Return the lowest epoch of each ID in all logs of a topic."""
     indexes = (it.transactions for key, it in logs.items() if key[0] == topic)
     pairs = (pair for index in indexes for pair in index.first_epochs.items())

@@ -11,6 +11,7 @@ import pytest
 
 INSPECTOR = Path(__file__).resolve().parents[2] / "inspect_db"
 READERS_OF_FINDINGS = [
+    "check/classification.py",
     "check/renames.py",
     "incident/assess.py",
     "incident/causes.py",

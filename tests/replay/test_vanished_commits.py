@@ -16,7 +16,7 @@ def list_messages(logs):
 
 def lacks(names):
     count = "1 committed transaction" if "," not in names else "2 committed transactions"
-    return [f"debits/0 lacks the records of {count} that the journal has: {names}"]
+    return [f"partition 0 lacks the records of {count} that the journal has: {names}"]
 
 
 def test_reused_offsets_do_not_hide_lost_commits_even_while_the_broker_runs(tmp_path):

@@ -55,7 +55,7 @@ def report_vanished_commits(
             yield finding(
                 "committed_records_vanished",
                 topic,
-                message=f"{topic}/{partition} lacks the records of "
+                message=f"partition {partition} lacks the records of "
                 f"{format_quantity(len(names), 'committed transaction')} that the journal has: "
                 f"{join_first(names)}",
                 topic=topic,

@@ -98,12 +98,15 @@ def examine_directory(
 def _find_vanished_commits(
     logs: Iterable[Log], parts: Mapping[PartitionKey, Sequence[MissingPart]]
 ) -> dict[str, set[int]]:
-    """Return, by topic, the commits that one of its logs has lost without showing a gap."""
+    """Return, by topic, the commits that one of its logs lacks, without a sign of damage."""
     vanished: dict[str, set[int]] = {}
     for log in logs:
         lost = LostRanges(log)
-        without_gap = (it for it in parts[log.key] if not lost.select(it.start, it.stop))
-        vanished.setdefault(log.key[0], set()).update(it.transaction for it in without_gap)
+        # Above a lagging checkpoint, a lost end looks like a crash.
+        may_be_cut = bool(log.unread_bytes) or log.hwm < log.end
+        for part in parts[log.key]:
+            if not (lost.select(part.start, part.stop) or (may_be_cut and part.stop == OPEN_END)):
+                vanished.setdefault(log.key[0], set()).add(part.transaction)
     return vanished
 
 

@@ -23,7 +23,7 @@ from operator import attrgetter
 from msgspec import structs
 
 from cursus.formats.record import Record
-from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRange, LostRanges
+from inspect_db.salvage.commits.lost_ranges import LostRange, LostRanges
 from inspect_db.salvage.commits.missing_parts import MissingPart
 from inspect_db.salvage.commits.room import Room
 from inspect_db.salvage.log import Log
@@ -43,7 +43,7 @@ def place_copies(
         if (lost_range := part.locate(lost, is_serial=is_serial)) is None:
             continue
         has_run = part.follows_run or part.precedes_run
-        if has_run or part.transaction not in vanished or lost_range.stop == OPEN_END:
+        if has_run or part.transaction not in vanished:
             by_range.setdefault(lost_range, []).append(part)
     return [
         record

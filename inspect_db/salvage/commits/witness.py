@@ -26,6 +26,7 @@ from cursus.formats.segment.control_record import marker_producer_id
 from cursus.formats.segment.text_column import Int64s
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.topic_lives import Name, TopicLives
+from cursus.replay.checks.transactions import NEVER
 from cursus.replay.plan import Plan
 from cursus.replay.rows.completed_transactions import EPOCH_BITS
 from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRanges
@@ -125,9 +126,11 @@ class JournalWitness:
             yield part, clues
 
     def _is_proven(self, part: MissingPart, clues: _Clues) -> bool:
-        is_in_history = clues.has_trace or (
-            not self._is_behind and (clues.fits_a_gap or self._knows_last_commit_of_id(part))
+        continues_logs = not self._is_behind and (
+            clues.fits_a_gap or self._knows_last_commit_of_id(part)
         )
+        precedes_branch = part.commit.finished_at < self._earliest_branch
+        is_in_history = clues.has_trace or precedes_branch or continues_logs
         # A journal from before a truncation looks like the latest one, until an ID is used again.
         is_in_life = clues.is_in_life_by_files or (
             clues.is_in_life_by_journal and not clues.life.was_truncated
@@ -190,6 +193,20 @@ class JournalWitness:
         partition = self._plan.partitions.get(key)
         checkpoint = partition.producers.checkpoint if partition else None
         return checkpoint.producers if checkpoint else {}
+
+    @cached_property
+    def _earliest_branch(self) -> int:
+        """The time from which the journal's commits may be those of an abandoned branch."""
+        survey = self._survey
+        runs = survey.find_runs(list(survey.commits))
+        shared = [survey.commits[number] for number in {run.transaction for _, run in runs}]
+        frames = self._plan.journal.frames
+        decisions = {(it.transactional_id, it.epoch) for it in frames if it.state == "committing"}
+        # Compaction removes such frames. While one is there, so are all later commits, and the logs
+        # of another branch would have contradicted them.
+        if not self._is_behind and any((it.state.id, it.state.epoch) in decisions for it in shared):
+            return NEVER
+        return max((commit.decided_at for commit in shared), default=0)
 
     def _knows_last_commit_of_id(self, part: MissingPart) -> bool:
         """If not, that commit may be one that the journal's own history has never had."""

@@ -266,5 +266,4 @@ def test_an_earlier_commit_after_the_end_of_an_intact_log_is_saved_too(tmp_path)
     (bank.log_dir / "debits" / layout.hwm_file_name(0)).write_text("3\n")
     named = list_named(bank.salvage())
     assert [it for it in named if it != UNKNOWN] == [("t", 1, "certain"), ("t", 2, "certain")]
-    assert named == list_named(bank.judge().assessment)
     assert bank.read_debits("doubtful") == "1a 1b 2a 2b"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.rides import copy, verdict_document
-from support.tellers import Teller, list_frames, run_teller, zero_frames
+from support.tellers import Teller, cut_unnoticed, list_frames, run_teller, zero_frames
 
 from cursus import layout
 from cursus.formats.record import Record, encode_frame
@@ -125,6 +125,25 @@ def test_a_sibling_partition_shows_that_a_lost_segment_had_other_records(logs, t
             teller.publish("debits", values)
     (logs / "debits" / layout.segment_log(0, 2)).unlink()
     assert salvage(logs)[1][""] == ["first", "z"]
+
+
+@pytest.mark.parametrize(
+    ("shared", "certainty"),
+    [("later", "certain"), ("after a compaction", "certain"), ("earlier", "possible")],
+)
+def test_a_shared_commit_can_rule_out_a_branch(shared, certainty, logs):
+    with run_teller(logs) as teller:
+        teller.commit("worker", debits="kept")
+        teller.commit("worker", audit="replaces that state")
+        teller.storage.compact_journal()
+        teller.commit("auditor", audit="earlier")
+        teller.commit("worker", debits="lost")
+        if shared == "later":
+            teller.commit("auditor", audit="later")
+        if shared != "after a compaction":
+            teller.storage.compact_journal()
+    cut_unnoticed(logs, "debits", 2)
+    assert list_named(salvage(logs)[0], certainty) == [("worker", 2)]
 
 
 def test_the_copies_are_saved_if_the_logs_are_wholly_gone(logs):

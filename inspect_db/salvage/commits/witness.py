@@ -87,15 +87,16 @@ class JournalWitness:
             return "it has other records than the logs, so it is from another history"
         if self._is_all_that_is_left or self._survey.comparison.is_contradicted:
             return None
-        all_clues = [
-            it for log in faulty_logs for _, it in self._collect_clues(log, LostRanges(log))
+        unexplained = [
+            clues
+            for log in faulty_logs
+            for _, clues in self._collect_clues(log, LostRanges(log))
+            if not (clues.may_have_expired or self._is_from_earlier_life(clues))
         ]
-        if all_clues and not self.has_common_history:
+        if unexplained and not self.has_common_history:
             return "the logs have none of its records, so it may be from another history"
-        if any(it.is_in_life_by_files and self._was_abandoned(it) for it in all_clues):
-            return (
-                "it has continued with other commits than the logs, so it is from another history"
-            )
+        if any(it.is_in_life_by_files and self._was_abandoned(it) for it in unexplained):
+            return "it has later commits that the logs never had, so it is from another history"
         return None
 
     def _find_parts(self, log: Log, lost: LostRanges) -> list[MissingPart]:

@@ -154,6 +154,18 @@ def test_the_copies_are_saved_if_the_logs_are_wholly_gone(logs):
     assert (values, list_named(report, "possible")) == ({"doubtful": ["only"]}, [("teller", 0)])
 
 
+def test_a_journal_whose_commits_have_all_expired_is_not_called_foreign(logs):
+    with run_teller(logs) as teller:
+        teller.commit("weekly", debits="expired")
+        for values in ("a", "b", "c"):
+            teller.storage.partition("debits", 0).roll()
+            teller.publish("debits", [values] * 2)
+    for name in (layout.segment_log(0, 0), layout.segment_index(0, 0), layout.segment_log(0, 4)):
+        (logs / "debits" / name).unlink()
+    (logs / "debits" / layout.producers_file_name(0)).unlink()  # as if it had forgotten the ID
+    assert "another history" not in str(verdict_document(logs)["incidents"])
+
+
 def test_a_journal_from_before_a_recovery_names_and_offers_nothing(logs, tmp_path):
     with run_teller(tmp_path / "earlier") as teller:
         teller.transfer(range(3))

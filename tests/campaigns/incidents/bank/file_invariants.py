@@ -62,18 +62,24 @@ def each_record_is_in_the_right_list(truth, delivered, commit, line):
     # The journal may also have what an earlier incident has cost, or what looks expired.
     due = lost.intersection(truth.before.records) - truth.untraceable
     copies = {entry for entry in due if truth.has_copies(commit, entry[:2])}
+    if copies and truth.may_be_abandoned(commit):
+        copies.difference_update(map(_to_entry, line["doubtful_records"]))
     for field, required, allowed in (
         ("surviving_records", entries & delivered, entries & delivered),
         ("undecided_records", undecided, undecided),
         ("lost_records", copies, lost),
     ):
-        found = [Entry(*partition_of(it), it.get("key", ""), it["value"]) for it in line[field]]
+        found = list(map(_to_entry, line[field]))
         if wrong := set(found) - allowed:
             yield f"the {field} of {commit.name} wrongly have {label(wrong)}"
         if omitted := required.difference(found):
             yield f"the {field} of {commit.name} omit {label(omitted)}"
         if len(found) > len(set(found)):
             yield f"the {field} of {commit.name} have a record twice"
+
+
+def _to_entry(record):
+    return Entry(*partition_of(record), record.get("key", ""), record["value"])
 
 
 def the_consumer_offsets_are_the_committed_ones(truth, commit, line):

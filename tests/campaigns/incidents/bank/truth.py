@@ -76,6 +76,17 @@ class Truth:
             and self._shows_life(commit, topic)
         )
 
+    def may_be_abandoned(self, commit: Commit) -> bool:
+        """Would the files be the same if the journal were that of a branch which made this commit?
+
+        They would if it left no hole, and neither it nor a later commit of the journal survives.
+        """
+        from_here = self.ledger.commits[self.ledger.commits.index(commit) :]
+        entries = (entry for it in filter(self.is_in_journal, from_here) for entry in it.entries)
+        return set(commit.entries) <= self.without_hole and self.intact.offsets.keys().isdisjoint(
+            entries
+        )
+
     def must_save_copies(self, commit: Commit, partition) -> bool:
         """A hole is proof enough for this, unless the topic has really had an earlier life."""
         topic, _ = partition

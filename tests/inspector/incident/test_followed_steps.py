@@ -4,11 +4,14 @@ import json
 import re
 import shutil
 from contextlib import contextmanager
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from campaigns.incidents.invariants import consume_all
 from campaigns.incidents.recovery import Operator
 from support.rides import copy, swap
+from support.tellers import cut_unnoticed, run_teller, zero_frames
 
 from cursus import layout
 from cursus.backup.staging import back_up
@@ -431,3 +434,39 @@ def test_a_lost_log_gets_no_offer_for_records_that_had_expired_in_the_newer_back
     (offer,) = site.ask()["offers"]
     assert (offer["copy"], offer["records"]) == (str(site.work / "tuesday"), 12)
     assert "Retention may have removed them" in offer["text"]
+
+
+@pytest.mark.parametrize("keeps_directory", [False, True])
+def test_an_application_repairs_its_ledger_from_the_file_alone(site, keeps_directory):
+    with run_teller(site.logs) as teller:
+        teller.transfer(range(6))
+        teller.storage.compact_journal()  # so only the copies of the later transfers remain
+        teller.transfer(range(6, 9))
+    cut_unnoticed(site.logs, "debits", 2 * 3)
+    with run_teller(site.logs) as teller:
+        teller.transfer([9, 10])
+    if not keeps_directory:
+        zero_frames(site.logs, "credits", [2 * 1], spared=4)
+    steps = json.loads(site.verdict())["way_out"]
+    site.follow(steps)
+    assert bool(site.recovered) != keeps_directory
+    (file,) = set(re.findall(r"/\S+\.ndjson", " ".join(step["text"] for step in steps)))
+
+    with run_teller(site.logs) as teller:
+        for line in map(json.loads, Path(file).read_text().splitlines()):
+            # The journal's copies complete a transfer. Without them, one half gives the other.
+            repairs = {it["topic"]: it["value"] for it in line["lost_records"]}
+            if not repairs and len(halves := line["surviving_records"]) == 1:
+                number, _, amount = halves[0]["value"].partition("=")
+                other = "debits" if halves[0]["topic"] == "credits" else "credits"
+                repairs = {other: f"{number}={-int(amount)}"}
+            if repairs:
+                teller.commit("repair", **repairs)
+        ledger = {
+            topic: sorted(it.payload.decode() for it in consume_all(teller.storage, (topic, 0)))
+            for topic in ("debits", "credits")
+        }
+    assert ledger == {
+        "debits": sorted(f"{n}={-10 - n}" for n in range(11)),
+        "credits": sorted(f"{n}={10 + n}" for n in range(11)),
+    }

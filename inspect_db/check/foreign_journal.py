@@ -24,7 +24,7 @@ def disown_journal(plan: Plan, reason: str) -> Plan:
     missing = finding(
         "journal_missing_with_markers",
         layout.JOURNAL,
-        message=f"this journal is not used, because {reason}",
+        message=f"the transaction journal is not used, because {reason}",
         step=JOURNAL_STEP,
         disowned=True,
     )

@@ -45,7 +45,7 @@ of a transaction. Then ``examination`` takes the steps: ``survey`` reads the ``r
 partitions, and makes the ``comparison`` with the journal. For each such log, ``lost_ranges`` says
 where records are gone, and ``missing_parts`` what the journal has of them. Last, ``records_file``
 writes the incomplete transactions for the application's team. If the journal turns out to be
-another history's, the salvage begins again without it (``foreign_journal``).
+another history's, the salvage begins again without it (``check.foreign_journal``).
 
 Source: docs/spec/journal.md, section 3.1.
 """

@@ -15,7 +15,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import OLDER_PART, StoragePart, find_involved_parts, have_common_part
-from inspect_db.salvage.commits.foreign_journal import find_disowned_journal
+from inspect_db.check.foreign_journal import find_disowned_journal
 from inspect_db.salvage.commits.lost_ranges import LostRanges
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import Journal

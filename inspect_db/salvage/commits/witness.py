@@ -84,7 +84,7 @@ class JournalWitness:
     def explain_rejection(self, faulty_logs: Sequence[Log]) -> str | None:
         """Say why nothing in the journal may be used, not even its states and consumer offsets."""
         if self._survey.comparison.is_foreign:
-            return "it has other records than the logs, so it is from another history"
+            return "it is from another history: its records differ from those in the logs"
         if self._is_all_that_is_left or self._survey.comparison.is_contradicted:
             return None
         unexplained = [
@@ -94,9 +94,9 @@ class JournalWitness:
             if not (clues.may_have_expired or self._is_from_earlier_life(clues))
         ]
         if unexplained and not self.has_common_history:
-            return "the logs have none of its records, so it may be from another history"
+            return "it may be from another history: the logs have none of its records"
         if any(it.is_in_life_by_files and self._was_abandoned(it) for it in unexplained):
-            return "it has later commits that the logs never had, so it is from another history"
+            return "it is from another history: it continues with other commits than the logs"
         return None
 
     def _find_parts(self, log: Log, lost: LostRanges) -> list[MissingPart]:

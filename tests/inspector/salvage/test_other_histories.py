@@ -176,9 +176,10 @@ def test_a_journal_from_before_a_recovery_names_and_offers_nothing(logs, tmp_pat
     report, values = salvage(logs)
     assert (list(values), report.complete) == ([""], False)
     assert {it.certainty for it in report.incomplete_transactions} == {"unknown"}
-    assert {it["certainty"] for it in verdict_document(logs)["incomplete_transactions"]} == {
-        "unknown"
-    }
+    document = verdict_document(logs)
+    assert {it["certainty"] for it in document["incomplete_transactions"]} == {"unknown"}
+    assert "may be from another history" in document["incidents"][0]["text"]
+    assert any("inspect-db recover" in (it["command"] or "") for it in document["way_out"])
 
 
 @pytest.mark.parametrize("name", ["teller", "teller{}"])

@@ -52,6 +52,8 @@ def advise_on_incomplete(
     """Yield the sentence for the step that starts the applications, if it applies."""
     if select_named(entries):
         yield ask_to_complete(salvage_dir)
+    if any(it.certainty == "possible" for it in entries):
+        yield "Check each `possible` one first, because it may be whole."
 
 
 def ask_to_complete(salvage_dir: str | None) -> str:

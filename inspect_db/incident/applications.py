@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import heapq
 import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from cursus.console.display import shorten
@@ -23,6 +23,7 @@ from inspect_db.check import aggregate_gaps
 from inspect_db.check.transaction_text import advise_on_incomplete
 from inspect_db.incident.losses import Loss, count_loss
 from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.commits.suspects import LACKS_A_COMMIT
 
 REBUILD_PROJECTIONS: Final = (
     "First rebuild projections that store their own offsets, or they may skip records."
@@ -33,6 +34,10 @@ REUSED_VERSIONS: Final = (
 KEEP_LATER_EVENTS: Final = (
     "The recovered directory lacks the events after a lost one. To keep them, follow "
     '"Keep the events after a lost one" in docs/salvage.md instead of installing that directory.'
+)
+_LISTED_AGAIN: Final = (
+    "Until the journal drops the lost commits or you recover the directory, the verdict lists them "
+    "again even after their repair, and new backups fail their validation."
 )
 _SHOWN: Final = 3
 Losses = Mapping[PartitionKey, Loss]
@@ -74,6 +79,13 @@ def list_notes(
     if not rebuilds:
         yield from _describe_lost_first_events(salvage, losses)
     yield from _describe_compacted_topics(salvage, losses)
+    yield from _describe_reused_offsets(salvage, losses)
+
+
+def warn_of_lasting_findings(salvage: DirectorySalvage) -> Iterator[str]:
+    """Say that a kept directory still shows its lost commits, so that none is repaired twice."""
+    if any(item.code in LACKS_A_COMMIT for item in salvage.plan.findings):
+        yield _LISTED_AGAIN
 
 
 def list_notes_from_report(
@@ -90,7 +102,24 @@ def list_notes_from_report(
     lost_versions = find_lost_versions(salvage, losses)
     yield from _describe_aggregates(salvage, losses, lost_versions, rebuilds=True)
     yield from _describe_compacted_topics(salvage, losses)
+    yield from _describe_reused_offsets(salvage, ((it.topic, it.partition) for it in report.losses))
     yield from advise_on_incomplete(report.incomplete_transactions, salvage_dir)
+
+
+def _describe_reused_offsets(
+    salvage: DirectorySalvage, keys: Iterable[PartitionKey]
+) -> Iterator[str]:
+    """Name the groups that are past a place where new records have replaced lost ones."""
+    for key in keys:
+        if (start := salvage.commit_history.find_reused_offset(key)) is None:
+            continue
+        groups = salvage.positions.groups
+        if names := [it.group for it in groups if it.offsets_by_partition().get(key, 0) > start]:
+            yield (
+                f"New records have taken the lost offsets of {shorten(key[0])}/{key[1]}, from old "
+                f"offset {start} on. If {format_names(names)} had already read the lost records, "
+                "it has skipped as many new ones, and must not process the lost ones again."
+            )
 
 
 def _has_lost_end(salvage: DirectorySalvage, loss: Loss) -> bool:

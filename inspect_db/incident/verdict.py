@@ -461,9 +461,7 @@ def _format_assessed(
         host_fixes=host_fixes,
         before_steps=before_steps,
         damaged=judgement.verdict == "starts_with_damage",
-        is_journal_in_doubt=any(
-            item.path == layout.JOURNAL and may_hide_loss(item) for item in judgement.findings
-        ),
+        is_journal_in_doubt=_is_journal_in_doubt(judgement, assessment),
         notes=notes,
         hides_findings=not explains_all and findings != judgement.findings,
     )
@@ -488,6 +486,13 @@ def _summarize_findings(judgement: Judgement, result: Assessment) -> Iterator[st
         code, _, where = line.partition(" in ")
         is_single_code = where and ", " not in code
         yield code if is_single_code and f" {where}:" in incident_texts else line
+
+
+def _is_journal_in_doubt(judgement: Judgement, assessment: Assessment) -> bool:
+    """Is the journal damaged or missing? One of another history has only an incident."""
+    return any(it.path == layout.JOURNAL and may_hide_loss(it) for it in judgement.findings) or any(
+        (it.kind, it.path) == ("missing", layout.JOURNAL) for it in assessment.incidents
+    )
 
 
 def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator[str]:

@@ -25,7 +25,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 
@@ -330,7 +330,10 @@ class TransactionIndex:
         if decision:
             journal_text = f"although the journal says {decision}"
         severity: Severity = "warning"
-        if journal.broker_running:
+        facts: dict[str, Any] = {}
+        if journal.broker_running and self._has_later_commit(name, epoch, journal):
+            facts["certain"] = True
+        elif journal.broker_running:
             severity = "info"
             journal_text += (
                 ". A broker is using the directory and may have written the marker since"
@@ -350,6 +353,7 @@ class TransactionIndex:
                 offset=offset,
                 transactional_id=id_text,
                 epoch=epoch,
+                **facts,
             )
         omitted = records.count - len(records.addresses)
         if omitted:
@@ -365,6 +369,20 @@ class TransactionIndex:
                 step=JOURNAL_STEP,
                 repeated=omitted,
             )
+
+    def _has_later_commit(self, name: bytes, epoch: int, journal: JournalReplay) -> bool:
+        """Has a commit that began after this transaction's end written its marker to the log?
+
+        Then the transaction's own marker cannot be one that a running broker has yet to write.
+        """
+        if self.highest_epochs(committed=True).get(name, epoch) > epoch:
+            return True
+        own = journal.transactions.get(name.decode("utf-8", "surrogateescape"))
+        return own is not None and any(
+            (it.id.encode("utf-8", "surrogateescape"), it.epoch) in self.markers
+            for it in (*journal.superseded, *journal.transactions.values())
+            if it.created_at > own.updated_at
+        )
 
 
 #: Looks up a transactional ID and epoch in the journal. Returns its state and coordinator epoch.

@@ -59,6 +59,19 @@ class Examination:
                 return run.stop
         return None
 
+    def find_reused_offset(self, key: PartitionKey) -> int | None:
+        """Return the lowest offset that a broker can have given to a new record after a loss."""
+        log = self.suspects.get_log(key)
+        lost, marker = LostRanges(log), self.find_lost_marker(key)
+        offsets = [
+            part.start
+            for part in self.list_missing_parts(key)
+            if part.is_proven and part.stop != OPEN_END and not lost.select(part.start, part.stop)
+        ]
+        if marker is not None and marker < log.end:
+            offsets.append(marker)
+        return min(offsets, default=None)
+
     def _prove_commits(self, key: PartitionKey) -> set[int]:
         return prove_commits(self.survey, key, self.journal, self.witness.known_commits)
 

@@ -20,7 +20,7 @@ from inspect_db.salvage.commits.lost_ranges import LostRanges
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import Journal
 
-_LACKS_A_COMMIT: Final = frozenset(
+LACKS_A_COMMIT: Final = frozenset(
     {"committed_transaction_missing_in_log", "committed_records_vanished"}
 )
 
@@ -49,7 +49,7 @@ class Suspects:
         self.members = self._select_members(keys)
         self.faulty = self._select_faulty(repaired)
         self._lacking_commits = find_involved_parts(
-            (it for it in plan.findings if it.code in _LACKS_A_COMMIT), plan
+            (it for it in plan.findings if it.code in LACKS_A_COMMIT), plan
         )
         self.is_journal_older = any(
             OLDER_PART.get(it.code) == layout.JOURNAL for it in plan.findings

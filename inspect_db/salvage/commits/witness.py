@@ -17,11 +17,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from cursus.formats.metadata.checkpoints import ProducerEntry
+from cursus.formats.record import Record
+from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.formats.segment.control_record import marker_producer_id
 from cursus.formats.segment.text_column import Int64s
 from cursus.replay.changes.storage_state import PartitionKey
@@ -29,6 +31,7 @@ from cursus.replay.checks.topic_lives import Name, TopicLives
 from cursus.replay.checks.transactions import NEVER
 from cursus.replay.plan import Plan
 from cursus.replay.rows.completed_transactions import EPOCH_BITS
+from inspect_db.salvage.backups.shared_records import Side, get_content, read_chunks
 from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRanges
 from inspect_db.salvage.commits.missing_parts import MissingPart, find_missing_parts
 from inspect_db.salvage.commits.room import Room
@@ -36,6 +39,9 @@ from inspect_db.salvage.commits.runs import EPOCH_LIMIT, is_among
 from inspect_db.salvage.commits.survey import Survey
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import Commit, Journal
+
+#: The number of lost records that are searched among the restored ones of a log.
+_SAMPLE: Final = 16
 
 
 class _Life(NamedTuple):
@@ -88,15 +94,22 @@ class JournalWitness:
         if self._is_all_that_is_left or self._survey.comparison.is_contradicted:
             return None
         unexplained = [
-            clues
+            (log, part, clues)
             for log in faulty_logs
-            for _, clues in self._collect_clues(log, LostRanges(log))
+            for part, clues in self._collect_clues(log, LostRanges(log))
             if not (clues.may_have_expired or self._is_from_earlier_life(clues))
         ]
         if unexplained and not self.has_common_history:
             return "it may be from another history: the logs have none of its records"
-        if any(it.is_in_life_by_files and self._was_abandoned(it) for it in unexplained):
+        if any(it.is_in_life_by_files and self._was_abandoned(it) for _, _, it in unexplained):
             return "it is from another history: it continues with other commits than the logs"
+        traceless = [
+            (log, part)
+            for log, part, clues in unexplained
+            if clues.is_in_life_by_journal and not clues.has_trace
+        ]
+        if self._has_recovered_commit(traceless):
+            return "it is from before a recovery, which has already restored its records"
         return None
 
     def _find_parts(self, log: Log, lost: LostRanges) -> list[MissingPart]:
@@ -196,12 +209,29 @@ class JournalWitness:
         return checkpoint.producers if checkpoint else {}
 
     @cached_property
+    def _shared_commits(self) -> list[Commit]:
+        """The journal's commits of which the logs have a part."""
+        commits = self._survey.commits
+        runs = self._survey.find_runs(list(commits))
+        return [commits[number] for number in {run.transaction for _, run in runs}]
+
+    def _has_recovered_commit(self, traceless: Sequence[tuple[Log, MissingPart]]) -> bool:
+        """Does a log have one of these parts as the plain records that a recovery writes?
+
+        If a broker has run on a journal from before that recovery, the journal shares its later
+        commits with the logs. So only the ones before the first shared commit can show its origin.
+        """
+        first_shared_at = min((it.decided_at for it in self._shared_commits), default=NEVER)
+        early: dict[Log, list[Record]] = {}
+        for log, part in traceless:
+            if part.commit.finished_at < first_shared_at:
+                early.setdefault(log, []).extend(part.application_records)
+        return any(_has_restored_copy(log, records[:_SAMPLE]) for log, records in early.items())
+
+    @cached_property
     def _earliest_branch(self) -> int:
         """The time from which the journal's commits may be those of an abandoned branch."""
-        survey = self._survey
-        runs = survey.find_runs(list(survey.commits))
-        shared = [survey.commits[number] for number in {run.transaction for _, run in runs}]
-        frames = self._plan.journal.frames
+        shared, frames = self._shared_commits, self._plan.journal.frames
         decisions = {(it.transactional_id, it.epoch) for it in frames if it.state == "committing"}
         # Compaction removes such frames. While one is there, so are all later commits, and the logs
         # of another branch would have contradicted them.
@@ -282,3 +312,14 @@ class JournalWitness:
                 [int(first[number >> EPOCH_BITS]), *(it.epoch for it in markers if it)]
             )
         return epochs
+
+
+def _has_restored_copy(log: Log, records: Sequence[Record]) -> bool:
+    """Has a recovery written any of these records to the log?"""
+    partition = log.plan.partitions.get(log.key)
+    if not (records and partition and RESTORE_PRODUCER in partition.producers.effective):
+        return False
+    side, contents = Side(log.evidence, partition), set(map(get_content, records))
+    chunks = read_chunks(side, side.list_segments().values())
+    found = (record for chunk in chunks for record in chunk.select_by_content(contents))
+    return any(record.producer_id == RESTORE_PRODUCER.encode() for record in found)

@@ -6,11 +6,13 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from support.rides import copy, verdict_document
 from support.tellers import Teller, cut_unnoticed, list_frames, run_teller, zero_frames
 
 from cursus import layout
 from cursus.formats.record import Record, encode_frame
+from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report
 
@@ -180,6 +182,52 @@ def test_a_journal_from_before_a_recovery_names_and_offers_nothing(logs, tmp_pat
     assert {it["certainty"] for it in document["incomplete_transactions"]} == {"unknown"}
     assert "may be from another history" in document["incidents"][0]["text"]
     assert any("inspect-db recover" in (it["command"] or "") for it in document["way_out"])
+
+
+def test_a_commit_after_the_recovery_does_not_make_the_earlier_journal_true(logs, tmp_path):
+    with run_teller(tmp_path / "earlier") as teller:
+        teller.transfer(range(3))
+    with run_teller(logs) as teller:
+        for topic, sign in (("debits", -1), ("credits", 1)):
+            restored = Record(producer_id=RESTORE_PRODUCER.encode(), key=b"key")
+            records = [
+                replace(restored, sequence=n + 1, payload=b"%d=%d" % (n, sign * (10 + n)))
+                for n in range(3)
+            ]
+            teller.storage.publish(topic, 0, records)
+    shutil.copy(tmp_path / "earlier" / layout.JOURNAL, logs)
+    with run_teller(logs) as teller:
+        teller.transfer([3])
+    report, values = salvage(logs)
+    assert values == {"": ["0=-10", "1=-11", "2=-12", "3=-13"]}
+    assert {it.certainty for it in report.incomplete_transactions} == {"unknown"}
+
+
+@pytest.mark.parametrize("name", ["teller", "teller{}"])
+def test_a_running_broker_does_not_hide_a_lost_marker(name, logs):
+    with run_teller(logs) as teller:
+        teller.transfer(range(2), name)
+        teller.commit(name.format(1), audit="so that no last state has the debit")
+    cut_unnoticed(logs, "debits", 3)
+    with run_teller(logs) as teller:
+        teller.transfer([2], name)
+        document = verdict_document(logs)
+    assert document["data_may_be_missing"]
+    assert "`inspect-db verdict` again" in document["way_out"][-1]["text"]
+
+
+@pytest.mark.parametrize(("offset", "is_warned"), [(2, False), (4, True)])
+def test_the_steps_name_a_group_that_is_past_reused_offsets(offset, is_warned, logs):
+    with run_teller(logs) as teller:
+        teller.transfer(range(2))
+        teller.storage.register_group("notify", "debits", 1)
+        teller.storage.commit_offsets("notify", "debits", {0: offset})
+    cut_unnoticed(logs, "debits", 2)
+    with run_teller(logs) as teller:
+        teller.transfer([2])
+    steps = " ".join(step["text"] for step in verdict_document(logs)["way_out"])
+    assert ('If "notify" had already read the lost records' in steps) == is_warned
+    assert "the verdict lists them again" in steps
 
 
 @pytest.mark.parametrize("name", ["teller", "teller{}"])

@@ -6,6 +6,7 @@ Each later step would then act on the commits and the consumer offsets of anothe
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -34,6 +35,6 @@ def disown_journal(plan: Plan, reason: str) -> Plan:
     return replace(plan, journal=make_empty_replay(), findings=(*others, missing))
 
 
-def find_disowned_journal(plan: Plan) -> Finding | None:
-    """Return the finding that :func:`disown_journal` has added to this plan, if any."""
-    return next((it for it in plan.findings if it.detail.get("disowned")), None)
+def find_disowned_journal(findings: Iterable[Finding]) -> Finding | None:
+    """Return the finding that :func:`disown_journal` has added, if it is among these."""
+    return next((it for it in findings if it.detail.get("disowned")), None)

@@ -100,7 +100,7 @@ class Suspects:
         )
 
     def _find_any_transaction(self) -> bool:
-        return bool(self._plan.journal.size or find_disowned_journal(self._plan)) or any(
+        return bool(self._plan.journal.size or find_disowned_journal(self._plan.findings)) or any(
             # The records of an earlier recovery no longer show their transactions.
             self.shows_transactions(key) or RESTORE_PRODUCER in partition.producers.from_log
             for key, partition in self._plan.partitions.items()

@@ -126,7 +126,9 @@ def test_a_kept_log_that_has_lost_its_end_reuses_offsets_but_has_no_gap(logs, hi
         f"Complete or reverse the incomplete transactions that {logs.parent}/it_s_here-saved/"
         "incomplete-transactions.ndjson lists, because no worker repeats them."
     )
-    assert list_notes(document["way_out"]) == [REBUILD_PROJECTIONS, transactions]
+    *notes, last_note = list_notes(document["way_out"])
+    assert notes == [REBUILD_PROJECTIONS, transactions]
+    assert "the verdict lists them again even after their repair" in last_note
     assert document["offers"] == []
 
 

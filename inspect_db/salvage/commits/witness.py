@@ -29,6 +29,7 @@ from cursus.formats.segment.text_column import Int64s
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.topic_lives import Name, TopicLives
 from cursus.replay.checks.transactions import NEVER
+from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.rows.completed_transactions import EPOCH_BITS
 from inspect_db.salvage.backups.shared_records import Side, get_content, read_chunks
@@ -61,6 +62,8 @@ class _Clues(NamedTuple):
     #: Does any log or checkpoint have something of its commit?
     has_trace: bool
     fits_a_gap: bool
+    #: Did its commit also write to a partition of this topic that has lost nothing?
+    has_intact_sibling: bool
     may_have_expired: bool
     is_in_life_by_files: bool
     is_in_life_by_journal: bool
@@ -132,6 +135,10 @@ class JournalWitness:
             clues = _Clues(
                 has_trace=part.transaction in with_runs or self._is_checkpointed(part.commit),
                 fits_a_gap=any(rooms[it].can_hold(part.records) for it in ranges),
+                has_intact_sibling=any(
+                    key[0] == log.key[0] and key != log.key and self._has_lost_nothing(key)
+                    for key in part.commit.records
+                ),
                 may_have_expired=part.start < shown.expired_below and not is_located,
                 is_in_life_by_files=name in life.by_files,
                 is_in_life_by_journal=name in life.by_journal,
@@ -155,7 +162,19 @@ class JournalWitness:
         """Without a proof of its life, a part counts only if damage can have taken that proof."""
         has_had_no_commit_since_truncation = clues.life.was_truncated and not clues.life.by_files
         return not clues.is_in_life_by_journal and (
-            not clues.fits_a_gap or has_had_no_commit_since_truncation
+            not clues.fits_a_gap or clues.has_intact_sibling or has_had_no_commit_since_truncation
+        )
+
+    def _has_lost_nothing(self, key: PartitionKey) -> bool:
+        if (partition := self._plan.partitions.get(key)) is None:
+            return False
+        log = partition.log
+        ends_at_checkpoint = (partition.hwm.written or 0) == log.log_end
+        return (
+            bool(log.segments)
+            and log.has_full_history
+            and ends_at_checkpoint
+            and not select_faults(log.findings)
         )
 
     def _was_abandoned(self, clues: _Clues) -> bool:

@@ -79,6 +79,19 @@ def test_the_present_life_is_filled_beside_an_earlier_one(renew, logs):
     assert (report.complete, values) == (True, {"": ["0=-10", "1=-11", "2=-12"]})
 
 
+def test_an_intact_sibling_partition_shows_that_a_commit_is_from_an_earlier_life(logs):
+    with run_teller(logs) as teller:
+        teller.storage.create_topic("debits", {"partitions": 2})
+        teller.commit("teller", debits="wrong", debits_1="wrong")
+        teller.commit("teller", audit="the import was wrong")
+        teller.truncate("debits")
+        teller.publish("debits", ["a" * 200] * 5)
+        teller.transfer([7])
+    zero_frames(logs, "debits", range(1, 4), spared=4)
+    report, values = salvage(logs)
+    assert (list(values), list_named(report, "possible")) == ([""], [])
+
+
 def test_a_journal_from_before_a_truncation_fills_no_hole(logs, tmp_path):
     with run_teller(logs) as teller:
         teller.commit("teller", debits="wrong1 wrong2", credits="right")

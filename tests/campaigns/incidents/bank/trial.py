@@ -235,7 +235,7 @@ class Trial:
         yield from invariants.each_order_is_processed_once(
             truth, bank.ledger.written, later, verdict["impact"]
         )
-        self._add_totals(invariants.count_transactions(truth, delivered, listed))
+        self._add_totals(truth, invariants.count_transactions(truth, delivered, listed))
         if operator.recovered:
             self.faults.clear()
 
@@ -263,11 +263,13 @@ class Trial:
         for view in views:
             yield from invariants.snapshots_agree_with_events(view, self.without_first_events)
 
-    def _add_totals(self, totals):
+    def _add_totals(self, truth, totals):
         exception = "aggregates: EXCEPTION, the steps say that their first events are lost"
         self.counts[exception] += len(self.without_first_events)
         self.counts.update({f"transactions: {name}": total for name, total in totals.items()})
-        if self.bank.reuses_ids and self.faults == {"zero_sectors"}:
+        # No file says when a life began, so any earlier commit can fit a hole near its start.
+        has_one_life = not truth.ledger.renewed_topics
+        if self.bank.reuses_ids and self.faults == {"zero_sectors"} and has_one_life:
             self.counts.update({f"{SECTORS}: {name}": total for name, total in totals.items()})
 
     def _follow(self, steps):

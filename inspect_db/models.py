@@ -24,6 +24,7 @@ Results stay in their stored form. :mod:`inspect_db.values` converts them back.
 
 from __future__ import annotations
 
+import logging
 import warnings
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -212,7 +213,11 @@ def _prepare_statement(
         cursor.connection, named_sql, values, entered_as_text=False
     )
     for note in statement.notes:
-        warnings.warn(note, stacklevel=2)
+        # Such a statement often has the right rows, and must not fail under ``-W error``.
+        if note == parameters.TIME_FORMS_NOTE:
+            logging.getLogger("inspect_db.models").warning(note)
+        else:
+            warnings.warn(note, stacklevel=2)
     if statement.sql != named_sql or isinstance(bound, Mapping):
         return statement.sql, values
     return sql, tuple(values.values())

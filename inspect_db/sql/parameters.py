@@ -83,7 +83,7 @@ _NOT_A_TIME_NOTE: Final = (
     "parameter {} is compared with times, but {!r} is not a time like {}. It was compared as it "
     "is, so the result may not cover the period that you meant."
 )
-_TIME_FORMS_NOTE: Final = (
+TIME_FORMS_NOTE: Final = (
     "the statement compares times in two different forms, so the result can be wrong. Times are "
     "stored as text in UTC, with a T before the hour and nine decimals. Compare the column itself "
     "with a time that has no Z, like "
@@ -143,7 +143,7 @@ def resolve_and_adapt(
     notes = list(name_lookup.notes_on_literals(connection, lookups, literals_of(sql)))
     notes += dict.fromkeys(name_lookup.notes_on_comparisons(connection, lookups, words_of(sql)))
     if _compares_time_forms(sql):
-        notes.append(_TIME_FORMS_NOTE)
+        notes.append(TIME_FORMS_NOTE)
     uses = _find_uses(sql)
     for key in uses:
         label, value = f"parameter {key}", values.get(key)

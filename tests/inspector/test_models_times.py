@@ -65,3 +65,10 @@ def test_a_time_without_a_zone_comes_back_and_can_be_printed(connection):
 def test_a_time_without_a_zone_beside_an_unknown_form_gets_a_warning(connection):
     with pytest.warns(UserWarning, match="without a zone"):
         connection.scalar(sa.select(func.printf("%s", AT) > MOMENT.replace(tzinfo=None)))
+
+
+def test_a_time_in_another_form_is_logged_and_raises_no_warning(connection, caplog):
+    statement = sa.text("select count(*) from events where at >= '2020-01-01T00:00:00Z' and :yes")
+    with warnings.catch_warnings(action="error"):
+        assert connection.scalar(statement, {"yes": "1"}) > 0
+    assert "two different forms" in caplog.text

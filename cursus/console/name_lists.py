@@ -25,10 +25,15 @@ def format_names(names: Collection[str], notes: Mapping[str, str] = MappingProxy
     return f"{shown} and {more} more" if more > 0 else shown
 
 
-def join_first(texts: Sequence[str], separator: str = ", ", limit: int = MAX_NAMES) -> str:
-    """Join texts as they are, and count those beyond ``limit``: ``a, b and 3 more``."""
-    more = f" and {len(texts) - limit:,} more" if len(texts) > limit else ""
-    return separator.join(texts[:limit]) + more
+def join_first(
+    texts: Sequence[str], separator: str = ", ", limit: int = MAX_NAMES, *, total: int = 0
+) -> str:
+    """Join texts as they are, and count those beyond ``limit``: ``a, b and 3 more``.
+
+    ``total`` is the number of all texts, if the caller has produced only the first ones.
+    """
+    more = max(total, len(texts)) - limit
+    return separator.join(texts[:limit]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def join_with_and(texts: Sequence[str]) -> str:

@@ -323,6 +323,8 @@ class _ClientQuery:
             connection, self.sql, self.params, entered_as_text=is_client_sql
         )
         self.pending.notes += statement.notes
+        if isinstance(values, dict):
+            self.pending.values = values
         results = _run_statement(connection, statement, values, options)
         # Reject SQL that uses a column for which the build had no data.
         if options.is_main_query and is_client_sql:

@@ -10,11 +10,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from inspect_db.schema import SqlConnection
+from inspect_db.sql.scope import Scope
 
-Check = Callable[[SqlConnection, str], tuple[str, ...]]
+Check = Callable[[SqlConnection, str, Scope], tuple[str, ...]]
 _Statements = list[tuple[str, Any]]
 _MAX_ENTRIES: Final = 1024
-_results: dict[tuple[object, Check, str], tuple[tuple[str, ...], _Statements]] = {}
+_results: dict[tuple[object, Check, str, Scope], tuple[tuple[str, ...], _Statements]] = {}
 
 
 @dataclass
@@ -27,12 +28,12 @@ class _RecordingConnection:
         return self.connection.execute(sql, values)
 
 
-def run_cached(check: Check, connection: SqlConnection, sql: str) -> tuple[str, ...]:
-    """Return ``check(connection, sql)``, which is computed once for each version of the file."""
+def run_cached(check: Check, connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
+    """Return the notes of ``check``, which are computed once for each version of the file."""
     signature = getattr(connection, "file_signature", None)
     if signature is None:
-        return check(connection, sql)
-    key = signature, check, sql
+        return check(connection, sql, scope)
+    key = signature, check, sql, scope
     if cached := _results.get(key):
         notes, statements = cached
         # Permissions are checked for the tables that SQLite reports while it compiles a statement.
@@ -40,7 +41,7 @@ def run_cached(check: Check, connection: SqlConnection, sql: str) -> tuple[str, 
             connection.execute(f"explain {statement}", values).close()
         return notes
     recording = _RecordingConnection(connection)
-    notes = check(recording, sql)
+    notes = check(recording, sql, scope)
     if len(_results) >= _MAX_ENTRIES:
         _results.clear()
     _results[key] = notes, recording.statements

@@ -27,7 +27,7 @@ from typing import Any, Final
 from cursus.console.display import safe_text, strict_json
 from inspect_db.datasette import metadata
 from inspect_db.datasette.csv_files import Send
-from inspect_db.datasette.note_cache import run_cached
+from inspect_db.datasette.note_cache import Check, run_cached
 from inspect_db.datasette.urls import QUERY_PREFIX
 from inspect_db.db.database import read_connection
 from inspect_db.schema import SqlConnection
@@ -35,6 +35,8 @@ from inspect_db.schema.coverage import coverage_of, explain_unavailable_column
 from inspect_db.sql import checks, functions, limit_notes, notes, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
 from inspect_db.sql.parameters import AdaptedStatement, resolve_and_adapt
+from inspect_db.sql.scope import Scope, read_statement_scope
+from inspect_db.sql.table_limits import IncompleteNote
 from inspect_db.values import SqlValue
 
 _MAX_NOTE_HEADERS: Final = 8
@@ -50,7 +52,7 @@ class ResponseNotes:
     ``missing_data`` says why the database cannot run a named query.
     ``truncated_at`` is the number of rows in an incomplete download. ``executed`` is the named
     query that has run, with its parameters as the user entered them. ``values`` has their stored
-    forms.
+    forms, or those of the parameters of any other statement.
     """
 
     notes: list[str] = field(default_factory=list)
@@ -124,6 +126,7 @@ def prepare_named_query(
             escaped=True,
         )
         response.notes += result.notes
+        response.values = result.values
         return result
     query, values, check_notes = checks.validate_query(connection, query, parameters, escaped=True)
     response.notes += [*check_notes, *notes.notes_on_query(connection, query, values)]
@@ -139,19 +142,16 @@ def list_note_finders(
     The caller runs each one separately, because the user may lack permission for some of them.
     """
     if not response.is_named_query:
-        return [partial(_find_sql_notes, check, sql) for check in notes.STATEMENT_CHECKS]
+        scope = read_statement_scope(sql, response.values)
+        return [partial(_find_sql_notes, check, sql, scope) for check in notes.STATEMENT_CHECKS]
     if response.executed is None:
         return []
     query, parameters = response.executed
     about_journal = partial(_find_journal_notes, query, parameters, seconds, may_read_files)
-    about_logs = [
-        partial(search.notes_on_logs, note=note, query=query, arguments=parameters, escaped=True)
-        for note in search.LOG_NOTE_CHECKS
-    ]
     about_completeness = [
         partial(_check_completeness, check, query, response) for check in limit_notes.CHECKS
     ]
-    return [about_journal, *about_logs, *about_completeness]
+    return [about_journal, *about_completeness]
 
 
 def _check_completeness(
@@ -167,7 +167,7 @@ def _run_check(check: Callable[[], tuple[str, ...]]) -> tuple[str, ...]:
     except sqlite3.OperationalError as error:
         if error.args != ("interrupted",):
             raise
-        return (notes.IncompleteNote("there was no time to check whether the result is complete."),)
+        return (IncompleteNote("there was no time to check whether the result is complete."),)
 
 
 def _find_journal_notes(
@@ -239,9 +239,11 @@ def require_available_columns(connection: SqlConnection, path: str, sql: str) ->
 
 
 def _find_sql_notes(
-    note: Callable[[SqlConnection, str], tuple[str, ...]], sql: str, connection: SqlConnection
+    check: Check, sql: str, scope: Scope, connection: SqlConnection
 ) -> tuple[str, ...]:
-    return _run_check(lambda: run_cached(note, connection, sql)) if _is_ours(connection) else ()
+    if not _is_ours(connection):
+        return ()
+    return _run_check(lambda: run_cached(check, connection, sql, scope))
 
 
 def _is_ours(connection: SqlConnection) -> bool:
@@ -289,7 +291,7 @@ def _incomplete_file_name(response: ResponseNotes) -> str | None:
     """The name of a CSV file that lacks rows."""
     if response.truncated_at is not None:
         return f"incomplete-first-{response.truncated_at}-rows.csv"
-    if response.executed and any(isinstance(note, notes.IncompleteNote) for note in response.notes):
+    if response.executed and any(isinstance(note, IncompleteNote) for note in response.notes):
         return f"incomplete-{response.executed[0].name}.csv"
     return None
 

@@ -60,6 +60,7 @@ from inspect_db.pages import (
 from inspect_db.pages.pagination import require_choice
 from inspect_db.sql import checks, name_lookup, notes
 from inspect_db.sql.catalogue import QueryError, named_queries
+from inspect_db.sql.scope import Scope
 from inspect_db.sql.table_limits import MISSING_COMMITS
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, to_sql_number
 
@@ -297,7 +298,7 @@ def _show_group(page: Page) -> Any:
     if {*missed_records.TABLES, *topic_history.TABLES}.issubset(page.viewable_tables):
         document |= missed_records.list_missed_records(page.connection, name)
         causes = topic_history.find_loss_causes(page.connection, name, document["losses"] or [])
-        missing_commits = MISSING_COMMITS.describe(page.connection, group=name)
+        missing_commits = MISSING_COMMITS.describe(page.connection, Scope(group=name))
     return page.respond(
         "group.html",
         document,
@@ -578,8 +579,8 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _make_route(r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)", _show_record, reads_log_dir=True),
     (rf"{_BASE}/at/(?P<path>[^/.]+)$", create_handler(_redirect_to_path)),
     (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", create_handler(_redirect_to_path)),
-    _make_route("search", _show_search, reads_log_dir=True, optional=["damage"]),
-    _make_route("timeline", _show_timeline, optional=["damage"]),
+    _make_route("search", _show_search, reads_log_dir=True, optional=search.LOSS_TABLES),
+    _make_route("timeline", _show_timeline, optional=topic_history.TABLES),
     _make_route("queries", _show_queries),
     (rf"{_BASE}/compare(?P<json>\.json)?$", _handle_comparison),
     (rf"{_BASE}/(?P<rest>.+)$", create_handler(_suggest_section)),

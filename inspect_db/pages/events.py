@@ -66,7 +66,7 @@ class TimelineOptions:
 
     ``files`` adds the modification times of files, and ``fold`` folds runs of routine events. Many
     events can have the same time, so a later page begins at the time ``start`` and omits the first
-    ``skip`` events. ``lost`` adds a note about lost data, which needs the table ``damage``.
+    ``skip`` events. ``lost`` adds the notes on lost and compacted events.
     """
 
     files: bool = False
@@ -143,7 +143,11 @@ def build_timeline(
         "next": next_page,
         "notes": [
             *page_notes,
-            *(limit_notes.notes_on_gaps(connection, query, values) if options.lost else ()),
+            *(
+                limit_notes.notes_on_missing_rows(connection, query.name, values)
+                if options.lost
+                else ()
+            ),
         ],
     }
 

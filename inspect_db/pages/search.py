@@ -39,7 +39,7 @@ from inspect_db.sql import limit_notes
 from inspect_db.sql import search as searching
 from inspect_db.sql.catalogue import QueryError, named_queries
 from inspect_db.sql.notes import notes_on_losses, notes_on_unread_folders
-from inspect_db.sql.table_limits import REMOVED_APPLICATION_RECORDS
+from inspect_db.sql.table_limits import IncompleteNote
 from inspect_db.values import to_sql_name, to_sql_number
 
 #: Each query stops after this many rows.
@@ -54,6 +54,8 @@ _QUERIES: Final = (
     ("records_of_key", "key", 0.5),
     ("payload_search", "text", 1.0),
 )
+#: A user who may not view these tables gets the page without the notes on lost records.
+LOSS_TABLES: Final = ("damage", "offset_losses", "journal_frames")
 _SECTIONS: Final = ("logs", "orphans", "journal", "internal")
 #: Data that no search covers. The page lists it.
 _NOT_SEARCHED: Final = ("aggregate_snapshots", "metadata", "event_type")
@@ -110,7 +112,7 @@ def search_records(
     """Return the first hits of each section. The queries end after about ``seconds`` in total.
 
     ``complete`` is false if some keys or payloads were not searched, and ``notes`` says which.
-    With ``note_losses``, a note also counts the lost offsets, which needs the table ``damage``.
+    With ``note_losses``, a note also counts the lost offsets, which needs :data:`LOSS_TABLES`.
     """
     deadline = time.monotonic() + seconds
     results = _Results({section: {} for section in _SECTIONS}, _find_orphans(connection))
@@ -178,10 +180,10 @@ def _describe_scope(query: str, parameter: str) -> str:
 def _list_loss_notes(connection: SqlConnection) -> Iterator[str]:
     """Warn of lost data in the logs and the journal, which no search can find."""
     yield from notes_on_losses(connection)
-    if removed := REMOVED_APPLICATION_RECORDS.describe(connection):
-        yield removed
     for query in ("payload_search", _JOURNAL_QUERY):
-        yield from limit_notes.notes_on_gaps(connection, named_queries()[query], {})
+        # The page has a section for the hits in orphans, so it needs no note on them.
+        notes = limit_notes.notes_on_missing_rows(connection, query, {})
+        yield from (note for note in notes if isinstance(note, IncompleteNote))
 
 
 def _decode_rows(result: searching.SearchResult) -> Iterator[JsonObject]:

@@ -51,10 +51,7 @@ def read_history(connection: SqlConnection, topic: SqlName) -> JsonObject:
             item | _parse_offsets(item["stood_at"] or "") for item in ended[-LIST_LIMIT:]
         ],
         "ended_groups_total": len(ended),
-        "notes": [
-            *limit_notes.notes_on_gaps(connection, query, values),
-            *limit_notes.notes_on_outdated_manifest(connection, query, values),
-        ],
+        "notes": limit_notes.notes_on_missing_rows(connection, query.name, values),
     }
 
 

@@ -6,28 +6,29 @@ note whenever a limit or a known loss removes rows from it. So after each query,
 calls all of :data:`CHECKS` with the query and its parameter ``values``. Each check looks for one
 cause, and returns nothing if that does not apply.
 
-A new query is covered through its parameter ``limit``, and through the tables that it reads. Only
-compaction needs a line in the header of its SQL file (``if commits are missing``).
+A new query is covered through its parameter ``limit``, and through the damage to the tables that it
+reads. For compaction, retention and the like, list it in :mod:`inspect_db.sql.table_limits`. A page
+that shows the rows of a query calls :func:`notes_on_missing_rows`.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import islice
 from typing import Final
 
 from cursus.console.display import shorten
-from cursus.console.name_lists import MAX_NAMES
+from cursus.console.name_lists import MAX_NAMES, join_first
 from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
 from inspect_db.schema import SqlConnection
-from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql import notes
 from inspect_db.sql.catalogue import NamedQuery, named_queries
 from inspect_db.sql.lexer import tables_of, words_of
-from inspect_db.sql.notes import IncompleteNote
-from inspect_db.sql.table_limits import OUTDATED_MANIFEST, REWRITTEN_JOURNAL, UNKNOWN_CAUSES
+from inspect_db.sql.scope import read_query_scope
+from inspect_db.sql.table_limits import LIMITS, IncompleteNote, Limit
 from inspect_db.values import SIGNED_MAX, SqlValue, from_name
 
 Values = Mapping[str, SqlValue]
@@ -43,14 +44,8 @@ _UNLIMITED_SQL: Final = {
         "where state = 'live' and key is not null and (:topic is null or topic = :topic)"
     ),
 }
-#: The searches count the lost offsets in a note of their own.
-_QUERIES_WITH_LOSS_NOTE: Final = frozenset(("records_of_key", "payload_search"))
-#: The queries that list topic directories.
-_DIRECTORY_QUERIES: Final = frozenset(("orphan_contents", "orphan_directories", "copies"))
-#: The queries that take the manifest for the truth.
-_MANIFEST_QUERIES: Final = frozenset(
-    (*OUTDATED_MANIFEST.tables, "groups_of_missing_topics", "topic_history")
-)
+#: The searches in the logs count the lost offsets in a note of their own.
+_SEARCHES: Final = "records_of_key payload_search"
 #: The notes on events that leave no trace in a log directory, by query.
 _UNRECORDED: Final = {
     "forward_steps": (
@@ -139,12 +134,12 @@ def notes_on_limit(connection: SqlConnection, query: NamedQuery, values: Values)
 
 def notes_on_gaps(connection: SqlConnection, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The notes on data that the query would have read, but that is lost or unreadable."""
-    topic = values.get("topic")
+    scope = read_query_scope(values)
     tables_read = tables_of(words_of(named_queries().get(query.name, query).sql))
     if query.name == "stalled_partitions":  # a hidden table has its lags and its history
         tables_read.append(("main", "group_partitions"))
-    losses_already_noted = query.name in _QUERIES_WITH_LOSS_NOTE and notes.notes_on_losses(
-        connection, topic
+    losses_already_noted = query.name in _SEARCHES.split() and notes.notes_on_losses(
+        connection, scope.topic
     )
     tables_by_schema = {
         schema: frozenset(table for owner, table in tables_read if owner == schema)
@@ -153,60 +148,29 @@ def notes_on_gaps(connection: SqlConnection, query: NamedQuery, values: Values) 
     return notes.notes_on_damage(
         connection,
         tables_by_schema,
-        topic if isinstance(topic, str) else None,
+        scope,
         only_unreadable=bool(losses_already_noted),
     )
 
 
-def notes_on_outdated_manifest(
-    connection: SqlConnection, query: NamedQuery, _: Values
+def _notes_on_table_limit(
+    limit: Limit, connection: SqlConnection, query: NamedQuery, values: Values
 ) -> tuple[str, ...]:
-    """The note on a result that relies on the manifest, if the logs are newer."""
-    note = query.name in _MANIFEST_QUERIES and OUTDATED_MANIFEST.describe(connection)
+    """The note on one entry of :data:`LIMITS`, if it affects this query."""
+    note = query.name in limit.queries and limit.describe(connection, read_query_scope(values))
+    if note and limit.omits_commits and query.if_commits_are_missing:
+        note = limit.label(f"{note} {query.if_commits_are_missing}")
     return (note,) if note else ()
 
 
-def notes_on_unknown_causes(
-    connection: SqlConnection, query: NamedQuery, values: Values
-) -> tuple[str, ...]:
-    """The note on lost offsets, if the evidence cannot show what happened to their topics."""
-    if query.name != "offset_losses":
-        return ()
-    note = UNKNOWN_CAUSES.describe(connection, group=values.get("group"))
-    return (note,) if note else ()
+def notes_on_missing_rows(connection: SqlConnection, query: str, values: Values) -> list[str]:
+    """The notes on damage and on :data:`LIMITS`, for a page with the rows of a named query."""
+    checks: tuple[Check, ...] = (notes_on_gaps, *_LIMIT_CHECKS)
+    return [note for check in checks for note in check(connection, named_queries()[query], values)]
 
 
-def notes_on_compaction(
-    connection: SqlConnection, query: NamedQuery, values: Values
-) -> tuple[str, ...]:
-    """The note on earlier commits that are no longer on disk."""
-    # A timeline that is filtered to transactions shows no offset commits.
-    if values.get("kind") in {"transaction", "abort"}:
-        return ()
-    note = notes.note_on_missing_commits(connection, query, values)
-    return (IncompleteNote(note),) if note else ()
-
-
-def notes_on_rewritten_journal(
-    connection: SqlConnection, query: NamedQuery, values: Values
-) -> tuple[str, ...]:
-    """The note on earlier frames that are no longer in the journal. Revisions begin with 1."""
-    if query.name not in {"timeline", "transaction_history", "journal_records"}:
-        return ()
-    # A timeline of other events does not read the journal. A database with a coverage was built
-    # from only a part of a log directory, and has no journal.
-    if values.get("kind") not in {None, "transaction", "abort"} or coverage_of(connection):
-        return ()
-    # In the timeline, ``who`` is a group name or a transactional ID.
-    filters = {"id": values.get("transaction", values.get("who")), "since": values.get("since")}
-    note = REWRITTEN_JOURNAL.describe(connection, "main", **filters)
-    return (IncompleteNote(note),) if note else ()
-
-
-def notes_on_unsearched(connection: SqlConnection, query: NamedQuery, _: Values) -> tuple[str, ...]:
+def _notes_on_unsearched(connection: SqlConnection, _: Values) -> tuple[str, ...]:
     """The note that a payload search skips the other texts of event-sourcing topics."""
-    if query.name != "payload_search":
-        return ()
     sql = "select 1 from aggregates union all select 1 from aggregate_snapshots limit 1"
     note = (
         "the snapshots of aggregates, and the metadata and event types of records, were not "
@@ -215,12 +179,8 @@ def notes_on_unsearched(connection: SqlConnection, query: NamedQuery, _: Values)
     return (note,) if connection.execute(sql).fetchall() else ()
 
 
-def notes_on_unassigned(
-    connection: SqlConnection, query: NamedQuery, values: Values
-) -> tuple[str, ...]:
+def _notes_on_unassigned(connection: SqlConnection, values: Values) -> tuple[str, ...]:
     """The note on consumer lag (the query ``unread``), if a group omits some partitions."""
-    if query.name != "unread":
-        return ()
     sql = (
         "select group_name, count(*), sum(records) "
         f"from ({named_queries()['never_received'].sql}\n) "
@@ -241,14 +201,10 @@ def notes_on_unassigned(
     return (IncompleteNote(f"{note}See the query never_received."),)
 
 
-def notes_on_uncommitted(
-    connection: SqlConnection, query: NamedQuery, values: Values
-) -> tuple[str, ...]:
+def _notes_on_uncommitted(connection: SqlConnection, values: Values) -> tuple[str, ...]:
     """The note on the groups and partitions that had no commit at the time of ``offsets_at``."""
-    if query.name != "offsets_at":
-        return ()
     # Replace the final select of the query, and keep its common table expressions.
-    sql = named_queries()[query.name].sql.partition("\nselect ")[0] + _UNCOMMITTED
+    sql = named_queries()["offsets_at"].sql.partition("\nselect ")[0] + _UNCOMMITTED
     cursor = connection.execute(sql, {"group": values.get("group"), "moment": values["moment"]})
     by_group: dict[str, list[str]] = {}
     absent_groups = []
@@ -261,7 +217,7 @@ def notes_on_uncommitted(
             )
     messages = []
     if by_group:
-        details = {group: f" ({_join_first(partitions)})" for group, partitions in by_group.items()}
+        details = {group: f" ({join_first(partitions)})" for group, partitions in by_group.items()}
         messages.append(
             "the result leaves out the partitions that had no commit on disk at that time, for "
             f"{'groups' if len(by_group) > 1 else 'group'} {format_names(list(by_group), details)}."
@@ -282,43 +238,8 @@ def _describe_uncommitted(topic: str, count: int, committed: str | None) -> str:
     first = islice(
         (partition for partition in range(count) if partition not in with_commit), MAX_NAMES
     )
-    return _join_first(
-        [f"{shorten(topic)}/{partition}" for partition in first], count - len(with_commit)
-    )
-
-
-def _join_first(items: list[str], total: int = 0) -> str:
-    more = max(total, len(items)) - MAX_NAMES
-    return ", ".join(items[:MAX_NAMES]) + (f" and {more:,} more" if more > 0 else "")
-
-
-def notes_on_lost_partitions(
-    connection: SqlConnection, query: NamedQuery, values: Values
-) -> tuple[str, ...]:
-    """The note on a lag, if a partition of a group has lost its log."""
-    return (
-        notes.notes_on_lost_partitions(connection, values.get("group"))
-        if query.name in {"unread", "stalled_partitions"}
-        else ()
-    )
-
-
-def notes_on_older_losses(
-    connection: SqlConnection, query: NamedQuery, values: Values
-) -> tuple[str, ...]:
-    """The note on lost offsets that an earlier release did not store."""
-    return (
-        notes.notes_on_older_losses(connection, values.get("group"))
-        if query.name == "offset_losses"
-        else ()
-    )
-
-
-def notes_on_unread_folders(
-    connection: SqlConnection, query: NamedQuery, _: Values
-) -> tuple[str, ...]:
-    """The note on a list of orphans or copies, if other directories have segments too."""
-    return notes.notes_on_unread_folders(connection) if query.name in _DIRECTORY_QUERIES else ()
+    names = [f"{shorten(topic)}/{partition}" for partition in first]
+    return join_first(names, total=count - len(with_commit))
 
 
 def notes_on_unrecorded(
@@ -328,20 +249,30 @@ def notes_on_unrecorded(
     return (_UNRECORDED[query.name],) if query.name in _UNRECORDED else ()
 
 
+def _only_for(names: str, check: Callable[[SqlConnection, Values], tuple[str, ...]]) -> Check:
+    """Return a check that applies only to the queries in ``names``, which spaces separate."""
+    return lambda rows, query, values: check(rows, values) if query.name in names.split() else ()
+
+
+_LIMIT_CHECKS: Final = tuple(
+    partial(_notes_on_table_limit, limit) for limit in LIMITS if limit.queries
+)
 #: The checks are separate so that a front end with permissions per table can run each on its own:
 #: they read tables that the query itself does not.
 CHECKS: Final[tuple[Check, ...]] = (
+    _only_for(_SEARCHES, lambda rows, values: notes.notes_on_losses(rows, values.get("topic"))),
+    _only_for(
+        f"{_SEARCHES} orphan_contents orphan_directories copies",
+        lambda rows, _: notes.notes_on_unread_folders(rows),
+    ),
     notes_on_limit,
     notes_on_gaps,
-    notes_on_outdated_manifest,
-    notes_on_unknown_causes,
-    notes_on_compaction,
-    notes_on_rewritten_journal,
-    notes_on_unsearched,
-    notes_on_unassigned,
-    notes_on_uncommitted,
-    notes_on_lost_partitions,
-    notes_on_older_losses,
-    notes_on_unread_folders,
+    *_LIMIT_CHECKS,
+    _only_for("payload_search", _notes_on_unsearched),
+    _only_for("unread", _notes_on_unassigned),
+    _only_for("offsets_at", _notes_on_uncommitted),
+    _only_for(
+        "offset_losses", lambda rows, values: notes.notes_on_older_losses(rows, values.get("group"))
+    ),
     notes_on_unrecorded,
 )

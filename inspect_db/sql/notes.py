@@ -5,10 +5,11 @@ A query can succeed and still mislead. If the build stored only the first 100 by
 such cause, and returns sentences to show with the result: the build omitted data, data is lost, or
 the result has records that no consumer receives.
 
-For a built-in query, the front ends call :func:`notes_on_query`; ``limit_notes`` and ``search``
-call the functions for particular queries. For a user's SQL, they call :func:`notes_on_statement`
+For a built-in query, the front ends call :func:`notes_on_query`, and ``limit_notes`` calls the
+functions for particular queries. For a user's SQL, the front ends call :func:`notes_on_statement`
 and :func:`notes_on_escapes`. These do not parse the SQL, but look for tables and columns among its
-lower-case tokens (``words``). ``table_limits`` and ``gaps`` know what each table can lack.
+lower-case tokens (``words``). ``table_limits`` and ``gaps`` know what each table can lack, and the
+``scope`` says which topic or group was asked about.
 
 A database that was built from only a part of a log directory lacks some tables. So several checks
 first ask ``coverage_of``, which lists the available ones, or returns ``None`` if all are.
@@ -33,7 +34,8 @@ from inspect_db.sql import gaps
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
 from inspect_db.sql.lexer import sources_of, tables_of, tokens_of, words_of
-from inspect_db.sql.table_limits import LIMITS, MISSING_COMMITS, Limit
+from inspect_db.sql.scope import EVERYTHING, Scope
+from inspect_db.sql.table_limits import LIMITS, IncompleteNote, Limit
 from inspect_db.values import SqlValue, from_name
 
 #: The largest value of ``--payload-bytes``.
@@ -41,14 +43,17 @@ MAX_STORED_PAYLOAD_BYTES: Final = 1 << 20
 #: A statement can be much cheaper than a count of all records, so its note counts only this many.
 _MAX_COUNTED: Final = 10_000
 _NO_LIMIT: Final = -1
-#: One row for each payload of more than ``:size`` bytes, outside the topic ``:omitted``.
+#: One row for each payload of more than ``:size`` bytes in ``:topic``, unless that is ``:omitted``.
 _LONG_PAYLOADS: Final = """
 select 1 from "{0}".segments as s cross join "{0}"._record_rows as r using (file_id)
 where s.largest_record > :size and s.topic is not :omitted and r.payload_bytes > :size
+  and (:topic is null or s.topic = :topic)
 """
 #: The table of the records that transactions hold in the transaction journal.
 _STAGED: Final = "staged_records"
-_LONG_STAGED_PAYLOADS: Final = 'select 1 from "{0}".staged_records where payload_bytes > :size'
+_LONG_STAGED_PAYLOADS: Final = """
+select 1 from "{0}".staged_records where payload_bytes > :size and coalesce(topic = :topic, true)
+"""
 _WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
 #: The tables and views with the column ``unread``, the records that a group still has to read.
 _WITH_UNREAD: Final = frozenset(("committed_offsets", "consumer_lag", "group_partitions"))
@@ -60,17 +65,6 @@ _COMPARISON_ENDS: Final = frozenset(
 _LOST_OFFSETS: Final = """
 select topic, partition, records from damage
 where kind <> 'unreachable' and (:topic is null or topic = :topic)
-"""
-#: The *orphans*: topic directories that the manifest does not declare. If the manifest itself is
-#: missing, none is reported.
-_ORPHANS: Final = """
-select topic from "{0}".topics as t
-where declared = 0 and topic <> :internal and (:topic is null or topic = :topic)
-  and exists (select 1 from "{0}".segments where topic = t.topic and state = 'live' and records > 0)
-  and not exists (
-    select 1 from "{0}".findings where code = 'manifest_missing_with_persisted_topics'
-  )
-order by topic
 """
 _JOURNAL_QUERIES: Final = frozenset(("timeline", "transaction_history"))
 _OLDER_FRAMES_NOTE: Final = (
@@ -115,12 +109,6 @@ select path from files
 where class = 'foreign' and type <> 'directory' and size > 0
   and instr(cast(path as blob), cast('partition_' as blob))
 """
-
-
-class IncompleteNote(str):
-    """A note which says that a limit or a known loss has made the result incomplete."""
-
-    __slots__ = ()
 
 
 def format_groups(names: list[str]) -> str:
@@ -171,24 +159,6 @@ def notes_on_losses(connection: SqlConnection, topic: SqlValue = None) -> tuple[
     )
 
 
-def notes_on_orphans(
-    connection: SqlConnection, topic: SqlValue = None, schema: str = "main"
-) -> tuple[str, ...]:
-    """The note on a result about one topic or all, if it can have records of orphans."""
-    if coverage_of(connection, schema):
-        return ()
-    cursor = connection.execute(
-        _ORPHANS.format(schema), {"topic": topic, "internal": INTERNAL_TOPIC}
-    )
-    if not (names := [from_name(name) for (name,) in cursor]):
-        return ()
-    note = (
-        f"the result can include records of the orphaned director{'ies' if names[1:] else 'y'} "
-        f"{format_names(names)}, which no consumer receives. See the query orphan_directories."
-    )
-    return (note if schema == "main" else f"{schema}: {note}",)
-
-
 def find_unread_folders(connection: SqlConnection) -> list[str]:
     """Find the directories with segments that the build did not read, such as ``orders copy``.
 
@@ -204,8 +174,8 @@ def find_unread_folders(connection: SqlConnection) -> list[str]:
     )
 
 
-def notes_on_unread_folders(connection: SqlConnection, topic: SqlValue = None) -> tuple[str, ...]:
-    """The note on directories that were not read. They can have records of any ``topic``."""
+def notes_on_unread_folders(connection: SqlConnection) -> tuple[str, ...]:
+    """The note on directories that were not read. They can have records of any topic."""
     if not (folders := find_unread_folders(connection)):
         return ()
     several = len(folders) > 1
@@ -239,34 +209,9 @@ def notes_on_older_losses(connection: SqlConnection, group: SqlValue = None) -> 
     return (IncompleteNote(note),)
 
 
-def notes_on_lost_partitions(connection: SqlConnection, group: SqlValue = None) -> tuple[str, ...]:
-    """The note on a lag, if a partition of one group or of any has lost its log."""
-    sql = "select group_name from _group_totals where lost and coalesce(group_name = ?, 1)"
-    if not (groups := [from_name(name) for (name,) in connection.execute(sql, (group,))]):
-        return ()
-    note = (
-        f"the lag of {format_groups(groups)} is unknown in the partitions "
-        "whose place is no_log, because their logs are lost. There, 0 does not mean that all "
-        "records were read."
-    )
-    return (IncompleteNote(note),)
-
-
 def _read_schema_version(connection: SqlConnection) -> int:
     ((version,),) = connection.execute("select schema_version from build").fetchall()
     return int(version)
-
-
-def _notes_on_committed(connection: SqlConnection, sql: str) -> tuple[str, ...]:
-    """The notes on a statement that takes ``committed_records`` for what consumers receive."""
-    schemas = [schema for schema, table in tables_of(words_of(sql)) if table == "committed_records"]
-    known = {"main", *map(str.lower, _attached_schemas(connection))} if schemas else ()
-    return tuple(
-        note
-        for name in schemas
-        if name in known
-        for note in notes_on_orphans(connection, schema=name)
-    )
 
 
 def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
@@ -288,9 +233,9 @@ def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
     return ()
 
 
-def notes_on_statement(connection: SqlConnection, sql: str) -> tuple[str, ...]:
+def notes_on_statement(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
     """The notes on the result of any statement."""
-    return tuple(note for check in STATEMENT_CHECKS for note in check(connection, sql))
+    return tuple(note for check in STATEMENT_CHECKS for note in check(connection, sql, scope))
 
 
 def _find_tables_read(connection: SqlConnection, sql: str) -> dict[str, frozenset[str]]:
@@ -322,39 +267,46 @@ def _read_views(connection: SqlConnection, schema: str) -> dict[str, str]:
     return dict(connection.execute(sql).fetchall())
 
 
-def _label_incomplete(schema: str, note: str) -> IncompleteNote:
-    return IncompleteNote(note if schema == "main" else f"{schema}: {note}")
-
-
-def _notes_on_limit(limit: Limit, connection: SqlConnection, sql: str) -> tuple[str, ...]:
+def _notes_on_limit(
+    limit: Limit, connection: SqlConnection, sql: str, scope: Scope
+) -> tuple[str, ...]:
     """The notes on a statement that reads a table with this limit."""
+    if (
+        limit.columns
+        and not _has_star(words := words_of(sql))
+        and {*words}.isdisjoint(limit.columns)
+    ):
+        return ()
+    wider = [other for other in LIMITS[: LIMITS.index(limit)] if other.text == limit.text]
     return tuple(
-        _label_incomplete(schema, note)
+        note
         for schema, tables in _find_tables_read(connection, sql).items()
-        if not tables.isdisjoint(limit.tables) and (note := limit.describe(connection, schema))
+        if not tables.isdisjoint(limit.tables)
+        and all(tables.isdisjoint(other.tables) for other in wider)
+        and (note := limit.describe(connection, scope, schema))
     )
 
 
-def _notes_on_damaged_tables(connection: SqlConnection, sql: str) -> tuple[str, ...]:
-    return notes_on_damage(connection, _find_tables_read(connection, sql))
+def _notes_on_damaged_tables(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
+    return notes_on_damage(connection, _find_tables_read(connection, sql), scope)
 
 
 def notes_on_damage(
     connection: SqlConnection,
     tables_by_schema: Mapping[str, frozenset[str]],
-    topic: str | None = None,
+    scope: Scope = EVERYTHING,
     *,
     only_unreadable: bool = False,
 ) -> tuple[str, ...]:
-    """The notes on data that a statement would have read, but that is lost or unreadable.
-
-    ``topic`` is the only topic that the statement asks about, if that is known.
-    """
+    """The notes on data that a statement would have read, but that is lost or unreadable."""
     messages = []
     for schema, tables in tables_by_schema.items():
+        all_gaps = gaps.find_gaps(connection, schema)
+        has_topics = any(gap.topic not in {None, INTERNAL_TOPIC} for gap in all_gaps)
+        topic = _find_only_topic(connection, schema, scope, by_group=has_topics)
         relevant_gaps = [
             gap
-            for gap in gaps.find_gaps(connection, schema)
+            for gap in all_gaps
             if gap.affects(tables, topic) and (gap.is_unreadable or not only_unreadable)
         ]
         if relevant_gaps:
@@ -364,31 +316,48 @@ def notes_on_damage(
                 f"because of a problem in the log directory: {gaps.summarise_gaps(relevant_gaps)}. "
                 "See the query findings_by_code."
             )
-            messages.append(_label_incomplete(schema, note))
+            messages.append(IncompleteNote(note if schema == "main" else f"{schema}: {note}"))
     return tuple(messages)
 
 
-def _notes_on_build(connection: SqlConnection, sql: str) -> tuple[str, ...]:
+def _find_only_topic(
+    connection: SqlConnection, schema: str, scope: Scope, *, by_group: bool
+) -> str | None:
+    """Return the topic that was asked about, or ``by_group`` the only one that the group read."""
+    if isinstance(scope.topic, str | bytes):
+        return from_name(scope.topic)
+    if not by_group or scope.group is None or scope.transaction is not None:
+        return None
+    if coverage_of(connection, schema):
+        return None
+    sql = (
+        f"select distinct topic from \"{schema}\".group_lives where group_name = ? and topic <> ''"
+    )
+    match connection.execute(sql, (scope.group,)).fetchall():
+        case [row] if isinstance(row[0], str) and {"*", "?"}.isdisjoint(row[0]):
+            return row[0]
+    return None
+
+
+def _notes_on_build(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
     """The notes on a statement that reads what the build left out, or never had."""
     words = words_of(sql)
     attached = _attached_schemas(connection)
     other_schemas = sorted(name for name in attached if name.lower() in words)
     return (
-        *_notes_on_records(connection, words, {name.lower() for name in attached}),
-        *_notes_on_omissions(connection, words),
+        *_notes_on_records(connection, words, {name.lower() for name in attached}, scope),
+        *_notes_on_omissions(connection, words, scope),
         *_notes_on_partial_evidence(connection, other_schemas),
     )
 
 
-def _notes_on_omissions(connection: SqlConnection, words: list[str]) -> Iterator[str]:
+def _notes_on_omissions(connection: SqlConnection, words: list[str], scope: Scope) -> Iterator[str]:
     """Yield a note if the build left rows or values out of the tables that a statement reads."""
     tables = {table for schema, table in tables_of(words) if schema == "main"}
     if tables & {"records", "orphan_contents", "orphan_directories"}:
         yield from notes_on_unread_folders(connection)
     if "offset_losses" in tables:
-        yield from notes_on_older_losses(connection)
-    if tables & _WITH_UNREAD and (_has_star(words) or "unread" in words):
-        yield from notes_on_lost_partitions(connection)
+        yield from notes_on_older_losses(connection, scope.group)
     reads_settings = "topics" in tables and (_has_star(words) or _NEWER_SETTINGS & {*words})
     if reads_settings and _read_schema_version(connection) < 9 and not coverage_of(connection):
         yield OLDER_SETTINGS
@@ -400,19 +369,6 @@ def _attached_schemas(connection: SqlConnection) -> set[str]:
     except UnicodeDecodeError:  # a path is not UTF-8; only Datasette forbids this other form
         names = {name for (name,) in connection.execute("select name from pragma_database_list")}
     return names - {"main", "temp"}
-
-
-def note_on_missing_commits(
-    connection: SqlConnection, query: NamedQuery, values: Mapping[str, SqlValue]
-) -> str | None:
-    """The note on commits that are missing from the result, or ``None`` if there is no gap."""
-    if query.if_commits_are_missing is None:
-        return None
-    # A query has either a span of time or one ``moment``, and a ``group`` or a ``who``.
-    filters = {key: values.get(key, values.get("moment")) for key in ("since", "until")}
-    filters |= {"group": values.get("group", values.get("who")), "topic": values.get("topic")}
-    note = MISSING_COMMITS.describe(connection, "main", **filters)
-    return note and f"{note} {query.if_commits_are_missing}"
 
 
 def _notes_on_partial_evidence(
@@ -445,7 +401,7 @@ def _has_star(words: Sequence[str]) -> bool:
 
 
 def _notes_on_records(
-    connection: SqlConnection, words: list[str], attached: set[str]
+    connection: SqlConnection, words: list[str], attached: set[str], scope: Scope
 ) -> Iterator[str]:
     """Yield a note if a statement reads records or payloads that are missing or truncated."""
     for schema, table in tables_of(words):
@@ -453,7 +409,7 @@ def _notes_on_records(
             continue
         note = None
         if table in _WITH_PAYLOADS:
-            note = _note_on_view(connection, schema, table, words)
+            note = _note_on_view(connection, schema, table, words, scope.topic)
         elif table == "consumer_records" and _mentions_payload(words):
             note = (
                 "consumer_records has only the beginning of a payload, and only if the record is "
@@ -466,6 +422,7 @@ def _notes_on_records(
             connection,
             _LONG_PAYLOADS.format("main"),
             size=DEFAULT_LIMIT,
+            topic=scope.topic,
             omitted_topic=None,
             count_limit=_MAX_COUNTED,
         )
@@ -488,7 +445,7 @@ def _reads_with_default_limit(words: Sequence[str]) -> bool:
 
 
 def _note_on_view(
-    connection: SqlConnection, schema: str, view: str, words: Sequence[str]
+    connection: SqlConnection, schema: str, view: str, words: Sequence[str], topic: SqlValue
 ) -> str | None:
     """Return the note on a view of records, if the build left out records or payloads."""
     built = connection.execute(f'select records, payload_bytes from "{schema}".build')
@@ -500,12 +457,18 @@ def _note_on_view(
         )
     # If no payloads are stored, `select *` needs no note: the column is obviously empty.
     if _mentions_payload(words) or (stored_bytes and _has_star(words)):
-        return _note_on_payloads(connection, schema, view, is_search=False)
+        return _note_on_payloads(connection, schema, view, is_search=False, topic=topic)
     return None
 
 
 def _note_on_payloads(
-    connection: SqlConnection, schema: str, view: str, *, is_search: bool, condition: str = "true"
+    connection: SqlConnection,
+    schema: str,
+    view: str,
+    *,
+    is_search: bool,
+    topic: SqlValue = None,
+    condition: str = "true",
 ) -> str | None:
     """Return the note on payloads that the database has only in part, or ``None``.
 
@@ -521,6 +484,7 @@ def _note_on_payloads(
         connection,
         sql.format(schema),
         size=stored_bytes,
+        topic=topic,
         omitted_topic=INTERNAL_TOPIC if whole_or_null else None,
         count_limit=_NO_LIMIT if is_search else _MAX_COUNTED,
     )
@@ -550,10 +514,15 @@ def _note_on_payloads(
 
 
 def _describe_long_payloads(
-    connection: SqlConnection, sql: str, size: int, omitted_topic: str | None, count_limit: int
+    connection: SqlConnection,
+    sql: str,
+    size: int,
+    topic: SqlValue,
+    omitted_topic: str | None,
+    count_limit: int,
 ) -> str:
     """The number of payloads above ``size`` in words, or an empty text if there are none."""
-    values = {"size": size, "omitted": omitted_topic, "most": count_limit}
+    values = {"size": size, "topic": topic, "omitted": omitted_topic, "most": count_limit}
     ((count,),) = connection.execute(f"select count(*) from ({sql} limit :most)", values).fetchall()
     if not count:
         return ""
@@ -563,9 +532,8 @@ def _describe_long_payloads(
 
 #: The parts of :func:`notes_on_statement`. Like ``limit_notes.CHECKS``, they are separate for a
 #: front end with permissions per table.
-STATEMENT_CHECKS: Final[tuple[Callable[[SqlConnection, str], tuple[str, ...]], ...]] = (
+STATEMENT_CHECKS: Final[tuple[Callable[[SqlConnection, str, Scope], tuple[str, ...]], ...]] = (
     _notes_on_build,
-    _notes_on_committed,
     _notes_on_damaged_tables,
-    *(partial(_notes_on_limit, limit) for limit in LIMITS),
+    *(partial(_notes_on_limit, limit) for limit in LIMITS if limit.tables),
 )

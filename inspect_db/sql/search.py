@@ -22,7 +22,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -54,13 +54,6 @@ _LOG_QUERIES: Final = {
     "payload_search": " with this text",
     "transaction_outcomes": "",
 }
-#: Each returns the notes on one problem of the searched logs. They are separate because each reads
-#: other tables, for which a user of the web pages may lack the permission.
-LOG_NOTE_CHECKS: Final = (
-    notes.notes_on_losses,
-    notes.notes_on_orphans,
-    notes.notes_on_unread_folders,
-)
 #: A note names at most this many files.
 _MAX_LISTED_FILES: Final = 3
 #: One statement copies the rows at this many positions.
@@ -71,7 +64,8 @@ _POSITIONS_PER_STATEMENT: Final = 100
 class SearchResult:
     """The result of a search. ``stopped`` is true if a limit has ended the search.
 
-    ``gaps`` are those of the ``notes`` that say what was not searched.
+    ``gaps`` are those of the ``notes`` that say what was not searched. ``values`` has the stored
+    form of the parameters.
     """
 
     columns: tuple[str, ...]
@@ -79,6 +73,7 @@ class SearchResult:
     notes: tuple[str, ...]
     stopped: bool = False
     gaps: tuple[str, ...] = ()
+    values: Mapping[str, SqlValue] = field(default_factory=dict)
 
 
 def is_search(query: NamedQuery, arguments: Mapping[str, object]) -> bool:
@@ -128,6 +123,7 @@ def run_search(
             notes=(*stop_notes, *messages),
             stopped=bool(stop_notes),
             gaps=stop_notes,
+            values=values,
         )
     text = arguments["text"]
     # Validate the other parameters. Empty bytes stand in for the text, because validation would
@@ -155,6 +151,7 @@ def run_search(
         notes=tuple(messages),
         stopped=bool(search.stop_note),
         gaps=gaps,
+        values=values,
     )
 
 
@@ -403,27 +400,6 @@ class _Search:
                 "to the end, such as "
                 f"{from_name(paths[0][0])}. The unread records were not searched."
             )
-
-
-def notes_on_logs(
-    connection: SqlConnection,
-    note: Callable[[SqlConnection, SqlValue], tuple[str, ...]],
-    query: NamedQuery,
-    arguments: Mapping[str, SqlName],
-    *,
-    escaped: bool = False,
-) -> tuple[str, ...]:
-    """A ``note`` of :data:`LOG_NOTE_CHECKS` about the topics that were searched, if any."""
-    if query.name not in {"records_of_key", "payload_search"}:
-        return ()
-    if "topic" not in arguments:
-        return note(connection, None)
-    topic = {"topic": arguments["topic"]}
-    # Any query with only the parameter ``topic`` would do. It resolves the topic's name.
-    _, values, _ = checks.validate_query(
-        connection, named_queries()["damage"], topic, escaped=escaped
-    )
-    return note(connection, values["topic"])
 
 
 def notes_on_journal(

@@ -33,6 +33,7 @@ from inspect_db.schema.coverage import explain_unavailable_column, missing_evide
 from inspect_db.sql import checks, functions, limit_notes, notes, parameters, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
 from inspect_db.sql.lexer import split_statements, tables_of, words_of
+from inspect_db.sql.scope import read_statement_scope
 from inspect_db.values import SqlName, SqlValue, from_name
 
 #: A named query, a table, or SQL.
@@ -171,9 +172,10 @@ def _run_named_query(
     connection: apsw.Connection, query: NamedQuery, arguments: Mapping[str, Any]
 ) -> QueryResult:
     reader = functions.reader_of(connection)
-    values: dict[str, SqlValue] = {}
+    values: Mapping[str, SqlValue]
     if search.is_search(query, arguments):
         search_result = search.run_search(connection, reader, query, arguments)
+        values = search_result.values
         result = QueryResult(
             search_result.columns,
             _translate_errors(search_result.rows),
@@ -187,8 +189,6 @@ def _run_named_query(
         messages += notes.notes_on_query(connection, query, values)
         result = QueryResult(*execute(connection, query.sql, values), tuple(messages), query.answer)
     extra_notes = search.notes_on_journal(connection, reader, query, arguments)
-    for note in search.LOG_NOTE_CHECKS:
-        extra_notes += search.notes_on_logs(connection, note, query, arguments)
     for check in limit_notes.CHECKS:
         extra_notes += check(connection, query, values)
     return replace(result, notes=(*result.notes, *extra_notes))
@@ -206,7 +206,7 @@ def _run_statement(
     messages = (
         *adapted.notes,
         *notes.notes_on_escapes(sql, values),
-        *notes.notes_on_statement(connection, sql),
+        *notes.notes_on_statement(connection, sql, read_statement_scope(sql, values)),
     )
     # If a table has a named query of the same name, take the important columns from that query.
     same_named_queries = (named_queries().get(table) for _, table in tables_of(words_of(sql)))

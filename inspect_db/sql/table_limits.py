@@ -1,56 +1,87 @@
-"""Say what the files behind a table no longer show, for any statement that reads this table.
+"""Say what the files no longer show, for any statement, named query or page that depends on it.
 
-Compaction removes old commits, so ``select … from offset_losses`` can have no row for a group that
-lost its offsets. Each such :class:`Limit` lists the tables and views that it affects, and
-``notes.notes_on_statement`` applies it to the tables of a statement. The ``where`` clause is not
-analysed, so a note names the groups or topics. Damage is the subject of :mod:`inspect_db.sql.gaps`.
+Compaction removes old commits, so ``offset_history`` can lack rows. Each such :class:`Limit` lists
+the tables and the named queries that it affects, and :data:`LIMITS` has them all. A page takes the
+limits of the query that it shows. Damage is the subject of :mod:`inspect_db.sql.gaps`.
 
-Named queries run the same SQL with their parameters as filters, which gives narrower notes.
+A limit's SQL selects the affected groups or topics. It keeps to the :class:`Scope` that was asked
+about, whose fields are its parameters, and leaves out those for which the files rule a loss out.
+
+A query that describes the files as they are, such as ``space``, has no limit although its tables
+have. ``tests/inspector/sql/test_one_rule.py`` lists every such difference with its reason.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Final
 
+from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.finding_limits import format_names
 from cursus.replay.partial import ONE_TOPIC, REPORTS
 from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import require_group_filter
-from inspect_db.values import SqlValue, from_name
+from inspect_db.sql.scope import EVERYTHING, Scope
+from inspect_db.values import from_name
 
-_NO_FILTERS: Final = dict.fromkeys(("group", "topic", "id", "since", "until"))
+
+class IncompleteNote(str):
+    """A note which says that a limit or a known loss has made the result incomplete."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """A reason why ``tables`` can be incomplete or outdated.
+    """A reason why ``tables`` and the named ``queries`` can be incomplete or misleading.
 
-    ``sql`` selects the affected names from the schema ``{0}``. They replace ``{names}`` in
-    ``text``, where ``{s}`` is the ending of a plural.
+    ``sql`` selects the affected names from the schema ``{0}``, and optionally a remark on each.
+    They replace ``{names}`` in ``text``, where ``{s}`` and ``{ies}`` are the endings of a plural.
     """
 
     tables: tuple[str, ...]
+    queries: tuple[str, ...]
     sql: str
     text: str
+    #: If there are any, the limit affects only a statement that reads one of these columns.
+    columns: tuple[str, ...] = ()
+    omits_rows: bool = True
+    #: The note on a named query then ends with the line "if commits are missing" of its header.
+    omits_commits: bool = False
 
     def describe(
-        self, connection: SqlConnection, schema: str = "main", **filters: SqlValue
+        self, connection: SqlConnection, scope: Scope = EVERYTHING, schema: str = "main"
     ) -> str | None:
-        """Return the note, or ``None`` if the database does not have this limit."""
-        sql = self.sql if filters.get("group") is None else require_group_filter(self.sql)
+        """Return the note, or ``None`` if the database does not have this limit in ``scope``."""
+        sql = self.sql if scope.group is None else require_group_filter(self.sql)
+        values = {key: value for key, value in asdict(scope).items() if key != "quoted"}
         try:
-            rows = connection.execute(sql.format(schema), _NO_FILTERS | filters).fetchall()
+            rows = connection.execute(sql.format(schema), values).fetchall()
         except Exception as error:  # sqlite3 and apsw have no common error class
             if missing_evidence_message(error) is None:
                 raise
             return None  # every result from partial evidence has a note of its own
-        if not (names := [from_name(name) for (name,) in rows]):
+        remarks = {from_name(name): f" ({rest[0]})" if rest else "" for name, *rest in rows}
+        if not remarks:
             return None
-        return self.text.format(names=format_names(names), s="s" if names[1:] else "")
+        names = sorted(remarks, key=lambda name: name not in scope.quoted)
+        note = self.text.format(
+            names=format_names(names, remarks),
+            s="s" if names[1:] else "",
+            ies="ies" if names[1:] else "y",
+        )
+        return self.label(note if schema == "main" else f"{schema}: {note}")
+
+    def label(self, note: str) -> str:
+        """Give a note the class that says whether rows are missing."""
+        return IncompleteNote(note) if self.omits_rows else note
 
 
+#: For the lifecycle records of one group: does one name the topic or a pattern, or none any topic?
+_MAY_HAVE_READ_TOPIC: Final = """(
+    :topic is null or coalesce(max(nullif(topic, '') = :topic or topic glob '*[*?]*'), true)
+)"""
 #: The groups with missing commits. The revisions of a group, topic and epoch are consecutive, and
 #: so are the epochs of a group. So a gap shows that commits are gone, and the records around the
 #: gap show when they were made. Without a span of time, every gap counts. An unknown time never
@@ -58,15 +89,15 @@ class Limit:
 #:
 #: Commits and registrations can be in different partitions, which are compacted separately. So all
 #: commits of an ended epoch can be gone without such a gap, which the last part looks for.
-_GROUPS_WITH_GAPS: Final = """
+_GROUPS_WITH_GAPS: Final = f"""
 with runs as materialized (
     select *, (
-        select revision from "{0}".snapshots
+        select revision from "{{0}}".snapshots
         where (group_name, topic, epoch) = (r.group_name, r.topic, r.epoch)
           and revision < r.first_revision and state <> 'deleted'
         order by revision desc limit 1
     ) as previous
-    from "{0}".snapshot_runs as r
+    from "{{0}}".snapshot_runs as r
     where +first_revision > 1 -- with the plus, SQLite reads the index of runs, not every commit
       and (:group is null or group_name = :group) and (:topic is null or topic = :topic)
 )
@@ -74,63 +105,112 @@ select group_name from runs as r
 where first_revision - 1 > coalesce(previous, 0)
   and first_revision - 1 > (
     select coalesce(max(i.revision), 0)
-    from "{0}".lifecycle_records as l
-    join "{0}".initial_offsets as i using (file_id, position)
+    from "{{0}}".lifecycle_records as l
+    join "{{0}}".initial_offsets as i using (file_id, position)
     where (l.group_name, i.topic, l.epoch) = (r.group_name, r.topic, r.epoch)
   )
   and coalesce(:since < first_committed_at, true)
   and coalesce(:until >= coalesce(
-    (select min(committed_at) from "{0}".snapshots
+    (select min(committed_at) from "{{0}}".snapshots
      where (group_name, topic, epoch, revision) = (r.group_name, r.topic, r.epoch, r.previous)),
-    (select min(written_at) from "{0}".lifecycle_records
+    (select min(written_at) from "{{0}}".lifecycle_records
      where (group_name, epoch) = (r.group_name, r.epoch))
   ), true)
 union
-select group_name from "{0}".lifecycle_records as l
+select group_name from "{{0}}".lifecycle_records as l
 where epoch > 1 and (:group is null or group_name = :group)
   and not exists (
-    select 1 from "{0}".lifecycle_records where group_name = l.group_name and epoch <= 1
+    select 1 from "{{0}}".lifecycle_records where group_name = l.group_name and epoch <= 1
   )
 group by group_name
-having coalesce(:since < min(written_at), true)
+having coalesce(:since < min(written_at), true) and {_MAY_HAVE_READ_TOPIC}
 union
-select group_name from "{0}".group_lives as l
+select group_name from "{{0}}".group_lives as l
 where state = 'over' and commits = 0
   and (:group is null or group_name = :group) and (:topic is null or topic = :topic)
   and coalesce(:since < ended, true) and coalesce(:until >= began, true)
   and exists (
-    select 1 from "{0}".snapshot_runs where (group_name, topic) = (l.group_name, l.topic)
+    select 1 from "{{0}}".snapshot_runs where (group_name, topic) = (l.group_name, l.topic)
   )
   and exists (
-    select 1 from "{0}".files where topic = '__consumer_offsets' and marker_bytes is not null
+    select 1 from "{{0}}".files where topic = '__consumer_offsets' and marker_bytes is not null
   )
-order by group_name
 """
 
 MISSING_COMMITS: Final = Limit(
     tables=(
         *("consumer_records", "snapshots", "snapshot_offsets", "snapshot_runs", "offset_history"),
-        *("offset_revisions", "offset_losses", "group_lives", "lifecycle_epochs", "events"),
+        *("offset_revisions", "group_lives", "events"),
     ),
-    sql=_GROUPS_WITH_GAPS,
+    queries=("forward_steps", "group_lives", "offset_history", "offsets_at", "timeline"),
+    sql=f"""
+    select group_name from ({_GROUPS_WITH_GAPS})
+    where coalesce(:kind not in ('transaction', 'abort'), true)
+    order by group_name
+    """,
     text="earlier revisions of group{s} {names} are no longer on disk, usually because "
     "compaction has removed them.",
+    omits_commits=True,
+)
+#: A group in epoch 1 was never deleted, and a broker lets no offset move back. So it has lost no
+#: offset and has no commit of an ended epoch, whatever compaction has removed.
+_HAD_EARLIER_EPOCH: Final = "epoch is not 1"
+_AMONG_GROUPS: Final = """
+select group_name from ({gaps}) as gaps
+where not exists (
+    select 1 from "{{0}}".consumer_groups as g
+    where g.group_name = gaps.group_name and not ({condition})
+)
+order by group_name
+"""
+_MISSING_COMMITS_OF_EPOCHS: Final = replace(
+    MISSING_COMMITS,
+    tables=("offset_losses", "lifecycle_epochs"),
+    queries=("offset_losses", "topic_history", "late_commits", "ignored_commits"),
+    sql=_AMONG_GROUPS.format(gaps=_GROUPS_WITH_GAPS, condition=_HAD_EARLIER_EPOCH),
+)
+#: Only where records are gone does it matter when a group passed them.
+_MISSING_COMMITS_AT_LOSSES: Final = replace(
+    MISSING_COMMITS,
+    tables=(),
+    queries=("never_received",),
+    sql=_AMONG_GROUPS.format(
+        gaps=_GROUPS_WITH_GAPS,
+        condition=f"""
+        {_HAD_EARLIER_EPOCH} or g.topic glob '*[*?]*'
+        or exists (select 1 from "{{0}}".partitions where topic = g.topic and base_offset > 0)
+        or exists (select 1 from "{{0}}".damage where topic = g.topic)
+        """,
+    ),
+)
+_MISSING_COMMITS_BEFORE_STALLS: Final = replace(
+    MISSING_COMMITS,
+    tables=(),
+    queries=("stalled_partitions",),
+    sql="""
+    select distinct group_name from "{0}"._stalls
+    where at_least and (:group is null or group_name = :group) order by group_name
+    """,
 )
 _MISSING_EPOCHS: Final = Limit(
     tables=("lifecycle_records",),
-    sql="""
-    select group_name from "{0}".lifecycle_records
-    group by group_name having count(distinct epoch) < max(epoch) order by group_name
+    queries=(),
+    sql=f"""
+    select group_name from "{{0}}".lifecycle_records where :group is null or group_name = :group
+    group by group_name having count(distinct epoch) < max(epoch) and {_MAY_HAVE_READ_TOPIC}
+    order by group_name
     """,
     text="earlier registrations or tombstones of group{s} {names} are no longer on disk, usually "
     "because compaction has removed them.",
 )
 #: The revisions of a transactional ID begin with 1.
-REWRITTEN_JOURNAL: Final = Limit(
-    tables=("journal_frames", "staged_records", "transaction_partitions", "events"),
+_REWRITTEN_JOURNAL: Final = Limit(
+    tables=("journal_frames", "staged_records", "events"),
+    queries=("timeline", "transaction_history", "journal_records"),
     sql="""
     select transactional_id from "{0}".journal_frames
-    where kind <> 'watermark' and (:id is null or transactional_id = :id)
+    where kind <> 'watermark' and (:transaction is null or transactional_id = :transaction)
+      and coalesce(:kind in ('transaction', 'abort'), true)
     group by transactional_id
     having min(revision) > 1 and coalesce(:since < min(updated_at), true)
     order by transactional_id
@@ -138,42 +218,131 @@ REWRITTEN_JOURNAL: Final = Limit(
     text="the journal no longer has the earlier states of {names}, usually because compaction "
     "has removed them.",
 )
-#: If retention cannot have removed the start of a log, the table ``damage`` has these offsets.
+#: The topics whose earlier records were removed on purpose, with the causes. If retention cannot
+#: have removed the start of a log, the table ``damage`` has these offsets. An orphan is usually a
+#: copy of a topic, so its truncation counts only if it was asked about. Orphans come last.
 _SHORTENED_TOPICS: Final = """
-select topic from "{0}".partitions as p
-where base_offset > 0 and not exists (
-    select 1 from "{0}".damage as d
-    where (d.topic, d.partition) = (p.topic, p.partition) and d.first_offset = 0
+select topic, rtrim(
+    iif(truncated, 'truncation, ', '') || iif(expired, 'probably retention, ', '')
+    || iif(compacted, 'compaction', ''), ', '
+) as causes
+from (
+    select topic, declared,
+        coalesce(lifecycle_epoch, iif(declared is null or topic = :topic, marker_epoch, 1)) > 1
+            as truncated,
+        exists (
+            select 1 from "{0}".partitions as p
+            where p.topic = t.topic and base_offset > 0 and not exists (
+                select 1 from "{0}".damage as d
+                where (d.topic, d.partition) = (p.topic, p.partition) and d.first_offset = 0
+            )
+        ) as expired,
+        topic in (select topic from "{0}".segments where compacted) as compacted
+    from "{0}".topics as t
+    where (:topic is null or topic = :topic) and {condition}
 )
-union
-select topic from "{0}".segments where compacted
-order by topic
+where truncated or expired or compacted
+order by declared is 0, topic
 """
+_IS_APPLICATION_TOPIC: Final = f"(topic <> '{INTERNAL_TOPIC}' or topic is :topic)"
 _REMOVED_RECORDS: Final = Limit(
     tables=("records", "largest_records"),
-    sql=_SHORTENED_TOPICS,
-    text="earlier records of topic{s} {names} are no longer in the log, usually because "
-    "retention or compaction has removed them.",
+    queries=(),
+    sql=_SHORTENED_TOPICS.replace("{condition}", "true"),
+    text="earlier records of topic{s} {names} are no longer in the log.",
 )
-REMOVED_APPLICATION_RECORDS: Final = replace(
+_REMOVED_APPLICATION_RECORDS: Final = replace(
     _REMOVED_RECORDS,
-    tables=("committed_records", "transaction_partitions", "producers", "producer_gaps"),
-    sql=f"select topic from ({_SHORTENED_TOPICS}) where topic <> '__consumer_offsets'",
+    tables=("committed_records", "producers", "producer_gaps"),
+    queries=("records_of_key", "payload_search", "keys_with_most_versions", "producer_gaps"),
+    sql=_SHORTENED_TOPICS.replace("{condition}", _IS_APPLICATION_TOPIC),
+)
+_REMOVED_EVENTS: Final = replace(
+    _REMOVED_RECORDS,
+    tables=("aggregates",),
+    sql=_SHORTENED_TOPICS.replace("{condition}", "event_sourcing"),
+)
+#: If the journal still has the first state of an ID, it names every topic that this ID has written
+#: to. Before schema 7, it names only those whose records remain.
+_REMOVED_TRANSACTIONS: Final = replace(
+    _REMOVED_RECORDS,
+    tables=("transaction_partitions",),
+    queries=("transaction_outcomes",),
+    sql=_SHORTENED_TOPICS.replace(
+        "{condition}",
+        f"""
+        {_IS_APPLICATION_TOPIC} and (
+            exists (select 1 from "{{0}}".journal_frames)
+            or exists (select 1 from "{{0}}".transaction_partitions)
+        ) and (
+            select coalesce(
+                min(revision) > 1 or (select schema_version from "{{0}}".build) < 7
+                or max(instr(',' || coalesce(topics, '') || ',', ',' || t.topic || ',')),
+                true
+            )
+            from "{{0}}".journal_frames where :transaction is not null
+              and transactional_id = :transaction
+        )
+        """,
+    ),
+)
+#: Only the groups of a topic show that it was deleted.
+_RECREATED_TOPICS: Final = Limit(
+    tables=(
+        *(*_REMOVED_RECORDS.tables, *_REMOVED_APPLICATION_RECORDS.tables),
+        *_REMOVED_TRANSACTIONS.tables,
+    ),
+    queries=(*_REMOVED_APPLICATION_RECORDS.queries, *_REMOVED_TRANSACTIONS.queries),
+    sql="""
+    select distinct topic from "{0}".offset_losses
+    where cause = 'topic_recreated' and (:topic is null or topic = :topic) order by topic
+    """,
+    text="somebody has probably deleted and recreated topic{s} {names}, which removed the earlier "
+    "records. See the query topic_history.",
 )
 _EARLY_TRANSACTIONS: Final = Limit(
     tables=("incomplete_transactions",),
-    sql="""
-    select distinct topic from "{0}".partitions
-    where base_offset > 0 and topic <> '__consumer_offsets'
-      and exists (select 1 from "{0}".findings where code = 'early_transactions_unchecked')
+    queries=(),
+    sql=f"""
+    select distinct topic from "{{0}}".partitions
+    where base_offset > 0 and topic <> '{INTERNAL_TOPIC}' and (:topic is null or topic = :topic)
+      and exists (select 1 from "{{0}}".findings where code = 'early_transactions_unchecked')
     order by topic
     """,
     text="the oldest records of topic{s} {names} are gone, usually because of retention. "
     "Transactions that wrote them may be incomplete too.",
 )
-#: Deleting a topic deletes its groups first. So an orphan with a live group is a newer topic.
-OUTDATED_MANIFEST: Final = Limit(
+#: An *orphan* is a topic directory that the manifest does not declare. If the manifest itself is
+#: missing, none is reported.
+_ORPHANS: Final = Limit(
+    tables=("committed_records",),
+    queries=("records_of_key", "payload_search"),
+    sql=f"""
+    select topic from "{{0}}".topics as t
+    where declared = 0 and topic <> '{INTERNAL_TOPIC}' and (:topic is null or topic = :topic)
+      and exists (
+        select 1 from "{{0}}".segments as s
+        where topic = t.topic and state = 'live' and records > 0 and (:key is null or exists (
+            select 1 from "{{0}}".records where file_id = s.file_id and key = :key
+        ))
+      )
+      and not exists (
+        select 1 from "{{0}}".findings where code = 'manifest_missing_with_persisted_topics'
+      )
+    order by topic
+    """,
+    text="the result can include records of the orphaned director{ies} {names}, which no consumer "
+    "receives. See the query orphan_directories.",
+    omits_rows=False,
+)
+#: Deleting a topic deletes its groups first. So an orphan with a live group is a newer topic. One
+#: such topic casts doubt on the whole manifest, so this limit applies in every scope.
+_OUTDATED_MANIFEST: Final = Limit(
     tables=("topics", "orphan_directories", "orphan_contents"),
+    queries=(
+        *("topics", "orphan_directories", "orphan_contents"),
+        *("groups_of_missing_topics", "topic_history"),
+    ),
     sql="""
     select topic from "{0}".topics
     where declared and (undeclared_partitions > 0 or marker_epoch > lifecycle_epoch)
@@ -185,12 +354,16 @@ OUTDATED_MANIFEST: Final = Limit(
     text="the manifest may be older than the files of topic{s} {names}. If so, the settings and "
     "the epoch of any topic can be outdated, and an orphan can be a topic in use. See the "
     "query findings_by_code.",
+    omits_rows=False,
 )
 _UNASSIGNED_PARTITIONS: Final = Limit(
     tables=("group_partitions", "consumer_lag"),
+    queries=(),
     sql="""
     select group_name from "{0}".consumer_groups as g
-    where state = 'live' and partition_count > 0 and partition_count < iif(
+    where (:group is null or group_name = :group)
+      and (:topic is null or topic = :topic or topic glob '*[*?]*')
+      and state = 'live' and partition_count > 0 and partition_count < iif(
         topic glob '*[*?]*',
         (select max(partitions_on_disk) from "{0}".topics as t
          where t.topic glob replace(substr(g.topic, 1, 10000), '[', '[[]')
@@ -203,26 +376,52 @@ _UNASSIGNED_PARTITIONS: Final = Limit(
     "They are never read, and do not count as lag. See the query never_received.",
 )
 #: Only the manifest or the topic's directory can turn ``group_deleted`` into a more exact cause.
-UNKNOWN_CAUSES: Final = Limit(
+_UNKNOWN_CAUSES: Final = Limit(
     tables=("offset_losses",),
+    queries=("offset_losses",),
     sql=f"""
     select distinct l.topic from "{{0}}".findings as f cross join "{{0}}".offset_losses as l
     where f.finding_id = 1 and f.code in ('{REPORTS}', '{ONE_TOPIC}')
       and l.cause = 'group_deleted' and (:group is null or l.group_name = :group)
+      and (:topic is null or l.topic = :topic)
     order by l.topic
     """,
     text="the evidence does not show whether somebody truncated or deleted topic{s} {names}. "
     "Either also deletes a topic's groups, and appears here as the cause group_deleted.",
+    omits_rows=False,
+)
+_LOST_PARTITIONS: Final = Limit(
+    tables=("committed_offsets", "consumer_lag", "group_partitions"),
+    columns=("unread",),
+    queries=("unread", "stalled_partitions"),
+    sql="""
+    select group_name from "{0}"._group_totals
+    where lost and (:group is null or group_name = :group) and (:topic is null or exists (
+        select 1 from "{0}".group_partitions as p
+        where (p.group_name, p.topic, p.place) = (_group_totals.group_name, :topic, 'no_log')
+    ))
+    """,
+    text="the lag of group{s} {names} is unknown in the partitions whose place is no_log, because "
+    "their logs are lost. There, 0 does not mean that all records were read.",
 )
 
+#: Of the limits with one text, a statement gets only the first that applies, so the widest leads.
 LIMITS: Final = (
-    UNKNOWN_CAUSES,
+    _ORPHANS,
+    _UNKNOWN_CAUSES,
     _UNASSIGNED_PARTITIONS,
+    _LOST_PARTITIONS,
     MISSING_COMMITS,
+    _MISSING_COMMITS_OF_EPOCHS,
+    _MISSING_COMMITS_AT_LOSSES,
+    _MISSING_COMMITS_BEFORE_STALLS,
     _MISSING_EPOCHS,
-    REWRITTEN_JOURNAL,
+    _REWRITTEN_JOURNAL,
     _REMOVED_RECORDS,
-    REMOVED_APPLICATION_RECORDS,
+    _REMOVED_APPLICATION_RECORDS,
+    _REMOVED_EVENTS,
+    _REMOVED_TRANSACTIONS,
+    _RECREATED_TOPICS,
     _EARLY_TRANSACTIONS,
-    OUTDATED_MANIFEST,
+    _OUTDATED_MANIFEST,
 )

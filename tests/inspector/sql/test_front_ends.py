@@ -152,7 +152,7 @@ def test_each_front_end_warns_and_refuses(front_end):
         assert "the folder of one topic" in note
     response = front_end("compacted", "select payload from committed_records limit 1", {})
     assert ["--payload-bytes" in note for note in response.notes] == [True, False]
-    assert "retention or compaction" in response.notes[1]
+    assert "no longer in the log" in response.notes[1]
     assert front_end("whole", "select payload from committed_records limit 1", {}).notes == ()
 
 

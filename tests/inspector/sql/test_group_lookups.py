@@ -7,6 +7,7 @@ import pytest
 from support.database_help import database_of
 
 from inspect_db.pages.stalls import list_stalls
+from inspect_db.sql.scope import Scope
 from inspect_db.sql.table_limits import MISSING_COMMITS
 
 ADD_10000_GROUPS = """
@@ -22,7 +23,11 @@ analyze;
 """
 
 
-@pytest.mark.parametrize("look_up", [list_stalls, MISSING_COMMITS.describe])
+def describe_missing_commits(connection, group):
+    return MISSING_COMMITS.describe(connection, Scope(group=group))
+
+
+@pytest.mark.parametrize("look_up", [list_stalls, describe_missing_commits])
 def test_a_lookup_takes_fewer_steps_than_there_are_groups(look_up):
     with closing(sqlite3.connect(":memory:")) as connection:
         with closing(sqlite3.connect(database_of("small-healthy"))) as source:

@@ -6,11 +6,12 @@ from support import database_help as help_
 from support.sent_evidence import run_inspector
 
 from inspect_db.sql.catalogue import get
-from inspect_db.sql.notes import note_on_missing_commits
+from inspect_db.sql.scope import read_query_scope
+from inspect_db.sql.table_limits import MISSING_COMMITS
 
 
 def note(rows, query, given):
-    return note_on_missing_commits(rows, query, query.bind(given))
+    return MISSING_COMMITS.describe(rows, read_query_scope(query.bind(given)))
 
 
 def day(number):
@@ -25,14 +26,16 @@ def compacted():
         "create table snapshots (group_name, topic, epoch, revision, committed_at, state);"
         "create view snapshot_runs as select *, revision as first_revision, "
         "revision as last_revision, committed_at as first_committed_at from snapshots;"
-        "create table lifecycle_records (group_name, epoch, written_at, file_id, position);"
+        "create table lifecycle_records (group_name, epoch, written_at, file_id, position, topic);"
         "create table group_lives (group_name, topic, state, commits, began, ended);"
         "create table files (topic, marker_bytes);"
         "create table initial_offsets (file_id, position, topic, revision)"
     )
     kept = {("g", 1): (3, 4, 7), ("whole", 1): (1, 2), ("late", 3): (1,)}
     for (group, epoch), revisions in kept.items():
-        rows.execute("insert into lifecycle_records values (?, ?, ?, 0, 0)", (group, epoch, day(5)))
+        rows.execute(
+            "insert into lifecycle_records values (?, ?, ?, 0, 0, 't')", (group, epoch, day(5))
+        )
         rows.executemany(
             "insert into snapshots values (?, 't', ?, ?, ?, 'live')",
             [(group, epoch, number, day(10 + number)) for number in revisions],

@@ -15,7 +15,7 @@ from inspect_db.schema import schema_objects
 HEALTHY, DAMAGED = "small-healthy", "damaged-missing-segment"
 CAUSES = {
     "commits": "earlier revisions of",
-    "expiry": "retention or compaction",
+    "expiry": "no longer in the log",
     "damage": "because of a problem",
     "time": "two different forms",
 }
@@ -91,9 +91,9 @@ def test_every_table_that_loses_rows_to_compaction_or_retention_has_a_note(tmp_p
     with inspect_db.open(tmp_path / "a.db") as before, inspect_db.open(tmp_path / "b.db") as after:
         for table in schema_objects().keys() - about_files:
             whole, cut = (side.sql(f"select count(*) from {table}") for side in (before, after))
-            assert whole.notes == (), table
+            assert all("(truncation)" in note for note in whole.notes), table
             if cut.rows < whole.rows:
-                noted[table] = bool(cut.notes)
+                noted[table] = cut.notes != whole.notes
     assert noted.keys() >= {"offset_losses", "lifecycle_records", "committed_records"}
     assert [table for table, has_note in noted.items() if not has_note] == []
 

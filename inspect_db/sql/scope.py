@@ -1,0 +1,141 @@
+"""Find out which topic, group or transaction a query asks about, so that notes can keep to it.
+
+A named query or a page selects by its parameters. A statement is not parsed, so it selects only if
+an equality leaves no doubt: it reads one table, and ``topic = 'orders'`` is a condition that every
+row must meet. Any other statement gets the notes on the whole table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from inspect_db.schema import schema_objects
+from inspect_db.sql.lexer import literals_of, sources_of, tokens_of, words_of
+from inspect_db.values import SqlName, SqlValue, from_name, to_sql_name
+
+#: The fields of a scope that each column selects. In ``events``, ``who`` can be either.
+_FIELDS: Final = {
+    "topic": ("topic",),
+    "group_name": ("group",),
+    "transactional_id": ("transaction",),
+    "who": ("group", "transaction"),
+}
+#: With one of these words, a row need not meet every condition, or can come from elsewhere.
+_WIDENING: Final = frozenset(("or", "not", "join", "with", "values"))
+_AFTER_WHERE: Final = frozenset(("group", "having", "window", "order", "limit", ";"))
+_DEPTH: Final = {"(": 1, "case": 1, ")": -1, "end": -1}
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """What was asked, in stored form. ``None`` selects everything.
+
+    ``kind`` is a kind of event, and ``since`` and ``until`` are times. The names that a statement
+    has ``quoted`` select nothing, but a note lists them first.
+    """
+
+    topic: SqlValue = None
+    group: SqlValue = None
+    transaction: SqlValue = None
+    key: SqlValue = None
+    kind: SqlValue = None
+    since: SqlValue = None
+    until: SqlValue = None
+    quoted: frozenset[str] = frozenset()
+
+
+EVERYTHING: Final = Scope()
+
+
+def read_query_scope(values: Mapping[str, SqlValue]) -> Scope:
+    """Return what the parameters of a named query select."""
+    return Scope(
+        topic=values.get("topic"),
+        group=values.get("group", values.get("who")),
+        transaction=values.get("transaction", values.get("who")),
+        key=values.get("key"),
+        kind=values.get("kind"),
+        since=values.get("since", values.get("moment")),
+        until=values.get("until", values.get("moment")),
+    )
+
+
+def read_statement_scope(sql: str, values: Mapping[str, object]) -> Scope:
+    """Return what a statement with these parameter ``values`` certainly selects."""
+    words = words_of(sql)
+    texts = [_read_text(token[0], values) for token in tokens_of(sql)]
+    fields: dict[str, SqlValue] = {}
+    columns = _find_columns_of_only_table(words)
+    for condition in _split_where(words) if columns else ():
+        for column, text in _read_equality(words[condition], texts[condition]):
+            if column in columns:
+                fields |= dict.fromkeys(_FIELDS.get(column, ()), text)
+    quoted = frozenset((*literals_of(sql), *_list_compared_names(words, texts)))
+    return Scope(**fields, quoted=quoted)
+
+
+def _read_text(token: str, values: Mapping[str, object]) -> SqlName | None:
+    """Return the text of a literal or a parameter, or ``None`` for any other token."""
+    if token[0] == "'":
+        return to_sql_name(token[1:-1].replace("''", "'"))
+    value = values.get(token[1:]) if token[0] in ":@$" else None
+    return to_sql_name(value) if isinstance(value, str | bytes) else None
+
+
+def _find_columns_of_only_table(words: Sequence[str]) -> frozenset[str]:
+    """Return the columns of the table that a simple statement reads, and otherwise none."""
+    if words.count("select") != 1 or words.count("from") != 1 or not _WIDENING.isdisjoint(words):
+        return frozenset()
+    source = words[words.index("from") :]
+    source = source[: source.index("where")] if "where" in source else []
+    tables = [schema_objects().get(name) for _, name in sources_of(source)]
+    # A comma joins two tables, or one with itself.
+    if len(tables) != 1 or tables[0] is None or not {",", "("}.isdisjoint(source):
+        return frozenset()
+    return frozenset(tables[0].columns)
+
+
+def _split_where(words: Sequence[str]) -> Iterator[slice]:
+    """Yield the place of each condition that an ``and`` of the ``where`` clause separates."""
+    start = words.index("where", words.index("from")) + 1
+    depth = open_betweens = 0
+    for index, word in enumerate([*words[start:], ";"], start):
+        depth += _DEPTH.get(word, 0)
+        if depth:
+            continue
+        if word == "between":
+            open_betweens += 1
+        elif word == "and" and open_betweens:
+            open_betweens -= 1
+        elif word == "and" or word in _AFTER_WHERE:
+            yield slice(start, index)
+            if word != "and":
+                return
+            start = index + 1
+
+
+def _read_equality(
+    words: Sequence[str], texts: Sequence[SqlName | None]
+) -> Iterator[tuple[str, SqlName]]:
+    """Yield the column and the text of a condition like ``r.topic = 'orders'``, in either order."""
+    for sides, side_texts, column_index in ((words, texts, -3), (words[::-1], texts[::-1], 0)):
+        is_column = len(sides) == 3 or (len(sides) == 5 and sides[1] == ".")
+        if is_column and sides[-2] in {"=", "=="} and side_texts[-1] is not None:
+            yield sides[column_index], side_texts[-1]
+
+
+def _list_compared_names(words: Sequence[str], texts: Sequence[SqlName | None]) -> Iterator[str]:
+    """Yield the parameters in ``topic = :a`` or ``topic in (:a, :b)``.
+
+    The other parameters are left out, because those of a table page differ for each page, and its
+    notes are cached by their scope.
+    """
+    follows_column = False
+    for word, text in zip(words, texts, strict=True):
+        if text is None:
+            is_operator = word in {"=", "==", "in", "(", ","}
+            follows_column = word in _FIELDS or (follows_column and is_operator)
+        elif follows_column:
+            yield from_name(text)

@@ -27,13 +27,13 @@ from typing import Any, Final
 from cursus.console.display import safe_text, strict_json
 from inspect_db.datasette import metadata
 from inspect_db.datasette.csv_files import Send
-from inspect_db.datasette.note_cache import Check, run_cached
 from inspect_db.datasette.urls import QUERY_PREFIX
 from inspect_db.db.database import read_connection
 from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import coverage_of, explain_unavailable_column
 from inspect_db.sql import checks, functions, limit_notes, notes, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
+from inspect_db.sql.note_cache import Check, run_cached
 from inspect_db.sql.parameters import AdaptedStatement, resolve_and_adapt
 from inspect_db.sql.scope import Scope, read_statement_scope
 from inspect_db.sql.table_limits import IncompleteNote

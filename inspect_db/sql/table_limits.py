@@ -71,11 +71,13 @@ class Limit:
             s="s" if names[1:] else "",
             ies="ies" if names[1:] else "y",
         )
-        return self.label(note if schema == "main" else f"{schema}: {note}")
-
-    def label(self, note: str) -> str:
-        """Give a note the class that says whether rows are missing."""
+        note = note if schema == "main" else f"{schema}: {note}"
         return IncompleteNote(note) if self.omits_rows else note
+
+    def list_notes(self, connection: SqlConnection, schema: str, scope: Scope) -> tuple[str, ...]:
+        """Return the result of :meth:`describe` in the form that ``note_cache`` stores."""
+        note = self.describe(connection, scope, schema)
+        return (note,) if note else ()
 
 
 #: For the lifecycle records of one group: does one name the topic or a pattern, or none any topic?
@@ -274,15 +276,12 @@ _REMOVED_TRANSACTIONS: Final = replace(
         {_IS_APPLICATION_TOPIC} and (
             exists (select 1 from "{{0}}".journal_frames)
             or exists (select 1 from "{{0}}".transaction_partitions)
-        ) and (
-            select coalesce(
-                min(revision) > 1 or (select schema_version from "{{0}}".build) < 7
-                or max(instr(',' || coalesce(topics, '') || ',', ',' || t.topic || ',')),
-                true
-            )
-            from "{{0}}".journal_frames where :transaction is not null
-              and transactional_id = :transaction
-        )
+        ) and coalesce(instr((
+            select ',' || group_concat(distinct topics) || ',' from "{{0}}".journal_frames
+            where :transaction is not null and transactional_id = :transaction
+              and (select schema_version from "{{0}}".build) >= 7
+            group by transactional_id having min(revision) <= 1
+        ), ',' || topic || ','), true)
         """,
     ),
 )

@@ -494,6 +494,10 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         connection.file_signature = current_file
         connection.row_factory = sqlite3.Row
         connection.text_factory = partial(str, encoding="utf-8", errors="replace")
+        # At their first use, SQLite 3.40 asks the authorizer whether it may update the schema,
+        # although it writes nothing. So use these read-only functions before there is one.
+        with suppress(sqlite3.Error):  # a damaged file is reported by the statement that reads it
+            connection.execute("select 1 from json_each('[]'), json_tree('[]')").fetchall()
         # This import makes Datasette load our hooks, so our package must already be imported.
         from datasette.plugins import pm
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import closing, nullcontext, suppress
 from functools import cache
 from typing import Any, Final
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qs, urlencode
 
 import msgspec
 from datasette import Forbidden
@@ -107,7 +107,9 @@ class Page:
         reader: EvidenceReader | None,
     ) -> None:
         self.reader = reader
-        self.query = dict(parse_qsl(request.query_string, errors="surrogateescape"))
+        #: All values of each parameter. ``query`` has only the last one.
+        self.query_lists = parse_qs(request.query_string, errors="surrogateescape")
+        self.query = {name: values[-1] for name, values in self.query_lists.items()}
         self.urls = page_urls(datasette, database)
         self.datasette = datasette
         self.database = database
@@ -165,9 +167,10 @@ class Page:
 
     def url_with(self, **values: object) -> str:
         """The URL of this page with other parameters. ``None`` removes a parameter."""
-        query = {key: value for key, value in (self.query | values).items() if value is not None}
+        merged = self.query_lists | values
+        query = {key: value for key, value in merged.items() if value is not None}
         path = str(self.datasette.urls.path(self.request_path))
-        return f"{path}?{urlencode(query, errors='surrogateescape')}" if query else path
+        return f"{path}?{urlencode(query, doseq=True, errors='surrogateescape')}" if query else path
 
     def respond(
         self, template: str, document: JsonObject | None, status: int = 200, **more: Any

@@ -34,6 +34,7 @@ from inspect_db.datasette.responses import (
     json_response,
     json_text_response,
 )
+from inspect_db.datasette.topic_records import OPTIONAL_TABLES, show_topic_records
 from inspect_db.datasette.urls import page_urls, unescape_form_name
 from inspect_db.failure import Failure
 from inspect_db.files.inventory import reference_inventory
@@ -572,6 +573,9 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _make_route("topics", _show_topics),
     _make_route(_TOPIC, _show_topic, optional=(*topic_history.TABLES, "orphan_contents")),
     _make_route(f"{_TOPIC}/aggregates", _show_aggregates),
+    _make_route(
+        f"{_TOPIC}/records", show_topic_records, reads_log_dir=True, optional=OPTIONAL_TABLES
+    ),
     _make_route(_PARTITION, _show_partition),
     _make_route(f"{_PARTITION}/records", _show_records, reads_log_dir=True, optional=["damage"]),
     _make_route(rf"{_PARTITION}/aggregate/(?P<key>[^/.]+)", _show_aggregate, reads_log_dir=True),

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -35,6 +36,8 @@ MAX_NAME: Final = 600
 _SHORTEST: Final = MAX_NAME // 3
 #: Maximum length of the parameters in a link to a query, in characters.
 MAX_PARAMETERS_LENGTH: Final = 2000
+#: Maximum length of an encoded statement in a link. Common proxies accept 8 KiB for a request line.
+_MAX_SQL_LENGTH: Final = 7500
 
 #: For each kind of name, the tables and columns that contain such names.
 _SOURCES: Final = {
@@ -150,6 +153,21 @@ class PageUrls:
         )
         return self.page("topic", encode(topic), partition, "records") + (query and f"?{query}")
 
+    def topic_records(self, topic: SqlName) -> str:
+        """The URL of the list of a whole topic's records."""
+        return self.page("topic", encode(topic), "records")
+
+    def filtered_records(
+        self, topic: SqlName, fields: Sequence[str] = (), **filters: SqlName | int | None
+    ) -> str | None:
+        """The URL of that list with filters and columns, or ``None`` if it would be too long."""
+        pairs = [(key, value) for key, value in filters.items() if value is not None]
+        pairs += [("field", name) for name in fields]
+        texts = [(key, _parameter_text(value)) for key, value in pairs]
+        if sum(len(text) for _, text in texts) > MAX_PARAMETERS_LENGTH:
+            return None
+        return self.topic_records(topic) + (f"?{urlencode(texts)}" if texts else "")
+
     def offset(self, topic: SqlName, partition: int | str, offset: int) -> str:
         """A URL that redirects to the first record from this offset on."""
         return self.page("topic", encode(topic), partition, "offset", offset)
@@ -213,6 +231,11 @@ class PageUrls:
     def tables(self) -> str:
         """The URL of Datasette's own page for the database."""
         return str(self._urls.database(self.database))
+
+    def sql(self, statement: str) -> str | None:
+        """The URL that runs a statement, or ``None`` if it would be too long."""
+        query = urlencode({"sql": statement})
+        return f"{self.tables()}?{query}" if len(query) <= _MAX_SQL_LENGTH else None
 
     def query(self, query: str, **parameters: SqlName | int) -> str | None:
         """The URL of a named query with parameters, or ``None`` if it would be too long."""

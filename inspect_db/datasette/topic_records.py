@@ -1,0 +1,83 @@
+"""The view of the page that lists the records of a whole topic."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+from datasette import Forbidden
+
+from cursus.console.display import unescape_text
+from cursus.layout import INTERNAL_TOPIC
+from inspect_db.datasette.note_cache import run_cached
+from inspect_db.datasette.responses import Page
+from inspect_db.pages.pagination import ParameterError
+from inspect_db.pages.record_statement import RecordFilter, write_count_statement
+from inspect_db.pages.topic_log import TopicLog
+from inspect_db.pages.topic_records import list_topic_records
+from inspect_db.schema import SqlConnection
+from inspect_db.sql.notes import notes_on_damage
+from inspect_db.sql.table_limits import REMOVED_APPLICATION_RECORDS
+from inspect_db.values import SIGNED_MAX, from_name, to_sql_name, to_sql_number
+
+#: Permissions are usually checked after a page has been read. These are checked before, because the
+#: duration of a denied search would show whether a payload has the text.
+_PAYLOAD_TABLES: Final = ("records", "committed_records")
+#: The tables of the notes on damage. A user who may not view them gets the page without the notes.
+_NOTE_TABLES: Final = ("damage",)
+OPTIONAL_TABLES: Final = (*_PAYLOAD_TABLES, *_NOTE_TABLES)
+MAX_FIELDS: Final = 12
+#: The search gets this share of the time limit. The payloads of its hits are read afterwards.
+_SEARCH_SHARE: Final = 0.6
+
+
+def show_topic_records(page: Page) -> Any:
+    """Respond with one page of the list."""
+    seconds = _SEARCH_SHARE * page.datasette.setting("sql_time_limit_ms") / 1000
+    deadline = time.monotonic() + seconds
+    for table in _PAYLOAD_TABLES:
+        if table not in page.viewable_tables:
+            raise Forbidden(f"This needs permission to view the table {table}")
+    topic = page.decode_path_name("topic", "topic")
+    partition = page.parse_query_number("partition")
+    file_id, position = page.parse_query_number("file"), page.parse_query_number("position")
+    start = None if file_id is None else (file_id, min(position or 0, SIGNED_MAX))
+    log = TopicLog(
+        page.connection, page.reader, topic, None if partition is None else to_sql_number(partition)
+    )
+    notes = (
+        run_cached(_list_limit_notes, page.connection, from_name(topic))
+        if page.may_view_optional_tables
+        else ()
+    )
+    document = list_topic_records(log, _parse_filter(page), start, deadline, notes)
+    if document is None:
+        raise page.unknown_name_error("topic", topic, page.urls.topic_records)
+    return page.respond(
+        "topic_records.html",
+        document,
+        is_first_page=start is None,
+        count_keys=page.urls.sql(write_count_statement(log, "partition, key")),
+        count_producers=page.urls.sql(write_count_statement(log, "producer")),
+    )
+
+
+def _list_limit_notes(connection: SqlConnection, topic: str) -> tuple[str, ...]:
+    """The notes on records of this topic that were removed, or are lost or unreadable."""
+    view = "records" if topic == INTERNAL_TOPIC else "committed_records"
+    damage = notes_on_damage(connection, {"main": frozenset([view])}, topic)
+    removed = REMOVED_APPLICATION_RECORDS.describe(connection, topic=to_sql_name(topic))
+    return (*damage, removed) if removed else damage
+
+
+def _parse_filter(page: Page) -> RecordFilter:
+    fields = tuple(dict.fromkeys(map(unescape_text, page.query_lists.get("field", ()))))
+    if len(fields) > MAX_FIELDS:
+        raise ParameterError(f"choose at most {MAX_FIELDS} fields as columns")
+    return RecordFilter(
+        key=page.parse_query_name("key"),
+        producer=page.parse_query_name("producer"),
+        text=page.parse_query_name("text"),
+        shape=unescape_text(page.query.get("shape", "")),
+        fields=fields,
+    )

@@ -1,8 +1,7 @@
 """Add the beginning of each payload to a list of records on a page.
 
 The bytes come from the log directory, and only if they still match the database
-(:mod:`inspect_db.db.record_reader`). Without a directory, a list shows what ``--payload-bytes`` has
-copied.
+(:mod:`inspect_db.db.record_reader`). Otherwise, a list shows what ``--payload-bytes`` has copied.
 
 ``reader`` reads the log directory. A *frame* is a record with its 4-byte length prefix.
 """
@@ -33,9 +32,9 @@ def excerpt(data: bytes) -> str:
 def with_payloads(
     connection: SqlConnection, reader: EvidenceReader | None, items: list[JsonObject]
 ) -> list[JsonObject]:
-    """Set the ``payload`` of each record, or say in ``refused`` why it cannot be shown."""
+    """Set the ``payload`` of each record. ``refused`` says why its file cannot be read."""
     for item in items:
-        stored = item["payload"] if reader is None else None
+        stored = item["payload"]
         item["payload"] = stored and excerpt(stored.encode("utf-8", "surrogateescape"))
         item["refused"] = None
     if reader is not None:
@@ -44,7 +43,7 @@ def with_payloads(
                 _read_payloads(connection, reader, batch)
             except ReadRefused as error:
                 for item in batch:
-                    item["payload"], item["refused"] = None, str(error)
+                    item["refused"] = str(error)
     return items
 
 
@@ -72,11 +71,12 @@ def _read_payloads(
     span = read(connection, reader, file_id, start, end - start)
     if span is None:
         return
-    for item in batch:
-        if span.has_file_grown and not span.is_verified:
-            # The file has grown since the build, so no stored digest confirms these bytes. This
-            # call raises ReadRefused unless the record still matches its row in the database.
+    if span.has_file_grown and not span.is_verified:
+        # The file has grown since the build, so no stored digest confirms these bytes. This call
+        # raises ReadRefused unless the record still matches its row in the database.
+        for item in batch:
             read_frame(connection, reader, file_id, item["position"])
+    for item in batch:
         begin = item["position"] - start
         item["payload"] = excerpt(
             _extract_payload(span.data[begin : begin + min(item["length"], _HEAD_BYTES)])

@@ -28,15 +28,20 @@ from inspect_db.db.record_reader import (
     read_frame,
 )
 from inspect_db.pages import (
+    LIST_LIMIT,
     JsonObject,
     fetch_all,
+    fetch_int,
     fetch_one,
     list_findings_where,
+    payloads,
     read_if_available,
     staged_records,
 )
 from inspect_db.pages.record_fields import Field, fields_of
+from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.sql.functions import as_json, with_counted_offset
+from inspect_db.values import from_name, name_bytes
 
 #: Number of bytes that are shown if there is no complete record at a position.
 RAW_BYTES: Final = 256
@@ -52,11 +57,16 @@ def describe_record(
     file_id: int,
     position: int,
     item: int = 0,
+    *,
+    staged: bool = False,
 ) -> JsonObject | None:
     """The JSON document that describes what is at a position in a file.
 
     The result is ``None`` if the database does not contain the file, or if the position is after
     the end of the file. The records of a journal frame are listed from the index ``item`` on.
+
+    ``stored_payload`` is what the database has of a record's payload. With ``staged``, which needs
+    the table ``staged_records``, a frame that cannot be read gets its ``stored_records``.
     """
     file = fetch_one(
         connection,
@@ -70,8 +80,7 @@ def describe_record(
     stored_record = fetch_one(
         connection, "select * from records where file_id = ? and position = ?", location
     )
-    if stored_record is not None:
-        stored_record.pop("payload", None)
+    stored_payload = stored_record.pop("payload") if stored_record else None
     frame = None
     if file["kind"] == "journal":
         frame = fetch_one(
@@ -85,6 +94,8 @@ def describe_record(
         frame["content"] = staged_records.describe_frame_content(
             connection, reader, frame, start=item
         )
+        if staged and "reason" in frame["content"]:
+            frame["stored_records"] = _list_stored_records(connection, location, item)
     return {
         "file": file,
         "position": position,
@@ -100,6 +111,37 @@ def describe_record(
             "f.file_id = ? and f.position <= ? and f.position + max(coalesce(f.length, 1), 1) > ?",
             (file_id, position, position),
         ),
+        "stored_payload": _describe_stored_payload(stored_payload),
+    }
+
+
+def _describe_stored_payload(payload: str | None) -> JsonObject | None:
+    """The start of a payload that the database has, and the size of that start in bytes."""
+    if payload is None:
+        return None
+    data = name_bytes(payload)[:DEFAULT_LIMIT]
+    return {"text": from_name(data), "bytes": len(data)}
+
+
+def _list_stored_records(
+    connection: SqlConnection, location: tuple[int, int], start: int
+) -> JsonObject | None:
+    """The records of a journal frame as the database has them, from the index ``start`` on."""
+    if why_no_staged_records(connection):
+        return None
+    source = "from staged_records where file_id = ? and position = ?"
+    total = fetch_int(connection, f"select count(*) {source}", location)
+    start = start if start < total else 0
+    records = fetch_all(
+        connection,
+        f"select topic, partition, key, payload, payload_bytes {source} "
+        f"order by item limit {LIST_LIMIT} offset {start}",
+        location,
+    )
+    return {
+        "records": payloads.with_payloads(connection, None, records),
+        "records_skipped": start,
+        "records_total": total,
     }
 
 

@@ -57,6 +57,7 @@ def show_topic_records(page: Page) -> Any:
         "topic_records.html",
         document,
         is_first_page=start is None,
+        has_whole_payloads=log.has_whole_payloads,
         count_keys=page.urls.sql(write_count_statement(log, "partition, key")),
         count_producers=page.urls.sql(write_count_statement(log, "producer")),
     )

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from textwrap import indent
 from typing import Final
 
+from cursus.console.display import unescape_text
 from inspect_db.pages.pagination import ParameterError
 from inspect_db.pages.topic_log import TopicLog
 from inspect_db.sql.catalogue import named_queries
@@ -70,6 +71,12 @@ class RecordFilter:
         if self.text is not None:
             conditions.append(_match_text(self.text))
         return conditions
+
+    @property
+    def required_text(self) -> SqlName | None:
+        """A text that every matching payload contains, with or without the escapes of JSON."""
+        test, _, name = self.shape.partition(":")
+        return self.text or (name if test == "has" and _PLAIN_NAME.fullmatch(name) else None)
 
     def write_payload_test(self) -> str:
         """A statement that has a row if a payload and its full size, as parameters, match."""
@@ -149,7 +156,16 @@ def _match_text(text: SqlName) -> str:
     """The condition of the query ``payload_search``, which also finds what JSON has escaped."""
     query = named_queries()["payload_search"].sql
     condition = query.partition("\nwhere ")[2].rpartition("\norder by ")[0]
-    return f"(\n{indent(condition, '    ').replace(':text', _quote(text))}\n  )"
+    condition = _avoid_escapes(indent(condition, "    "))
+    return f"(\n{condition.replace(':text', _quote(text))}\n  )"
+
+
+def _avoid_escapes(sql: str) -> str:
+    """Spell the backslash that begins a string of ``sql`` as ``char(92)``.
+
+    The SQL page takes a string with an escape for a pasted name, and looks for it in all records.
+    """
+    return re.sub(r"'\\([\w\\]+)'", r"char(92) || '\1'", sql)
 
 
 def _select_field(name: str, part: str) -> str:
@@ -158,7 +174,8 @@ def _select_field(name: str, part: str) -> str:
         return f"{'json_type' if part == 'type' else 'json_extract'}(json, '$.{name}')"
     source = "decoded.json"  # ``json_each`` has a hidden column ``json`` too
     if "\0" in name:  # SQLite would end the name there
-        source, name = rf"replace({source}, '\u0000', '\ufffd')", name.replace("\0", "\ufffd")
+        source = _avoid_escapes(rf"replace({source}, '\u0000', '\ufffd')")
+        name = name.replace("\0", "\ufffd")
     stored = to_sql_name(name)
     literal = _quote(stored) if isinstance(stored, str) else f"cast({_quote(stored)} as text)"
     return f"(select f.{part} from json_each({source}) as f where f.key = {literal})"
@@ -184,4 +201,4 @@ def _quote(value: SqlName | SqlNumber) -> str:
 
 def _can_spell(text: str) -> bool:
     """Can this text appear in a statement? Datasette rejects the word pragma, even in a string."""
-    return text.isprintable() and "pragma" not in text.lower()
+    return text.isprintable() and unescape_text(text) == text and "pragma" not in text.lower()

@@ -134,7 +134,7 @@ class _Search:
     unsearched: Counter[str] = field(default_factory=Counter)
 
     def __post_init__(self) -> None:
-        text = self.wanted.text
+        text = self.wanted.required_text
         self._test_sql = self.wanted.write_payload_test()
         self._text_filter = (
             ANY_PAYLOAD
@@ -166,7 +166,7 @@ class _Search:
             yield from self.log.read_rows(batch, conditions, LIST_LIMIT + 1)
             return
         candidates = self.log.read_payloads(batch, self._text_filter)
-        if self.wanted.text is not None:  # most segments lack the text, so skip their rows
+        if self._text_filter is not ANY_PAYLOAD:  # skip the rows of segments without the text
             files = {file_id for file_id, _ in candidates.found}
             if not self.log.has_whole_payloads:
                 files |= candidates.from_database.keys()

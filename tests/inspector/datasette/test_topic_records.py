@@ -1,0 +1,448 @@
+"""The list of a whole topic's records: its rows, filters, columns, summary and SQL."""
+
+import html
+import json
+import re
+import shutil
+import sqlite3
+from contextlib import closing
+from urllib.parse import urlencode
+
+import pytest
+from msgspec import structs
+from support.browse_help import Site
+from support.transaction_histories import write_history
+
+import inspect_db
+from cursus import layout
+from cursus.console.display import unescape_text
+from cursus.formats.metadata import manifest
+from cursus.formats.record import Record, encode_frame
+from cursus.formats.segment import control_record
+from inspect_db.datasette import middleware
+from inspect_db.datasette import topic_records as view
+from inspect_db.pages import records, topic_records, topic_summary
+from inspect_db.sql.lexer import literals_of
+
+SCRIPT = "<script>alert(1)</script>"
+NAMES = [
+    *("a.b", "c[0]", 'd"e', "f'g", "h\0i", "größe", "#", "key", "order", "pragma", "x\ny"),
+    *(SCRIPT, "'); drop table files; --", ":p /*", "back\\slash", "L" * 3000),
+]
+HOSTILE_KEY = b"'\"\xff\0" + SCRIPT.encode()
+
+
+def plain(payload, key=b"", producer=b""):
+    return Record(b"", 0, key=key, producer_id=producer, payload=payload)
+
+
+def transaction(name, payload, end):
+    record = Record(
+        b"",
+        0,
+        producer_id=b"till",
+        sequence=1,
+        payload=payload,
+        transactional_id=name.encode(),
+        transaction_state=b"open",
+    )
+    commit = control_record.commit_marker(name, 0, "", 0)
+    key, value = control_record.encode_control_fields("abort", 0)
+    abort = structs.replace(
+        commit,
+        transaction_marker=b"abort",
+        transaction_state=b"aborted",
+        control_key=key,
+        control_value=value,
+    )
+    return [record, *{"commit": [commit], "abort": [abort], "open": []}[end]]
+
+
+#: The records of each partition. The manifest does not declare `refunds`.
+LOGS = {
+    "clicks": [
+        [
+            plain(b'{"page": "home", "ms": 10.50}', b"ann", b"web"),
+            plain(rb'{"page": "J\u00fcrgen", "ms": 7}', b"bot", b"web"),
+            plain(b"<html>502 Bad Gateway</html>", b"bot", b"proxy"),
+            *transaction("a", b'{"page": "aborted"}', "abort"),
+            plain(b'{"page": "J\xc3\xbcrgen", "ms": 1, "v": 2}', b"bot", b"app"),
+        ],
+        [
+            plain(b"\xff\xfe\x00binary"),
+            plain(b""),
+            plain(b'{"page": "c"}\x00'),
+            plain(b"[1, 2]"),
+            *transaction("b", b'{"page": "open"}', "open"),
+            plain(b'{"page": "blocked"}'),
+        ],
+    ],
+    "refunds": [
+        [plain(b'{"amount": 100}', b"r1", b"shop"), plain(b'{"amount": 20}', b"r2", b"shop")],
+        [plain(b'{"amount": 3}', b"r3", b"desk"), *transaction("c", b'{"amount": 9}', "abort")],
+    ],
+    "hostile": [
+        [
+            plain(json.dumps({name: f"value {n}"}).encode(), HOSTILE_KEY, b"it's a pragma")
+            for n, name in enumerate(NAMES)
+        ]
+    ],
+    "long": [
+        [plain(b'{"n": %d, "even": %d}' % (n, n % 2 == 0), b"k%d" % (n % 3)) for n in range(16)]
+    ]
+    * 2,
+}
+CLICKS = [(0, 0), (0, 1), (0, 2), (0, 5), (1, 0), (1, 1), (1, 2), (1, 3)]
+#: For each database, its `--payload-bytes`, and whether the server has the log directory.
+SERVED = {
+    "files": (0, True),
+    "stored": (4000, False),
+    "mixed": (12, True),
+    "prefix": (12, False),
+    "bare": (0, False),
+}
+
+
+@pytest.fixture(scope="module")
+def log_dir(tmp_path_factory):
+    root = tmp_path_factory.mktemp("topic-records") / "data"
+    for topic, partitions in LOGS.items():
+        (root / topic).mkdir(parents=True)
+        for partition, log in enumerate(partitions):
+            frames = [
+                encode_frame(
+                    structs.replace(it, topic=topic.encode(), partition=partition, offset=offset)
+                )
+                for offset, it in enumerate(log)
+            ]
+            for base in range(0, len(frames), 15):
+                segment = root / topic / layout.segment_log(partition, base)
+                segment.write_bytes(b"".join(frames[base : base + 15]))
+                (root / topic / layout.segment_index(partition, base)).touch()
+    declared = [
+        manifest.TopicDefinition(topic, 1, 1, len(LOGS[topic]), 1)
+        for topic in sorted(LOGS.keys() - {"refunds"})
+    ]
+    (root / layout.MANIFEST).write_bytes(manifest.encode(declared))
+    return root
+
+
+@pytest.fixture(scope="module")
+def databases(log_dir):
+    paths = {size: log_dir.parent / f"{size}.db" for size, _ in SERVED.values()}
+    for size, path in paths.items():
+        inspect_db.build(log_dir, path, payload_bytes=size, jobs=1)
+    return {name: paths[size] for name, (size, _) in SERVED.items()}
+
+
+@pytest.fixture(scope="module")
+def site(log_dir, databases):
+    evidence = {name: log_dir for name, (_, has_files) in SERVED.items() if has_files}
+    return Site(databases, evidence, settings={"sql_time_limit_ms": 60_000})
+
+
+def address(database, topic, ending=".json", **parameters):
+    return f"/-/cursus/{database}/topic/{topic}/records{ending}?{urlencode(parameters, doseq=True)}"
+
+
+def places(document):
+    return [(item["partition"], item["record_offset"]) for item in document["items"]]
+
+
+def link(page, text):
+    return html.unescape(re.search(f'href="([^"]*)">{re.escape(text)}', page)[1])
+
+
+def words(page):
+    return " ".join(html.unescape(re.sub("<[^>]*>", "", page)).split())
+
+
+@pytest.mark.parametrize("database", ["stored", "mixed"])
+@pytest.mark.parametrize(
+    ("filters", "expected"),
+    [
+        ({}, CLICKS),
+        ({"key": "bot"}, [(0, 1), (0, 2), (0, 5)]),
+        ({"producer": "web"}, [(0, 0), (0, 1)]),
+        ({"partition": 1}, [(1, 0), (1, 1), (1, 2), (1, 3)]),
+        ({"text": "Jürgen"}, [(0, 1), (0, 5)]),
+        ({"text": "Jürgen", "key": "bot", "producer": "app"}, [(0, 5)]),
+        ({"text": r"\xff\xfe"}, [(1, 0)]),
+        ({"text": "binary"}, [(1, 0)]),
+        ({"text": "aborted"}, []),
+        ({"text": "blocked"}, []),
+        ({"shape": "not_json"}, [(0, 2), (1, 0), (1, 1), (1, 2)]),
+        ({"shape": "has:v"}, [(0, 5)]),
+        ({"shape": "lacks:v", "partition": 0}, [(0, 0), (0, 1), (0, 2)]),
+    ],
+    ids=str,
+)
+def test_the_list_and_its_sql_have_the_records_that_consumers_receive(
+    site, database, filters, expected
+):
+    document = site.json(address(database, "clicks", field="page", **filters))
+    assert (places(document), document["unsearched"]) == (expected, 0)
+    assert [tuple(row[:2]) for row in site.rows(database, document["sql"])] == expected
+
+
+@pytest.mark.parametrize("database", ["files", "stored"])
+def test_fields_become_columns(site, database):
+    document = site.json(address(database, "clicks", field=["ms", "page"], partition=0))
+    assert [item["fields"] for item in document["items"]] == [
+        {"ms": "10.50", "page": "home"},
+        {"ms": "7", "page": "Jürgen"},
+        {},
+        {"ms": "1", "page": "Jürgen"},
+    ]
+    columns = [row[5:7] for row in site.rows(database, document["sql"])]
+    assert columns == [[10.5, "home"], [7, "Jürgen"], [None, None], [1, "Jürgen"]]
+
+
+def test_an_orphan_says_who_wrote_it_and_its_sum_is_one_edit_away(site):
+    page = site.page(address("files", "refunds", "", field="amount"))
+    assert "no consumer receives these records" in page
+    assert "3 records that a read-committed consumer would receive" in words(page)
+    assert "Top producers shop 2 records desk 1 record" in words(page)
+    assert "r3" in site.page(link(page, "Open in SQL"))
+    assert "r1" not in words(site.page(link(page, "desk"))).partition("Open in SQL")[2]
+    sql = site.json(address("files", "refunds", field="amount"))["sql"]
+    assert site.rows("files", f"select sum(amount) from ({sql})") == [[123]]
+
+
+def test_the_summary_leads_to_large_keys_and_odd_payloads(site):
+    page = site.page(address("files", "clicks", ""))
+    assert "bot in partition 0: 3 records, 96 B" in words(page)
+    assert "not JSON 4 records with v 1 record" in words(page)
+    assert "1 record matches" in site.page(link(page, "with v"))
+    assert "this list ends in" in page
+    assert "partition 1 before offset 4" in page
+    assert "no consumer receives" not in page
+
+
+def test_a_large_topic_is_summarised_by_a_sample_that_says_so(site, monkeypatch):
+    monkeypatch.setattr(topic_summary, "MAX_COUNTED", 25)
+    page = site.page(address("files", "long", ""))
+    assert re.search(r"The shares come from a sample of 2\d records", page)
+    counts = site.get(link(page, "Count all keys in SQL").replace("?", ".json?")).json()["rows"]
+    assert sorted(row[:3] for row in counts[:2]) == [[0, "k0", 6], [1, "k0", 6]]
+
+
+@pytest.mark.parametrize(
+    ("database", "filters", "expected", "unsearched"),
+    [
+        ("bare", {"text": "home"}, [], 7),
+        ("bare", {"text": "home", "key": "bot"}, [], 3),
+        ("bare", {"shape": "not_json"}, [(1, 1)], 7),
+        ("prefix", {"text": "502"}, [(0, 2)], 4),
+        ("prefix", {"shape": "not_json"}, [(1, 0), (1, 1)], 5),
+    ],
+)
+def test_records_without_a_whole_payload_are_counted(site, database, filters, expected, unsearched):
+    document = site.json(address(database, "clicks", **filters))
+    assert (places(document), document["unsearched"]) == (expected, unsearched)
+    assert document["notes"][0].startswith(f"{unsearched} records could not be searched")
+    assert [tuple(row[:2]) for row in site.rows(database, document["sql"])] == expected
+    assert "No record matches" not in site.page(address(database, "clicks", "", **filters))
+
+
+@pytest.fixture(scope="module")
+def changed(log_dir, databases):
+    """A server whose log directory has changed in partition 0 of `clicks` since the build."""
+    copy = shutil.copytree(log_dir, log_dir.parent / "changed")
+    segment = copy / "clicks" / layout.segment_log(0, 0)
+    segment.write_bytes(segment.read_bytes().replace(b"home", b"evil"))
+    return Site(databases, dict.fromkeys(databases, copy), settings={"sql_time_limit_ms": 60_000})
+
+
+def test_a_changed_file_is_not_searched(changed):
+    document = changed.json(address("files", "clicks", text="evil"))
+    assert (places(document), document["unsearched"]) == ([], 4)
+    assert "was changed since the database was built" in document["notes"][0]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize(
+    ("filters", "offsets"),
+    [
+        ({}, range(16)),
+        ({"key": "k0"}, range(0, 16, 3)),
+        ({"text": '"even": 1'}, range(0, 16, 2)),
+        ({"text": '"n": 15'}, [15]),
+    ],
+)
+def test_a_continued_list_has_each_record_once(site, monkeypatch, is_late, filters, offsets):
+    monkeypatch.setattr(topic_records, "_FIRST_BATCH_BYTES", 1000)
+    if is_late:
+        monkeypatch.setattr(view, "_SEARCH_SHARE", 0)
+    found, stops, start = [], 0, {}
+    while start is not None:
+        document = site.json(address("files", "long", **filters, **start))
+        found += places(document)
+        stops += not document["searched_all"]
+        start = document["next"]
+        start = start and {"file": start["file_id"], "position": start["position"]}
+    assert found == [(partition, offset) for partition in (0, 1) for offset in offsets]
+    assert bool(stops) == is_late
+
+
+def test_a_stopped_search_says_so_and_keeps_its_filters_and_columns(site, monkeypatch):
+    monkeypatch.setattr(view, "_SEARCH_SHARE", 0)
+    page = site.page(address("files", "long", "", text="nothing", field=["n", "even"]))
+    assert "stopped at its time limit" in page
+    assert "No record matches so far" in page
+    assert "text=nothing&field=n&field=even&file=" in link(page, "Continue the search")
+
+
+@pytest.mark.parametrize("number", range(len(NAMES)))
+def test_a_hostile_field_name_stays_text(site, number):
+    name = NAMES[number].replace("\\", "\\\\")
+    filters = {"field": name, "shape": f"has:{name}", "producer": "it's a pragma"}
+    filters["key"] = r"""'"\xff\x00""" + SCRIPT
+    document = site.json(address("files", "hostile", **filters))
+    assert [item["fields"] for item in document["items"]] == [{NAMES[number]: f"value {number}"}]
+    assert [row[5] for row in site.rows("files", document["sql"])] == [f"value {number}"]
+    page = site.page(address("files", "hostile", "", **filters))
+    assert "<script" not in page
+    assert "\0" not in page
+    assert f"<div>value {number}</div>" in page
+
+
+def test_each_offered_field_can_be_chosen(site):
+    page = site.page(address("files", "hostile", ""))
+    offered = re.findall(r'type="checkbox" name="field" value="([^"]*)"', page)
+    chosen = [
+        name
+        for part in (offered[:10], offered[10:])
+        for name in site.json(address("files", "hostile", field=[*map(html.unescape, part)]))[
+            "fields"
+        ]
+    ]
+    assert chosen == NAMES[:-1]
+
+
+@pytest.mark.parametrize(
+    ("topic", "parameters", "status", "message"),
+    [
+        ("clocks", {}, 404, "has no topic"),
+        ("clicks", {"shape": "round"}, 400, "shape must be one of these"),
+        ("clicks", {"partition": "x"}, 400, "partition must be a number"),
+        ("clicks", {"file": 2**64 - 1}, 400, "file is not a segment of this list"),
+        ("clicks", {"field": list("abcdefghijklm")}, 400, "at most 12 fields"),
+    ],
+)
+def test_a_wrong_parameter_is_explained(site, topic, parameters, status, message):
+    response = site.get(address("files", topic, **parameters))
+    assert response.status_code == status
+    assert message in response.json()["error"]
+
+
+@pytest.mark.parametrize("ending", ["", ".json"])
+def test_a_server_without_payloads_reveals_none(site, ending):
+    """Requests for another host name get such a server."""
+    right, wrong = (
+        site.page(address("bare", "clicks", ending, text=text, field=name, shape=f"has:{name}"))
+        .replace(text, "TEXT")
+        .replace(name, "NAME")
+        for text, name in (("Gateway", "ms"), ("Getaway", "zq"))
+    )
+    assert right.replace("NAME", "ms") == wrong.replace("NAME", "ms")
+    assert site.json(address("bare", "clicks"))["summary"]["fields"] == []
+
+
+@pytest.mark.parametrize(
+    ("denied", "statuses"),
+    [
+        ("records", {"files": 403, "stored": 403}),
+        ("committed_records", {"files": 403, "stored": 403}),
+        ("damage", {"files": 403, "stored": 200}),
+        ("consumer_groups", {"files": 403, "stored": 200}),
+    ],
+)
+def test_the_list_obeys_table_permissions(log_dir, databases, denied, statuses):
+    rules = {"allow_sql": False, "tables": {denied: {"allow": False}}}
+    files = rules | {"plugins": {"cursus-storage": {"evidence": str(log_dir)}}}
+    site = Site(databases, metadata={"databases": {"files": files, "stored": rules}})
+    for database, status in statuses.items():
+        for ending in ("", ".json"):
+            response = site.get(address(database, "clicks", ending, text="Bad"))
+            assert (response.status_code, "Gateway" in response.text) == (status, status == 200)
+
+
+@pytest.mark.parametrize(
+    ("path", "pool"),
+    [
+        ("topic/clicks/records?text=a", "sql"),
+        ("topic/clicks/records.json?key=a", "sql"),
+        ("topic/clicks/records?field=a&text=", "page"),
+        ("topic/clicks/0/records?key=a", "page"),
+        ("search.json?q=a", "sql"),
+    ],
+)
+def test_a_search_does_not_occupy_the_threads_of_other_pages(site, path, pool):
+    path, _, query = f"/-/cursus/files/{path}".partition("?")
+    target = middleware._parse_target(
+        site.datasette, {"path": path, "query_string": query.encode()}
+    )
+    assert target.new_state().pool == pool
+
+
+def test_a_single_topic_says_that_it_may_list_aborted_records(log_dir, tmp_path):
+    inspect_db.build(log_dir / "refunds", tmp_path / "one.db", payload_bytes=100, jobs=1)
+    site = Site({"one": tmp_path / "one.db"})
+    document = site.json(address("one", "refunds", field="amount"))
+    assert [item["fields"]["amount"] for item in document["items"]] == ["100", "20", "3", "9"]
+    assert [row[5] for row in site.rows("one", document["sql"])] == [100, 20, 3, 9]
+    assert document["notes"] == ["this list can include records of aborted or open transactions."]
+
+
+def test_the_sql_has_no_string_that_is_looked_up_as_a_pasted_name(site):
+    """Such a lookup reads all records of the database."""
+    sql = site.json(address("files", "clicks", text=r"a\\nb", field=r"h\x00i"))["sql"]
+    assert [text for text in literals_of(sql) if unescape_text(text) != text] == []
+
+
+def test_sql_can_use_json_each(site):
+    assert site.rows("bare", "select value from json_each('[5]')") == [[5]]
+
+
+# -- stored payloads on the other pages of records ----------------------------------------------
+
+
+def record_page(site, database, offset):
+    path = f"/-/cursus/{database}/topic/clicks/0/offset/{offset}"
+    return words(site.get(path, follow_redirects=True).text)
+
+
+@pytest.mark.parametrize(
+    ("database", "expected"),
+    [
+        ("stored", "<html>502 Bad Gateway</html> This is the whole payload, from the database."),
+        ("prefix", "<html>502 Ba This is only the beginning of the payload: 12 of 28 bytes"),
+    ],
+)
+def test_the_page_of_a_record_shows_the_stored_payload(site, changed, database, expected):
+    assert expected in record_page(site, database, 2)
+    assert expected in record_page(changed, database, 2)
+
+
+def test_the_page_of_a_record_shows_no_payload_that_the_database_lacks(site):
+    assert "Payload" not in record_page(site, "bare", 2)
+
+
+def test_a_partition_shows_stored_payloads_if_its_file_has_changed(changed):
+    (item, *_) = changed.json("/-/cursus/stored/topic/clicks/0/records.json")["items"]
+    assert item["payload"] == '{"page": "home", "ms": 10.50}'
+    assert "was changed" in item["refused"]
+
+
+def test_a_journal_entry_lists_the_stored_payloads_of_its_records(tmp_path):
+    history = write_history(tmp_path / "data", seed=2, transactions=3)
+    inspect_db.build(tmp_path / "data", tmp_path / "j.db", payload_bytes=100, jobs=1)
+    with closing(sqlite3.connect(tmp_path / "j.db")) as connection:
+        sql = "select file_id, position, transactional_id from staged_records"
+        *location, name = connection.execute(sql).fetchone()
+        document = records.describe_record(connection, None, *location, staged=True)
+    listed = document["journal_frame"]["stored_records"]["records"]
+    assert [it["payload"] for it in listed] == [
+        it.message.payload for it in history.journal[name].messages
+    ]

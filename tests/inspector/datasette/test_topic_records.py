@@ -32,6 +32,10 @@ NAMES = [
 HOSTILE_KEY = b"'\"\xff\0" + SCRIPT.encode()
 
 
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
 def plain(payload, key=b"", producer=b""):
     return Record(b"", 0, key=key, producer_id=producer, payload=payload)
 
@@ -157,7 +161,7 @@ def words(page):
     return " ".join(html.unescape(re.sub("<[^>]*>", "", page)).split())
 
 
-@pytest.mark.parametrize("database", ["stored", "mixed"])
+@pytest.mark.parametrize("database", ["mixed", slow("stored")])
 @pytest.mark.parametrize(
     ("filters", "expected"),
     [
@@ -267,7 +271,7 @@ def test_a_changed_file_is_not_searched(changed):
         ({}, range(16)),
         ({"key": "k0"}, range(0, 16, 3)),
         ({"text": '"even": 1'}, range(0, 16, 2)),
-        ({"text": '"n": 15'}, [15]),
+        slow({"text": '"n": 15'}, [15]),
     ],
 )
 def test_a_continued_list_has_each_record_once(site, monkeypatch, is_late, filters, offsets):
@@ -293,7 +297,7 @@ def test_a_stopped_search_says_so_and_keeps_its_filters_and_columns(site, monkey
     assert "text=nothing&field=n&field=even&file=" in link(page, "Continue the search")
 
 
-@pytest.mark.parametrize("number", range(len(NAMES)))
+@pytest.mark.parametrize("number", [*range(6), *map(slow, range(6, len(NAMES)))])
 def test_a_hostile_field_name_stays_text(site, number):
     name = NAMES[number].replace("\\", "\\\\")
     filters = {"field": name, "shape": f"has:{name}", "producer": "it's a pragma"}
@@ -355,7 +359,7 @@ def test_a_server_without_payloads_reveals_none(site, ending):
         ("records", {"files": 403, "stored": 403}),
         ("committed_records", {"files": 403, "stored": 403}),
         ("damage", {"files": 403, "stored": 200}),
-        ("consumer_groups", {"files": 403, "stored": 200}),
+        slow("consumer_groups", {"files": 403, "stored": 200}),
     ],
 )
 def test_the_list_obeys_table_permissions(log_dir, databases, denied, statuses):

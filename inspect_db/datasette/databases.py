@@ -159,6 +159,11 @@ def _register_function(
             connection.refusal = connection.refusal or str(error)
             connection.interrupt()
             return None
+        except sqlite3.OperationalError as error:
+            if error.args != ("interrupted",):
+                raise
+            connection.interrupt()  # the time limit has ended a statement of this function
+            return None
 
     connection.create_function(name, arguments, call, deterministic=True)
 

@@ -77,6 +77,7 @@ class EvidenceReader:
     def __init__(self, log_dir: str | Location) -> None:
         self.log_dir = log_dir
         self._directory: LogDirectory | None = None
+        self._last_block: tuple[object, bytes] = None, b""
 
     def open(self, path: str) -> EvidenceFile:
         """Open a file below the directory. Raises :class:`ReadRefused`."""
@@ -96,6 +97,24 @@ class EvidenceReader:
         finally:
             if self._directory is not None:
                 self._directory.close_cached_directory()
+
+    def read_block(
+        self, source: EvidenceFile, start: int, size: int, digest: bytes
+    ) -> bytes | None:
+        """Read a block, or return ``None`` if it has another digest. Raises ``OSError``.
+
+        The last block is kept while its file is unchanged, because ``payload()`` reads one record
+        at a time, and a block has thousands.
+        """
+        stat = source.stat()
+        identity = stat.st_dev, stat.st_ino, stat.st_ctime_ns, start, digest
+        last_identity, block = self._last_block  # read once, because threads can share a reader
+        if last_identity != identity:
+            block = read_fully(source, size, start)
+            if hashlib.sha256(block).digest() != digest:
+                return None
+            self._last_block = identity, block
+        return block
 
     def close(self) -> None:
         """Close the directory. It is opened again when needed."""
@@ -182,7 +201,7 @@ def read(
     if file is None or not 0 <= position < file.size:
         return None
     with reader.open(file.path) as source:
-        return _read_excerpt(connection, file, source, position, length)
+        return _read_excerpt(connection, reader, file, source, position, length)
 
 
 def read_frame(
@@ -197,18 +216,23 @@ def read_frame(
     if file is None or not file.segment or not 0 <= position <= file.size - _PREFIX_BYTES:
         return None
     with reader.open(file.path) as source:
-        length_prefix = _read_excerpt(connection, file, source, position, _PREFIX_BYTES)
+        length_prefix = _read_excerpt(connection, reader, file, source, position, _PREFIX_BYTES)
         length = int.from_bytes(length_prefix.data, "big")
         if not 0 < length <= min(file.size - position - _PREFIX_BYTES, codec.MAX_RECORD_BYTES):
             return None
-        excerpt = _read_excerpt(connection, file, source, position, _PREFIX_BYTES + length)
+        excerpt = _read_excerpt(connection, reader, file, source, position, _PREFIX_BYTES + length)
     if excerpt.has_file_grown and not excerpt.is_verified:
         _check_against_row(connection, excerpt)
     return excerpt
 
 
 def _read_excerpt(
-    connection: SqlConnection, file: KnownFile, source: EvidenceFile, position: int, length: int
+    connection: SqlConnection,
+    reader: EvidenceReader,
+    file: KnownFile,
+    source: EvidenceFile,
+    position: int,
+    length: int,
 ) -> Excerpt:
     """Read a range of an open file, and check that it has not changed since the build."""
     length = min(length, file.size - position)
@@ -220,7 +244,7 @@ def _read_excerpt(
             (file.file_id, position, position + length),
         ).fetchall()
         if blocks:
-            data = _read_verified(file, source, blocks, position, length)
+            data = _read_verified(reader, file, source, blocks, position, length)
         else:
             _check_same_file(file, source, grown)
             data = read_fully(source, length, position)
@@ -261,7 +285,12 @@ def _check_same_file(file: KnownFile, source: EvidenceFile, grown: bool) -> None
 
 
 def _read_verified(
-    file: KnownFile, source: EvidenceFile, blocks: Sequence[Any], position: int, length: int
+    reader: EvidenceReader,
+    file: KnownFile,
+    source: EvidenceFile,
+    blocks: Sequence[Any],
+    position: int,
+    length: int,
 ) -> bytes:
     """Read whole blocks, check their digests, and return the requested bytes."""
     next_position = position
@@ -269,8 +298,8 @@ def _read_verified(
     for start, size, digest in blocks:
         if start > next_position or not 0 < size <= MAX_LIMIT:
             break
-        block = read_fully(source, size, start)
-        if hashlib.sha256(block).digest() != digest:
+        block = reader.read_block(source, start, size, digest)
+        if block is None:
             raise ReadRefused(
                 f"{file.display_path} was changed since the database was built, "
                 f"between byte {start:,} "

@@ -26,6 +26,7 @@ from inspect_db.schema import read_sql_script
 ROOT: Final = Path(__file__).resolve().parent.parent
 FIXTURE: Final = "shop-killed"
 GOAL_MS: Final = 300.0
+WHOLE_TOPIC_GOAL_MS: Final = 500.0
 ALL_EVENTS_GOAL_MS: Final = 1000.0
 RECORDS: Final = 10_000_000
 QUICK_RECORDS: Final = 200_000
@@ -239,6 +240,10 @@ PAGES: Final = {
     "orphans_json": "orphans.json",
     "topics": "topics?sort=-lag",
     "topic": "topic/big",
+    "topic_chart_of_partition": "topic/big?partition=3",
+    "topic_records": "topic/big/records",
+    "topic_records_later": "topic/big/records?file={middle}&position=1000000",
+    "topic_records_with_payloads": "topic/orders/records",
     "partition": "topic/big/3",
     "groups": "groups",
     "groups_last_page": "groups?sort=-activity&page=1000",
@@ -277,6 +282,8 @@ ALL_EVENTS: Final = {
     "timeline",
     *(f"timeline_{it}" for it in ("unfolded", "oldest", "of_day", "of_long_life")),
 }
+#: These pages draw all groups of a topic, or summarise all its records.
+WHOLE_TOPIC: Final = {"topic", *(name for name in PAGES if name.startswith("topic_"))}
 #: These pages return the HTTP status 404.
 ABSENT: Final = {"group_of_nobody", "place"}
 
@@ -326,8 +333,7 @@ async def _measure(index: Path, log_dir: Path, runs: int) -> Figures:
 def benchmarks() -> list[Benchmark]:
     """The benchmark of this module. It has no goals for Datasette's pages, nor for full scans."""
     own = (name for name in PAGES if not name.startswith("datasette") and name not in SCANS)
-    goals = [
-        Goal(f"{name}_ms", at_most=ALL_EVENTS_GOAL_MS if name in ALL_EVENTS else GOAL_MS)
-        for name in own
-    ]
+    slower = dict.fromkeys(ALL_EVENTS, ALL_EVENTS_GOAL_MS)
+    slower |= dict.fromkeys(WHOLE_TOPIC, WHOLE_TOPIC_GOAL_MS)
+    goals = [Goal(f"{name}_ms", at_most=slower.get(name, GOAL_MS)) for name in own]
     return [Benchmark("pages", measure, goals)]

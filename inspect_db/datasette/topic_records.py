@@ -9,22 +9,21 @@ from datasette import Forbidden
 
 from cursus.console.display import unescape_text
 from cursus.layout import INTERNAL_TOPIC
-from inspect_db.datasette.note_cache import run_cached
 from inspect_db.datasette.responses import Page
 from inspect_db.pages.pagination import ParameterError
 from inspect_db.pages.record_statement import RecordFilter, write_count_statement
 from inspect_db.pages.topic_log import TopicLog
 from inspect_db.pages.topic_records import list_topic_records
-from inspect_db.schema import SqlConnection
-from inspect_db.sql.notes import notes_on_damage
-from inspect_db.sql.table_limits import REMOVED_APPLICATION_RECORDS
-from inspect_db.values import SIGNED_MAX, from_name, to_sql_name, to_sql_number
+from inspect_db.sql.note_cache import run_cached
+from inspect_db.sql.notes import notes_on_table
+from inspect_db.sql.scope import Scope
+from inspect_db.values import SIGNED_MAX, to_sql_number
 
 #: Permissions are usually checked after a page has been read. These are checked before, because the
 #: duration of a denied search would show whether a payload has the text.
 _PAYLOAD_TABLES: Final = ("records", "committed_records")
-#: The tables of the notes on damage. A user who may not view them gets the page without the notes.
-_NOTE_TABLES: Final = ("damage",)
+#: The tables of the notes on lost records. A user who may not view them gets the page without those.
+_NOTE_TABLES: Final = ("damage", "offset_losses")
 OPTIONAL_TABLES: Final = (*_PAYLOAD_TABLES, *_NOTE_TABLES)
 MAX_FIELDS: Final = 12
 #: The search gets this share of the time limit. The payloads of its hits are read afterwards.
@@ -45,8 +44,9 @@ def show_topic_records(page: Page) -> Any:
     log = TopicLog(
         page.connection, page.reader, topic, None if partition is None else to_sql_number(partition)
     )
+    view = "records" if topic == INTERNAL_TOPIC else "committed_records"
     notes = (
-        run_cached(_list_limit_notes, page.connection, from_name(topic))
+        run_cached(notes_on_table, page.connection, view, Scope(topic=topic))
         if page.may_view_optional_tables
         else ()
     )
@@ -61,14 +61,6 @@ def show_topic_records(page: Page) -> Any:
         count_keys=page.urls.sql(write_count_statement(log, "partition, key")),
         count_producers=page.urls.sql(write_count_statement(log, "producer")),
     )
-
-
-def _list_limit_notes(connection: SqlConnection, topic: str) -> tuple[str, ...]:
-    """The notes on records of this topic that were removed, or are lost or unreadable."""
-    view = "records" if topic == INTERNAL_TOPIC else "committed_records"
-    damage = notes_on_damage(connection, {"main": frozenset([view])}, topic)
-    removed = REMOVED_APPLICATION_RECORDS.describe(connection, topic=to_sql_name(topic))
-    return (*damage, removed) if removed else damage
 
 
 def _parse_filter(page: Page) -> RecordFilter:

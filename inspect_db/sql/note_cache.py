@@ -13,7 +13,7 @@ from typing import Any, Final
 from inspect_db.schema import SqlConnection
 from inspect_db.sql.scope import Scope
 
-#: Its text is a statement, or the name of a schema.
+#: Its text is a statement, or the name of a table or a schema.
 Check = Callable[[SqlConnection, str, Scope], tuple[str, ...]]
 _Statements = list[tuple[str, Any]]
 _MAX_ENTRIES: Final = 1024

@@ -57,6 +57,8 @@ select 1 from "{0}".staged_records where payload_bytes > :size and coalesce(topi
 _WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
 #: The tables and views with the column ``unread``, the records that a group still has to read.
 _WITH_UNREAD: Final = frozenset(("committed_offsets", "consumer_lag", "group_partitions"))
+#: With these words, a statement reads from the log directory what the database lacks of a payload.
+_READS_WHOLE_PAYLOAD: Final = "payload ( file_id , position , payload_bytes )"
 #: Words that end a comparison.
 _COMPARISON_ENDS: Final = frozenset(
     ("and", "or", "from", "where", "then", "group", "order", "limit")
@@ -236,6 +238,15 @@ def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
 def notes_on_statement(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
     """The notes on the result of any statement."""
     return tuple(note for check in STATEMENT_CHECKS for note in check(connection, sql, scope))
+
+
+def notes_on_table(connection: SqlConnection, table: str, scope: Scope) -> tuple[str, ...]:
+    """The notes on the rows that a table lacks, for a page that lists them."""
+    limits = (limit for limit in LIMITS if table in limit.tables and limit.omits_rows)
+    return (
+        *notes_on_damage(connection, {"main": frozenset([table])}, scope),
+        *(note for limit in limits for note in limit.list_notes(connection, "main", scope)),
+    )
 
 
 def _find_tables_read(connection: SqlConnection, sql: str) -> dict[str, frozenset[str]]:
@@ -455,6 +466,8 @@ def _note_on_view(
             f"the database was built with --records {records}, so records are missing. Build it "
             "again with --records all."
         )
+    if _READS_WHOLE_PAYLOAD in " ".join(words):
+        return None
     # If no payloads are stored, `select *` needs no note: the column is obviously empty.
     if _mentions_payload(words) or (stored_bytes and _has_star(words)):
         return _note_on_payloads(connection, schema, view, is_search=False, topic=topic)

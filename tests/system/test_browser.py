@@ -246,6 +246,7 @@ PATHS = {
     "directory": "directory/shipments",
     "groups": "groups",
     "records": "topic/shipments/1/records",
+    "topic_records": "topic/shipments/records",
     "queries": "queries",
     "table": "../../../broker/topics",
     "list": "..",

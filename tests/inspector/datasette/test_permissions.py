@@ -69,6 +69,7 @@ def our_pages(database):
         *("topic/orders", "topic/quotes/aggregates", "topic/orders/0", "topic/orders/0/records"),
         *("topic/orders/0/records.json", "topic/quotes/0/aggregate/quote-0000", "queries"),
         *("topic/orders/0/offset/0", f"record/{file}/0", f"record/{file}/0.json", at, f"{at}/0"),
+        *("topic/orders/records", "topic/orders/records.json?text=385"),
         *("search", "timeline", "compare", "nothing"),
     ]
 

@@ -7,8 +7,8 @@ Each partition is a line of steps, and each lifecycle epoch is a band. A dashed 
 the group began again without its offsets. A snapshot that a broker rejects is not part of a line.
 It has rings instead, which link to its record.
 
-Horizontal positions are percentages, so the chart fills the page and its text keeps its size. Paths
-cannot use percentages, so the lines are in an inner SVG that is stretched.
+The time axis ends at the timeline's ``last_event``, if it has one. After the last commit of the
+current epoch, each line goes on as dots, so that a group that has stopped does not look healthy.
 
 A snapshot is *rejected* if it has an error ``code``, and *disputed* if another one has the same
 revision but different offsets. ``series`` lists the partitions, and the ``offsets`` of each point
@@ -19,54 +19,46 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from itertools import groupby, pairwise
 from typing import Final
 
 from markupsafe import Markup
 
 from cursus.console.display import safe_text
+from inspect_db.datasette.chart_axes import (
+    MARGIN,
+    RIGHT,
+    TOP,
+    OffsetAxis,
+    TimeAxis,
+    assemble_chart,
+    draw_silence,
+    draw_ticks,
+    format_silence,
+    to_chart_percent,
+)
 from inspect_db.datasette.filters import parse_time, truncate
 from inspect_db.datasette.urls import PageUrls
 from inspect_db.pages import JsonObject
+from inspect_db.pages.offset_history import is_long_silence
 
-#: The heights in pixels at which the highest offset and offset 0 are drawn.
-TOP: Final = 40
+#: The height in pixels at which offset 0 is drawn.
 BOTTOM: Final = 240
-_HEIGHT: Final = BOTTOM + 26
-#: Percent of the width that stays free on each side, so that marks at the ends are whole.
-MARGIN: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
 class _Axes:
     """The scales of the chart.
 
-    ``positions`` has the horizontal position of each point, and ``ticks`` the times below the
-    chart. The horizontal axis is the time from ``begin`` to ``end``, or else each commit takes
-    ``commit_width``. The vertical axis goes up to the offset ``highest``, with a grid line every
-    ``step``.
+    ``positions`` has the horizontal position of each point. Without ``times``, each commit takes
+    ``commit_width``.
     """
 
     positions: Sequence[float]
-    ticks: Sequence[datetime]
-    begin: datetime | None
-    end: datetime | None
-    step: int
-    highest: int
+    offsets: OffsetAxis
+    times: TimeAxis | None = None
     commit_width: float = 0
-
-    def x(self, time: datetime) -> float:
-        assert self.begin is not None
-        assert self.end is not None
-        return _to_chart_percent((time - self.begin) / (self.end - self.begin))
-
-    def y(self, offset: int) -> float:
-        return BOTTOM - (BOTTOM - TOP) * offset / self.highest
-
-
-def _to_chart_percent(share: float) -> float:
-    return MARGIN + (100 - 2 * MARGIN) * min(max(share, 0), 1)
 
 
 def draw_offsets(timeline: JsonObject, urls: PageUrls, *, by_time: bool) -> Markup:
@@ -78,31 +70,33 @@ def draw_offsets(timeline: JsonObject, urls: PageUrls, *, by_time: bool) -> Mark
     if not points or not timeline["series"]:
         return Markup("")
     axes = _compute_axes(timeline, by_time=by_time)
-    return Markup(
-        '<svg class="chart" width="100%" height="{height}" role="group" aria-label="Committed '
-        'offsets over time">{bands}{grid}<svg viewBox="0 0 100 {height}" height="{height}" '
-        'preserveAspectRatio="none" aria-hidden="true">{lines}</svg>{labels}{restarts}{marks}</svg>'
-    ).format(
-        height=_HEIGHT,
-        bands=Markup("").join(_draw_bands(timeline, axes)),
-        grid=Markup("").join(_draw_grid(axes)),
-        lines=Markup("").join(_draw_lines(timeline, axes)),
-        labels=Markup("").join(_draw_labels(axes, points[0])),
-        restarts=Markup("").join(_draw_restarts(timeline, axes)),
-        marks=Markup("").join(_draw_marks(timeline, axes, urls)),
+    return assemble_chart(
+        "Committed offsets over time",
+        axes.offsets,
+        behind=_draw_bands(timeline, axes),
+        lines=_draw_lines(timeline, axes),
+        in_front=(
+            *draw_ticks(_format_ticks(axes, points[0]), axes.offsets),
+            *_label_silence(timeline),
+            *_draw_restarts(timeline, axes),
+            *_draw_marks(timeline, axes, urls),
+        ),
     )
 
 
 def choose_default_axis(timeline: JsonObject) -> str | None:
     """``time``, or ``commits`` if one pause would take more than half of the width.
 
-    The result is ``None`` if there is no choice, because times are missing or all equal.
+    After a long silence it is always ``time``, because only that axis shows the silence. The result
+    is ``None`` if there is no choice, because times are missing or all equal.
     """
-    times = sorted(_list_times(timeline))
-    if not times or times[0] == times[-1]:
+    axis = _compute_time_axis(timeline)
+    if axis is None:
         return None
-    pause = max(later - earlier for earlier, later in pairwise(times))
-    return "commits" if 2 * pause > times[-1] - times[0] else "time"
+    if _measure_long_silence(timeline):
+        return "time"
+    pauses = (later - earlier for earlier, later in pairwise(sorted(_list_times(timeline))))
+    return "commits" if any(2 * pause > axis.end - axis.begin for pause in pauses) else "time"
 
 
 def _list_times(timeline: JsonObject) -> list[datetime]:
@@ -114,34 +108,26 @@ def _list_times(timeline: JsonObject) -> list[datetime]:
     return list(filter(None, times + epoch_times)) if times and all(times) else []
 
 
+def _compute_time_axis(timeline: JsonObject) -> TimeAxis | None:
+    times = _list_times(timeline)
+    if times and (last_event := parse_time(timeline.get("last_event"))):
+        times.append(last_event)
+    return TimeAxis(min(times), max(times)) if len(set(times)) > 1 else None
+
+
 def _compute_axes(timeline: JsonObject, *, by_time: bool) -> _Axes:
     points = timeline["points"]
     max_offset = max((offset or 0 for point in points for offset in point["offsets"]), default=0)
-    # Choose a round grid step that needs at most five lines, and round the top up to a multiple.
-    steps = (size * 10**power for power in range(21) for size in (1, 2, 5))
-    step = next(step for step in steps if 5 * step >= max_offset)
-    highest = max(-(-max_offset // step), 1) * step
-    if by_time:
-        times = _list_times(timeline)
-        begin, end = min(times), max(times)
-        positions = [
-            _to_chart_percent((time - begin) / (end - begin)) for time in times[: len(points)]
-        ]
-        ticks = [begin + (end - begin) * share / 4 for share in range(5)]
-        return _Axes(
-            positions=positions, ticks=ticks, begin=begin, end=end, step=step, highest=highest
-        )
+    offsets = OffsetAxis.covering(0, max_offset, BOTTOM)
     count = len(points)
-    positions = [_to_chart_percent(index / count) for index in range(count)]
-    return _Axes(
-        positions=positions,
-        ticks=[],
-        begin=None,
-        end=None,
-        step=step,
-        highest=highest,
-        commit_width=(100 - 2 * MARGIN) / count,
-    )
+    if by_time and (times := _compute_time_axis(timeline)):
+        return _Axes([times.x(time) for time in _list_times(timeline)[:count]], offsets, times)
+    positions = [to_chart_percent(index / count) for index in range(count)]
+    return _Axes(positions, offsets, commit_width=(RIGHT - MARGIN) / count)
+
+
+def _find_current_epoch(timeline: JsonObject) -> int | None:
+    return next((item["epoch"] for item in timeline["lives"] if item["state"] == "current"), None)
 
 
 def _draw_bands(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
@@ -151,16 +137,14 @@ def _draw_bands(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
         positions.setdefault(point["epoch"], []).append(position)
     for epoch in timeline["lives"]:
         band_positions = positions.get(epoch["epoch"], [])
-        if axes.begin is not None:
+        if axes.times:
             band_positions += [
-                axes.x(time) for key in ("began", "ended") if (time := parse_time(epoch[key]))
+                axes.times.x(time) for key in ("began", "ended") if (time := parse_time(epoch[key]))
             ]
         if not band_positions:
             continue
         start = min(band_positions)
-        end = (
-            100 - MARGIN if epoch["state"] == "current" else max(band_positions) + axes.commit_width
-        )
+        end = RIGHT if epoch["state"] == "current" else max(band_positions) + axes.commit_width
         name = f"epoch {epoch['epoch']:,}"
         yield Markup(
             '<rect class="band {}" x="{:.2f}%" width="{:.2f}%" y="0" height="{}">'
@@ -191,40 +175,41 @@ def _draw_restarts(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
                 for point, point_position in points
                 if point["epoch"] >= epoch["epoch"]
             ),
-            default=100 - MARGIN,
+            default=RIGHT,
         )
-        if axes.begin is not None and (began := parse_time(epoch["began"])):
-            position = axes.x(began)
+        if axes.times and (began := parse_time(epoch["began"])):
+            position = axes.times.x(began)
         yield Markup(
             '<line class="restart" x1="{0:.2f}%" x2="{0:.2f}%" y1="{1}" y2="{2}">'
             "<title>The group began again in epoch {3}</title></line>"
         ).format(position, TOP - 14, BOTTOM, f"{epoch['epoch']:,}")
 
 
-def _draw_grid(axes: _Axes) -> Iterator[Markup]:
-    for offset in range(0, axes.highest + 1, axes.step):
-        yield Markup('<line class="grid" x1="0" x2="100%" y1="{0:.1f}" y2="{0:.1f}"/>').format(
-            axes.y(offset)
-        )
-
-
-def _draw_labels(axes: _Axes, oldest: JsonObject) -> Iterator[Markup]:
-    for offset in range(axes.step, axes.highest + 1, axes.step):
-        yield Markup('<text x="2" y="{:.1f}">{}</text>').format(axes.y(offset) - 4, f"{offset:,}")
+def _format_ticks(axes: _Axes, oldest: JsonObject) -> list[str]:
+    if axes.times:
+        return axes.times.format_ticks()
     # Compaction can have removed earlier revisions, and whole epochs.
     epoch, revision = oldest["epoch"], oldest["revision"]
     start = f"revision {revision:,}" + (f" of epoch {epoch:,}" if epoch != 1 else "")
-    texts = ["first commit" if epoch == revision == 1 else start, "", "", "", "last commit"]
-    if axes.ticks:
-        span = max(axes.ticks) - min(axes.ticks)
-        form = "%b, %H:%M:%S" if span < timedelta(minutes=10) else "%b, %H:%M"
-        form = "%b %Y" if span > timedelta(days=180) else form
-        texts = [f"{time.day} {time:{form}}" for time in axes.ticks]
-    kinds = ("first", "between", "between", "between", "last")
-    for share, (kind, text) in enumerate(zip(kinds, texts, strict=True)):
-        yield Markup('<text class="{}" x="{:.0f}%" y="{}">{}</text>').format(
-            kind, _to_chart_percent(share / 4), BOTTOM + 18, text
-        )
+    return ["first commit" if epoch == revision == 1 else start, "", "", "", "last commit"]
+
+
+def _measure_long_silence(timeline: JsonObject) -> float | None:
+    """Return the seconds from a registered group's last commit to the last event, if it is long."""
+    last_event, current = parse_time(timeline.get("last_event")), _find_current_epoch(timeline)
+    times = _list_times(timeline)
+    dated = zip(timeline["points"], times, strict=False)
+    commits = [time for point, time in dated if point["epoch"] == current]
+    if not (last_event and commits):
+        return None
+    silence = (last_event - max(commits)).total_seconds()
+    return silence if is_long_silence(silence, (last_event - min(times)).total_seconds()) else None
+
+
+def _label_silence(timeline: JsonObject) -> Iterator[Markup]:
+    if silence := _measure_long_silence(timeline):
+        text = f"last commit {format_silence(silence)} before the last event"
+        yield Markup('<text class="note" x="{}%" dx="-4" y="32">{}</text>').format(RIGHT, text)
 
 
 def _draw_lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
@@ -234,9 +219,9 @@ def _draw_lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
         if point["code"] is None
     ]
     for index in range(len(timeline["series"])):
-        for _, epoch_points in groupby(accepted, key=lambda item: item[0]["epoch"]):
+        for epoch, epoch_points in groupby(accepted, key=lambda item: item[0]["epoch"]):
             steps = [
-                (position, axes.y(offset))
+                (position, axes.offsets.y(offset))
                 for point, position in epoch_points
                 if (offset := point["offsets"][index]) is not None
             ]
@@ -253,6 +238,8 @@ def _draw_lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
                 yield Markup('<path class="series s{}{}" d="{}"/>').format(
                     index, " dot" if is_dot else "", path
                 )
+                if axes.times and epoch == _find_current_epoch(timeline):
+                    yield draw_silence(*steps[-1], f"s{index}")
 
 
 def _draw_marks(timeline: JsonObject, axes: _Axes, urls: PageUrls) -> Iterator[Markup]:
@@ -270,7 +257,7 @@ def _draw_marks(timeline: JsonObject, axes: _Axes, urls: PageUrls) -> Iterator[M
         for offset in dict.fromkeys(point["offsets"]):
             if offset is not None:
                 ring = Markup('<circle cx="{:.2f}%" cy="{:.1f}" r="5"/>')
-                shapes += ring.format(position, axes.y(offset))
+                shapes += ring.format(position, axes.offsets.y(offset))
         if point["position"] < 0:  # a record from a JSON report has no page
             yield Markup('<g class="{}">{}</g>').format(kind, shapes)
         else:

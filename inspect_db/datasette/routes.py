@@ -23,7 +23,7 @@ from datasette.utils.asgi import Response
 
 from cursus.console.display import safe_text
 from inspect_db.check.judgement import read_judgement
-from inspect_db.datasette import databases, offset_chart, partition_chart, permissions
+from inspect_db.datasette import databases, offset_chart, partition_chart, permissions, topic_chart
 from inspect_db.datasette.responses import (
     Page,
     PageNotFound,
@@ -48,6 +48,7 @@ from inspect_db.pages import (
     groups,
     inventory,
     missed_records,
+    offset_history,
     overview,
     read_if_available,
     record_list,
@@ -55,6 +56,7 @@ from inspect_db.pages import (
     search,
     stalls,
     topic_history,
+    topic_progress,
     topics,
     transactions,
 )
@@ -289,6 +291,8 @@ def _show_group(page: Page) -> Any:
     document = groups.describe_group(page.connection, name)
     if document is None:
         raise page.unknown_name_error("group", name, page.urls.group)
+    if set(offset_history.LAST_EVENT_TABLES).issubset(page.viewable_tables):
+        offset_history.add_last_event(page.connection, document["timeline"])
     axis = offset_chart.choose_default_axis(document["timeline"])
     if axis and "axis" in page.query:
         axis = require_choice("axis", page.query["axis"], {"time": "time", "commits": "commits"})
@@ -354,18 +358,27 @@ def _show_topics(page: Page) -> Any:
     )
 
 
+_HISTORY_TABLES: Final = (*topic_history.TABLES, "orphan_contents")
+
+
 def _show_topic(page: Page) -> Any:
     name = page.decode_path_name("topic", "topic")
     document = topics.describe_topic(page.connection, name, page.list_options.page)
     if document is None:
         raise page.unknown_name_error("topic", name, page.urls.topic)
-    if page.may_view_optional_tables:
+    partition = page.parse_query_number("partition")
+    if set(_HISTORY_TABLES).issubset(page.viewable_tables):
         document |= topic_history.read_history(page.connection, name)
         document["contents"] = inventory.orphan_contents(page.connection, name)
+    if set(topic_progress.TABLES).issubset(page.viewable_tables):
+        document["progress"] = read_if_available(
+            lambda: topic_progress.read_progress(page.connection, name, partition)
+        )
     return page.respond(
         "topic.html",
         document,
         unreachable=topics.count_unreachable(page.connection),
+        chart=None if page.json else topic_chart.draw_progress(document),
         older_settings=notes.OLDER_SETTINGS,
     )
 
@@ -561,7 +574,10 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _make_route(
         r"group/(?P<group>[^/.]+)",
         _show_group,
-        optional=(*missed_records.TABLES, *topic_history.TABLES, *stalls.TABLES),
+        optional=(
+            *(*missed_records.TABLES, *topic_history.TABLES),
+            *(*stalls.TABLES, *offset_history.LAST_EVENT_TABLES),
+        ),
     ),
     _make_route("transactions", _show_transactions, optional=["incomplete_transactions"]),
     _make_route(
@@ -571,7 +587,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
         optional=["staged_records", "incomplete_transactions"],
     ),
     _make_route("topics", _show_topics),
-    _make_route(_TOPIC, _show_topic, optional=(*topic_history.TABLES, "orphan_contents")),
+    _make_route(_TOPIC, _show_topic, optional=(*_HISTORY_TABLES, *topic_progress.TABLES)),
     _make_route(f"{_TOPIC}/aggregates", _show_aggregates),
     _make_route(
         f"{_TOPIC}/records", show_topic_records, reads_log_dir=True, optional=OPTIONAL_TABLES

@@ -17,6 +17,7 @@ from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one
+from inspect_db.sql.last_event import read_last_event
 from inspect_db.sql.notes import notes_on_older_losses
 from inspect_db.values import SqlName, to_sql_name, to_sql_number
 
@@ -26,12 +27,23 @@ SAMPLES: Final = 160
 MAX_SERIES: Final = 8
 #: Maximum number of combinations of topic and epoch in a timeline. The newest are shown.
 _MAX_HISTORIES: Final = 24
+#: The tables that date the store's last event, at which a chart ends.
+LAST_EVENT_TABLES: Final = ("build", "group_lives", "transactions")
 
 _SNAPSHOT: Final = (
     "select topic, epoch, revision, committed_at, code, disputed, file_id, position "
     "from snapshots where group_name = ? and state <> 'deleted'"
 )
 _IN_HISTORY: Final = f"{_SNAPSHOT} and topic = ? and epoch = ?"
+
+
+def is_long_silence(seconds: float, span: float) -> bool:
+    """Does the time since a last commit deserve a label, in a chart of ``span`` seconds?
+
+    It does if it takes a visible part of the chart, or ten minutes. A few commit intervals of the
+    client, 5 seconds each, never do.
+    """
+    return seconds >= max(15, min(span / 20, 600))
 
 
 def list_offset_losses(connection: SqlConnection, group: SqlName) -> JsonObject:
@@ -143,6 +155,11 @@ def build_offset_timeline(
             (group, to_sql_number(oldest)),
         )[::-1],
     }
+
+
+def add_last_event(connection: SqlConnection, timeline: JsonObject) -> None:
+    """Let a timeline end at the store's last event. This reads ``LAST_EVENT_TABLES``."""
+    timeline["last_event"] = read_last_event(connection)
 
 
 def _sample_history(

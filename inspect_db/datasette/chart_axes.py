@@ -1,0 +1,131 @@
+"""The scales, grid and labels that the charts of committed offsets share.
+
+Horizontal positions are percentages, so a chart fills the page and its text keeps its size. Paths
+cannot use percentages, so the lines are in an inner SVG that is stretched.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Final
+
+from markupsafe import Markup
+
+#: The height in pixels at which the highest offset is drawn.
+TOP: Final = 40
+#: Percent of the width that stays free on each side, so that marks at the ends are whole.
+MARGIN: Final = 2
+RIGHT: Final = 100 - MARGIN
+
+
+@dataclass(frozen=True, slots=True)
+class OffsetAxis:
+    """The vertical axis, with a grid line every ``step``. ``lowest`` is at the pixel ``bottom``."""
+
+    lowest: int
+    highest: int
+    step: int
+    bottom: int
+
+    @classmethod
+    def covering(cls, low: int, high: int, bottom: int) -> OffsetAxis:
+        """Choose a round step that needs about five lines, and round both ends to a multiple."""
+        steps = (size * 10**power for power in range(40) for size in (1, 2, 5))
+        step = next(step for step in steps if 5 * step >= high - low)
+        lowest = low // step * step
+        return cls(lowest, max(-(-high // step) * step, lowest + step), step, bottom)
+
+    @property
+    def height(self) -> int:
+        """The height of the whole chart in pixels, with the labels below it."""
+        return self.bottom + 26
+
+    def y(self, offset: int) -> float:
+        """Return the vertical position of an offset, in pixels."""
+        share = (offset - self.lowest) / (self.highest - self.lowest)
+        return self.bottom - (self.bottom - TOP) * share
+
+    def draw_grid(self) -> Iterator[Markup]:
+        """Draw the horizontal lines."""
+        line = Markup('<line class="grid" x1="0" x2="100%" y1="{0:.1f}" y2="{0:.1f}"/>')
+        for offset in range(self.lowest, self.highest + 1, self.step):
+            yield line.format(self.y(offset))
+
+    def draw_labels(self) -> Iterator[Markup]:
+        """Label each line of the grid, except that of offset 0."""
+        for offset in range(self.lowest or self.step, self.highest + 1, self.step):
+            yield Markup('<text x="2" y="{:.1f}">{:,}</text>').format(self.y(offset) - 4, offset)
+
+
+@dataclass(frozen=True, slots=True)
+class TimeAxis:
+    """The horizontal axis. ``end`` must be later than ``begin``."""
+
+    begin: datetime
+    end: datetime
+
+    def x(self, time: datetime) -> float:
+        """Return the horizontal position of a time, in percent."""
+        return to_chart_percent((time - self.begin) / (self.end - self.begin))
+
+    def format_ticks(self) -> list[str]:
+        """Return five evenly spaced times."""
+        span = self.end - self.begin
+        form = "%b, %H:%M:%S" if span < timedelta(minutes=10) else "%b, %H:%M"
+        form = "%b %Y" if span > timedelta(days=180) else form
+        ticks = (self.begin + span * share / 4 for share in range(5))
+        return [f"{time.day} {time:{form}}" for time in ticks]
+
+
+def to_chart_percent(share: float) -> float:
+    """Convert a share of the horizontal axis to a position."""
+    return MARGIN + (RIGHT - MARGIN) * min(max(share, 0), 1)
+
+
+def draw_ticks(texts: Sequence[str], offsets: OffsetAxis) -> Iterator[Markup]:
+    """Draw five evenly spaced texts below the chart. A narrow screen shows only the outer two."""
+    kinds = ("first", "between", "between", "between", "last")
+    for share, (kind, text) in enumerate(zip(kinds, texts, strict=True)):
+        yield Markup('<text class="{}" x="{:.0f}%" y="{}">{}</text>').format(
+            kind, to_chart_percent(share / 4), offsets.bottom + 18, text
+        )
+
+
+def draw_silence(x: float, y: float, tone: str = "") -> Markup:
+    """Draw a dot at a last commit, and a dotted line from there to the end of the time axis."""
+    return Markup(
+        '<path class="silence {0}" d="M{1:.2f} {2:.1f}H{3}"/>'
+        '<path class="final {0}" d="M{1:.2f} {2:.1f}h0"/>'
+    ).format(tone, x, y, RIGHT)
+
+
+def format_silence(seconds: float) -> str:
+    """Format the time since a commit, rounded down, as in ``86 s`` or ``3 days``."""
+    for unit, length in (("days", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{int(seconds // length):,} {unit}"
+    return f"{int(seconds)} s"
+
+
+def assemble_chart(
+    label: str,
+    offsets: OffsetAxis,
+    *,
+    behind: Iterable[Markup],
+    lines: Iterable[Markup],
+    in_front: Iterable[Markup],
+) -> Markup:
+    """Put the layers of a chart together. ``label`` names it for a screen reader."""
+    return Markup(
+        '<svg class="chart" width="100%" height="{height}" role="group" aria-label="{label}">'
+        '{behind}<svg viewBox="0 0 100 {height}" height="{height}" preserveAspectRatio="none" '
+        'aria-hidden="true">{lines}</svg>{in_front}</svg>'
+    ).format(
+        height=offsets.height,
+        label=label,
+        behind=Markup("").join((*behind, *offsets.draw_grid())),
+        lines=Markup("").join(lines),
+        in_front=Markup("").join((*offsets.draw_labels(), *in_front)),
+    )

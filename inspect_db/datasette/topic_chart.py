@@ -1,0 +1,267 @@
+"""Draw the committed offsets of all groups of a topic as SVG, for the page of the topic.
+
+The input is the ``progress`` of :mod:`inspect_db.pages.topic_progress`. The groups are numbered in
+its order, as in the table below the chart. The first few have a colour, and a label beside the end
+of their line. The others are grey.
+
+A line has steps where every commit is known, and is dashed where commits are no longer on disk.
+After the last commit of a registered group, it goes on as dots to the store's last event.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from itertools import pairwise
+from typing import Final
+
+from markupsafe import Markup
+
+from cursus.console.display import safe_text
+from inspect_db.datasette.chart_axes import (
+    MARGIN,
+    RIGHT,
+    TOP,
+    OffsetAxis,
+    TimeAxis,
+    assemble_chart,
+    draw_silence,
+    draw_ticks,
+    format_silence,
+)
+from inspect_db.datasette.filters import parse_time, truncate
+from inspect_db.pages import JsonObject
+
+#: The height in pixels at which the lowest offset is drawn.
+BOTTOM: Final = 320
+#: So many groups have a colour. The eighth colour of the theme is too close to grey.
+_COLOURED: Final = 7
+#: The height of one line of a label, in pixels.
+_TEXT_HEIGHT: Final = 15
+#: The events of a topic's history after which its offsets begin at 0.
+_RESETS: Final = {
+    "truncated": "truncated",
+    "deleted": "deleted",
+    "recreated": "created again",
+    "truncated_or_recreated": "truncated or created again",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class TopicChart:
+    """An ``image``, and what its caption must explain.
+
+    ``features`` has ``missing``, ``omitted``, ``silence``, ``epoch`` and ``reset`` if they occur.
+    ``unmarked`` counts the truncations of the topic that have no line. The first ``coloured``
+    groups have a colour.
+    """
+
+    image: Markup
+    features: frozenset[str]
+    unmarked: int
+    coloured: int = _COLOURED
+
+
+@dataclass(frozen=True, slots=True)
+class _Axes:
+    times: TimeAxis
+    offsets: OffsetAxis
+
+    def locate(self, point: JsonObject) -> tuple[float, float]:
+        return self.times.x(_parse(point["at"])), self.offsets.y(point["offset"])
+
+
+def _parse(time: str) -> datetime:
+    return datetime.fromisoformat(time[:26])
+
+
+def draw_progress(document: JsonObject) -> TopicChart | None:
+    """Draw the chart for the document of a topic. Return ``None`` if there is no commit to draw."""
+    progress = document.get("progress") or {"groups": []}
+    groups = list(enumerate((item for item in progress["groups"] if item["lines"]), start=1))
+    if not groups:
+        return None
+    lines = [line for _, group in groups for line in group["lines"]]
+    points = [point for line in lines for point in line["points"]]
+    axes = _compute_axes(progress, points)
+    resets = [item for item in document.get("history") or () if item["event"] in _RESETS]
+    marked = [
+        (axes.times.x(time), item)
+        for item in resets
+        if (time := parse_time(item["at"])) and axes.times.begin <= time <= axes.times.end
+    ]
+    epoch = _read_topic_epoch(document)
+    # The bands can be numbered only if the files date every truncation, and show no other reset.
+    is_numbered = len(resets) == epoch - 1 and all(
+        item["event"] == "truncated" and item["at"] and item["at"] <= progress["last_event"]
+        for item in resets
+    )
+    edges = [MARGIN, *(x for x, _ in marked), RIGHT]
+    chart = assemble_chart(
+        "Committed offsets of the groups over time. The table below has the last commit of each.",
+        axes.offsets,
+        behind=_draw_bands(edges, epoch if is_numbered and epoch > 1 else None),
+        # The first group is drawn last, so that no other line covers it.
+        lines=(_draw_group(number, group, axes) for number, group in reversed(groups)),
+        in_front=(
+            *draw_ticks(axes.times.format_ticks(), axes.offsets),
+            *_draw_log_end(progress["log_end"], edges[-2], axes),
+            *_draw_resets(marked),
+            *(mark for number, group in groups for mark in _draw_starts(number, group, axes)),
+        ),
+    )
+    features = {point["between"] for point in points} - {"nothing"}
+    features |= {"epoch" for line in lines if _begins_epoch(line)} | {"reset" for _ in marked}
+    features |= {"silence" for _, group in groups if group["offset"] is not None}
+    return TopicChart(
+        Markup('<div class="progress">{}{}</div>').format(chart, _draw_names(groups, axes)),
+        frozenset(features),
+        max(epoch - 1 - sum("truncated" in item["event"] for _, item in marked), 0),
+    )
+
+
+def _read_topic_epoch(document: JsonObject) -> int:
+    """The manifest can be older than the epoch file, and an orphan has only that file."""
+    definition = document["definition"] or {}
+    return int(max(definition.get(key) or 1 for key in ("lifecycle_epoch", "marker_epoch")))
+
+
+def _compute_axes(progress: JsonObject, points: Sequence[JsonObject]) -> _Axes:
+    end = _parse(progress["last_event"])
+    begin = min(_parse(min(point["at"] for point in points)), end - timedelta(seconds=1))
+    offsets = [point["offset"] for point in points]
+    if progress["log_end"] is not None:
+        offsets.append(progress["log_end"])
+    # In an old topic, an axis from 0 would put all lines on top of each other.
+    return _Axes(TimeAxis(begin, end), OffsetAxis.covering(min(offsets), max(offsets), BOTTOM))
+
+
+def _choose_tone(number: int) -> str:
+    return f"s{number - 1}" if number <= _COLOURED else "other"
+
+
+def _format_name(group: JsonObject, limit: int = 80) -> str:
+    return safe_text(truncate(group["group_name"], limit))
+
+
+def _draw_bands(edges: Sequence[float], last_epoch: int | None) -> Iterator[Markup]:
+    """Draw a band for each epoch of the topic."""
+    for age, (end, start) in enumerate(pairwise(reversed(edges))):
+        yield Markup(
+            '<rect class="band {}" x="{:.2f}%" width="{:.2f}%" y="0" height="{}"/>'
+        ).format("over" if age else "current", start, abs(end - start), BOTTOM)
+        if last_epoch and end - start >= 4:
+            yield Markup('<text class="epoch" x="{:.2f}%" y="14">{}{:,}</text>').format(
+                (start + end) / 2, "topic epoch " if end - start >= 28 else "", last_epoch - age
+            )
+
+
+def _draw_resets(resets: Sequence[tuple[float, JsonObject]]) -> Iterator[Markup]:
+    """Draw a vertical line where the topic was truncated or deleted."""
+    previous: float = MARGIN
+    for x, event in resets:
+        text = ("" if event["certainty"] == "certain" else "probably ") + _RESETS[event["event"]]
+        yield Markup(
+            '<line class="restart" x1="{0:.2f}%" x2="{0:.2f}%" y1="0" y2="{1}">'
+            "<title>The topic was {2} at {3}</title></line>"
+        ).format(x, BOTTOM, text, f"{_parse(event['at']):%Y-%m-%d %H:%M:%S}")
+        if x - previous >= 0.9 * len(text):  # a letter takes about this many percent
+            yield Markup('<text class="event" x="{:.2f}%" dx="-5" y="30">{}</text>').format(x, text)
+        previous = x
+
+
+def _draw_log_end(log_end: int | None, start: float, axes: _Axes) -> Iterator[Markup]:
+    """Records have no time, so only the present end of the log is known."""
+    if log_end is not None:
+        yield Markup(
+            '<line class="log-end" x1="{0:.2f}%" x2="{1}%" y1="{2:.1f}" y2="{2:.1f}"/>'
+            '<text class="note" x="{1}%" dx="-8" y="{2:.1f}" dy="-7">log end now: {3:,}</text>'
+        ).format(start, RIGHT, axes.offsets.y(log_end), log_end)
+
+
+def _draw_group(number: int, group: JsonObject, axes: _Axes) -> Markup:
+    known = missing = ""
+    for line in group["lines"]:
+        positions = [axes.locate(point) for point in line["points"]]
+        known += "M{:.2f} {:.1f}h0".format(*positions[0])
+        for point, (start, (x, y)) in zip(line["points"][1:], pairwise(positions), strict=True):
+            if point["between"] == "nothing":
+                known += f"H{x:.2f}V{y:.1f}"
+            elif point["between"] == "omitted":
+                known += f"L{x:.2f} {y:.1f}"
+            else:
+                missing += "M{:.2f} {:.1f}L{:.2f} {:.1f}".format(*start, x, y)
+                known += f"M{x:.2f} {y:.1f}h0"
+    paths = Markup('<path class="series" d="{}"/>').format(known)
+    if missing:
+        paths += Markup('<path class="series gap" d="{}"/>').format(missing)
+    if group["offset"] is not None:
+        paths += draw_silence(*axes.locate(group["lines"][-1]["points"][-1]))
+    return Markup('<g id="line-{0}" class="group {1}"><title>{0} {2}</title>{3}</g>').format(
+        number, _choose_tone(number), _format_name(group), paths
+    )
+
+
+def _begins_epoch(line: JsonObject) -> bool:
+    """Is the first point the first commit of a group that was registered again?"""
+    return bool(line["epoch"] > 1 and line["points"][0]["between"] == "nothing")
+
+
+def _draw_starts(number: int, group: JsonObject, axes: _Axes) -> Iterator[Markup]:
+    """Mark the first point of a line if it begins a new epoch, or if earlier commits are gone."""
+    for line in group["lines"]:
+        first = line["points"][0]
+        if first["between"] == "missing":
+            shape, text = "M-3.5 -3.5h7v7h-7z", "earlier commits are no longer on disk"
+        elif _begins_epoch(line):
+            shape, text = "M-5 0l5 -5l5 5l-5 5z", f"first commit of its epoch {line['epoch']:,}"
+        else:
+            continue
+        yield Markup(
+            '<svg class="start {}{}" x="{:.2f}%" y="{:.1f}"><path d="{}">'
+            "<title>{}: {}</title></path></svg>"
+        ).format(
+            _choose_tone(number),
+            " late" if first["between"] == "missing" else "",
+            *(*axes.locate(first), shape, _format_name(group), text),
+        )
+
+
+def _draw_names(groups: Sequence[tuple[int, JsonObject]], axes: _Axes) -> Markup:
+    """Label the coloured lines that reach the right edge. A narrow screen shows only numbers."""
+    ends = sorted(
+        (axes.offsets.y(group["offset"]), number, group)
+        for number, group in groups[:_COLOURED]
+        if group["offset"] is not None
+    )
+    heights = [_TEXT_HEIGHT * (2 if group["silent"] else 1) + 2 for _, _, group in ends]
+    rows = _spread_labels([y for y, _, _ in ends], heights)
+    labels = []
+    for (y, number, group), row in zip(ends, rows, strict=True):
+        label = Markup(
+            '<path class="{0}" d="M0 {1:.1f}L12 {2:.1f}h4"/>'
+            '<text x="19" y="{2:.1f}" dy="4">{3}</text>'
+            '<text class="name" x="32" y="{2:.1f}" dy="4">{4}</text>'
+        ).format(_choose_tone(number), y, row, number, _format_name(group, 24))
+        if group["silent"]:
+            label += Markup(
+                '<text class="silent" x="32" y="{:.1f}" dy="4">last commit {} earlier</text>'
+            ).format(row + _TEXT_HEIGHT, format_silence(group["seconds_since_commit"]))
+        labels.append(label)
+    return Markup('<svg class="names" height="{}" aria-hidden="true">{}</svg>').format(
+        axes.offsets.height, Markup("").join(labels)
+    )
+
+
+def _spread_labels(wanted: Sequence[float], heights: Sequence[int]) -> list[float]:
+    """Move labels apart until none overlaps. ``wanted`` has their positions from top to bottom."""
+    rows: list[float] = []
+    free: float = TOP
+    for y, height in zip(wanted, heights, strict=True):
+        rows.append(max(y, free))
+        free = rows[-1] + height
+    free = BOTTOM + 2 * _TEXT_HEIGHT
+    for index in reversed(range(len(rows))):
+        free = rows[index] = min(rows[index], free - heights[index])
+    return rows

@@ -212,7 +212,9 @@ def _show_finding(page: Page) -> Any:
 
 
 def _show_inventory(page: Page) -> Any:
-    document = inventory.list_inventory(page.connection, page.list_options)
+    document = inventory.list_inventory(
+        page.connection, page.list_options, may_list_files=page.may_view_optional_tables
+    )
     unread_folder_notes = (
         read_if_available(lambda: notes.notes_on_unread_folders(page.connection))
         if page.may_view_optional_tables

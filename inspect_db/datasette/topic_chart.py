@@ -123,8 +123,8 @@ def draw_progress(document: JsonObject) -> TopicChart | None:
 
 def _read_topic_epoch(document: JsonObject) -> int:
     """The manifest can be older than the epoch file, and an orphan has only that file."""
-    definition = document["definition"] or {}
-    return int(max(definition.get(key) or 1 for key in ("lifecycle_epoch", "marker_epoch")))
+    declared = (document["definition"] or {}).get("lifecycle_epoch")
+    return int(max(declared or 1, document["directory_epoch"] or 1))
 
 
 def _compute_axes(progress: JsonObject, points: Sequence[JsonObject]) -> _Axes:

@@ -36,7 +36,13 @@ from inspect_db.pages import (
     read_if_available,
 )
 from inspect_db.pages.pagination import Listing, ListOptions
-from inspect_db.pages.topics import TOPICS, TORN_TAIL, list_missing_partitions
+from inspect_db.pages.topics import (
+    LAST_ACTIVITY,
+    TOPICS,
+    TORN_TAIL,
+    list_missing_partitions,
+    read_directory_epoch,
+)
 from inspect_db.pages.typed_rows import fetch_rows, to_json_rows
 from inspect_db.values import SqlName, from_name, to_sql_name, to_sql_number
 
@@ -155,6 +161,7 @@ class Topic(_TopicTotals):
     parts: list[Partition] = []
     parts_total: int = 0
     missing: list[int] = []
+    directory_epoch: int | None = None
 
 
 class Stray(msgspec.Struct):
@@ -178,9 +185,12 @@ class Directory(_TopicTotals):
     only_segments: bool = False
     contents: JsonObject | None = None
     missing: list[int] = []
+    directory_epoch: int | None = None
 
 
-def list_inventory(connection: SqlConnection, options: ListOptions) -> JsonObject:
+def list_inventory(
+    connection: SqlConnection, options: ListOptions, *, may_list_files: bool = True
+) -> JsonObject:
     """A page of topics, each with its first partitions and their newest segments.
 
     ``outgrown`` lists the topics with undeclared partitions, which can be on any page.
@@ -192,6 +202,9 @@ def list_inventory(connection: SqlConnection, options: ListOptions) -> JsonObjec
         topic.parts = _list_partitions(connection, name)
         topic.parts_total = fetch_int(
             connection, "select count(*) from partitions where topic = ?", (name,)
+        )
+        topic.directory_epoch = read_directory_epoch(
+            connection, name, may_list_files=may_list_files
         )
         if topic.missing_partitions:
             topic.missing = list_missing_partitions(connection, name)[:_MAX_PARTITIONS]
@@ -285,7 +298,8 @@ def describe_directory(
         "where topic = ?1) as data_records, "
         "(select coalesce(sum(coalesce(unreachable_data_records, unreachable_records)), 0) "
         "from partitions where topic = ?1) as unreachable_data_records, "
-        "last_activity from topics join _topic_totals using (topic) where topic = ?1)",
+        f"{LAST_ACTIVITY} as last_activity "
+        "from topics join _topic_totals using (topic) where topic = ?1)",
         (topic,),
     )
     if not rows:
@@ -293,6 +307,7 @@ def describe_directory(
     directory = rows[0]
     directory.only_segments = is_built_from_reports(connection)
     directory.contents = orphan_contents(connection, topic)
+    directory.directory_epoch = read_directory_epoch(connection, topic)
     if directory.missing_partitions:
         directory.missing = list_missing_partitions(connection, topic)
     prefix = _path_prefix(topic)

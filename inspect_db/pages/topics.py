@@ -18,6 +18,7 @@ from __future__ import annotations
 import json
 from typing import Final
 
+from cursus import layout
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import (
     LIST_LIMIT,
@@ -33,7 +34,8 @@ from inspect_db.pages import (
 )
 from inspect_db.pages.pagination import Listing, locate_page
 from inspect_db.pages.transactions import list_blocking
-from inspect_db.values import SqlName, from_name
+from inspect_db.schema.coverage import coverage_of
+from inspect_db.values import SqlName, from_name, to_sql_name
 
 #: Maximum number of partitions or segments on one page.
 ROWS_PER_PAGE: Final = 100
@@ -54,6 +56,8 @@ _PARTITION: Final = (
     "live_segments, deleted_segments, live_records, unreachable_records, missing_offsets, "
     "damaged_offsets, cut_position, readable, data_records, unreachable_data_records"
 )
+#: Reports have no times of commits, so a build from reports stores the year 1 in ``_topic_totals``.
+LAST_ACTIVITY: Final = "iif(last_activity >= '0002', last_activity, null)"
 
 
 #: The list of topics. ``lifecycle_epoch`` counts the truncations of a topic according to the
@@ -62,7 +66,7 @@ TOPICS: Final = Listing(
     "t.topic, t.state, t.declared, t.declared_partitions, t.partitions_on_disk, "
     "t.missing_partitions, t.undeclared_partitions, "
     "t.segments, t.lifecycle_epoch, t.marker_epoch, t.cleanup_policy, "
-    "s.bytes, s.records, s.data_records, s.groups, s.lag, s.last_activity, "
+    f"s.bytes, s.records, s.data_records, s.groups, s.lag, {LAST_ACTIVITY} as last_activity, "
     f"exists (select 1 {_DAMAGED_PARTITIONS}) as damaged, "
     f"(select coalesce(min({TORN_TAIL}), 0) {_DAMAGED_PARTITIONS}) as torn_tail",
     "topics as t join _topic_totals as s using (topic)",
@@ -74,7 +78,7 @@ TOPICS: Final = Listing(
         "-partitions": "t.partitions_on_disk",
         "-records": "s.data_records",
         "-lag": "s.lag",
-        "-activity": "s.last_activity",
+        "-activity": LAST_ACTIVITY,
     },
     filters={
         "behind": "s.lag > 0",
@@ -92,6 +96,27 @@ def count_unreachable(connection: SqlConnection) -> dict[str, int]:
     )
     topics = read_if_available(lambda: fetch_all(connection, sql))
     return {item["topic"]: item["records"] for item in topics or ()}
+
+
+def read_directory_epoch(
+    connection: SqlConnection, name: SqlName, *, may_list_files: bool = True
+) -> int | None:
+    """Return the lifecycle epoch according to a topic's directory, or ``None`` if it is unknown.
+
+    An orphan has no other epoch. The first truncation creates the epoch file, so a directory
+    without that file is in epoch 1. An unreadable file, or partial evidence, proves nothing.
+    """
+    topic = fetch_one(
+        connection, "select marker_epoch, segments from topics where topic = ?", (name,)
+    )
+    if topic and topic["marker_epoch"] is not None:
+        return int(topic["marker_epoch"])
+    # Without segments, the directory may be absent, or impossible to list.
+    if not (topic and topic["segments"] and may_list_files) or coverage_of(connection):
+        return None
+    path = to_sql_name(layout.topic_file(from_name(name), layout.LIFECYCLE_EPOCH))
+    has_file = fetch_int(connection, "select count(*) from files where path = ?", (path,))
+    return None if has_file else 1
 
 
 def describe_topic(connection: SqlConnection, name: SqlName, page: int = 1) -> JsonObject | None:
@@ -166,6 +191,7 @@ def describe_topic(connection: SqlConnection, name: SqlName, page: int = 1) -> J
             connection, "f.file_id in (select file_id from files where topic = ?)", (name,)
         ),
         **read_partial_note(connection),
+        "directory_epoch": read_directory_epoch(connection, name),
     }
 
 

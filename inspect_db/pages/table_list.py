@@ -21,10 +21,11 @@ SUBJECTS: Final = {
     "004_start.sql": "Findings, the start of a broker, and events",
     "007_later.sql": "Storage of later releases",
 }
-#: The most important tables, in the order in which an investigator needs them.
+#: The tables and views to begin with. ``docs/database.md`` recommends the first ones over similar
+#: views, and ``consumer_lag`` has the figures of the query ``unread``.
 MAIN_TABLES: Final = (
-    *("lifecycle_epochs", "group_lives", "offset_revisions", "offset_losses"),
-    *("orphan_directories", "orphan_contents", "records", "findings"),
+    *("committed_records", "staged_records", "group_lives", "consumer_lag", "offset_history"),
+    *("offset_losses", "orphan_directories", "orphan_contents", "findings"),
 )
 _EPOCHS: Final = """\
 select group_name, topic, epoch, state, began, ended
@@ -41,7 +42,7 @@ limit 100"""
 def _describe_tables() -> dict[str, tuple[str, str]]:
     """The heading and the first sentence of each table and view, in the order of the list."""
     objects = schema_objects()
-    headings = dict.fromkeys(MAIN_TABLES, "Start here: epochs, revisions, orphans, and records")
+    headings = dict.fromkeys(MAIN_TABLES, "Start here: records, groups, and orphans")
     for script, text in schema_scripts():
         for name in re.findall(r"^create (?:table|view) (\w+)", text, re.MULTILINE):
             if name in objects:
@@ -52,18 +53,22 @@ def _describe_tables() -> dict[str, tuple[str, str]]:
     }
 
 
-def group_tables(tables: Iterable[Mapping[str, Any]]) -> dict[str, list[JsonObject]]:
+def group_tables(tables: Iterable[Mapping[str, Any]]) -> dict[str | None, list[JsonObject]]:
     """The tables and views that Datasette lists, by heading, and each with a ``summary``.
 
-    Datasette has already left out those that the user may not view.
+    Datasette has already left out those that the user may not view. Empty tables are in a group
+    of their own, whose heading is ``None``. Datasette does not count the rows of a view.
     """
-    ungrouped = {item["name"]: item for item in tables}
-    groups: dict[str, list[JsonObject]] = {}
-    for name, (heading, summary) in _describe_tables().items():
-        if name in ungrouped:
-            groups.setdefault(heading, []).append({**ungrouped.pop(name), "summary": summary})
-    if ungrouped:
-        groups["Other tables"] = [{**item, "summary": ""} for item in ungrouped.values()]
+    by_name = {item["name"]: item for item in tables}
+    described = _describe_tables()
+    others = {name: ("Other tables", "") for name in by_name if name not in described}
+    groups: dict[str | None, list[JsonObject]] = {}
+    for name, (heading, summary) in (described | others).items():
+        if item := by_name.get(name):
+            is_empty = item.get("count") == 0
+            groups.setdefault(None if is_empty else heading, []).append(
+                {**item, "summary": summary}
+            )
     return groups
 
 

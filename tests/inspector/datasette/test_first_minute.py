@@ -81,13 +81,16 @@ def test_the_root_of_another_datasette_links_to_each_overview_that_the_user_may_
     assert re.findall(r'href="([^"]*)">Overview of', page) == ["/-/cursus/a", "/-/cursus/b"]
 
 
-def test_the_list_of_tables_has_each_once_and_begins_with_epochs(shop):
+def test_the_list_of_tables_has_each_once_and_begins_with_committed_records(shop):
     page = shop.page("/a")
     listed = re.findall(r'<li><span><a href="/a/(\w+)">.*?</span> <span>(.*?)</span>', page)
     assert sorted(name for name, _ in listed) == sorted(schema_objects())
     assert all(line.endswith(".") and "`" not in line for _, line in listed)
-    first = {"lifecycle_epochs", "offset_revisions", "orphan_directories", "records"}
-    assert first <= {name for name, _ in listed[:8]}
+    assert [name for name, _ in listed[:3]] == ["committed_records", "group_lives", "consumer_lag"]
+    shown, _, folded = page.partition('<details class="cursus-empty">')
+    assert '"/a/query-unread"' in shown.partition("Start here")[2]
+    assert ">0 rows" not in shown
+    assert all(f'href="/a/{name}"' in folded for name in ("staged_records", "aggregates"))
     sql = html.unescape(re.search(r'name="sql">([^<]*)', page)[1])
     epochs = [row[:3] for row in shop.rows("a", sql)]
     assert epochs == [["billing", "orders", 1], ["billing", "orders", 3], ["mail", "news", 1]]

@@ -40,10 +40,10 @@ _IN_HISTORY: Final = f"{_SNAPSHOT} and topic = ? and epoch = ?"
 def is_long_silence(seconds: float, span: float) -> bool:
     """Does the time since a last commit deserve a label, in a chart of ``span`` seconds?
 
-    It does if it takes a visible part of the chart, or ten minutes. A few commit intervals of the
-    client, 5 seconds each, never do.
+    It does if it takes a visible part of the chart, or ten minutes. The minimum is twice the
+    client's default commit interval.
     """
-    return seconds >= max(15, min(span / 20, 600))
+    return seconds >= max(10, min(span / 20, 600))
 
 
 def list_offset_losses(connection: SqlConnection, group: SqlName) -> JsonObject:

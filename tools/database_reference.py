@@ -53,7 +53,7 @@ Tables whose names begin with an underscore serve the views and `build --update`
 
 
 #: The ten tables and views that the page lists first. The browser begins with most of them too.
-_MOST_USEFUL: Final = (*MAIN_TABLES, "committed_records", "consumer_lag")
+_MOST_USEFUL: Final = (*MAIN_TABLES, "records")
 
 
 def _overview(objects: Mapping[str, SchemaObject]) -> list[str]:

@@ -33,8 +33,8 @@ from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import coverage_of, explain_unavailable_column
 from inspect_db.sql import checks, functions, limit_notes, notes, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
-from inspect_db.sql.note_cache import Check, run_cached
 from inspect_db.sql.parameters import AdaptedStatement, resolve_and_adapt
+from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope, read_statement_scope
 from inspect_db.sql.table_limits import IncompleteNote
 from inspect_db.values import SqlValue
@@ -239,7 +239,7 @@ def require_available_columns(connection: SqlConnection, path: str, sql: str) ->
 
 
 def _find_sql_notes(
-    check: Check, sql: str, scope: Scope, connection: SqlConnection
+    check: notes.StatementCheck, sql: str, scope: Scope, connection: SqlConnection
 ) -> tuple[str, ...]:
     if not _is_ours(connection):
         return ()

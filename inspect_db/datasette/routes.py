@@ -478,7 +478,11 @@ def _show_record(page: Page) -> Any:
     try:
         location = page.parse_path_number("file"), page.parse_path_number("position")
         document = records.describe_record(
-            page.connection, page.reader, *location, page.parse_query_number("item") or 0
+            page.connection,
+            page.reader,
+            *location,
+            page.parse_query_number("item") or 0,
+            staged=page.may_view_optional_tables,
         )
     except OverflowError:
         document = None
@@ -598,7 +602,12 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _make_route(f"{_PARTITION}/records", _show_records, reads_log_dir=True, optional=["damage"]),
     _make_route(rf"{_PARTITION}/aggregate/(?P<key>[^/.]+)", _show_aggregate, reads_log_dir=True),
     (rf"{_BASE}/{_PARTITION}/offset/(?P<offset>[0-9]+)$", create_handler(_redirect_to_offset)),
-    _make_route(r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)", _show_record, reads_log_dir=True),
+    _make_route(
+        r"record/(?P<file>[0-9]+)/(?P<position>[0-9]+)",
+        _show_record,
+        reads_log_dir=True,
+        optional=["staged_records"],
+    ),
     (rf"{_BASE}/at/(?P<path>[^/.]+)$", create_handler(_redirect_to_path)),
     (rf"{_BASE}/at/(?P<path>[^/.]+)/(?P<position>[0-9]+)$", create_handler(_redirect_to_path)),
     _make_route("search", _show_search, reads_log_dir=True, optional=search.LOSS_TABLES),

@@ -14,15 +14,15 @@ from inspect_db.pages.pagination import ParameterError
 from inspect_db.pages.record_statement import RecordFilter, write_count_statement
 from inspect_db.pages.topic_log import TopicLog
 from inspect_db.pages.topic_records import list_topic_records
-from inspect_db.sql.note_cache import run_cached
 from inspect_db.sql.notes import notes_on_table
+from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope
 from inspect_db.values import SIGNED_MAX, to_sql_number
 
 #: Permissions are usually checked after a page has been read. These are checked before, because the
 #: duration of a denied search would show whether a payload has the text.
 _PAYLOAD_TABLES: Final = ("records", "committed_records")
-#: The tables of the notes on lost records. A user who may not view them gets the page without those.
+#: The notes on lost records read these tables. Without permission, the page has no such notes.
 _NOTE_TABLES: Final = ("damage", "offset_losses")
 OPTIONAL_TABLES: Final = (*_PAYLOAD_TABLES, *_NOTE_TABLES)
 MAX_FIELDS: Final = 12

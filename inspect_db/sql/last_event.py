@@ -14,6 +14,7 @@ from typing import Final
 
 from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import coverage_of
+from inspect_db.sql.result_cache import run_cached
 
 #: These tables have one row for each epoch of a group and for each transactional id, so the cost
 #: does not grow with the number of commits or journal frames.
@@ -36,6 +37,10 @@ def read_plausible_period(connection: SqlConnection) -> tuple[str, str]:
 
 def read_last_event(connection: SqlConnection) -> str | None:
     """Return the stored time of the last event, or ``None`` if the database has no such time."""
+    return run_cached(_find_last_event, connection)
+
+
+def _find_last_event(connection: SqlConnection) -> str | None:
     coverage = coverage_of(connection)
     period = read_plausible_period(connection)
     times: list[str | None] = []

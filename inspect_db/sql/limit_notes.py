@@ -27,7 +27,7 @@ from inspect_db.schema import SqlConnection
 from inspect_db.sql import notes
 from inspect_db.sql.catalogue import NamedQuery, named_queries
 from inspect_db.sql.lexer import tables_of, words_of
-from inspect_db.sql.note_cache import run_cached
+from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import read_query_scope
 from inspect_db.sql.table_limits import LIMITS, IncompleteNote, Limit
 from inspect_db.values import SIGNED_MAX, SqlValue, from_name
@@ -160,9 +160,10 @@ def _notes_on_table_limit(
     """The note on one entry of :data:`LIMITS`, if it affects this query."""
     if query.name not in limit.queries:
         return ()
-    ending = query.if_commits_are_missing if limit.omits_commits else None
-    found = run_cached(limit.list_notes, connection, "main", read_query_scope(values))
-    return tuple(IncompleteNote(f"{note} {ending}") if ending else note for note in found)
+    note = run_cached(limit.describe, connection, read_query_scope(values))
+    if note and limit.omits_commits and query.if_commits_are_missing:
+        note = IncompleteNote(f"{note} {query.if_commits_are_missing}")
+    return (note,) if note else ()
 
 
 def notes_on_missing_rows(connection: SqlConnection, query: str, values: Values) -> list[str]:

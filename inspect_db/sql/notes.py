@@ -38,6 +38,8 @@ from inspect_db.sql.scope import EVERYTHING, Scope
 from inspect_db.sql.table_limits import LIMITS, IncompleteNote, Limit
 from inspect_db.values import SqlValue, from_name
 
+StatementCheck = Callable[[SqlConnection, str, Scope], tuple[str, ...]]
+
 #: The largest value of ``--payload-bytes``.
 MAX_STORED_PAYLOAD_BYTES: Final = 1 << 20
 #: A statement can be much cheaper than a count of all records, so its note counts only this many.
@@ -245,7 +247,7 @@ def notes_on_table(connection: SqlConnection, table: str, scope: Scope) -> tuple
     limits = (limit for limit in LIMITS if table in limit.tables and limit.omits_rows)
     return (
         *notes_on_damage(connection, {"main": frozenset([table])}, scope),
-        *(note for limit in limits for note in limit.list_notes(connection, "main", scope)),
+        *filter(None, (limit.describe(connection, scope) for limit in limits)),
     )
 
 
@@ -545,7 +547,7 @@ def _describe_long_payloads(
 
 #: The parts of :func:`notes_on_statement`. Like ``limit_notes.CHECKS``, they are separate for a
 #: front end with permissions per table.
-STATEMENT_CHECKS: Final[tuple[Callable[[SqlConnection, str, Scope], tuple[str, ...]], ...]] = (
+STATEMENT_CHECKS: Final[tuple[StatementCheck, ...]] = (
     _notes_on_build,
     _notes_on_damaged_tables,
     *(partial(_notes_on_limit, limit) for limit in LIMITS if limit.tables),

@@ -74,11 +74,6 @@ class Limit:
         note = note if schema == "main" else f"{schema}: {note}"
         return IncompleteNote(note) if self.omits_rows else note
 
-    def list_notes(self, connection: SqlConnection, schema: str, scope: Scope) -> tuple[str, ...]:
-        """Return the result of :meth:`describe` in the form that ``note_cache`` stores."""
-        note = self.describe(connection, scope, schema)
-        return (note,) if note else ()
-
 
 #: For the lifecycle records of one group: does one name the topic or a pattern, or none any topic?
 _MAY_HAVE_READ_TOPIC: Final = """(

@@ -88,7 +88,8 @@ def test_a_band_reaches_from_the_registration_to_the_tombstone():
     lives = sorted(
         datetime.fromisoformat(it["timestamp"]) for it in own if it["type"] != "offset_snapshot"
     )
-    wanted = [2 + 96 * ((at - times[0]) / (times[-1] - times[0])) for at in (*lives, times[-1])]
+    end = datetime.fromisoformat(site(SHOP).rows(SHOP, "select max(at) from events")[0][0])
+    wanted = [2 + 96 * ((at - times[0]) / (end - times[0])) for at in (*lives, end)]
     bands = re.findall(r'band \w+" x="([\d.]+)%" width="([\d.]+)%', page("group/loyalty?axis=time"))
     edges = [edge for x, width in bands for edge in (float(x), float(x) + float(width))]
     assert edges == pytest.approx(wanted, abs=0.02)

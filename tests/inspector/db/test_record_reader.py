@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import shutil
@@ -115,6 +116,17 @@ def test_a_file_that_only_grew_is_read_as_far_as_it_was_loaded(loaded: LoadedLog
     tail = read(loaded.connection, loaded.reader, loaded.file_id, end - 4, 100)
     assert tail is not None
     assert (len(tail.data), tail.has_file_grown) == (4, True)
+
+
+@pytest.mark.slow
+def test_a_block_is_hashed_once_until_its_file_changes(hashed: LoadedLog, monkeypatch) -> None:
+    hashed_blocks = []
+    sha256 = hashlib.sha256
+    monkeypatch.setattr(hashlib, "sha256", lambda it: hashed_blocks.append(1) or sha256(it))
+    assert [hashed.read_record(number).offset for number in range(3)] == [626, 627, 628]
+    assert len(hashed_blocks) == 1
+    hashed.overwrite(hashed.positions[1] + 500, b"changed", times_put_back=True)
+    assert "was changed since" in hashed.expect_refusal(1)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Remember the notes of a statement or query, so that each page does not compute them again.
+"""Remember what a function has read from a database, so that each page need not read it again.
 
 Finding the groups with compacted commits takes much longer than reading a page of a large table.
 Only the server's connections have the ``file_signature`` that shows whether a file has changed.
@@ -8,16 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, TypeVar, TypeVarTuple
 
 from inspect_db.schema import SqlConnection
-from inspect_db.sql.scope import Scope
 
-#: Its text is a statement, or the name of a table or a schema.
-Check = Callable[[SqlConnection, str, Scope], tuple[str, ...]]
+_Result = TypeVar("_Result")
+_Arguments = TypeVarTuple("_Arguments")
 _Statements = list[tuple[str, Any]]
 _MAX_ENTRIES: Final = 1024
-_results: dict[tuple[object, Check, str, Scope], tuple[tuple[str, ...], _Statements]] = {}
+_results: dict[tuple[object, ...], tuple[Any, _Statements]] = {}
 
 
 @dataclass
@@ -30,21 +29,29 @@ class _RecordingConnection:
         return self.connection.execute(sql, values)
 
 
-def run_cached(check: Check, connection: SqlConnection, text: str, scope: Scope) -> tuple[str, ...]:
-    """Return the notes of ``check``, which are computed once for each version of the file."""
+def run_cached(
+    read: Callable[[SqlConnection, *_Arguments], _Result],
+    connection: SqlConnection,
+    *arguments: *_Arguments,
+) -> _Result:
+    """Return ``read(connection, *arguments)``, which runs once for each version of the file.
+
+    The arguments must be hashable, and nobody may change the result.
+    """
     signature = getattr(connection, "file_signature", None)
     if signature is None:
-        return check(connection, text, scope)
-    key = signature, check, text, scope
+        return read(connection, *arguments)
+    key = signature, read, *arguments
+    result: _Result
     if cached := _results.get(key):
-        notes, statements = cached
+        result, statements = cached
         # Permissions are checked for the tables that SQLite reports while it compiles a statement.
         for statement, values in statements:
             connection.execute(f"explain {statement}", values).close()
-        return notes
+        return result
     recording = _RecordingConnection(connection)
-    notes = check(recording, text, scope)
+    result = read(recording, *arguments)
     if len(_results) >= _MAX_ENTRIES:
         _results.clear()
-    _results[key] = notes, recording.statements
-    return notes
+    _results[key] = result, recording.statements
+    return result

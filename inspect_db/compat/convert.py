@@ -56,8 +56,8 @@ def _migrate_from_9(copy: apsw.Connection) -> None:
     copy.execute(read_sql_script("compat", "from_9.sql"))
 
 
-#: The step that leaves each released schema. Schemas 1 and 3 were never released, and schemas 5
-#: and 8 need no step, because their successors only add to them.
+#: The step that leaves each released schema. Schemas 1 and 3 were never released, and schemas 5,
+#: 8 and 10 need no step, because their successors only add to them.
 _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
     2: _migrate_from_2,
     4: _migrate_from_4,

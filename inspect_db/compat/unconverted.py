@@ -16,11 +16,11 @@ NEEDS_PACKAGE: Final = (
     "An earlier inspect-db release built this database, so this query needs inspect-db query or "
     "inspect-db serve. To run it here, build the database again."
 )
-#: The columns that schemas 7 and 9 added. A query still makes sense if they are null.
+#: The columns that schemas 7, 9 and 11 added. A query still makes sense if they are null.
 _OPTIONAL_COLUMNS: Final = {
     "events": ("initialisation", "outcome"),
     "journal_frames": ("initialisation", "outcome", "topics"),
-    "offset_losses": ("began_again", "explanation", "repeated_at_most"),
+    "offset_losses": ("began_again", "explanation", "possibly_skipped", "repeated_at_most"),
     "transactions": ("initialisation",),
 }
 

@@ -299,7 +299,8 @@ def _compare_verdicts(pair: Pair) -> Iterator[Change]:
 
 
 def _compare_findings(pair: Pair) -> Iterator[Change]:
-    if pair.a.schema_version != pair.b.schema_version:
+    # Schema 11 has added a column, but no check.
+    if min(pair.a.schema_version, 10) != min(pair.b.schema_version, 10):
         pair.note_not_compared("findings: different releases made them, with different checks")
         return
     if not pair.both_complete and pair.a.topic != pair.b.topic:

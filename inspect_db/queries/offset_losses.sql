@@ -7,7 +7,10 @@
 --   can be higher than `offset_before`, or null. Do not subtract the two offsets:
 --   `repeated_at_most` is the maximum number of records that the group can process twice, based on
 --   its highest commit in any earlier epoch. It is 0 if the group came back on another topic.
---   If it is null, `explanation` says why. A deleted group
+--   If it is null, `explanation` says why. If `possibly_skipped` has a number, the group's first
+--   commit equals its old offset, although the topic may have been truncated or created again. The
+--   group may then have skipped that many offsets at the start of the new log. The files cannot
+--   prove this, because reading exactly that far looks the same. A deleted group
 --   that was never registered again has no row; `topic_history` shows where it stood. Groups with
 --   two offset histories are not included. The `disputed_offsets` query shows these groups. If the
 --   `cause` is `moved_back` or `unexplained`, no deletion of the group explains the loss. With any
@@ -29,7 +32,8 @@ select
     cause,
     began_again,
     repeated_at_most,
-    explanation
+    explanation,
+    possibly_skipped
 from offset_losses
 where :group is null
    or group_name = :group

@@ -317,6 +317,7 @@ create table offset_losses ( -- Committed offsets that a group lost. Either a la
     began_again integer, -- 1 if the group was registered again, and so began without its offsets; 0 if it moved back within an epoch.
     repeated_at_most any, -- Maximum number of records that the group can process again in `epoch_after`, which is its highest commit in any earlier epoch; 0 if it was registered for another topic; null if the files do not show this.
     explanation text, -- What `repeated_at_most` counts, or why it is null. Both are null in a database built from JSON reports.
+    possibly_skipped any, -- Number of offsets, from 0, that the group may have skipped: its first commit equals its old offset, although the topic may have been truncated or created again. The files cannot prove this, because reading exactly that far looks the same. Null if there is no such sign, and in a database built from JSON reports.
     primary key (group_name, topic, partition, epoch_before, offset_before, epoch_after)
 ) strict, without rowid;
 

@@ -48,7 +48,7 @@ _LISTED: Final[dict[Kind, str]] = {
         partitions previous_last previous_offset previous_revision record_offset records
         registration_epoch repeated_at_most replication_factor revision revision_step sequence
         stored truncate_epoch truncate_revision undeclared_partitions version offsets
-        commits_since moved_revision
+        commits_since moved_revision possibly_skipped
     """,
     # Signed 64-bit numbers.
     "signed": """
@@ -65,6 +65,7 @@ NOT_IN_DIGEST: Final = {
         *("modified_at", "mtime_ns", "changed_at", "ctime_ns", "mode", "device", "inode"),
         *("size", "sha256", "changed"),
     },
+    "offset_losses": {"possibly_skipped"},  # depends on the modification times of the logs
 }
 _DECLARED: Final[dict[str, Kind]] = {"text": "word", "integer": "signed", "blob": "bytes"}
 

@@ -103,7 +103,10 @@ _ANY_REPORT: Final = _Provided(
         ("lifecycle_records", "written_at length"),
         ("group_lives", "began ended last_commit"),
         ("committed_offsets", "committed_at"),
-        ("offset_losses", "committed_before committed_after repeated_at_most explanation"),
+        (
+            "offset_losses",
+            "committed_before committed_after repeated_at_most explanation possibly_skipped",
+        ),
     )
 )
 #: What a report that lists topics and segments provides.

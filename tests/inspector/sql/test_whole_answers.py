@@ -346,7 +346,7 @@ def test_the_losses_of_schema_8_can_be_asked_without_conversion():
     ):
         sql, empty = adapt_to_stored_schema(old, named_queries()["offset_losses"].sql)
         rows = [list(row[:10]) for row in old.execute(sql, {"group": None})]
-    assert empty == ["began_again", "explanation", "repeated_at_most"]
+    assert empty == ["began_again", "explanation", "possibly_skipped", "repeated_at_most"]
     assert rows == recorded_json(8, name)["queries"]["offset_losses"]["rows"]
 
 

@@ -41,6 +41,7 @@ _SCHEMA_2_NOTE: Final = (
     "problems. A current verdict and record metadata need a new build."
 )
 _MAGIC: Final = b"SQLite format 3\0"
+_READ_ONLY: Final = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
 
 
 class DatabaseFileError(Failure):
@@ -70,24 +71,43 @@ def is_database_file(path: str) -> bool:
     return database_version(path) is not None
 
 
+class _Reader(apsw.Connection):
+    """A read-only connection that keeps the copy of an older database until it is closed."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(read_only_uri(readable_path(path, self)), flags=_READ_ONLY)
+        self.execute("pragma query_only = 1")
+
+    def close(self, force: bool = False) -> None:
+        try:
+            super().close(force)
+        finally:
+            copies.release(self)
+
+
 def open_database(path: str) -> apsw.Connection:
     """Open a database of any release read-only. Raises :class:`DatabaseFileError`."""
     try:
-        return _connect(readable_path(path))
+        try:
+            return _Reader(path)
+        except apsw.CantOpenError:  # the parent of a forked process has just removed their copy
+            return _Reader(path)
     except apsw.Error as error:
         raise DatabaseFileError(f"{path} cannot be read ({error})") from None
 
 
-def readable_path(path: str) -> str:
+def readable_path(path: str, holder: object = copies) -> str:
     """The file that has the content of a database in the current schema.
 
-    This is ``path`` itself, or a temporary copy. Raises :class:`DatabaseFileError`.
+    This is ``path`` itself, or a temporary copy. The copy exists until ``holder`` is collected or
+    passed to :func:`copies.release`; by default, until the process ends. Raises
+    :class:`DatabaseFileError`.
     """
     version = _require_readable_version(path)
     if version == SCHEMA_VERSION:
         return path
     try:
-        return copies.get_or_create_copy(path, _write_converted)
+        return copies.get_or_create_copy(path, _write_converted, holder)
     except apsw.FullError:
         reason = NO_TEMPORARY_SPACE
     # Values of the wrong kind occur if another program has changed the database.
@@ -167,8 +187,7 @@ def read_only_uri(path: str) -> str:
 
 
 def _connect(path: str) -> apsw.Connection:
-    flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
-    connection = apsw.Connection(read_only_uri(path), flags=flags)
+    connection = apsw.Connection(read_only_uri(path), flags=_READ_ONLY)
     connection.execute("pragma query_only = 1")
     return connection
 

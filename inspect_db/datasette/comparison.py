@@ -53,7 +53,8 @@ async def get_comparison(datasette: Any, name: str) -> diff.Comparison | None:
     job = _jobs.get(a)
     # An outdated job must end first, so that frequent builds cannot pile up threads.
     if job is None or (job.task.done() and (job.signatures != signatures or _has_failed(job))):
-        job = _jobs[a] = _Job(signatures, asyncio.create_task(call_in_thread(_compare, a, b)))
+        work = call_in_thread(_compare, datasette, a, b)
+        job = _jobs[a] = _Job(signatures, asyncio.create_task(work))
     await asyncio.wait([job.task], timeout=datasette.setting("sql_time_limit_ms") / 1000)
     if not job.task.done() or job.signatures != signatures:
         raise PageNotFound("the comparison is still running; reload this page in a moment", 503)
@@ -64,11 +65,12 @@ def _has_failed(job: _Job) -> bool:
     return job.task.cancelled() or job.task.exception() is not None
 
 
-def _compare(a: Any, b: Any) -> diff.Comparison:
+def _compare(datasette: Any, a: Any, b: Any) -> diff.Comparison:
     """Compare two databases. The result and any error have their names instead of their paths."""
     first, second = os.path.abspath(a.path), os.path.abspath(b.path)
+    server = diff.Server(databases.reader_of(datasette, a.name))
     try:
-        result = diff.compare(first, second, timestamps.from_unix_ns(time.time_ns()))
+        result = diff.compare(first, second, timestamps.from_unix_ns(time.time_ns()), server)
     except (Failure, apsw.Error) as error:
         reason = str(error).replace(first, a.name).replace(second, b.name)
         raise PageNotFound(f"the databases cannot be compared: {reason}", 503) from None

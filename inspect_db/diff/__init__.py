@@ -15,18 +15,19 @@ from __future__ import annotations
 
 from inspect_db.diff import files, records, state
 from inspect_db.diff.result import SUBJECTS, Change, Comparison
-from inspect_db.diff.sides import open_pair
+from inspect_db.diff.sides import Server, open_pair
 
-__all__ = ["Change", "Comparison", "compare"]
+__all__ = ["Change", "Comparison", "Server", "compare"]
 
 
-def compare(first: str, second: str, as_of: int) -> Comparison:
+def compare(first: str, second: str, as_of: int, server: Server | None = None) -> Comparison:
     """Compare two paths, each a log directory, an archive, saved reports or a built database.
 
     The state of each copy is the one that a broker would have if it started at ``as_of``, in
-    nanoseconds since 0001-01-01. Raises :class:`inspect_db.failure.Failure`.
+    nanoseconds since 0001-01-01. ``server`` is set if a page shows the result. Raises
+    :class:`inspect_db.failure.Failure`.
     """
-    with open_pair(first, second, as_of) as pair:
+    with open_pair(first, second, as_of, server) as pair:
         changes = list(files.find_changes(pair))
         # If all files are known to be equal, so are the records and the state, and the databases
         # could differ only in how they were built. Their rows are not comparable if an earlier

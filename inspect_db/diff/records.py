@@ -9,14 +9,15 @@ counts even if it follows damage at which a broker stops reading, because it can
 from the file.
 
 Segments with the same digest are not read. The others are read from their files if both sides have
-them, so every byte counts. Otherwise, the rows of both databases are compared.
+them, so every byte counts. Otherwise, the rows of both databases are compared. A server can add
+the payloads that its database lacks, from the log directory that it was started with.
 """
 
 from __future__ import annotations
 
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -24,17 +25,21 @@ from typing import Any, Final, NamedTuple
 from cursus.console.terminal import format_quantity, format_range
 from cursus.layout import INTERNAL_TOPIC, parse_numbered_segment
 from cursus.replay.interfaces import RecordBatch, SegmentRef, UnreadableError
-from inspect_db.db.record_reader import read_fully
+from inspect_db.db import record_reader
+from inspect_db.db.record_reader import EvidenceReader, ReadRefused, read_fully
 from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outcome, compare
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.failure import Failure
 from inspect_db.schema import schema_objects
+from inspect_db.sql.functions import decode_any_format
 from inspect_db.values import from_name, from_number
 
 #: Columns of ``records`` that say where a record is, and not what it contains.
 _LOCATION_COLUMNS: Final = {"topic", "partition", "state", "path", "file_id", "position"}
 _NOT_IN_SCHEMA_2: Final = {"metadata", "control_key", "control_value"}
+#: Payloads are read from a segment in pieces of this size.
+_READ_BYTES: Final = 4 << 20
 
 
 #: The column ``seam`` says how the offsets of a segment follow those of the previous one; the
@@ -152,8 +157,6 @@ def _compare_partition(
 ) -> Iterator[Change]:
     """Compare the records in the segments ``a`` and ``b`` of one partition."""
     name = f"{topic}/{partition}"
-    from_files = all(side.directory is not None for side in pair.sides)
-    add_fingerprints = _fingerprint_file if from_files else _fingerprint_rows
     sufficient_modes = {"all", "internal"} if topic == INTERNAL_TOPIC else {"all"}
     for side in pair.sides:
         if side.directory is None and side.records_mode not in sufficient_modes:
@@ -161,25 +164,58 @@ def _compare_partition(
                 f"the records of {name}: {side.label} was built with --records {side.records_mode}"
             )
             return
+    # The files of A help only if B has stored more of each payload than A.
+    lacks_payloads = pair.a.payload_bytes < pair.b.payload_bytes
+    reader = pair.server.reader if pair.server and lacks_payloads else None
+    try:
+        outcome = _compare_segments(pair, name, a, b, reader)
+    except ReadRefused as error:
+        pair.note_not_compared(f"the payloads of {name} in the log directory: {error}")
+        outcome = _compare_segments(pair, name, a, b, reader=None)
+    else:
+        if outcome.unproven.count:
+            pair.note_not_compared(
+                f"the payloads of {format_quantity(outcome.unproven.count, 'record')} of {name} "
+                f"({_format_ranges(outcome.unproven, max_ranges=3)}): a database does not have "
+                f"these records in full; {_advise_on_payloads(pair)}"
+            )
+    yield from _describe_outcome(topic, partition, outcome)
+
+
+def _advise_on_payloads(pair: Pair) -> str:
+    """Say how to compare whole payloads. A server takes no log directory for the backup."""
+    if pair.server is None:
+        return "name the log directory, or build with a larger --payload-bytes"
+    build = "`inspect-db build` and a larger --payload-bytes"
+    if pair.server.reader or pair.a.payload_bytes > pair.b.payload_bytes:
+        return f"build the database of the backup again with {build}"
+    if pair.a.payload_bytes < pair.b.payload_bytes:
+        return (
+            "start the server with --evidence LOG_DIR, or serve a database from "
+            f"`inspect-db build --payload-bytes {pair.b.payload_bytes}`"
+        )
+    return f"build both databases again with {build}"
+
+
+def _compare_segments(
+    pair: Pair, name: str, a: list[_Segment], b: list[_Segment], reader: EvidenceReader | None
+) -> Outcome:
+    """Compare the fingerprints of both sides. ``reader`` adds the payloads of A to its rows."""
+    from_files = all(side.directory is not None for side in pair.sides)
     with tempfile.TemporaryFile() as file_a, tempfile.TemporaryFile() as file_b:
         fingerprints = Fingerprints(file_a), Fingerprints(file_b)
         for side, segments, into in zip(pair.sides, (a, b), fingerprints, strict=True):
             try:
                 for segment in segments:
-                    add_fingerprints(pair, side, segment, into)
+                    if from_files:
+                        _fingerprint_file(pair, side, segment, into)
+                    else:
+                        _fingerprint_rows(pair, side, segment, into, reader)
             except _UnknownOffsetsError:
                 reason = f"after a loss in {side.label}, their offsets are unknown"
                 pair.note_not_compared(f"the records of {name}: {reason}")
-                return
-        outcome = compare(*fingerprints)
-    if outcome.unproven.count:
-        pair.note_not_compared(
-            f"the payloads of {format_quantity(outcome.unproven.count, 'record')} of {name} "
-            f"({_format_ranges(outcome.unproven, max_ranges=3)}): a database does not have "
-            "these records in full; name the log directory, "
-            "or build with a larger --payload-bytes"
-        )
-    yield from _describe_outcome(topic, partition, outcome)
+                return Outcome()
+        return compare(*fingerprints)
 
 
 def _fingerprint_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
@@ -217,7 +253,9 @@ def _fingerprint_file(pair: Pair, side: Side, segment: _Segment, into: Fingerpri
         )
 
 
-def _fingerprint_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
+def _fingerprint_rows(
+    pair: Pair, side: Side, segment: _Segment, into: Fingerprints, reader: EvidenceReader | None
+) -> None:
     """Add the fingerprints of a segment's records to ``into``, from the database.
 
     A database stores only the start of a long payload, and one of schema 2 lacks some fields. Only
@@ -227,15 +265,20 @@ def _fingerprint_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerpri
     has_schema_2 = any(each.schema_version == 2 for each in pair.sides)
     excluded = {"payload", *_LOCATION_COLUMNS, *(_NOT_IN_SCHEMA_2 if has_schema_2 else ())}
     fields = ", ".join(name for name in schema_objects()["records"].columns if name not in excluded)
-    # ?1 is the payload length that both databases store, and ?2 is true if one has schema 2.
+    payload = "payload"
+    if reader and side is pair.a:
+        payload = "read_payload(position, length)"
+        read_payload = _create_payload_reader(side, reader, segment.file_id)
+        side.database.create_scalar_function("read_payload", read_payload, 2)
+    # ?1 is the payload length that both sides have, and ?2 is true if one has schema 2.
     # A build drops an incomplete character, of up to three bytes, from a shortened payload.
     rows = side.query(
         "select record_offset, payload_bytes > ?1 or ?2, "
         "    coalesce(transaction_marker, control_type) is not null, "
-        "    coalesce(substr(cast(payload as blob), 1, "
+        f"    coalesce(substr(cast({payload} as blob), 1, "
         f"    iif(payload_bytes > ?1, max(?1 - 3, 0), ?1)), x''), {fields} "
         "from records where file_id = ?3 and record_offset is not null",
-        min(each.payload_bytes for each in pair.sides),
+        pair.b.payload_bytes if reader else min(each.payload_bytes for each in pair.sides),
         has_schema_2,
         segment.file_id,
     )
@@ -250,6 +293,28 @@ def _fingerprint_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerpri
     )
     while chunk := list(islice(fingerprints, 20_000)):
         into.add(*zip(*chunk, strict=True))
+
+
+def _create_payload_reader(
+    side: Side, reader: EvidenceReader, file_id: int
+) -> Callable[..., bytes | None]:
+    """Return a function that reads the payload of a record. It raises :class:`ReadRefused`.
+
+    Each read verifies whole blocks of the file, so it fetches many records at once.
+    """
+    start, data = 0, b""
+
+    def read_payload(position: int, length: int) -> bytes | None:
+        nonlocal start, data
+        if not start <= position <= start + len(data) - length:
+            size = max(length, _READ_BYTES)
+            excerpt = record_reader.read(side.database, reader, file_id, position, size)
+            start, data = position, excerpt.data if excerpt else b""
+        # A frame begins with its length, in 4 bytes.
+        record = decode_any_format(data[position - start + 4 : position - start + length])
+        return record.payload if record else None
+
+    return read_payload
 
 
 def _describe_outcome(topic: str, partition: int, outcome: Outcome) -> Iterator[Change]:

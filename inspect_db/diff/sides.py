@@ -16,7 +16,7 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import apsw
 
@@ -26,11 +26,17 @@ from cursus.replay.release import Release
 from inspect_db import sources
 from inspect_db.check.judgement import judge, read_judgement
 from inspect_db.db.database import read_connection
-from inspect_db.db.record_reader import open_directory
+from inspect_db.db.record_reader import EvidenceReader, open_directory
 from inspect_db.load import BuildOptions, build
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sources.extract import private_folder
 from inspect_db.values import from_name
+
+
+class Server(NamedTuple):
+    """A server that compares two databases. ``reader`` reads the files of A, if it has them."""
+
+    reader: EvidenceReader | None
 
 
 class Side:
@@ -89,9 +95,10 @@ def _schema_version(side: Side) -> int:
 class Pair:
     """Both sides, and the notes on what could not be compared."""
 
-    def __init__(self, a: Side, b: Side) -> None:
+    def __init__(self, a: Side, b: Side, server: Server | None) -> None:
         self.a = a
         self.b = b
+        self.server = server
         self.sides = (a, b)
         # An ordered set.
         self.notes: dict[str, None] = {}
@@ -160,7 +167,7 @@ class Pair:
 
 
 @contextmanager
-def open_pair(first: str, second: str, as_of: int) -> Iterator[Pair]:
+def open_pair(first: str, second: str, as_of: int, server: Server | None = None) -> Iterator[Pair]:
     """Open two sources. Temporary databases are removed at the end. Raises ``Failure``."""
     with ExitStack() as stack:
         opened_sources = {"A": stack.enter_context(sources.open_source(first))}
@@ -194,4 +201,4 @@ def open_pair(first: str, second: str, as_of: int) -> Iterator[Pair]:
             sides[label] = Side(
                 label, source.name, stack.enter_context(read_connection(path)), directory
             )
-        yield Pair(sides["A"], sides["B"])
+        yield Pair(sides["A"], sides["B"], server)

@@ -1,0 +1,104 @@
+"""The page of a group warns of records that it may have skipped, and is quiet otherwise."""
+
+import re
+
+import pytest
+from support.browse_help import Site
+from support.released_databases import released_database
+from support.topic_epochs import World
+
+import inspect_db
+
+
+def text_of(page):
+    return " ".join(re.sub("<[^>]*>", " ", page).split())
+
+
+def list_headings(page):
+    return re.findall(r"<h2[^>]*>(.*?)</h2>", page)
+
+
+@pytest.fixture(scope="module")
+def restarts():
+    return Site({"a": released_database(10, "old-offsets")})
+
+
+def test_an_old_offset_in_a_new_log_is_shown_as_a_suspicion(restarts):
+    page = restarts.page("/-/cursus/a/group/truncated")
+    text = text_of(page)
+    assert "This group may have skipped 45 offsets at the start of a new log" in text
+    assert "The files cannot prove this" in text
+    assert "truncated / 0 0 to 44 45 old offset possibly" in text
+    assert "may have skipped offsets 0 to 44" in text
+    assert "new epoch, possibly with old offsets" in text
+    assert "The files show none" not in text
+    assert "without its offsets" not in text
+    assert 'href="/-/cursus/a/topic/truncated/0/offset/0"' in page
+
+
+@pytest.mark.parametrize("group", ["began-at-0", "read-more", "restored-alone"])
+def test_other_restarts_raise_no_suspicion(group, restarts):
+    assert "may have skipped" not in restarts.page(f"/-/cursus/a/group/{group}")
+
+
+def test_the_suspicion_is_exact_in_json(restarts):
+    document = restarts.json("/-/cursus/a/group/highest-offset.json")
+    assert [item["last_offset"] for item in document["possibly_skipped"]] == [2**64 - 2]
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    """Compaction and retention have run. ``reset`` jumped after that, and ``late`` fell behind."""
+    world = World(tmp_path_factory.mktemp("shop") / "data")
+    world.create("orders")
+    world.send("orders", 0, 80)
+    for group in ("again", "healthy", "late", "reset"):
+        world.register(group, "orders")
+    world.read("again", 0, 2)
+    world.delete_group("again")
+    world.register("again", "orders")
+    world.read("late", 0, 2)
+    for _ in range(20):
+        for group in ("again", "healthy", "reset"):
+            world.read(group, 0, 2 if group == "reset" else 4)
+    world.compact_offsets()
+    for count in (2, 2, 2, 34):
+        world.read("reset", 0, count)
+    world.send("orders", 0, 2)
+    world.retain("orders", 0)
+    path = world.directory.with_name("a.db")
+    inspect_db.build(world.close(), path, jobs=1)
+    return Site({"a": path})
+
+
+def test_the_page_of_a_healthy_group_is_quiet(shop):
+    page = shop.page("/-/cursus/a/group/healthy")
+    text = text_of(page)
+    assert 'class="notice"' not in page
+    assert "possibly missed" not in text
+    assert not {"Records this group missed", "Largest commits"} & {*list_headings(page)}
+    assert "Earlier commits are no longer on disk" in text
+    assert "State registered" in text
+    assert re.search(r"Last activity 13 Sep 2020, \d\d:\d\d:\d\d", text)
+    assert "behind · Next record" in text
+    assert "query-never_received?group=healthy" in page
+    assert "query-forward_steps?group=healthy" in page
+    document = shop.json("/-/cursus/a/group/healthy.json")
+    assert document["state"] == "live"
+    assert document["undecided"]
+    assert document["forward_steps"]
+
+
+def test_missing_commits_can_hide_a_loss_of_a_group_that_was_deleted(shop):
+    assert "cannot show whether the group lost its offsets" in shop.page("/-/cursus/a/group/again")
+
+
+def test_records_that_expired_unread_are_listed(shop):
+    page = shop.page("/-/cursus/a/group/late")
+    assert "Records this group missed" in list_headings(page)
+    assert "The log starts after the position of the group." in page
+
+
+def test_only_a_commit_that_stands_out_is_listed(shop):
+    steps = text_of(shop.page("/-/cursus/a/group/reset")).partition("Largest commits")[2]
+    assert re.findall(r"orders / 0 (\d+ to \d+)", steps) == ["46 to 79"]

@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import logging
 import warnings
+import weakref
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -35,6 +36,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import sqlite
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
+from inspect_db.compat import copies
 from inspect_db.db.database import read_only_uri, readable_path
 from inspect_db.schema import (
     PACKED_TABLES,
@@ -157,8 +159,9 @@ def engine(path: str) -> sa.Engine:
 
     Raises :class:`inspect_db.db.database.DatabaseFileError`.
     """
+    readable = readable_path(path, holder := copies.Holder())
     # SQLAlchemy decodes a URL given as text, so "#" or "?" in a path would cut off the mode.
-    file = read_only_uri(readable_path(path)).partition("?")[0]
+    file = read_only_uri(readable).partition("?")[0]
     options = {"mode": "ro", "uri": "true"}
     database_engine = sa.create_engine(sa.URL.create("sqlite", database=file, query=options))
     # SQLAlchemy would write these values in forms of its own, before we see them.
@@ -168,7 +171,20 @@ def engine(path: str) -> sa.Engine:
     }
     database_engine.dialect.colspecs = {**database_engine.dialect.colspecs, **overrides}
     sa.event.listen(database_engine, "before_cursor_execute", _prepare_statement, retval=True)
+    if original := copies.original_of(readable):
+        _hold_copy(database_engine, original, holder)
     return database_engine
+
+
+def _hold_copy(database_engine: sa.Engine, original: str, holder: copies.Holder) -> None:
+    """Keep the copy of an older database until ``dispose``, and get one again if work goes on."""
+
+    def choose_file(_dialect: object, _record: object, arguments: list[str], _: object) -> None:
+        arguments[0] = read_only_uri(readable_path(original, holder))
+
+    sa.event.listen(database_engine, "do_connect", choose_file)
+    sa.event.listen(database_engine, "engine_disposed", lambda _: copies.release(holder))
+    weakref.finalize(database_engine, copies.release, holder)
 
 
 def _without_bind_conversion(base: type[TypeEngine[Any]]) -> type[TypeEngine[Any]]:

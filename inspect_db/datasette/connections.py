@@ -484,7 +484,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         current_file = signature(self.path)
         path = str(self.path)
         with suppress(DatabaseFileError):  # Datasette can still show the tables as they are
-            path = readable_path(path)
+            path = readable_path(path, self)
         connection = sqlite3.connect(
             read_only_uri(path) if current_file is not None else ":memory:",
             uri=current_file is not None,

@@ -96,12 +96,11 @@ def open_database(path: str) -> apsw.Connection:
         raise DatabaseFileError(f"{path} cannot be read ({error})") from None
 
 
-def readable_path(path: str, holder: object = copies) -> str:
+def readable_path(path: str, holder: object) -> str:
     """The file that has the content of a database in the current schema.
 
     This is ``path`` itself, or a temporary copy. The copy exists until ``holder`` is collected or
-    passed to :func:`copies.release`; by default, until the process ends. Raises
-    :class:`DatabaseFileError`.
+    passed to :func:`copies.release`. Raises :class:`DatabaseFileError`.
     """
     version = _require_readable_version(path)
     if version == SCHEMA_VERSION:

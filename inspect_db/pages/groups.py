@@ -34,6 +34,7 @@ from inspect_db.pages import (
     read_if_available,
     read_partial_note,
 )
+from inspect_db.pages.missed_records import list_skipped_records
 from inspect_db.pages.offset_history import build_offset_timeline, list_offset_losses
 from inspect_db.pages.pagination import Listing
 from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name
@@ -154,6 +155,7 @@ def describe_group(connection: SqlConnection, name: SqlName) -> JsonObject | Non
         **historical,
         "later_records": later_records,
         **list_findings_where(connection, _OF_GROUP, (name, name)),
+        **list_skipped_records(connection, name),
     }
 
 

@@ -85,7 +85,7 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
     query, values = named_queries()["never_received"], {"group": group}
     if checks.why_unanswerable(connection, query):
         unknown = dict.fromkeys(("never_received", "undecided", "unassigned", "forward_steps"))
-        return unknown | {"min_step": 1, "notes": []} | list_skipped_records(connection, group)
+        return unknown | {"min_step": 1, "notes": []}
     ranges = fetch_all(connection, query.sql, values)
     missed_ranges = [item for item in ranges if item["certainty"] != "unknown"]
     uncertain = [item for item in ranges if item["certainty"] == "unknown"]
@@ -110,7 +110,6 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
         **_find_forward_steps(connection, group, missed_ranges),
         "possibly_missed": possibly_missed[:LIST_LIMIT],
         "possibly_missed_total": len(possibly_missed),
-        **list_skipped_records(connection, group),
     }
 
 

@@ -257,14 +257,15 @@ def attach(connection: apsw.Connection, schema: str, path: str) -> None:
     Raises :class:`QueryError` unless this release can read it.
     """
     try:
-        readable = readable_path(path)
+        # Once the copy of an older database is attached, it needs no name any more.
+        readable = readable_path(path, cursor := connection.cursor())
     except DatabaseFileError as error:
         raise QueryError(str(error)) from None
     authorizer, connection.authorizer = connection.authorizer, None
     try:
         if schema in connection.db_names():
             connection.execute(f'detach "{schema}"')
-        connection.execute(f'attach ? as "{schema}"', (read_only_uri(readable),))
+        cursor.execute(f'attach ? as "{schema}"', (read_only_uri(readable),))
     except apsw.Error as error:
         raise QueryError(f"{path} cannot be attached: {error}") from None
     finally:

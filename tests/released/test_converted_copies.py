@@ -7,10 +7,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support.browse_help import Site
 from support.forks import Child
 from support.released_databases import content
 
 import inspect_db
+from inspect_db import models
 from inspect_db.compat import copies
 from inspect_db.db import database as database_files
 
@@ -99,3 +101,44 @@ def test_a_conversion_delays_neither_a_close_nor_a_forked_child(nights):
                 assert child() == [(1,)]
         finally:
             may_end.set()
+
+
+def read_with(engine):
+    with engine.connect() as connection:
+        return connection.exec_driver_sql(COUNT).all()
+
+
+def test_an_engine_keeps_its_copy_until_it_is_disposed_and_still_works_then(nights):
+    engine = models.engine(nights[0])
+    read(nights[1])
+    assert (len(list_copies()), read_with(engine)) == (2, [(1,)])
+    engine.dispose()
+    read(nights[1])
+    assert (len(list_copies()), read_with(engine)) == (1, [(1,)])
+    engine.dispose()
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_dropped_engines_do_not_pile_up_copies(nights):
+    for path in nights:
+        read_with(models.engine(path))
+    assert len(list_copies()) <= 2
+    gc.collect()  # closes the connections while their warnings are ignored
+
+
+def test_attached_databases_are_read_but_not_kept(nights):
+    with inspect_db.open(nights[0], attached={"other": nights[1]}) as database:
+        database.query("backup_offsets", backup=nights[2])
+        assert len(list_copies()) == 2
+        assert database.sql("select count(*) from other.build").rows == [(1,)]
+    assert len(list_copies()) == 1
+
+
+@pytest.mark.slow
+def test_datasette_keeps_the_copies_of_all_its_databases(nights):
+    site = Site({"a": nights[0], "b": nights[1]})
+    assert [site.rows(name, COUNT) for name in "ab"] == [[[1]]] * 2
+    served = list_copies()
+    read(nights[2])
+    assert len(served) == 2
+    assert set(served) < set(list_copies())

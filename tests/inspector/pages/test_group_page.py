@@ -41,6 +41,12 @@ def test_other_restarts_raise_no_suspicion(group, restarts):
     assert "may have skipped" not in restarts.page(f"/-/cursus/a/group/{group}")
 
 
+def test_the_suspicion_needs_no_optional_table():
+    rules = {"databases": {"a": {"tables": {"damage": {"allow": False}}}}}
+    site = Site({"a": released_database(10, "old-offsets")}, metadata=rules)
+    assert "may have skipped offsets 0 to 44" in site.page("/-/cursus/a/group/truncated")
+
+
 def test_the_suspicion_is_exact_in_json(restarts):
     document = restarts.json("/-/cursus/a/group/highest-offset.json")
     assert [item["last_offset"] for item in document["possibly_skipped"]] == [2**64 - 2]

@@ -394,7 +394,7 @@ def test_each_ended_life_of_a_group_can_have_lost_records(deleted, world):
     page = text_of(Site({"a": world.directory.with_name("a.db")}).page("/-/cursus/a/group/billing"))
     assert page.count("the records that the group had not read are gone") == 2 + deleted
     assert "The files show none." not in page
-    assert ("The files show none in its current epoch." in page) != deleted
+    assert "orders / 0 0 to 4 5 old offset possibly" in page  # each epoch commits 5
 
 
 def test_a_lone_group_dates_each_truncation_that_the_manifest_counts(world):

@@ -68,6 +68,12 @@ select t.outcome from records as r
 cross join transaction_partitions as t using (transactional_id, producer_epoch, topic, partition)
 where (r.file_id, r.position) = (?, ?) and r.record_offset between t.first_offset and t.last_offset
 """
+#: The offsets that the group ``p`` may have skipped at the start of its current epoch.
+_SKIPPED: Final = """(
+    select max(possibly_skipped) from offset_losses as l
+    where (l.group_name, l.topic, l.partition) = (p.group_name, p.topic, p.partition)
+      and l.epoch_after = (select epoch from consumer_groups where group_name = p.group_name)
+)"""
 
 
 @dataclass
@@ -122,7 +128,7 @@ def search_records(
             results.mark_incomplete(*unread_folders)
         if note_losses:
             results.notes += _list_loss_notes(connection)
-    list_groups = cache(partial(_list_groups, connection))
+    list_groups = cache(partial(_list_groups, connection, note_losses))
     document: JsonObject = {
         "search": text,
         "complete": results.complete,
@@ -240,14 +246,18 @@ def _find_outcome(connection: SqlConnection, hit: JsonObject) -> str | None:
     return row["outcome"] if row else None
 
 
-def _list_groups(connection: SqlConnection, topic: str, partition: int) -> list[JsonObject] | None:
+def _list_groups(
+    connection: SqlConnection, with_losses: bool, topic: str, partition: int
+) -> list[JsonObject] | None:
     """The groups of a partition, including those of older releases, or ``None`` if unknown."""
     source = "where topic = ?1 and partition = ?2"
     return read_if_available(
         lambda: fetch_all(
             connection,
-            f"select group_name, committed_offset, 0 as historical from group_partitions {source} "
-            f"union all select group_name, committed_offset, 1 from historical_offsets {source} "
+            "select group_name, committed_offset, 0 as historical, "
+            f"{_SKIPPED if with_losses else 'null'} as possibly_skipped "
+            f"from group_partitions as p {source} union all "
+            f"select group_name, committed_offset, 1, null from historical_offsets {source} "
             "order by historical, group_name",
             (to_sql_name(topic), to_sql_number(partition)),
         )

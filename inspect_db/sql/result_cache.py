@@ -1,7 +1,8 @@
 """Remember what a function has read from a database, so that each page need not read it again.
 
-Finding the groups with compacted commits takes much longer than reading a page of a large table.
-Only the server's connections have the ``file_signature`` that shows whether a file has changed.
+Finding the groups that are stuck, or those with compacted commits, takes much longer than reading a
+page of a large table. Only the server's connections have the ``file_signature`` that shows whether
+a file has changed, so nothing is remembered for the others.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from inspect_db.schema import SqlConnection
 
 _Result = TypeVar("_Result")
 _Arguments = TypeVarTuple("_Arguments")
-_Statements = list[tuple[str, Any]]
+#: Each different statement, with the values of one of its executions.
+_Statements = dict[str, Any]
 _MAX_ENTRIES: Final = 1024
 _results: dict[tuple[object, ...], tuple[Any, _Statements]] = {}
 
@@ -22,10 +24,10 @@ _results: dict[tuple[object, ...], tuple[Any, _Statements]] = {}
 @dataclass
 class _RecordingConnection:
     connection: SqlConnection
-    statements: _Statements = field(default_factory=list)
+    statements: _Statements = field(default_factory=dict)
 
     def execute(self, sql: str, values: Any = (), /) -> Any:
-        self.statements.append((sql, values))
+        self.statements[sql] = values
         return self.connection.execute(sql, values)
 
 
@@ -46,7 +48,7 @@ def run_cached(
     if cached := _results.get(key):
         result, statements = cached
         # Permissions are checked for the tables that SQLite reports while it compiles a statement.
-        for statement, values in statements:
+        for statement, values in statements.items():
             connection.execute(f"explain {statement}", values).close()
         return result
     recording = _RecordingConnection(connection)

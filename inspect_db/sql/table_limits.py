@@ -384,6 +384,19 @@ _UNKNOWN_CAUSES: Final = Limit(
     "Either also deletes a topic's groups, and appears here as the cause group_deleted.",
     omits_rows=False,
 )
+_SKIPPED_RECORDS: Final = Limit(
+    tables=("offset_losses",),
+    queries=("offset_losses", "never_received"),
+    sql="""
+    select distinct group_name from "{0}".offset_losses
+    where possibly_skipped is not null
+      and (:group is null or group_name = :group) and (:topic is null or topic = :topic)
+    order by group_name
+    """,
+    text="group{s} {names} may have skipped records by committing an old offset in a new log. The "
+    "files cannot prove this. See the column possibly_skipped of offset_losses.",
+    omits_rows=False,
+)
 _LOST_PARTITIONS: Final = Limit(
     tables=("committed_offsets", "consumer_lag", "group_partitions"),
     columns=("unread",),
@@ -403,6 +416,7 @@ _LOST_PARTITIONS: Final = Limit(
 LIMITS: Final = (
     _ORPHANS,
     _UNKNOWN_CAUSES,
+    _SKIPPED_RECORDS,
     _UNASSIGNED_PARTITIONS,
     _LOST_PARTITIONS,
     MISSING_COMMITS,

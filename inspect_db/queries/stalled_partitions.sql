@@ -8,7 +8,8 @@
 --   `since` is `exactly`, or `at least since` if the preceding commit is no longer on disk. The
 --   offset may then have stood for longer, even if `commits_since` is 0. It is `never committed` if
 --   the group has offsets only for other partitions. A partition that moved in the last commit for
---   its topic has no row, however old that commit is. The `unread` query shows such partitions, and
+--   its topic has no row, however old that commit is. So a note names the groups that have unread
+--   records, and have been silent for longer than usual. The `unread` query shows all partitions, and
 --   explains `doubt`. If `disputed` is 1, the group has two offset histories on disk.
 -- if commits are missing: An offset can have stood for longer than the result shows
 -- parameter group: Name of the group; all groups if omitted.

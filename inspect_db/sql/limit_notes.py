@@ -24,7 +24,7 @@ from cursus.console.name_lists import MAX_NAMES, join_first
 from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
 from inspect_db.schema import SqlConnection
-from inspect_db.sql import notes
+from inspect_db.sql import notes, stuck_groups
 from inspect_db.sql.catalogue import NamedQuery, named_queries
 from inspect_db.sql.lexer import tables_of, words_of
 from inspect_db.sql.result_cache import run_cached
@@ -268,6 +268,7 @@ CHECKS: Final[tuple[Check, ...]] = (
         f"{_SEARCHES} orphan_contents orphan_directories copies",
         lambda rows, _: notes.notes_on_unread_folders(rows),
     ),
+    _only_for("stalled_partitions", stuck_groups.notes_on_silent_groups),
     notes_on_limit,
     notes_on_gaps,
     *_LIMIT_CHECKS,

@@ -37,6 +37,7 @@ from inspect_db.pages import (
 from inspect_db.pages.missed_records import list_skipped_records
 from inspect_db.pages.offset_history import build_offset_timeline, list_offset_losses
 from inspect_db.pages.pagination import Listing
+from inspect_db.sql.stuck_groups import UNUSED_DEFAULT_GROUP
 from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name
 
 #: Maximum number of revisions on the page. The newest come first.
@@ -77,18 +78,18 @@ _REASONS: Final = {
 
 #: The list of groups. ``outside`` counts the committed offsets outside their log. ``unexplained``
 #: counts the lost offsets that no deletion of the group explains. ``lost`` counts the partitions
-#: without a log.
+#: without a log. An ``unused`` default group has all records as its lag, so it is sorted last.
 GROUPS: Final = Listing(
     "g.group_name, g.state, g.topic, g.epoch, g.disputed, s.lag, s.bytes, s.last_activity, "
-    "s.outside, s.unexplained, s.lost, g.partition_count",
+    f"s.outside, s.unexplained, s.lost, g.partition_count, {UNUSED_DEFAULT_GROUP} as unused",
     "consumer_groups as g cross join _group_totals as s using (group_name)",
     searched="g.group_name || ' ' || coalesce(g.topic, '')",
     key="g.group_name",
     sorts={
-        "-lag": "s.lag",
+        "-lag": f"iif({UNUSED_DEFAULT_GROUP}, null, s.lag)",
         "name": "g.group_name",
         "topic": "g.topic",
-        "-bytes": "s.bytes",
+        "-bytes": f"iif({UNUSED_DEFAULT_GROUP}, null, s.bytes)",
         "-activity": "s.last_activity",
     },
     filters={

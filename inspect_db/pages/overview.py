@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from inspect_db.check.assessment import Assessment
 from inspect_db.check.judgement import read_assessment, read_headline, read_release
 from inspect_db.compat.advice import has_outdated_steps
 from inspect_db.db.record_reader import SqlConnection
@@ -37,20 +38,17 @@ from inspect_db.pages.topics import TOPICS
 from inspect_db.pages.transactions import list_blocking
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql.catalogue import named_queries
+from inspect_db.sql.stuck_groups import UNUSED_DEFAULT_GROUP
 
 #: Number of rows in each short list of the first page.
 _TOP_ROWS: Final = 5
-#: Upstream Cursus registers this group by itself. Until it commits, its lag is irrelevant.
-_UNUSED_DEFAULT_GROUP: Final = (
-    "(g.group_name = 'default-group' and not exists "
-    "(select 1 from committed_offsets as c where c.group_name = g.group_name))"
-)
 
 
 def build_overview(connection: SqlConnection) -> JsonObject:
     """Return the JSON document for the overview. Its main keys are::
 
         word, sentence    the verdict's headline, and one sentence that explains it
+        clean             true if there is nothing to recover, so that the page omits the steps
         release           a notice if another release of the broker has written the directory
         incidents         what has probably happened, such as a crash or a lost file
         impact, way_out   the affected records, and the recovery steps for the operator
@@ -78,6 +76,7 @@ def build_overview(connection: SqlConnection) -> JsonObject:
         # The verdict, and the incidents that have led to it.
         "word": word,
         "sentence": sentence,
+        "clean": not is_partial and _is_clean(word, assessment),
         "release": read_release(connection).notice or None,
         **incidents.describe_assessment(connection, assessment),
         **_read_list_or_nulls("damaged_logs", lambda: incidents.list_damaged_logs(connection)),
@@ -100,7 +99,7 @@ def build_overview(connection: SqlConnection) -> JsonObject:
         "largest_topics": read_if_available(lambda: _read_top_rows(connection, TOPICS)),
         "most_lag": read_if_available(
             lambda: _read_top_rows(
-                connection, replace(GROUPS, where=f"s.lag > 0 and not {_UNUSED_DEFAULT_GROUP}")
+                connection, replace(GROUPS, where=f"s.lag > 0 and not {UNUSED_DEFAULT_GROUP}")
             )
         ),
         # Groups that are stored only in the format of an older broker.
@@ -119,7 +118,24 @@ def build_overview(connection: SqlConnection) -> JsonObject:
 def has_recovery_steps(connection: SqlConnection) -> bool:
     """Does the overview show recovery steps?"""
     assessment = read_assessment(connection)
-    return bool(assessment and assessment.recovery_steps) and not has_outdated_steps(connection)
+    if not (assessment and assessment.recovery_steps) or has_outdated_steps(connection):
+        return False
+    return not _is_clean(summarize_database(connection)["word"], assessment)
+
+
+def _is_clean(word: str, assessment: Assessment | None) -> bool:
+    """Does a broker start clean, with nothing lost and nothing to do but to start it?
+
+    A copy of a running broker looks like a crash, whose only recovery step is the start.
+    """
+    return word.startswith("STARTS CLEAN") and (
+        assessment is None
+        or (
+            all(incident.kind == "crash" for incident in assessment.incidents)
+            and len(assessment.recovery_steps) <= 1
+            and not assessment.impact
+        )
+    )
 
 
 def log_bytes(connection: SqlConnection) -> int | None:

@@ -1,29 +1,106 @@
-"""List the rows of the query ``stalled_partitions``, for the overview and the page of a group."""
+"""List the stuck groups and the rows of ``stalled_partitions``, for the pages that show groups.
+
+:mod:`inspect_db.sql.stuck_groups` decides who is stuck.
+"""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
-from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, read_if_available
+from inspect_db.pages import (
+    LIST_LIMIT,
+    JsonObject,
+    decode_stored,
+    fetch_all,
+    fetch_int,
+    read_if_available,
+)
 from inspect_db.sql.catalogue import named_queries, require_group_filter
-from inspect_db.values import SqlName
+from inspect_db.sql.result_cache import run_cached
+from inspect_db.sql.stuck_groups import Stuck, find_stuck_groups, format_seconds
+from inspect_db.values import SqlName, SqlValue, from_name
 
 #: A user who may not view these tables gets the pages without this section.
-TABLES: Final = ("_stalls",)
+TABLES: Final = ("_stalls", "_histories", "_consumer_records", "group_lives", "transactions")
 _OVERVIEW_ROWS: Final = 3
+_KEYS: Final = ("stalled_total", "stalled", "stuck", "stuck_examined_all")
 
 
 def list_stalls(connection: SqlConnection, group: SqlName | None = None) -> JsonObject:
-    """List the longest stalls of one group or of all. A partial database gives nulls."""
-    sql = named_queries()["stalled_partitions"].sql
-    limit, where, values = _OVERVIEW_ROWS, "", []
-    if group is not None:
-        limit, where, values = LIST_LIMIT, "where group_name = ?", [group]
-        sql = require_group_filter(sql)
-    return read_if_available(
-        lambda: {
-            "stalled_total": fetch_int(connection, f"select count(*) from _stalls {where}", values),
-            "stalled": fetch_all(connection, f"{sql} limit {limit}", {"group": group}),
-        }
-    ) or {"stalled_total": None, "stalled": None}
+    """List what is stuck in one group or in all. A partial database gives nulls. The keys are::
+
+    stuck                silent groups and stalled partitions, with the best evidence first
+    stuck_examined_all   false if there were too many candidates to examine them all
+    stalled              the first rows of ``stalled_partitions``, whether stuck or not
+    stalled_total        the number of all its rows
+    """
+    read = partial(run_cached, _read_stalls) if group is None else _read_stalls
+    return read_if_available(lambda: read(connection, group)) or dict.fromkeys(_KEYS)
+
+
+def _read_stalls(connection: SqlConnection, group: SqlName | None) -> JsonObject:
+    where, values = ("", []) if group is None else ("where group_name = ?", [group])
+    total = fetch_int(connection, f"select count(*) from _stalls {where}", values)
+    survey = find_stuck_groups(connection, group)
+    sql = require_group_filter(named_queries()["stalled_partitions"].sql)
+    return {
+        "stalled_total": total,
+        "stalled": (
+            _list_likeliest_rows(connection, sql, survey.stuck)
+            if group is None
+            else fetch_all(connection, f"{sql} limit {LIST_LIMIT}", {"group": group})
+        ),
+        "stuck": [_describe(item) for item in survey.stuck],
+        "stuck_examined_all": survey.examined_all,
+    }
+
+
+def _list_likeliest_rows(
+    connection: SqlConnection, sql: str, stuck: list[Stuck]
+) -> list[JsonObject]:
+    """List the rows of the stuck partitions, and then those with most unread records."""
+    keys: list[tuple[SqlValue, ...]] = [
+        (item.position.group, item.position.topic, item.position.partition) for item in stuck
+    ]
+    keys += map(
+        tuple,
+        connection.execute(
+            "select group_name, topic, partition from _stalls "
+            f"order by unread desc, commits_since desc limit {_OVERVIEW_ROWS}"
+        ),
+    )
+    rows: list[JsonObject] = []
+    for group, topic, partition in dict.fromkeys(keys):
+        if len(rows) < _OVERVIEW_ROWS:
+            rows += fetch_all(
+                connection,
+                f"select * from ({sql}) where (topic, partition) = (:topic, :partition)",
+                {"group": group, "topic": topic, "partition": partition},
+            )
+    return rows
+
+
+def _describe(item: Stuck) -> JsonObject:
+    position, witness, usual = item.position, item.witness, item.usual_seconds
+    return {
+        "group_name": from_name(position.group),
+        "kind": "silent" if item.is_silent else "stalled",
+        "evidence": item.evidence,
+        "stands_out": item.stands_out,
+        "topic": from_name(position.topic),
+        "partition": int(position.partition),
+        "committed_offset": None if position.offset is None else int(position.offset),
+        "unread": item.unread,
+        "since": item.since,
+        "at_least": not item.is_silent and bool(position.at_least),
+        "seconds": round(item.seconds, 3),
+        "duration": format_seconds(item.seconds),
+        "usual_seconds": None if usual is None else round(usual, 3),
+        "usual_duration": None if usual is None else format_seconds(usual),
+        "witness": witness and from_name(witness.group),
+        "witnessed_at": witness and witness.commit.stored_time,
+        "disputed": position.disputed,
+        "doubt": decode_stored("doubt", position.doubt),
+    }

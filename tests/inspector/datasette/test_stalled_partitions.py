@@ -52,22 +52,10 @@ def test_only_unmoved_partitions_with_unread_records_are_listed(stalled):
     ]
 
 
-@pytest.mark.parametrize(
-    "path", ["/-/cursus/a", "/-/cursus/a/group/billing", "/a/query-stalled_partitions"]
-)
+@pytest.mark.parametrize("path", ["/-/cursus/a/group/billing", "/a/query-stalled_partitions"])
 def test_a_stall_links_to_the_next_record(path, stalled):
     section = Site({"a": stalled}).page(path).rpartition('id="stalled"')[2]
     assert re.findall(r"/topic/orders/(\d)/offset/(\d+)", section)[:2] == [("2", "0"), ("1", "2")]
-
-
-def test_the_overview_only_counts_offsets_without_a_later_commit(stalled, tmp_path):
-    path = shutil.copyfile(stalled, tmp_path / "a.db")
-    with closing(sqlite3.connect(path)) as connection:
-        connection.executescript("update _stalls set commits_since = 0, at_least = 1")
-    site = Site({"a": path})
-    overview, group = site.page("/-/cursus/a"), site.page("/-/cursus/a/group/billing")
-    assert ['id="stalled"' in page for page in (overview, group)] == [False, True]
-    assert "2 offsets with unread records" in overview
 
 
 def test_a_user_who_may_not_view_the_history_keeps_the_overview(stalled):

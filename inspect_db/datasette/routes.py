@@ -88,10 +88,15 @@ async def _list_databases(datasette: Any, request: Any) -> Any:
     return html_response(datasette, "list.html", at=None, databases=entries)
 
 
+def _list_stalls(page: Page, group: SqlName | None = None) -> dict[str, Any]:
+    viewable = [table in page.viewable_tables for table in stalls.TABLES]
+    return (
+        stalls.list_stalls(page.connection, group, find_stuck=all(viewable)) if viewable[0] else {}
+    )
+
+
 def _show_overview(page: Page) -> Any:
-    document = overview.build_overview(page.connection)
-    if page.may_view_optional_tables:
-        document |= stalls.list_stalls(page.connection)
+    document = overview.build_overview(page.connection) | _list_stalls(page)
     evidence = databases.evidence_of(page.datasette, page.database.name)
     return page.respond(
         "overview.html",
@@ -282,9 +287,10 @@ def _show_groups(page: Page) -> Any:
     document |= groups.list_historical_groups(page.connection)
     partitions = (
         groups.count_partitions(page.connection, document["items"])
-        if page.may_view_optional_tables
+        if "topics" in page.viewable_tables
         else {}
     )
+    document |= _list_stalls(page)
     return page.respond("groups.html", document, partitions=partitions)
 
 
@@ -299,8 +305,7 @@ def _show_group(page: Page) -> Any:
     if axis and "axis" in page.query:
         axis = require_choice("axis", page.query["axis"], {"time": "time", "commits": "commits"})
     image = offset_chart.draw_offsets(document["timeline"], page.urls, by_time=axis == "time")
-    if set(stalls.TABLES).issubset(page.viewable_tables):
-        document |= stalls.list_stalls(page.connection, name)
+    document |= _list_stalls(page, name)
     causes = missing_commits = None
     if {*missed_records.TABLES, *topic_history.TABLES}.issubset(page.viewable_tables):
         document |= missed_records.list_missed_records(page.connection, name)
@@ -576,7 +581,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _make_route("findings", _show_findings, optional=_RECOVERY_TABLES),
     _make_route(r"findings/(?P<code>[^/.]+)", _show_code, optional=_RECOVERY_TABLES),
     _make_route(r"finding/(?P<finding>[0-9]+)", _show_finding, optional=_RECOVERY_TABLES),
-    _make_route("groups", _show_groups, optional=["topics"]),
+    _make_route("groups", _show_groups, optional=("topics", *stalls.TABLES)),
     _make_route(
         r"group/(?P<group>[^/.]+)",
         _show_group,

@@ -85,6 +85,7 @@ GROUPS: Final = Listing(
     "consumer_groups as g cross join _group_totals as s using (group_name)",
     searched="g.group_name || ' ' || coalesce(g.topic, '')",
     key="g.group_name",
+    counted="_group_totals",
     sorts={
         "-lag": f"iif({UNUSED_DEFAULT_GROUP}, null, s.lag)",
         "name": "g.group_name",

@@ -41,6 +41,7 @@ class Listing:
 
     ``searched`` is the expression in which the search text is looked for. The first of ``sorts`` is
     the default, and ``key`` orders equal rows. ``filters`` has conditions by name.
+    ``counted`` is a table with as many rows as ``source``, which is faster to count than a join.
     """
 
     columns: str
@@ -51,6 +52,7 @@ class Listing:
     filters: Mapping[str, str] = field(default_factory=dict)
     where: str = "1"
     size: int = PAGE_SIZE
+    counted: str = ""
 
     def read(
         self, connection: SqlConnection, options: ListOptions, values: Sequence[Any] = ()
@@ -70,7 +72,8 @@ class Listing:
             )
             values = (*values, options.text, options.text)
         source = f"from {self.source} where ({') and ('.join(where)})"
-        count = fetch_int(connection, f"select count(*) {source}", values)
+        counted = f"from {self.counted}" if self.counted and where == ["1"] else source
+        count = fetch_int(connection, f"select count(*) {counted}", values)
         page_info = locate_page(options.page, count, self.size)
         direction = "desc" if sort.startswith("-") else "asc"
         return {

@@ -22,13 +22,16 @@ from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.stuck_groups import Stuck, find_stuck_groups, format_seconds
 from inspect_db.values import SqlName, SqlValue, from_name
 
-#: A user who may not view these tables gets the pages without this section.
+#: A user who may not view the first table gets the pages without this section. The search for stuck
+#: groups needs all of them.
 TABLES: Final = ("_stalls", "_histories", "_consumer_records", "group_lives", "transactions")
 _OVERVIEW_ROWS: Final = 3
 _KEYS: Final = ("stalled_total", "stalled", "stuck", "stuck_examined_all")
 
 
-def list_stalls(connection: SqlConnection, group: SqlName | None = None) -> JsonObject:
+def list_stalls(
+    connection: SqlConnection, group: SqlName | None = None, *, find_stuck: bool = True
+) -> JsonObject:
     """List what is stuck in one group or in all. A partial database gives nulls. The keys are::
 
     stuck                silent groups and stalled partitions, with the best evidence first
@@ -37,23 +40,23 @@ def list_stalls(connection: SqlConnection, group: SqlName | None = None) -> Json
     stalled_total        the number of all its rows
     """
     read = partial(run_cached, _read_stalls) if group is None else _read_stalls
-    return read_if_available(lambda: read(connection, group)) or dict.fromkeys(_KEYS)
+    return read_if_available(lambda: read(connection, group, find_stuck)) or dict.fromkeys(_KEYS)
 
 
-def _read_stalls(connection: SqlConnection, group: SqlName | None) -> JsonObject:
+def _read_stalls(connection: SqlConnection, group: SqlName | None, find_stuck: bool) -> JsonObject:
     where, values = ("", []) if group is None else ("where group_name = ?", [group])
     total = fetch_int(connection, f"select count(*) from _stalls {where}", values)
-    survey = find_stuck_groups(connection, group)
+    survey = find_stuck_groups(connection, group) if find_stuck else None
     sql = require_group_filter(named_queries()["stalled_partitions"].sql)
     return {
         "stalled_total": total,
         "stalled": (
-            _list_likeliest_rows(connection, sql, survey.stuck)
+            _list_likeliest_rows(connection, sql, survey.stuck if survey else [])
             if group is None
             else fetch_all(connection, f"{sql} limit {LIST_LIMIT}", {"group": group})
         ),
-        "stuck": [_describe(item) for item in survey.stuck],
-        "stuck_examined_all": survey.examined_all,
+        "stuck": survey and [_describe(item) for item in survey.stuck],
+        "stuck_examined_all": survey and survey.examined_all,
     }
 
 

@@ -108,3 +108,20 @@ def test_records_that_expired_unread_are_listed(shop):
 def test_only_a_commit_that_stands_out_is_listed(shop):
     steps = text_of(shop.page("/-/cursus/a/group/reset")).partition("Largest commits")[2]
     assert re.findall(r"orders / 0 (\d+ to \d+)", steps) == ["46 to 79"]
+
+
+def test_queries_and_the_search_mention_the_suspicion(tmp_path):
+    world = World(tmp_path / "data")
+    world.create("carts")
+    for _ in range(2):
+        world.truncate("carts")
+        world.register("sync", "carts")
+        world.send("carts", 0, 20)
+        world.read("sync", 0, 12, reset=True)
+    world.read("sync", 0, 8)
+    inspect_db.build(world.close(), tmp_path / "a.db", payload_bytes=200)
+    with inspect_db.open(tmp_path / "a.db") as database:
+        for query in ("offset_losses", "never_received"):
+            assert 'group "sync" may have skipped' in " ".join(database.query(query).notes)
+    page = Site({"a": tmp_path / "a.db"}).page("/-/cursus/a/search?q=xxx")
+    assert page.count("possibly skipped") == 12

@@ -656,6 +656,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
     async def _attach_notes(self, query: _ClientQuery, results: Results) -> None:
         """Copy the notes of a query to the response, and add those that need other tables."""
         pending, response = query.pending, query.request.response
+        response.has_result = True
         response.missing_data = pending.missing_data
         response.executed = pending.executed
         is_incomplete = query.options.is_download and results.truncated

@@ -56,6 +56,7 @@ class ResponseNotes:
     """
 
     notes: list[str] = field(default_factory=list)
+    has_result: bool = False
     is_named_query: bool = False
     missing_data: str | None = None
     truncated_at: int | None = None
@@ -260,11 +261,8 @@ def add_notes_to_download(send: Send, response: ResponseNotes, *, in_body: bool,
     async def send_with_notes(message: Any) -> None:
         nonlocal in_body
         if message["type"] == "http.response.start":
-            in_body = (
-                in_body
-                and message["status"] == 200
-                and bool(response.notes or response.missing_data)
-            )
+            # The key stays if the list is empty, so that a program need not test for it.
+            in_body = in_body and message["status"] == 200 and response.has_result
             headers = [
                 item for item in message["headers"] if not in_body or item[0] != b"content-length"
             ]

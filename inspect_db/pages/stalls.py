@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
@@ -39,8 +38,8 @@ def list_stalls(
     stalled              the first rows of ``stalled_partitions``, whether stuck or not
     stalled_total        the number of all its rows
     """
-    read = partial(run_cached, _read_stalls) if group is None else _read_stalls
-    return read_if_available(lambda: read(connection, group, find_stuck)) or dict.fromkeys(_KEYS)
+    document = read_if_available(lambda: run_cached(_read_stalls, connection, group, find_stuck))
+    return document or dict.fromkeys(_KEYS)
 
 
 def _read_stalls(connection: SqlConnection, group: SqlName | None, find_stuck: bool) -> JsonObject:

@@ -39,7 +39,7 @@ def test_a_lookup_takes_fewer_steps_than_there_are_groups(look_up):
         with closing(sqlite3.connect(database_of("small-healthy"))) as source:
             source.backup(connection)
         connection.executescript(ADD_10000_GROUPS)
-        list_stalls(connection, "billing")
+        list_stalls(connection, "mailer")
         steps = []
         connection.set_progress_handler(lambda: steps.append(1), 1)
         assert look_up(connection, group="billing")

@@ -68,7 +68,7 @@ def test_a_cached_note_obeys_permissions():
     site = Site(paths)
     assert [find_causes(site.json(page)["notes"]) for _ in range(2)] == [{"commits"}] * 2
     rules = {"databases": {"a": {"tables": {"lifecycle_records": {"allow": False}}}}}
-    assert "notes" not in Site(paths, metadata=rules).json(page)
+    assert Site(paths, metadata=rules).json(page)["notes"] == []
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from cursus.console.display import unescape_text
 from inspect_db.pages.pagination import ParameterError
 from inspect_db.pages.topic_log import TopicLog
 from inspect_db.sql.catalogue import named_queries
+from inspect_db.sql.scope import LISTED
 from inspect_db.values import SqlName, SqlNumber, name_bytes, to_sql_name
 
 NOT_JSON: Final = "not_json"
@@ -99,7 +100,7 @@ def write_statement(log: TopicLog, wanted: RecordFilter) -> str:
     ]
     conditions = wanted.list_payload_conditions()
     lines = [
-        "with listed as (",
+        f"with {LISTED} as (",
         f"    select {', '.join(_COLUMNS)},",
         f"        {content} as content",
         indent(_write_source(log, wanted.list_row_conditions()), "    "),
@@ -108,7 +109,7 @@ def write_statement(log: TopicLog, wanted: RecordFilter) -> str:
         "decoded as (",
         "    select *,",
         indent(_DECODED, " " * 8),
-        "    from listed",
+        f"    from {LISTED}",
         ")",
         "select",
         indent(",\n".join(columns), "    "),

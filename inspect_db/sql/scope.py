@@ -3,12 +3,16 @@
 A named query or a page selects by its parameters. A statement is not parsed, so it selects only if
 an equality leaves no doubt: it reads one table, and ``topic = 'orders'`` is a condition that every
 row must meet. Any other statement gets the notes on the whole table.
+
+The statement behind a topic's list of records selects what its page does. It reads the table only
+in the common table expression :data:`LISTED`, so the rule applies to that part.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Final
 
 from inspect_db.schema import schema_objects
@@ -25,6 +29,9 @@ _FIELDS: Final = {
 #: With one of these words, a row need not meet every condition, or can come from elsewhere.
 _WIDENING: Final = frozenset(("or", "not", "join", "with", "values"))
 _AFTER_WHERE: Final = frozenset(("group", "having", "window", "order", "limit", ";"))
+LISTED: Final = "listed"
+#: What the rest of that statement can read without bringing in other records.
+_DERIVED: Final = frozenset((LISTED, "decoded", "json_each", "json_tree"))
 _DEPTH: Final = {"(": 1, "case": 1, ")": -1, "end": -1}
 
 
@@ -67,9 +74,10 @@ def read_statement_scope(sql: str, values: Mapping[str, object]) -> Scope:
     words = words_of(sql)
     texts = [_read_text(token[0], values) for token in tokens_of(sql)]
     fields: dict[str, SqlValue] = {}
-    columns = _find_columns_of_only_table(words)
-    for condition in _split_where(words) if columns else ():
-        for column, text in _read_equality(words[condition], texts[condition]):
+    part = _find_reading_part(words)
+    columns = _find_columns_of_only_table(words[part])
+    for condition in _split_where(words[part]) if columns else ():
+        for column, text in _read_equality(words[part][condition], texts[part][condition]):
             if column in columns:
                 fields |= dict.fromkeys(_FIELDS.get(column, ()), text)
     quoted = frozenset((*literals_of(sql), *_list_compared_names(words, texts)))
@@ -82,6 +90,16 @@ def _read_text(token: str, values: Mapping[str, object]) -> SqlName | None:
         return to_sql_name(token[1:-1].replace("''", "'"))
     value = values.get(token[1:]) if token[0] in ":@$" else None
     return to_sql_name(value) if isinstance(value, str | bytes) else None
+
+
+def _find_reading_part(words: list[str]) -> slice:
+    """Return the place of ``listed`` if nothing else reads a table, and otherwise everything."""
+    if words[:4] == ["with", LISTED, "as", "("]:
+        depths = list(accumulate((word == "(") - (word == ")") for word in words))
+        end = depths.index(0, 3) if 0 in depths[3:] else len(words)
+        if all(schema == "main" and name in _DERIVED for schema, name in sources_of(words[end:])):
+            return slice(4, end)
+    return slice(None)
 
 
 def _find_columns_of_only_table(words: Sequence[str]) -> frozenset[str]:

@@ -23,7 +23,7 @@ from inspect_db.schema import SqlConnection
 from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import require_group_filter
 from inspect_db.sql.scope import EVERYTHING, Scope
-from inspect_db.values import from_name
+from inspect_db.values import from_name, to_sql_name
 
 
 class IncompleteNote(str):
@@ -49,6 +49,8 @@ class Limit:
     omits_rows: bool = True
     #: The note on a named query then ends with the line "if commits are missing" of its header.
     omits_commits: bool = False
+    #: The note on a statement then says so if none of the topics that it quotes is affected.
+    names_topics: bool = False
 
     def describe(
         self, connection: SqlConnection, scope: Scope = EVERYTHING, schema: str = "main"
@@ -71,8 +73,17 @@ class Limit:
             s="s" if names[1:] else "",
             ies="ies" if names[1:] else "y",
         )
+        if self.names_topics and scope.topic is None and names[0] not in scope.quoted:
+            note += _describe_unaffected(connection, schema, scope.quoted)
         note = note if schema == "main" else f"{schema}: {note}"
         return IncompleteNote(note) if self.omits_rows else note
+
+
+def _describe_unaffected(connection: SqlConnection, schema: str, quoted: frozenset[str]) -> str:
+    """Return a sentence that lets the reader dismiss a note which could not be narrowed."""
+    sql = f'select 1 from "{schema}".topics where topic = ?'
+    topics = [it for it in sorted(quoted) if connection.execute(sql, (to_sql_name(it),)).fetchall()]
+    return f" This does not matter if you read only {format_names(topics)}." if topics else ""
 
 
 #: For the lifecycle records of one group: does one name the topic or a pattern, or none any topic?
@@ -242,48 +253,56 @@ where truncated or expired or compacted
 order by declared is 0, topic
 """
 _IS_APPLICATION_TOPIC: Final = f"(topic <> '{INTERNAL_TOPIC}' or topic is :topic)"
-_REMOVED_RECORDS: Final = Limit(
+REMOVED_RECORDS: Final = Limit(
     tables=("records", "largest_records"),
     queries=(),
     sql=_SHORTENED_TOPICS.replace("{condition}", "true"),
     text="earlier records of topic{s} {names} are no longer in the log.",
+    names_topics=True,
 )
 _REMOVED_APPLICATION_RECORDS: Final = replace(
-    _REMOVED_RECORDS,
+    REMOVED_RECORDS,
     tables=("committed_records", "producers", "producer_gaps"),
     queries=("records_of_key", "payload_search", "keys_with_most_versions", "producer_gaps"),
     sql=_SHORTENED_TOPICS.replace("{condition}", _IS_APPLICATION_TOPIC),
 )
 _REMOVED_EVENTS: Final = replace(
-    _REMOVED_RECORDS,
+    REMOVED_RECORDS,
     tables=("aggregates",),
     sql=_SHORTENED_TOPICS.replace("{condition}", "event_sourcing"),
 )
-#: If the journal still has the first state of an ID, it names every topic that this ID has written
-#: to. Before schema 7, it names only those whose records remain.
+#: Can transactions have written to the topic? If the journal still has the first state of each ID,
+#: it names all such topics. Before schema 7, it names only those whose records remain.
+_MAY_HAVE_HAD_TRANSACTIONS: Final = """(
+    with ids as (
+        select transactional_id, min(revision) as first
+        from "{0}".journal_frames
+        where kind <> 'watermark' and coalesce(transactional_id = :transaction, true)
+        group by transactional_id
+    )
+    select (
+        select max(first > 1) or count(*) and (select schema_version from "{0}".build) < 7 from ids
+    ) or exists (
+        select 1 from "{0}".transaction_partitions
+        where coalesce(transactional_id = :transaction, true)
+          and transactional_id not in (select transactional_id from ids)
+    ) or :transaction is not null and not exists (select 1 from ids)
+) or instr((
+    select ',' || group_concat(distinct topics) || ',' from "{0}".journal_frames
+    where coalesce(transactional_id = :transaction, true)
+), ',' || topic || ',')"""
 _REMOVED_TRANSACTIONS: Final = replace(
-    _REMOVED_RECORDS,
+    REMOVED_RECORDS,
     tables=("transaction_partitions",),
     queries=("transaction_outcomes",),
     sql=_SHORTENED_TOPICS.replace(
-        "{condition}",
-        f"""
-        {_IS_APPLICATION_TOPIC} and (
-            exists (select 1 from "{{0}}".journal_frames)
-            or exists (select 1 from "{{0}}".transaction_partitions)
-        ) and coalesce(instr((
-            select ',' || group_concat(distinct topics) || ',' from "{{0}}".journal_frames
-            where :transaction is not null and transactional_id = :transaction
-              and (select schema_version from "{{0}}".build) >= 7
-            group by transactional_id having min(revision) <= 1
-        ), ',' || topic || ','), true)
-        """,
+        "{condition}", f"{_IS_APPLICATION_TOPIC} and ({_MAY_HAVE_HAD_TRANSACTIONS})"
     ),
 )
 #: Only the groups of a topic show that it was deleted.
 _RECREATED_TOPICS: Final = Limit(
     tables=(
-        *(*_REMOVED_RECORDS.tables, *_REMOVED_APPLICATION_RECORDS.tables),
+        *(*REMOVED_RECORDS.tables, *_REMOVED_APPLICATION_RECORDS.tables),
         *_REMOVED_TRANSACTIONS.tables,
     ),
     queries=(*_REMOVED_APPLICATION_RECORDS.queries, *_REMOVED_TRANSACTIONS.queries),
@@ -293,6 +312,7 @@ _RECREATED_TOPICS: Final = Limit(
     """,
     text="somebody has probably deleted and recreated topic{s} {names}, which removed the earlier "
     "records. See the query topic_history.",
+    names_topics=True,
 )
 _EARLY_TRANSACTIONS: Final = Limit(
     tables=("incomplete_transactions",),
@@ -327,6 +347,7 @@ _ORPHANS: Final = Limit(
     """,
     text="the result can include records of the orphaned director{ies} {names}, which no consumer "
     "receives. See the query orphan_directories.",
+    names_topics=True,
     omits_rows=False,
 )
 #: Deleting a topic deletes its groups first. So an orphan with a live group is a newer topic. One
@@ -425,7 +446,7 @@ LIMITS: Final = (
     _MISSING_COMMITS_BEFORE_STALLS,
     _MISSING_EPOCHS,
     _REWRITTEN_JOURNAL,
-    _REMOVED_RECORDS,
+    REMOVED_RECORDS,
     _REMOVED_APPLICATION_RECORDS,
     _REMOVED_EVENTS,
     _REMOVED_TRANSACTIONS,

@@ -88,8 +88,11 @@ def draw_ticks(texts: Sequence[str], offsets: OffsetAxis) -> Iterator[Markup]:
     """Draw five evenly spaced texts below the chart. A narrow screen shows only the outer two."""
     kinds = ("first", "between", "between", "between", "last")
     for share, (kind, text) in enumerate(zip(kinds, texts, strict=True)):
-        yield Markup('<text class="{}" x="{:.0f}%" y="{}">{}</text>').format(
-            kind, to_chart_percent(share / 4), offsets.bottom + 18, text
+        yield Markup(
+            '<line class="tick {0}" x1="{1:.0f}%" x2="{1:.0f}%" y1="{2}" y2="{3}"/>'
+            '<text class="{0}" x="{1:.0f}%" y="{4}">{5}</text>'
+        ).format(
+            kind, to_chart_percent(share / 4), *(offsets.bottom + it for it in (0, 5, 18)), text
         )
 
 

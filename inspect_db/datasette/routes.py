@@ -64,7 +64,7 @@ from inspect_db.pages.pagination import require_choice
 from inspect_db.sql import checks, name_lookup, notes
 from inspect_db.sql.catalogue import QueryError, named_queries
 from inspect_db.sql.scope import Scope
-from inspect_db.sql.table_limits import MISSING_COMMITS
+from inspect_db.sql.table_limits import MISSING_COMMITS, REMOVED_RECORDS
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, to_sql_number
 
 
@@ -279,7 +279,9 @@ def _show_orphan_report(page: Page) -> Any:
 
 
 def _show_groups(page: Page) -> Any:
-    document = groups.GROUPS.read(page.connection, page.list_options)
+    stalled = _list_stalls(page)
+    stuck = [item["group_name"] for item in stalled.get("stuck") or ()]
+    document = groups.list_groups(page.connection, page.list_options, stuck) | stalled
     document |= {
         "recovered": are_groups_recovered(page.connection),
         "later_records": groups.count_later_records(page.connection),
@@ -290,7 +292,6 @@ def _show_groups(page: Page) -> Any:
         if "topics" in page.viewable_tables
         else {}
     )
-    document |= _list_stalls(page)
     return page.respond("groups.html", document, partitions=partitions)
 
 
@@ -374,7 +375,9 @@ def _show_topic(page: Page) -> Any:
     if document is None:
         raise page.unknown_name_error("topic", name, page.urls.topic)
     partition = page.parse_query_number("partition")
+    removed = None
     if set(_HISTORY_TABLES).issubset(page.viewable_tables):
+        removed = REMOVED_RECORDS.describe(page.connection, Scope(topic=name))
         document |= topic_history.read_history(page.connection, name)
         document["contents"] = inventory.orphan_contents(page.connection, name)
     if set(topic_progress.TABLES).issubset(page.viewable_tables):
@@ -386,6 +389,8 @@ def _show_topic(page: Page) -> Any:
         document,
         unreachable=topics.count_unreachable(page.connection),
         chart=None if page.json else topic_chart.draw_progress(document),
+        stuck=None if page.json else _list_stalls(page).get("stuck"),
+        removed=removed,
         older_settings=notes.OLDER_SETTINGS,
     )
 
@@ -598,7 +603,9 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
         optional=["staged_records", "incomplete_transactions"],
     ),
     _make_route("topics", _show_topics),
-    _make_route(_TOPIC, _show_topic, optional=(*_HISTORY_TABLES, *topic_progress.TABLES)),
+    _make_route(
+        _TOPIC, _show_topic, optional=(*_HISTORY_TABLES, *topic_progress.TABLES, *stalls.TABLES)
+    ),
     _make_route(f"{_TOPIC}/aggregates", _show_aggregates),
     _make_route(
         f"{_TOPIC}/records", show_topic_records, reads_log_dir=True, optional=OPTIONAL_TABLES

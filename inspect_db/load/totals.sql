@@ -248,7 +248,11 @@ select g.group_name, cast(iif(r.lost, nullif(r.lag, 0), r.lag) as integer),
         select count(*) from offset_losses
         where group_name = g.group_name and cause in ('moved_back', 'unexplained')
     ),
-    coalesce(r.lost, 0)
+    coalesce(r.lost, 0),
+    (
+        select count(possibly_skipped) from offset_losses
+        where group_name = g.group_name and epoch_after = g.epoch
+    )
 from consumer_groups as g
 left join (
     select group_name, sum(lag) as lag, sum(bytes) as bytes, max(committed_at) as committed_at,

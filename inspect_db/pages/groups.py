@@ -18,6 +18,7 @@ A database that was built from only a part of a log directory lacks some tables.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
@@ -36,7 +37,7 @@ from inspect_db.pages import (
 )
 from inspect_db.pages.missed_records import list_skipped_records
 from inspect_db.pages.offset_history import build_offset_timeline, list_offset_losses
-from inspect_db.pages.pagination import Listing
+from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.sql.stuck_groups import UNUSED_DEFAULT_GROUP
 from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name
 
@@ -78,10 +79,12 @@ _REASONS: Final = {
 
 #: The list of groups. ``outside`` counts the committed offsets outside their log. ``unexplained``
 #: counts the lost offsets that no deletion of the group explains. ``lost`` counts the partitions
-#: without a log. An ``unused`` default group has all records as its lag, so it is sorted last.
+#: without a log, and ``skipped`` those in which it may have skipped records.
+#: An ``unused`` default group has all records as its lag, so it is sorted last.
 GROUPS: Final = Listing(
     "g.group_name, g.state, g.topic, g.epoch, g.disputed, s.lag, s.bytes, s.last_activity, "
-    f"s.outside, s.unexplained, s.lost, g.partition_count, {UNUSED_DEFAULT_GROUP} as unused",
+    f"s.outside, s.unexplained, s.lost, g.partition_count, {UNUSED_DEFAULT_GROUP} as unused, "
+    "s.skipped",
     "consumer_groups as g cross join _group_totals as s using (group_name)",
     searched="g.group_name || ' ' || coalesce(g.topic, '')",
     key="g.group_name",
@@ -95,11 +98,21 @@ GROUPS: Final = Listing(
     },
     filters={
         "behind": "s.lag > 0",
-        "troubled": "g.disputed or g.state = 'conflict' or s.outside or s.unexplained or s.lost",
+        "troubled": "g.disputed or g.state = 'conflict' or s.outside or s.unexplained or s.lost "
+        "or s.skipped",
         "live": "g.state = 'live'",
         "deleted": "g.state = 'deleted'",
     },
 )
+
+
+def list_groups(connection: SqlConnection, options: ListOptions, stuck: list[str]) -> JsonObject:
+    """One page of the list of groups. The ``stuck`` ones need attention too."""
+    if options.only != "troubled":
+        return GROUPS.read(connection, options)
+    condition = f"{GROUPS.filters['troubled']} or g.group_name in ({', '.join('?' * len(stuck))})"
+    listing = replace(GROUPS, filters={**GROUPS.filters, "troubled": condition})
+    return listing.read(connection, options, [to_sql_name(name) for name in stuck])
 
 
 def describe_group(connection: SqlConnection, name: SqlName) -> JsonObject | None:

@@ -176,8 +176,12 @@ def _select_notable_steps(
     missed = {locate(item) for item in missed_ranges if item["reason"] == "retention"}
     for step in steps:
         is_one_move = step["kind"] != "several_commits" and not step["at_start"]
-        if step["may_be_start"] or (is_one_move and step["removed"] and locate(step) in missed):
+        if is_one_move and step["removed"] and locate(step) in missed:
             yield step
+        elif step["may_be_start"]:
+            # A consumer that begins at 0 and commits at once looks like this too.
+            if step["offsets"] > max(find_usual_step(step["topic"], step["epoch"]), 1):
+                yield step
         elif is_one_move and step["offsets"] >= _UNUSUAL_OFFSETS:
             usual = find_usual_step(step["topic"], step["epoch"])
             if step["offsets"] >= _UNUSUAL_FACTOR * usual:

@@ -38,8 +38,14 @@ def list_stalls(
     stalled              the first rows of ``stalled_partitions``, whether stuck or not
     stalled_total        the number of all its rows
     """
-    document = read_if_available(lambda: run_cached(_read_stalls, connection, group, find_stuck))
-    return document or dict.fromkeys(_KEYS)
+
+    def read() -> JsonObject:
+        if group is None:
+            return run_cached(_read_stalls, connection, None, find_stuck)
+        # One group is quick to examine, as long as it can use the cached results for all groups.
+        return _read_stalls(connection, group, find_stuck)
+
+    return read_if_available(read) or dict.fromkeys(_KEYS)
 
 
 def _read_stalls(connection: SqlConnection, group: SqlName | None, find_stuck: bool) -> JsonObject:

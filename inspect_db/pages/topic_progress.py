@@ -23,6 +23,7 @@ from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject, fetch_all, fetch_int
 from inspect_db.pages.offset_history import LAST_EVENT_TABLES, is_long_silence
 from inspect_db.sql.last_event import read_last_event, read_plausible_period
+from inspect_db.sql.stuck_groups import UNUSED_DEFAULT_GROUP
 from inspect_db.values import SqlName, SqlNumber, to_sql_name, to_sql_number
 
 #: A user who may not view these tables gets the page without the chart.
@@ -50,9 +51,10 @@ with named as (
     group by group_name
 )
 select group_name, coalesce(g.state, 'unregistered') as state, g.topic, g.epoch, g.disputed,
-    g.partition_count, s.lag, s.lost, commit_epoch is not null as has_commits,
+    g.partition_count, s.lag, s.lost, s.skipped, commit_epoch is not null as has_commits,
     count(*) over () as total,
-    g.state is 'live' and (g.topic is :topic or g.epoch is commit_epoch) as reads
+    g.state is 'live' and (g.topic is :topic or g.epoch is commit_epoch) as reads,
+    {UNUSED_DEFAULT_GROUP} as unused
 from named
 left join consumer_groups as g using (group_name)
 left join _group_totals as s using (group_name)

@@ -221,11 +221,11 @@ def notes_on_silent_groups(
 
 
 def format_seconds(seconds: float) -> str:
-    """Round a duration to the largest unit of which it has at least two, as in 86 seconds."""
+    """Round a duration down to the largest unit of which it has at least two, as in 86 seconds."""
     for unit, length in (("day", 86_400), ("hour", 3600), ("minute", 60)):
         if seconds >= 2 * length:
-            return format_quantity(round(seconds / length), unit)
-    return format_quantity(round(seconds), "second") if seconds >= 1 else "less than a second"
+            return format_quantity(int(seconds // length), unit)
+    return format_quantity(int(seconds), "second") if seconds >= 1 else "less than a second"
 
 
 class _Judge:

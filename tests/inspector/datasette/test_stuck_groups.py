@@ -131,6 +131,9 @@ def test_the_list_of_groups_marks_the_stuck_ones(pages):
     text = read_text(pages.page(f"{HOME}/groups"))
     assert "warehouse silent for 60 seconds" in text
     assert "billing stalled partition" in text
+    troubled = pages.json(f"{HOME}/groups.json?only=troubled&q=i")["items"]
+    assert "billing" in {item["group_name"] for item in troubled}
+    assert "billing stalled partition" in read_text(pages.page(f"{HOME}/topic/orders"))
 
 
 def test_an_unused_default_group_is_last_by_lag(pages):

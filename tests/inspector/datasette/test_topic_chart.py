@@ -129,7 +129,7 @@ def test_a_silent_line_goes_on_flat_to_the_last_event(site):
     }
     assert re.findall("last commit [^<]* earlier", page) == ["last commit 86 s earlier"]
     assert "1 warehouse registered 1 86 s earlier 80 20" in words(page)
-    assert "unused registered 1 none on disk – 100" in words(page)
+    assert "unused silent registered 1 none on disk – 100" in words(page)
     assert "no longer on disk" not in page.partition("<h2>Partitions")[0]
 
 

@@ -125,3 +125,11 @@ def test_queries_and_the_search_mention_the_suspicion(tmp_path):
             assert 'group "sync" may have skipped' in " ".join(database.query(query).notes)
     page = Site({"a": tmp_path / "a.db"}).page("/-/cursus/a/search?q=xxx")
     assert page.count("possibly skipped") == 12
+
+
+def test_a_group_that_may_have_skipped_records_needs_attention(restarts):
+    troubled = restarts.json("/-/cursus/a/groups.json?only=troubled")["items"]
+    skipping = {it["group_name"] for it in troubled if it["skipped"]}
+    assert {"truncated", "began-at-0"} & skipping == {"truncated"}
+    for path in ("groups", "topic/truncated"):
+        assert "may have skipped records" in restarts.page(f"/-/cursus/a/{path}")

@@ -355,7 +355,8 @@ def test_the_pages_answer_both_questions(world):
     assert "Deleted, and created again probably 2 groups ended at once" in topic
     assert "mail 0: 5 not on disk" in topic
     assert "billing reads 1 of 2 partitions" in topic
-    assert "billing reads 1 of 2 partitions" in text_of(site.page("/-/cursus/a/groups"))
+    listed = text_of(site.page("/-/cursus/a/groups"))  # both epochs begin with a commit of 5
+    assert "billing may have skipped records reads 1 of 2 partitions" in listed
     page = site.page("/-/cursus/a/group/billing")
     group = text_of(page)
     assert "does not read 1 partition of its topic. Its lag leaves out 7 records" in group
@@ -367,7 +368,7 @@ def test_the_pages_answer_both_questions(world):
     assert link in page
     assert link in site.page("/a/query-forward_steps?group=billing")
     closed = Site(paths, metadata={"databases": {"a": {"tables": {"damage": {"allow": False}}}}})
-    assert "group missed" not in closed.page("/-/cursus/a/group/billing")
+    assert "retention" not in closed.page("/-/cursus/a/group/billing")
     assert "What happened" not in closed.page("/-/cursus/a/topic/orders")
 
 

@@ -260,7 +260,7 @@ def test_all_listings_have_the_same_headings():
     assert (len(headings), headings[0]) == (5, "Will it start")
     assert run_cli(["shell", database("whole")], ".queries").rows.splitlines() == lines
     for path in ("/a", "/-/cursus/a/queries"):
-        page = site("whole").page(path)
+        page = site("whole").page(path).rpartition("empty table")[2]  # the tables come first
         places = [page.index(f">{heading}</h") for heading in headings]
         assert places == sorted(places)
         assert places[1] < page.index("/query-unread") < places[2]

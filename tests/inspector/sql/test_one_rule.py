@@ -3,6 +3,7 @@
 import asyncio
 import re
 from contextlib import closing
+from urllib.parse import urlencode
 
 import pytest
 from support import database_help as help_
@@ -189,6 +190,39 @@ def test_a_statement_speaks_of_its_topic_or_names_it_first(database, sql, names)
     assert named_in(database.sql(sql, **values).notes, "records") == names
 
 
+def test_a_note_that_stays_says_if_the_quoted_topics_are_not_affected(database):
+    sql = "select 1 from committed_records where topic in ('whole', '{}') and key = 'nobody'"
+    unaffected, affected = (database.sql(sql.format(it)).notes[0] for it in ("x", "orders"))
+    assert unaffected.endswith('This does not matter if you read only "whole".')
+    assert "does not matter" not in affected
+
+
+@pytest.mark.parametrize(
+    ("rest", "topic"),
+    [
+        ("select * from listed where not key or 1", "a"),
+        (", decoded as (select * from listed) select 1 from decoded, json_each(key)", "a"),
+        ("select * from listed join records using (key)", None),
+        (", decoded as (select * from records) select * from decoded", None),
+        ("select * from listed where key in (select key from my_view)", None),
+    ],
+)
+def test_the_statement_of_a_list_keeps_its_topic_until_it_reads_more(rest, topic):
+    sql = f"with listed as (select key from records where topic = 'a' limit -1) {rest}"
+    assert read_statement_scope(sql, {}).topic == topic
+
+
+def test_a_whole_journal_shows_which_topics_had_transactions(tmp_path):
+    with closing(World(tmp_path / "data")) as world:
+        for topic in ("metrics", "payouts"):
+            world.create(topic)
+            world.truncate(topic)
+    asyncio.run(commit_transactions(tmp_path / "data", "payer", "payouts"))
+    inspect_db.build(tmp_path / "data", tmp_path / "a.db")
+    with inspect_db.open(tmp_path / "a.db") as database:
+        assert named_in(database.query("transaction_outcomes").notes, "records") == ["payouts"]
+
+
 def test_a_note_gives_the_cause_for_each_topic_once(database):
     sql = "select 1 from records, committed_records where 'orders' = 'outbox'"
     (note,) = [note for note in database.sql(sql).notes if "no longer in the log" in note]
@@ -269,4 +303,11 @@ def test_pages_take_their_notes_from_the_same_table(store):
     assert find_causes(read_notes("/-/cursus/a/search.json?q=k")) >= {"records", "recreated"}
     assert named_in(read_notes("/-/cursus/a/topic/outbox.json"), "commits") == ["of-outbox"]
     assert read_notes("/-/cursus/a/topic/whole.json") == []
+    for topic, names in (("orders", ["orders"]), ("whole", [])):
+        listed = site.json(f"/-/cursus/a/topic/{topic}/records.json?text=x&field=a")
+        typed = site.json("/a.json?" + urlencode({"sql": listed["sql"]}))
+        assert [named_in(it["notes"], "records") for it in (listed, typed)] == [names] * 2
+        assert ("no longer in the log" in site.page(f"/-/cursus/a/topic/{topic}")) == bool(names)
+        page = site.page(f"/-/cursus/a/group/of-{topic}")
+        assert ("whether the group had read them" in page) == bool(names)
     assert named_in(read_notes("/-/cursus/a/timeline.json?who=of-whole"), "commits") == ["of-whole"]

@@ -326,7 +326,7 @@ def test_a_viewer_without_permission_learns_nothing_of_the_journal(shop, denied,
     }
     site = Site({"a": shop / "whole.db"}, metadata={"databases": {"a": rules}})
     outcomes = site.json("/a/query-transaction_outcomes.json")
-    assert (len(outcomes["rows"]), outcomes.get("notes")) == (1, None)
+    assert (len(outcomes["rows"]), outcomes["notes"]) == (1, [])
     assert site.get("/a/query-journal_records.json?text=other").status_code == 403
     for address in ("payload_search.json?text=city", "records_of_key.json?key=order"):
         response = site.get(f"/a/query-{address}")

@@ -76,7 +76,9 @@ def build_overview(connection: SqlConnection) -> JsonObject:
         # The verdict, and the incidents that have led to it.
         "word": word,
         "sentence": sentence,
-        "clean": not is_partial and _is_clean(word, assessment),
+        "clean": not is_partial
+        and word.startswith("STARTS CLEAN")
+        and _needs_only_a_start(assessment),
         "release": read_release(connection).notice or None,
         **incidents.describe_assessment(connection, assessment),
         **_read_list_or_nulls("damaged_logs", lambda: incidents.list_damaged_logs(connection)),
@@ -116,25 +118,21 @@ def build_overview(connection: SqlConnection) -> JsonObject:
 
 
 def has_recovery_steps(connection: SqlConnection) -> bool:
-    """Does the overview show recovery steps?"""
+    """Does the overview show recovery steps that are worth a link?"""
     assessment = read_assessment(connection)
-    if not (assessment and assessment.recovery_steps) or has_outdated_steps(connection):
-        return False
-    return not _is_clean(summarize_database(connection)["word"], assessment)
+    has_steps = bool(assessment and assessment.recovery_steps)
+    return has_steps and not _needs_only_a_start(assessment) and not has_outdated_steps(connection)
 
 
-def _is_clean(word: str, assessment: Assessment | None) -> bool:
-    """Does a broker start clean, with nothing lost and nothing to do but to start it?
+def _needs_only_a_start(assessment: Assessment | None) -> bool:
+    """Is nothing lost, and is there nothing to do but to start a broker?
 
     A copy of a running broker looks like a crash, whose only recovery step is the start.
     """
-    return word.startswith("STARTS CLEAN") and (
-        assessment is None
-        or (
-            all(incident.kind == "crash" for incident in assessment.incidents)
-            and len(assessment.recovery_steps) <= 1
-            and not assessment.impact
-        )
+    return assessment is None or (
+        all(incident.kind == "crash" for incident in assessment.incidents)
+        and len(assessment.recovery_steps) <= 1
+        and not assessment.impact
     )
 
 

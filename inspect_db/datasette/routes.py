@@ -63,6 +63,7 @@ from inspect_db.pages import (
 from inspect_db.pages.pagination import require_choice
 from inspect_db.sql import checks, name_lookup, notes
 from inspect_db.sql.catalogue import QueryError, named_queries
+from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope
 from inspect_db.sql.table_limits import MISSING_COMMITS, REMOVED_RECORDS
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, to_sql_number
@@ -378,7 +379,7 @@ def _show_topic(page: Page) -> Any:
     removed = None
     if set(_HISTORY_TABLES).issubset(page.viewable_tables):
         removed = REMOVED_RECORDS.describe(page.connection, Scope(topic=name))
-        document |= topic_history.read_history(page.connection, name)
+        document |= run_cached(topic_history.read_history, page.connection, name)
         document["contents"] = inventory.orphan_contents(page.connection, name)
     if set(topic_progress.TABLES).issubset(page.viewable_tables):
         document["progress"] = read_if_available(

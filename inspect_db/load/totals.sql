@@ -252,7 +252,8 @@ select g.group_name, cast(iif(r.lost, nullif(r.lag, 0), r.lag) as integer),
     (
         select count(possibly_skipped) from offset_losses
         where group_name = g.group_name and epoch_after = g.epoch
-    )
+    ),
+    exists (select 1 from committed_offsets where group_name = g.group_name)
 from consumer_groups as g
 left join (
     select group_name, sum(lag) as lag, sum(bytes) as bytes, max(committed_at) as committed_at,

@@ -23,7 +23,14 @@ from inspect_db.values import SqlName, SqlValue, from_name
 
 #: A user who may not view the first table gets the pages without this section. The search for stuck
 #: groups needs all of them.
-TABLES: Final = ("_stalls", "_histories", "_consumer_records", "group_lives", "transactions")
+TABLES: Final = (
+    "_stalls",
+    "_histories",
+    "_consumer_records",
+    "group_lives",
+    "transactions",
+    "build",
+)
 _OVERVIEW_ROWS: Final = 3
 _KEYS: Final = ("stalled_total", "stalled", "stuck", "stuck_examined_all")
 

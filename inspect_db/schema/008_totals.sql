@@ -19,7 +19,8 @@ create table _group_totals ( -- Sums for each row of `consumer_groups`.
     outside integer not null, -- Number of committed offsets that are outside their log.
     unexplained integer not null, -- Number of lost offsets that no deletion of the group explains.
     lost integer not null, -- Number of partitions of the group that should have a log, but have none.
-    skipped integer -- Number of partitions in which the group may have skipped records in its current epoch.
+    skipped integer, -- Number of partitions in which the group may have skipped records in its current epoch.
+    has_offsets integer -- 1 if the group has a committed offset.
 ) strict, without rowid;
 
 -- The overview sorts these rows too. `load/stalls.sql` fills the table.

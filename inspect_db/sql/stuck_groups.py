@@ -55,7 +55,7 @@ _EVIDENCE: Final = ("proven", "backlog", "uneven")
 #: alias of a table with the column ``group_name``.
 UNUSED_DEFAULT_GROUP: Final = (
     f"(g.group_name = '{DEFAULT_GROUP}' and not exists "
-    f"(select 1 from committed_offsets where group_name = '{DEFAULT_GROUP}'))"
+    f"(select 1 from _group_totals where group_name = '{DEFAULT_GROUP}' and has_offsets))"
 )
 
 _IDLE_GROUPS: Final = f"""

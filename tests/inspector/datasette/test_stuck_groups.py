@@ -136,6 +136,12 @@ def test_the_list_of_groups_marks_the_stuck_ones(pages):
     assert "billing stalled partition" in read_text(pages.page(f"{HOME}/topic/orders"))
 
 
+@pytest.mark.parametrize("table", ["committed_offsets", "build"])
+def test_the_list_of_groups_needs_no_table_of_the_search_for_stuck_groups(table, incident):
+    rules = {"databases": {"a": {"tables": {table: {"allow": False}}}}}
+    assert "warehouse" in Site({"a": incident}, metadata=rules).page(f"{HOME}/groups")
+
+
 def test_an_unused_default_group_is_last_by_lag(pages):
     names = [item["group_name"] for item in pages.json(f"{HOME}/groups.json")["items"]]
     assert names == ["warehouse", HOSTILE, "billing", "audit", "default-group"]

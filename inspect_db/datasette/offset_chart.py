@@ -87,13 +87,13 @@ def draw_offsets(timeline: JsonObject, urls: PageUrls, *, by_time: bool) -> Mark
 def choose_default_axis(timeline: JsonObject) -> str | None:
     """``time``, or ``commits`` if one pause would take more than half of the width.
 
-    After a long silence it is always ``time``, because only that axis shows the silence. The result
-    is ``None`` if there is no choice, because times are missing or all equal.
+    If a final silence is wide enough to see, it is ``time``, because only that axis shows it.
+    The result is ``None`` if there is no choice, because times are missing or all equal.
     """
     axis = _compute_time_axis(timeline)
     if axis is None:
         return None
-    if _measure_long_silence(timeline):
+    if 20 * (_measure_long_silence(timeline) or 0) >= (axis.end - axis.begin).total_seconds():
         return "time"
     pauses = (later - earlier for earlier, later in pairwise(sorted(_list_times(timeline))))
     return "commits" if any(2 * pause > axis.end - axis.begin for pause in pauses) else "time"

@@ -371,3 +371,7 @@ def test_the_storage_of_a_later_release(tmp_path):
             answer = own.get(path, follow_redirects=True)
             assert answer.status_code == 200, path
             waiting += re.findall(r'href="(/-/cursus/b/[^"?.]+)"', answer.text)
+
+
+def test_a_silence_too_short_to_see_does_not_force_the_time_axis():
+    assert "first commit</text>" in page("group/loyalty")

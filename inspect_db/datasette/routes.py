@@ -65,7 +65,7 @@ from inspect_db.sql import checks, name_lookup, notes
 from inspect_db.sql.catalogue import QueryError, named_queries
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope
-from inspect_db.sql.table_limits import MISSING_COMMITS, REMOVED_RECORDS
+from inspect_db.sql.table_limits import MISSING_COMMITS, REMOVED_RECORDS, REWRITTEN_JOURNAL
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, to_sql_number
 
 
@@ -348,6 +348,8 @@ def _show_transaction(page: Page) -> Any:
         raise page.unknown_name_error("transaction", name, page.urls.transaction)
     if "incomplete_transactions" in page.viewable_tables:
         document |= transactions.list_incomplete(page.connection, name)
+    note = run_cached(REWRITTEN_JOURNAL.describe, page.connection, Scope(transaction=name))
+    document["notes"] = [f"{note} So aborted transactions can be missing."] if note else []
     return page.respond("transaction.html", document, form=_payload_format(page))
 
 

@@ -212,9 +212,9 @@ _MISSING_EPOCHS: Final = Limit(
     "because compaction has removed them.",
 )
 #: The revisions of a transactional ID begin with 1.
-_REWRITTEN_JOURNAL: Final = Limit(
-    tables=("journal_frames", "staged_records", "events"),
-    queries=("timeline", "transaction_history", "journal_records"),
+REWRITTEN_JOURNAL: Final = Limit(
+    tables=("journal_frames", "staged_records", "transaction_partitions", "events"),
+    queries=("timeline", "transaction_history", "journal_records", "transaction_outcomes"),
     sql="""
     select transactional_id from "{0}".journal_frames
     where kind <> 'watermark' and (:transaction is null or transactional_id = :transaction)
@@ -445,7 +445,7 @@ LIMITS: Final = (
     _MISSING_COMMITS_AT_LOSSES,
     _MISSING_COMMITS_BEFORE_STALLS,
     _MISSING_EPOCHS,
-    _REWRITTEN_JOURNAL,
+    REWRITTEN_JOURNAL,
     REMOVED_RECORDS,
     _REMOVED_APPLICATION_RECORDS,
     _REMOVED_EVENTS,

@@ -42,8 +42,8 @@ INTENDED = {
     ("rejected_records", "commits epochs"): ON_DISK,
     ("space", "records recreated"): ON_DISK,
     ("aggregate_snapshots_ahead", "records"): ON_DISK,
-    ("missing_markers", "records recreated"): CURRENT,
-    ("open_transactions", "records recreated"): CURRENT,
+    ("missing_markers", "records recreated journal"): CURRENT,
+    ("open_transactions", "records recreated journal"): CURRENT,
     ("producers_only_in_checkpoint", "records recreated"): "removed records are its subject",
     ("forward_steps", "epochs"): SAID,
     ("late_commits", "epochs"): SAID,
@@ -153,6 +153,7 @@ def test_a_named_query_has_the_notes_of_its_sql_except_those_listed(store):
         ("keys_with_most_versions", {"topic": "b"}, "records", ["b"]),
         ("transaction_outcomes", {"transaction": "old"}, "records", ["a", "b", "c", "d", "e"]),
         ("transaction_outcomes", {"transaction": "new"}, "records", []),
+        ("transaction_outcomes", {}, "journal", ["old"]),
         ("journal_records", {"transaction": "old", "text": "v"}, "journal", ["old"]),
         ("journal_records", {"transaction": "new", "text": "v"}, "journal", []),
         ("offset_history", {"group": "of-whole"}, "commits", ["of-whole"]),
@@ -303,6 +304,9 @@ def test_pages_take_their_notes_from_the_same_table(store):
     assert find_causes(read_notes("/-/cursus/a/search.json?q=k")) >= {"records", "recreated"}
     assert named_in(read_notes("/-/cursus/a/topic/outbox.json"), "commits") == ["of-outbox"]
     assert read_notes("/-/cursus/a/topic/whole.json") == []
+    for name in ("old", "new"):
+        page = site.page(f"/-/cursus/a/transaction/{name}")
+        assert ("no longer has the earlier states" in page) == (name == "old")
     for topic, names in (("orders", ["orders"]), ("whole", [])):
         listed = site.json(f"/-/cursus/a/topic/{topic}/records.json?text=x&field=a")
         typed = site.json("/a.json?" + urlencode({"sql": listed["sql"]}))

@@ -91,8 +91,19 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
     uncertain = [item for item in ranges if item["certainty"] == "unknown"]
     ended = [item for item in uncertain if item["reason"] == "ended_epoch"]
     undecided = [item for item in uncertain if item["reason"] != "ended_epoch"]
-    # Every group that keeps up has passed the records that retention has since removed.
-    possibly_missed = [item for item in undecided if item["reason"] != "retention"]
+    steps = _find_forward_steps(connection, group, missed_ranges)
+    # Every group that keeps up has passed the records that retention has since removed. They count
+    # only if it has passed them in an unusual step.
+    leaps = {
+        (step["topic"], step["partition"])
+        for step in steps["notable_steps"]
+        if step["removed"] and not step["may_be_start"]
+    }
+    possibly_missed = [
+        item
+        for item in undecided
+        if item["reason"] != "retention" or (item["topic"], item["partition"]) in leaps
+    ]
     unassigned_counts = [
         item["records"] or 0 for item in missed_ranges if item["reason"] == "not_assigned"
     ]
@@ -107,7 +118,7 @@ def list_missed_records(connection: SqlConnection, group: SqlName) -> JsonObject
         if unassigned_counts
         else None,
         "notes": list(limit_notes.notes_on_gaps(connection, query, values)),
-        **_find_forward_steps(connection, group, missed_ranges),
+        **steps,
         "possibly_missed": possibly_missed[:LIST_LIMIT],
         "possibly_missed_total": len(possibly_missed),
     }

@@ -374,4 +374,4 @@ def test_the_storage_of_a_later_release(tmp_path):
 
 
 def test_a_silence_too_short_to_see_does_not_force_the_time_axis():
-    assert "first commit</text>" in page("group/loyalty")
+    assert ">last commit</text>" in page("group/loyalty")

@@ -26,7 +26,8 @@ os._exit(0)
 READ = """
 import os, sys, inspect_db
 def read():
-    inspect_db.open(sys.argv[1]).close()
+    global left_open
+    left_open = inspect_db.open(sys.argv[1])
     print(len(os.listdir(os.environ["TMPDIR"])), flush=True)
 """
 

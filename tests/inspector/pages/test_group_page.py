@@ -105,6 +105,10 @@ def test_records_that_expired_unread_are_listed(shop):
     assert "The log starts after the position of the group." in page
 
 
+def test_expired_records_are_possibly_missed_after_an_unusual_step(shop):
+    assert "1 range possibly missed" in shop.page("/-/cursus/a/group/reset")
+
+
 def test_only_a_commit_that_stands_out_is_listed(shop):
     steps = text_of(shop.page("/-/cursus/a/group/reset")).partition("Largest commits")[2]
     assert re.findall(r"orders / 0 (\d+ to \d+)", steps) == ["46 to 79"]

@@ -270,6 +270,7 @@ _REMOVED_EVENTS: Final = replace(
     REMOVED_RECORDS,
     tables=("aggregates",),
     sql=_SHORTENED_TOPICS.replace("{condition}", "event_sourcing"),
+    text="earlier events of topic{s} {names} are no longer in the log.",
 )
 #: Can transactions have written to the topic? If the journal still has the first state of each ID,
 #: it names all such topics. Before schema 7, it names only those whose records remain.

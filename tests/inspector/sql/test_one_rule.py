@@ -179,6 +179,7 @@ def test_a_named_query_speaks_of_what_was_asked(database, query, given, cause, n
         ("select 1 from committed_records where topic = :topic", ["outbox"]),
         ("select 1 from records where topic = 'whole'", []),
         ("select 1 from aggregates", ["streams"]),
+        ("select 1 from aggregates, transaction_partitions", ["streams", *"abcde"]),
         (
             "select 1 from records where topic in ('orders', :topic)",
             ["orders", "outbox", "__consumer_offsets", "a", "b"],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from html import escape
@@ -17,7 +17,7 @@ from inspect_db.check.judgement import Judgement, read_judgement
 from inspect_db.sql.catalogue import QueryError, get_query_or_table
 from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.python_values import convert_for_query, convert_for_statement
-from inspect_db.sql.session import QueryResult, open_for_queries, run_query
+from inspect_db.sql.session import QueryResult, execute, open_for_queries, run_query
 from inspect_db.values import SqlValue
 
 #: Display limits: rows in the ``repr`` of a result, rows in a notebook, and characters of a value.
@@ -137,6 +137,11 @@ class Database:
         trace: TracebackType | None,
     ) -> None:
         self.close()
+
+
+def iter_rows(database: Database, statement: str) -> Iterator[tuple[SqlValue, ...]]:
+    """Yield the rows of one of our own statements, which can be too many for an :class:`Answer`."""
+    return execute(database._connection, statement)[1]
 
 
 def _fetch_result(result: QueryResult) -> Answer:

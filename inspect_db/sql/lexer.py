@@ -51,6 +51,11 @@ def tokens_of(sql: str) -> Iterator[re.Match[str]]:
     return (match for match in _TOKEN.finditer(sql) if match[1])
 
 
+def remove_comments(sql: str) -> str:
+    """The statement with a space in place of each comment, except at its ends."""
+    return _TOKEN.sub(lambda match: match[1] or " ", sql).strip()
+
+
 def words_of(sql: str) -> list[str]:
     """The tokens of a statement in lower case, without comments and the quotes of identifiers."""
     return [match[0].lower().strip('"`[]') for match in tokens_of(sql)]

@@ -120,6 +120,12 @@ class AdaptedStatement:
         return names
 
 
+def list_parameters(sql: str) -> list[str]:
+    """The parameters of a statement as they are written, such as ``:topic`` or ``?``."""
+    tokens = (token[0] for token in tokens_of(sql))
+    return [token for token in tokens if token == "?" or _PARAMETER.fullmatch(token)]
+
+
 def require_values(sql: str, arguments: Mapping[str, object]) -> None:
     """Raise :class:`QueryError` if a parameter has no value."""
     for token in tokens_of(sql):

@@ -25,6 +25,7 @@ Results stay in their stored form. :mod:`inspect_db.values` converts them back.
 from __future__ import annotations
 
 import logging
+import os
 import warnings
 import weakref
 from collections.abc import Mapping
@@ -154,12 +155,12 @@ with empty_database() as _empty:
     metadata, tables = _reflect_tables(_empty)
 
 
-def engine(path: str) -> sa.Engine:
+def engine(path: str | os.PathLike[str]) -> sa.Engine:
     """A read-only SQLAlchemy engine for a database.
 
     Raises :class:`inspect_db.db.database.DatabaseFileError`.
     """
-    readable = readable_path(path, holder := copies.Holder())
+    readable = readable_path(os.fspath(path), holder := copies.Holder())
     # SQLAlchemy decodes a URL given as text, so "#" or "?" in a path would cut off the mode.
     file = read_only_uri(readable).partition("?")[0]
     options = {"mode": "ro", "uri": "true"}

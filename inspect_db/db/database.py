@@ -155,7 +155,10 @@ def _require_readable_version(path: str) -> int:
     if not os.path.exists(path):
         raise DatabaseFileError(f"{path}: no such file")
     if os.path.isdir(path):
-        raise DatabaseFileError(f"{path} is a directory; `inspect-db build` makes a database of it")
+        raise DatabaseFileError(
+            f"{path} is a directory; "
+            "`inspect-db build` or inspect_db.build() makes a database of it"
+        )
     if not is_database_file(path):
         hint = "; that command makes one of an archive" if find_enclosing_archive(path) else ""
         raise DatabaseFileError(f"{path} is not a database made by `inspect-db build`{hint}")

@@ -184,6 +184,8 @@ def add_column_suggestions(message: str, sql: str) -> str:
     columns = list(
         dict.fromkeys(column for table in tables for column in schema_objects()[table].columns)
     )
+    if missing_column == "value" and "payload" in columns:  # the client's name for it
+        return f"{message}; did you mean payload?"
     containing = [
         column
         for column in columns

@@ -285,9 +285,11 @@ def execute(
     try:
         cursor = connection.cursor()
         cursor.exec_trace = record_columns
-        rows = iter(cursor.execute(sql, dict(values) if values else None))
+        rows = iter(cursor.execute(sql, dict(values or {})))
     except KeyError as error:
         raise QueryError(f"the statement has no value for the parameter {error}") from None
+    except apsw.BindingsError:
+        raise QueryError("? has no value; write a named parameter such as :topic instead") from None
     except (apsw.Error, ValueError, TypeError, OverflowError) as error:
         raise QueryError(checks.add_column_suggestions(str(_to_query_error(error)), sql)) from None
     return tuple(columns), _translate_errors(rows)

@@ -19,7 +19,7 @@ def test_an_engine_reads_the_named_file_and_never_writes(tmp_path: Path, name: s
     path.parent.mkdir(exist_ok=True)
     shutil.copy(database_help.database_of("small-healthy"), path)
     before = sorted(tmp_path.rglob("*"))
-    engine = models.engine(str(path))
+    engine = models.engine(path)
     with engine.connect() as connection:
         assert connection.scalar(sa.text("select count(*) from build")) == 1
         with pytest.raises(sa.exc.OperationalError, match="readonly"):

@@ -167,10 +167,23 @@ def test_an_answer_is_short_and_keeps_text_as_text(shop):
     [
         ("select offset from records", "did you mean record_offset"),
         ("select r.paylod from records r", "did you mean payload"),
+        ("select value from records", r"did you mean payload\?"),
         ("select zzz from topics", "topics has topic, "),
     ],
 )
 def test_a_missing_column_gets_the_nearest_ones(shop, sql, hint):
+    with inspect_db.open(shop) as database, pytest.raises(Failure, match=hint):
+        database.sql(sql)
+
+
+@pytest.mark.parametrize(
+    ("sql", "hint"),
+    [
+        ("select ?", "write a named parameter such as :topic instead"),
+        ("select :topic", "no value for the parameter 'topic'"),
+    ],
+)
+def test_a_parameter_without_a_value_is_explained(shop, sql, hint):
     with inspect_db.open(shop) as database, pytest.raises(Failure, match=hint):
         database.sql(sql)
 

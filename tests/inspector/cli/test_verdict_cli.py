@@ -88,7 +88,7 @@ def test_a_directory_that_holds_nothing_is_no_silent_clean_start(
 def test_a_directory_where_another_thing_belongs_is_told(storage: Path) -> None:
     assert "is a directory; name one file in it" in inspect("dump", storage).stderr
     result = inspect("digest", storage)
-    assert result.stderr.endswith("is a directory; `inspect-db build` makes a database of it\n")
+    assert result.stderr.endswith("or inspect_db.build() makes a database of it\n")
 
 
 # -- shape -------------------------------------------------------------------------------

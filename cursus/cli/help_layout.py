@@ -1,8 +1,7 @@
-"""The layout of ``--help``, and the hints for unknown commands, in ``cursus`` and ``inspect-db``.
+"""The layout of ``--help`` in ``cursus`` and ``inspect-db``.
 
 :class:`Command` prints options under headings, and :class:`Group` prints the summaries of its
-subcommands in full. The tasks of a recovery are spread over three programs, so this module also
-knows which program has which command.
+subcommands in full.
 """
 
 from __future__ import annotations
@@ -12,6 +11,8 @@ from functools import partial
 from typing import Any, Final
 
 import click
+
+from cursus.cli.hints import hint_for_unknown_command, list_command_words
 
 #: The epilog of the top-level help of both programs.
 RECOVERY_COMMANDS: Final = """\
@@ -25,33 +26,6 @@ Which command do I need for a recovery?
   Restore consumer offsets afterwards       cursus offset reset --from
   Check a backup                            cursus-storage backup validate
 """
-
-#: The commands of each program. They are spelled out, because ``cursus`` must not import the
-#: inspector. Commands that two programs have are omitted.
-_COMMANDS_BY_PROGRAM: Final = {
-    "cursus": "aggregate backup consume group offset perf ping produce replace restore topic txn",
-    "inspect-db": "bootstrap-check bootstrap-plan build diff digest dump export findings fixture "
-    "fleet inventory metadata queries query recover salvage shell verdict watch",
-    "cursus-storage": "consumer-metadata manifest orphan",
-}
-#: What to tell a user who has typed a command that this program does not have.
-_HINTS: Final = {
-    **{
-        name: f"It belongs to another program: run `{program} {name}`."
-        for program, names in _COMMANDS_BY_PROGRAM.items()
-        for name in names.split()
-    },
-    "check": "To check a log directory, run `inspect-db verdict`.",
-    "repair": "To repair a log directory, run `inspect-db verdict` and then `inspect-db recover`.",
-    "restore": "To restore a backup, run `cursus replace`. "
-    "To load salvaged records into a broker, run `cursus restore`.",
-    "validate": "To check a backup, run `cursus-storage backup validate`.",
-}
-
-
-def hint_for_unknown_command(name: str) -> str | None:
-    """Return a sentence that says what to run instead of ``name``, or ``None``."""
-    return _HINTS.get(name)
 
 
 class _SectionOption(click.Option):
@@ -100,3 +74,14 @@ class Group(click.Group):
         ]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command. The error for an unknown one says what to run instead, if we know."""
+        name = args[0]
+        is_unknown = name not in self.commands and not ctx.resilient_parsing
+        typed = " ".join([*list_command_words(ctx), name])
+        if is_unknown and (hint := hint_for_unknown_command(typed)):
+            ctx.fail(f"No such command {name!r}. {hint}")
+        return super().resolve_command(ctx, args)

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from cursus.cli.help_layout import Group, hint_for_unknown_command
+from cursus.cli.help_layout import Group
 
 
 class _LazyCommands(UserDict[str, Any]):
@@ -48,13 +48,3 @@ class Commands(Group):
         for heading, lines in self._tasks.items():
             with formatter.section(heading):
                 formatter.write_dl([(name.ljust(width), line) for name, line in lines.items()])
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command. If another program has it, the usage error says which one."""
-        name = args[0]
-        is_unknown = name not in self.commands and not ctx.resilient_parsing
-        if is_unknown and (hint := hint_for_unknown_command(name)):
-            ctx.fail(f"No such command {name!r}. {hint}")
-        return super().resolve_command(ctx, args)

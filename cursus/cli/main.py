@@ -15,6 +15,7 @@ import click
 
 from cursus import __version__
 from cursus.cli.help_layout import RECOVERY_COMMANDS
+from cursus.cli.hints import hint_for_wrong_option
 from cursus.cli.lazy_group import Commands
 from cursus.cli.output import ReaderGoneError, discard_stdout
 from cursus.system import require_unix
@@ -77,6 +78,15 @@ def main() -> None:
     """
 
 
+def _format_error(error: click.ClickException) -> str:
+    hint = hint_for_wrong_option(error)
+    if hint is None:
+        return error.format_message()
+    # The hint replaces click's guess at a similar option.
+    text = error.message if isinstance(error, click.NoSuchOption) else error.format_message()
+    return f"{text.removesuffix('.')}. {hint}"
+
+
 def run() -> int:
     """Run the program ``cursus``, and return its exit code."""
     try:
@@ -87,7 +97,7 @@ def run() -> int:
         error.show()
         return error.exit_code
     except click.ClickException as error:
-        click.echo(f"error: {error.format_message()}", err=True)
+        click.echo(f"error: {_format_error(error)}", err=True)
         if isinstance(error, click.UsageError) and error.ctx is not None:
             click.echo(f"try: {error.ctx.command_path} --help", err=True)
         return error.exit_code

@@ -22,6 +22,7 @@ from cursus.cli.output import (
 from cursus.cli.record_counts import find_start_of_last_records
 from cursus.cli.signals import cancel_on_signals, killable_blocking_call
 from cursus.cli.target import Target, partitions_option, run_with_client, target_options
+from cursus.cli.typos import open_consumer
 from cursus.console.shell import quote
 
 if TYPE_CHECKING:
@@ -169,7 +170,11 @@ def _describe_other_members(consumer: Consumer) -> str:
 )
 @click.option("--count", type=int, help="Stop after this number of records.")
 @partitions_option
-@click.option("--group", help="Join this group and start at its committed offsets.")
+@click.option(
+    "--group",
+    help="Join this group and start at its committed offsets. A group that does not exist is "
+    "created, and stays until the topic is deleted or truncated.",
+)
 @click.option(
     "--commit", is_flag=True, help="With --group: commit the offsets of the printed records."
 )
@@ -246,7 +251,7 @@ def consume(
             commit=_COMMIT_INTERVAL_SECONDS if commit else None,
         )
         remaining = sys.maxsize if count is None else count
-        async with consumer:
+        async with open_consumer(consumer):
             if until and consumer.held_by_others and not consumer.assignment.partitions:
                 print_message(
                     f"warning: {_describe_other_members(consumer)}; waiting until one becomes free"

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import sys
+from typing import TYPE_CHECKING
 
 import click
 
 from cursus.cli.completion import complete_group_names
 from cursus.cli.files import read_file
+from cursus.cli.group_status import fetch_group, list_matching_topics
 from cursus.cli.help_layout import Group
+from cursus.cli.lags import fetch_lags, show_lags
 from cursus.cli.output import (
     confirm_on_terminal,
     json_option,
@@ -16,12 +19,11 @@ from cursus.cli.output import (
     print_result,
     warn_no_effect,
 )
-from cursus.cli.record_counts import count_records
 from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
-from cursus.formats.topic_pattern import is_pattern, topic_matches
+from cursus.formats.topic_pattern import is_pattern
 
 if TYPE_CHECKING:
-    from cursus.client import Client, GroupStatus
+    from cursus.client import Client
 
 
 @click.group(cls=Group)
@@ -42,6 +44,8 @@ def list_(target: Target, as_json: bool) -> None:
     \b
     Example:
       cursus group list
+
+    To see the lag of all groups, run `cursus offset get`.
     """
 
     async def work(client: Client) -> None:
@@ -127,90 +131,6 @@ async def _register(client: Client, name: str, topic: str, partitions: int | Non
     confirm_on_terminal(f"Registered group {name} for {topic}.")
 
 
-async def list_matching_topics(client: Client, pattern: str) -> list[str]:
-    """Return the topics of a group. For a pattern, only those that the client may read."""
-    from cursus.layout import INTERNAL_TOPIC
-
-    if not is_pattern(pattern):
-        return [pattern]
-    names = await client.topics()
-    return [name for name in names if name != INTERNAL_TOPIC and topic_matches(pattern, name)]
-
-
-async def fetch_lags(client: Client, name: str) -> list[dict[str, Any]]:
-    """Return the committed offset and the lag of each partition.
-
-    The lag counts the offsets that are still in the log, and ``record_lag`` leaves out those of
-    transaction markers. Partitions that were added after the group was created have rows with
-    ``"assignable": False``.
-
-    The committed offsets are read before the ends of the logs, so that no lag is negative. If a
-    committed offset is still beyond the end of its log, this function prints a message, and the lag
-    is ``None``.
-    """
-    status = await client.group(name)
-    topics = await list_matching_topics(client, status.topic_name)
-    return [row for topic in topics for row in await _fetch_topic_lags(client, status, topic)]
-
-
-async def _fetch_topic_lags(
-    client: Client, status: GroupStatus, topic: str
-) -> list[dict[str, Any]]:
-    from cursus.client.consumer.warnings import offset_beyond_end_warning, unread_partitions_warning
-
-    name = status.group_name
-    owners = {part: member.member_id for member in status.members for part in member.assignments}
-    committed = [await client.committed(name, topic, n) for n in range(status.partition_count)]
-    logs = await client.offsets(topic)
-    if len(logs) > status.partition_count:
-        print_message(f"warning: {unread_partitions_warning(status, topic, len(logs))}")
-    rows = []
-    for log in logs:
-        assignable = log.partition < status.partition_count
-        offset = committed[log.partition] if assignable else 0
-        is_beyond_end = offset > log.latest
-        if is_beyond_end:
-            print_message(
-                "warning: "
-                + offset_beyond_end_warning(topic, log.partition, offset, log.latest, name)
-            )
-        elif 0 < offset < log.earliest:
-            print_message(
-                f"warning: retention has deleted offsets {offset} to {log.earliest - 1} of "
-                f"{topic} partition {log.partition} before group {name} committed them"
-            )
-        lag = None if is_beyond_end else log.latest - max(offset, log.earliest)
-        record_lag = lag
-        if lag:
-            record_lag = await count_records(client, topic, log.partition, offset, log.latest)
-        rows.append(
-            {
-                "topic": topic,
-                "partition": log.partition,
-                "offset": offset,
-                # The protocol returns 0 if no offset was committed (docs/spec/wire-v2.md, section
-                # 8.4).
-                "committed": "yes" if offset else "unknown",
-                "end": log.latest,
-                "lag": lag,
-                "member": owners.get(log.partition),
-                "assignable": assignable,
-                "record_lag": record_lag,
-            }
-        )
-    return rows
-
-
-def show_lags(rows: list[dict[str, Any]]) -> None:
-    """Print the lags as a table. An offset of 0 can mean that the group has never committed."""
-    shown = [{**row, "offset": row["offset"] or "0 or none"} for row in rows]
-    for row in shown:
-        del row["committed"]
-        if not row.pop("assignable"):
-            row["offset"] = "never read"
-    print_result(shown, as_json=False)
-
-
 @group.command()
 @click.argument("name", shell_complete=complete_group_names)
 @target_options
@@ -230,12 +150,14 @@ def describe(name: str, target: Target, as_json: bool) -> None:
     """
 
     async def work(client: Client) -> None:
-        status = await client.group(name)
+        status = await fetch_group(client, name)
         rows = await fetch_lags(client, name)
         if as_json:
             print_result({"group": status, "partitions": rows}, as_json=True)
             return
         summary = {"group": name, "topic": status.topic_name, "state": status.state}
+        if status.state == "Dead" and sys.stdout.isatty():  # in Kafka, such a group is gone
+            summary["state"] = "Dead (idle, keeps its offsets)"
         print_result(
             {**summary, "generation": status.generation, "members": status.member_count},
             as_json=False,

@@ -13,14 +13,16 @@ differs.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
 from cursus.cli.completion import complete_group_names, complete_topic_names
 from cursus.cli.files import read_file
-from cursus.cli.group import fetch_lags, list_matching_topics, show_lags
+from cursus.cli.group_status import fetch_group, list_matching_topics
 from cursus.cli.help_layout import Group
+from cursus.cli.lags import AllLags, fetch_lags, show_lags
 from cursus.cli.output import (
     ONLY_PLANNED,
     confirm_on_terminal,
@@ -30,13 +32,16 @@ from cursus.cli.output import (
     warn_no_effect,
 )
 from cursus.cli.target import (
+    EXIT_INCOMPLETE,
     EXIT_REFUSED,
     Target,
     partitions_option,
     run_with_client,
     target_options,
 )
+from cursus.cli.typos import add_suggestion
 from cursus.console.name_lists import join_first
+from cursus.console.suggestions import suggest_name
 from cursus.console.terminal import format_quantity
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
@@ -54,23 +59,34 @@ def offset() -> None:
 
 
 @offset.command()
-@click.argument("group", shell_complete=complete_group_names)
+@click.argument("group", required=False, shell_complete=complete_group_names)
 @target_options
 @json_option
-def get(group: str, target: Target, as_json: bool) -> None:
-    """Print the committed offsets of a group.
+def get(group: str | None, target: Target, as_json: bool) -> None:
+    """Print the committed offsets and the lag of a group, or of all groups.
 
     \b
-    Example:
+    Examples:
       cursus offset get mail
-    """
+      cursus offset get
 
-    async def work(client: Client) -> None:
-        rows = await fetch_lags(client, group)
-        if as_json:
-            print_result(rows, as_json=True)
-        else:
-            show_lags(rows)
+    Without GROUP, each row begins with its group, and the partition with the largest lag comes
+    first. A warning lists the groups that have no rows. The exit code is 3 if the lag of a
+    group cannot be read, for example because you may not read its topic.
+    """
+    print_rows = partial(print_result, as_json=True) if as_json else show_lags
+
+    async def work(client: Client) -> int:
+        if group is not None:
+            print_rows(await fetch_lags(client, group))
+            return 0
+        names, lags = await client.groups(), AllLags()
+        await lags.fetch(client, names)
+        print_rows(lags.rows)
+        lags.print_warnings()  # last, or a long table would push them off the screen
+        if not names:
+            confirm_on_terminal("The broker has no groups.")
+        return 0 if lags.is_complete else EXIT_INCOMPLETE
 
     run_with_client(target, work)
 
@@ -213,6 +229,8 @@ async def _move_groups(
             if refusal := await _find_obstacle(client, group, plans[group], execute):
                 refusals[group] = refusal
         except (NotFound, PermissionDenied) as error:
+            if not name_groups:  # nobody has typed the names in a file
+                await add_suggestion(client, error)
             refusals[group] = str(error)
     rows = [
         _build_row(move, group if name_groups else None)
@@ -258,7 +276,12 @@ def _offsets_from_file(
     if not content.positions:
         raise click.ClickException(f"{file} has no offsets, so there is no group to move")
     if not by_group:
-        raise click.ClickException(f"{file} has no offset for this group, topic and partition")
+        groups = {item.group for item in content.positions} | set(content.unknown)
+        hint = suggest_name(group or "", groups)
+        hint = hint or suggest_name(topic or "", {item.topic for item in content.positions})
+        raise click.ClickException(
+            f"{file} has no offset for this group, topic and partition{hint}"
+        )
     return by_group, content.last_records
 
 
@@ -358,7 +381,7 @@ async def _offsets_from_options(
     client: Client, group: str, to: str, topic: str | None, partitions: Sequence[int]
 ) -> _NewOffsets:
     """Return the offsets that ``--to`` selects."""
-    status = await client.group(group)
+    status = await fetch_group(client, group)
     if topic is None and is_pattern(status.topic_name):
         names = ", ".join(await list_matching_topics(client, status.topic_name))
         raise ValueError(f"the group reads {status.topic_name!r}; choose with --topic: {names}")
@@ -378,7 +401,7 @@ async def _offsets_from_group(
     """Return the committed offsets of the group ``source_group``, for ``--from-group``."""
     from cursus.client import NotFound
 
-    status = await client.group(source_group)
+    status = await fetch_group(client, source_group)
     if topic is not None and not topic_matches(status.topic_name, topic):
         raise NotFound(f"group {source_group} reads {status.topic_name}, not {topic}")
     if status.members:
@@ -398,7 +421,7 @@ async def _plan_moves(client: Client, group: str, new_offsets: _NewOffsets) -> l
     """Look up the current offsets of a group, and resolve ``earliest`` and ``latest``."""
     from cursus.client import NotFound
 
-    status = await client.group(group)
+    status = await fetch_group(client, group)
     moves, expired = [], []
     for topic, offsets in new_offsets.items():
         if not topic_matches(status.topic_name, topic):

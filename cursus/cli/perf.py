@@ -11,6 +11,7 @@ from cursus.cli import option_types
 from cursus.cli.help_layout import Group
 from cursus.cli.output import json_option, print_message, print_result
 from cursus.cli.target import Target, acks_option, run_with_client, target_options
+from cursus.cli.typos import open_consumer
 
 if TYPE_CHECKING:
     from cursus.client import Client
@@ -132,7 +133,8 @@ def perf_commit(topic: str, group: str, count: int, target: Target, as_json: boo
     async def work(client: Client) -> None:
         from cursus.client import Consumer
 
-        async with Consumer(client, topic, group=group, commit=None) as consumer:
+        consumer = Consumer(client, topic, group=group, commit=None)
+        async with open_consumer(consumer):
             first = consumer.status()[0].committed
             started = time.perf_counter()
             for n in range(count):

@@ -31,6 +31,7 @@ from cursus.cli.target import (
     run_with_client,
     target_options,
 )
+from cursus.cli.typos import add_suggestion
 
 if TYPE_CHECKING:
     from cursus.client import Client, CursusError, Delivery, Extras
@@ -237,6 +238,7 @@ class RecordSender:
         acks_mode = {"0": "0", "1": "1"}.get(acks, "all")
         self._producer = Producer(client, acks=acks_mode, linger=0.005)  # type: ignore[arg-type]
         self._producer.on_answer = self._on_response
+        self._client = client
         self._topic = topic
         self._partition = partition
         self._by_key = by_key
@@ -272,18 +274,27 @@ class RecordSender:
         if problem is None:
             return 0
         if isinstance(problem, StoppedError) and self._signal is not None:
-            self._report_early_end(f"stopped by {self._signal.name}", unknown=0)
-            if self._input.incomplete_bytes:
-                print_message(
-                    f"this line was incomplete; "
-                    f"its {self._input.incomplete_bytes:,} bytes were not sent"
-                )
+            self._report_stop(f"stopped by {self._signal.name}")
             return exit_code(self._signal)
+        if isinstance(problem, CursusError):
+            await add_suggestion(self._client, problem)
         unknown = problem.unknown if isinstance(problem, RecordsLost) else 0
         if isinstance(problem, OutcomeUnknown):
             unknown += 1
         self._report_early_end(f"error: {problem}", unknown)
         return EXIT_OUTCOME_UNKNOWN if unknown else EXIT_REFUSED
+
+    def _report_stop(self, reason: str) -> None:
+        """Print the result after a signal, when the broker has accepted all that was sent."""
+        if incomplete_bytes := self._input.incomplete_bytes:
+            self._report_early_end(reason, unknown=0)
+            print_message(f"this line was incomplete; its {incomplete_bytes:,} bytes were not sent")
+        else:
+            print_message(reason)
+            print_message(
+                f"{self._producer.acknowledged} accepted, 0 unknown; if the input has more lines, "
+                f"continue at line {self._line_number_after(self._sent_count)}"
+            )
 
     def _report_early_end(self, reason: str, unknown: int) -> None:
         """Print why sending has ended, and the line at which to continue.

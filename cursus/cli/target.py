@@ -25,6 +25,7 @@ import click
 from cursus.cli import option_types
 from cursus.cli.help_layout import options_under
 from cursus.cli.output import print_client_warnings, print_message, warn_no_effect
+from cursus.cli.typos import add_suggestion
 from cursus.console.shell import quote
 from cursus.formats.user_text import decode_user_text
 from cursus.user_files import SETTINGS_BYTES, read_limited
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 
 EXIT_REFUSED: Final = 1
 EXIT_OUTCOME_UNKNOWN: Final = 3
+EXIT_INCOMPLETE: Final = 3
 CONNECTION_HEADING: Final = "Connection options"
 _SETTING_NAMES: Final = ("broker", "principal", "token", "token_file", "tls", "ca")
 #: The option to suggest for an error code. The client library's own messages mention no options.
@@ -266,7 +268,11 @@ def run_with_client(target: Target, work: Callable[[Client], Awaitable[int | Non
 
     async def main() -> int | None:
         async with target.create_client() as client:
-            return await work(client)
+            try:
+                return await work(client)
+            except CursusError as error:
+                await add_suggestion(client, error)
+                raise
 
     try:
         with print_client_warnings():

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from cursus.cli import option_types
 from cursus.cli.completion import complete_topic_names
 from cursus.cli.files import read_file
+from cursus.cli.group_status import fetch_groups
 from cursus.cli.help_layout import Group
 from cursus.cli.output import (
     confirm_on_terminal,
@@ -23,13 +24,20 @@ from cursus.cli.output import (
 from cursus.cli.record_counts import count_records
 from cursus.cli.signals import interruptible_prompt
 from cursus.cli.target import Target, run_with_client, target_options
-from cursus.cli.topic_text import Content, describe_definition, describe_removal
+from cursus.cli.topic_text import (
+    Content,
+    describe_definition,
+    describe_removal,
+    explain_settings,
+)
 from cursus.cli.unread_partitions import warn_of_unread_partitions
 
 if TYPE_CHECKING:
     from cursus.client import Client, Deleted, TopicDefinition, Truncated
     from cursus.formats.recovery.expectations import Expectations
 
+#: A topic has no value for "no limit", unlike the broker. These limits are never reached.
+_NO_LIMIT: Final = {"retention_hours": "36500d", "retention_bytes": "1000TB"}
 _name_argument = click.argument("name", shell_complete=complete_topic_names)
 
 
@@ -51,7 +59,8 @@ def _definition_options(command: Any) -> Any:
                 "--retention-hours",
                 type=option_types.HOURS,
                 help="Age at which closed segments are deleted, such as 12 (hours) or 7d. "
-                "0 for the broker's default.",
+                "0 for the broker's default. To keep the records for ever, pass a long time, "
+                f"such as {_NO_LIMIT['retention_hours']}.",
             ),
             click.option(
                 "--retention-bytes",
@@ -60,9 +69,17 @@ def _definition_options(command: Any) -> Any:
                 "such as 4096 (bytes), 1GB or 1GiB. 0 for the broker's default.",
             ),
             click.option(
-                "--idempotent", type=bool, help="Check the sequence numbers of all producers."
+                "--idempotent",
+                type=bool,
+                metavar="true|false",
+                help="Check the sequence numbers of all producers.",
             ),
-            click.option("--event-sourcing", type=bool, help="Store events of aggregates."),
+            click.option(
+                "--event-sourcing",
+                type=bool,
+                metavar="true|false",
+                help="Store events of aggregates.",
+            ),
             click.option("--partitioner", help="hash_key or round_robin."),
             click.option("--auth-policy", help="open, deny_write, deny_read or acl."),
             click.option("--read-acl", help="Principals that may read, separated by commas."),
@@ -92,11 +109,21 @@ async def _define_topic(
     client: Client, name: str, settings: dict[str, Any], old: TopicDefinition | None = None
 ) -> TopicDefinition:
     """Create or alter a topic. Warn if its lists have no effect, or it admits more than ``old``."""
+    from cursus.client import InvalidRequest
     from cursus.client.client import define_topic
     from cursus.client.network.responses import to_manifest_entry
     from cursus.formats.metadata.topic_changes import describe_access
 
-    definition = await define_topic(client, name, settings)
+    try:
+        definition = await define_topic(client, name, settings)
+    except InvalidRequest as error:
+        for setting, value in _NO_LIMIT.items():
+            if f"{setting} is negative" in error.message:
+                error.message += (
+                    '; a topic has no value for "no limit", so pass a large one, such as '
+                    f"--{setting.replace('_', '-')} {value}"
+                )
+        raise
     before = None if old is None else to_manifest_entry(old)
     for text in describe_access(
         before, to_manifest_entry(definition), settings, "--auth-policy acl"
@@ -279,7 +306,8 @@ def describe(name: str, target: Target, as_json: bool) -> None:
         if as_json:
             print_result({"definition": definition, "partitions": offsets}, as_json=True)
             return
-        print_result(definition, as_json=False)
+        shown = explain_settings(definition) if sys.stdout.isatty() else definition
+        print_result(shown, as_json=False)
         print_result(offsets, as_json=False)
 
     run_with_client(target, work)
@@ -318,7 +346,8 @@ async def _find_groups(client: Client, name: str) -> tuple[list[str], list[str]]
     """Return the groups that read a topic by its name, and those that read it through a pattern."""
     from cursus.formats.topic_pattern import topic_matches
 
-    topics = {group: (await client.group(group)).topic_name for group in await client.groups()}
+    statuses = await fetch_groups(client, await client.groups())
+    topics = {status.group_name: status.topic_name for status in statuses}
     groups = [group for group, subscription in topics.items() if topic_matches(subscription, name)]
     return (
         [group for group in groups if topics[group] == name],

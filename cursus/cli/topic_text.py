@@ -63,6 +63,24 @@ def _describe_setting(name: str, value: Any) -> str:
     return f"{words} {','.join(value) if isinstance(value, tuple) else value}"
 
 
+def explain_settings(definition: TopicDefinition) -> dict[str, Any]:
+    """Return the settings of a topic, with a remark on each value that would mislead a person."""
+    import msgspec
+
+    settings = msgspec.structs.asdict(definition)
+    if definition.replication_factor > 1:
+        settings["replication_factor"] = (
+            f"{definition.replication_factor} (a standalone broker keeps only 1 copy)"
+        )
+    has_retention = "delete" in definition.cleanup_policy and not definition.event_sourcing
+    for name in ("retention_hours", "retention_bytes"):
+        if not has_retention:
+            settings[name] = f"{settings[name]} (retention does not apply to this topic)"
+        elif not settings[name]:
+            settings[name] = f"0 (the broker's log_{name} applies)"
+    return settings
+
+
 def describe_removal(opening: str, content: Content) -> str:
     """Complete ``opening``, such as "This deletes", with the records and groups of a topic."""
     records = (

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from cursus.cli.group_status import fetch_groups
 from cursus.cli.output import print_message
 from cursus.formats.topic_pattern import topic_matches
 
@@ -22,10 +23,8 @@ async def warn_of_unread_partitions(client: Client, topic: str, partitions: int)
 
     Return False if there are none.
     """
-    from cursus.client import CursusError, PermissionDenied
+    from cursus.client import PermissionDenied
     from cursus.client.consumer.warnings import unread_partitions_warning
-    from cursus.client.network import responses
-    from cursus.wire.frame import Command
 
     try:
         names = await client.groups()
@@ -36,15 +35,7 @@ async def warn_of_unread_partitions(client: Client, topic: str, partitions: int)
         )
         return True
     warned = False
-    for name in names:
-        try:  # Client.group would list all groups again
-            group = responses.parse_group_status(
-                await client.ask(Command.GROUP_STATUS, {"group": name})
-            )
-        except CursusError as error:
-            if error.code != "group_status_failed":  # the group was deleted in the meantime
-                raise
-            continue
+    for group in await fetch_groups(client, names):
         if topic_matches(group.topic_name, topic) and group.partition_count < partitions:
             print_message(f"warning: {unread_partitions_warning(group, topic, partitions)}")
             warned = True

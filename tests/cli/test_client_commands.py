@@ -239,6 +239,7 @@ def _wait_for_members(cursus: Cursus, expected: int) -> None:
 @pytest.mark.slow
 def test_ctrl_c_leaves_the_group(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
+    cursus("group", "register", "g", "t")
     process = _start_cursus("consume", "t", "--group", "g")
     _wait_for_members(cursus, 1)
     process.send_signal(signal.SIGINT)

@@ -155,8 +155,17 @@ def test_auto_offset_reset_says_where_a_new_group_begins(log, broker, address, f
     assert warnings_of(caplog) == []
 
 
+def test_the_lag_of_all_groups_leaves_out_expired_records(log, cursus):
+    offsets, end = log
+    rows = cursus("offset", "get", "--json").json
+    assert [(row["group"], row["lag"], row["record_lag"]) for row in rows] == [
+        (group, end - 3, len(offsets)) for group in ("default-group", "old")
+    ]
+
+
 def test_cursus_consume(log, client, cursus, caplog):
     offsets, end = log
+    created = "Created group new, which stays until its topic is deleted or truncated.\n"
     for words, expected in [
         ("", offsets),
         ("--uncommitted", offsets),
@@ -168,9 +177,9 @@ def test_cursus_consume(log, client, cursus, caplog):
         ("--group new", []),
     ]:
         result = cursus("consume", "t", "--until=end", r"--format={offset}\n", *words.split())
-        assert (result.status, [*map(int, result.out.split())], result.err) == (0, expected, ""), (
-            words
-        )
+        assert (result.status, [*map(int, result.out.split())]) == (0, expected), words
+        creates_group = words == "--group new --from earliest"
+        assert result.err == (created if creates_group else ""), words
     assert client.committed("new", "t", 0) == end
     assert warnings_of(caplog) == []
 

@@ -157,7 +157,8 @@ def test_where_a_group_starts(broker, cursus):
     cursus("topic", "create", "t", "--partitions", "1")
     cursus("produce", "t", stdin=b"old\n")
     read = ("consume", "t", "--until", "end", "--group")
-    assert cursus(*read, "g", "--from", "latest") == (0, b"", "")
+    created = "Created group g, which stays until its topic is deleted or truncated.\n"
+    assert cursus(*read, "g", "--from", "latest") == (0, b"", created)
     cursus("produce", "t", stdin=b"new\n")
     for start in ("latest", "0", "-1"):
         again = cursus(*read, "g", "--from", start)

@@ -101,6 +101,19 @@ def test_a_signal_sends_what_was_read_and_reports_the_rest(client, controls, num
 
 
 @pytest.mark.slow
+def test_a_signal_between_lines_reports_no_rejected_line(client):
+    with start_cursus("produce", "t") as process:
+        process.stdin.write(b"one\n")
+        wait_for(lambda: client.offsets("t")[0].latest == 1)
+        process.send_signal(signal.SIGINT)
+        assert process.wait(60) == 130
+        assert process.stderr.read().decode().splitlines() == [
+            "stopped by SIGINT",
+            "1 accepted, 0 unknown; if the input has more lines, continue at line 2",
+        ]
+
+
+@pytest.mark.slow
 def test_a_second_signal_does_not_wait_for_the_broker(client, controls):
     with start_cursus("produce", "t", "--timeout", "1min") as process, controls.paused():
         process.stdin.write(b"one\n")

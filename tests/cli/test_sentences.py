@@ -63,6 +63,22 @@ def test_a_pipe_gets_no_sentence(bills, cursus):
     assert cursus("topic", "delete", "bills", "--yes") == (0, table, "")
 
 
+def test_only_a_terminal_gets_remarks_on_misleading_values(bills, cursus, monkeypatch):
+    cursus("topic", "create", "events", "--event-sourcing", "true")
+    remarks = [
+        ("topic describe bills", b"3 (a standalone broker keeps only 1 copy)"),
+        ("topic describe bills", b"0 (the broker's log_retention_hours applies)"),
+        ("topic describe events", b"0 (retention does not apply to this topic)"),
+        ("group describe mail", b"Dead (idle, keeps its offsets)"),
+    ]
+    for command, _ in remarks:
+        assert b"(" not in cursus(*command.split()).out
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    for command, remark in remarks:
+        assert remark in cursus(*command.split()).out
+        assert b"(" not in cursus(*command.split(), "--json").out
+
+
 def test_all_errors_have_one_prefix(bills, cursus):
     commands = ("topic create", "topic create bills", "offset reset mail --to 9")
     results = [cursus(*command.split()) for command in commands]

@@ -1,0 +1,163 @@
+"""A mistyped name gets a suggestion, and a habit from Kafka gets a hint that works."""
+
+import re
+
+import pytest
+from server.running import RunningBroker
+
+from cursus.client import Client, ConnectionFailed
+
+CREATED = "Created group {}, which stays until its topic is deleted or truncated"
+
+
+@pytest.fixture
+def orders(broker, cursus):
+    cursus("topic", "create", "orders", "--partitions", "1")
+    cursus("produce", "orders", stdin=b"a\nb\nc\n")
+    cursus("group", "register", "loyalty", "orders")
+
+
+def test_every_command_suggests_a_name(orders, cursus):
+    commands = {
+        "orders": [
+            *(f"topic {verb} order" for verb in ("describe", "alter", "delete", "truncate")),
+            *(f"{verb} order" for verb in ("produce", "consume", "perf produce", "perf consume")),
+            *(f"aggregate {verb} order k" for verb in ("read", "version", "snapshot")),
+            "aggregate append order k v",
+            "consume ORDERS",
+            "consume order --group loyalty",
+            "consume order --group new",
+            "perf commit order --group new",
+            "group register new order",
+            "offset reset loyalty --to 1 --topic order",
+        ],
+        "loyalty": [
+            "group describe loyality",
+            "offset get loyality",
+            "offset reset loyality --to 1",
+            "offset reset loyality --from-group loyalty",
+            "offset reset loyalty --from-group loyality",
+        ],
+    }
+    for name, lines in commands.items():
+        for command in lines:
+            result = cursus(*command.split(), stdin=b"x\n")
+            assert result.status == 1, command
+            assert result.err.splitlines()[0].endswith(f"; did you mean '{name}'?"), command
+            assert "Created" not in result.err, command
+
+
+def test_no_suggestion_for_a_name_that_exists_or_is_unlike_all(orders, cursus):
+    cursus("topic", "create", "orders-2")
+    assert cursus("consume", "zebra").err.endswith('topic not found: "zebra"\n')
+    assert cursus("consume", "orders-2", "--group", "loyalty").err.endswith('for "orders-2"\n')
+
+
+def test_no_suggestion_reveals_a_name(cursus, tmp_path, monkeypatch):
+    users = "root:t:*,ann:t:topic.read,bob:t:group"
+    with RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users=users) as broker:
+        monkeypatch.setenv("CURSUS_BROKER", f"127.0.0.1:{broker.port}")
+        monkeypatch.setenv("CURSUS_TOKEN", "t")
+        cursus(
+            "topic", "create", "wages", "--auth-policy=acl", "--read-acl=root", "--principal=root"
+        )
+        assert "'wages'" in cursus("consume", "wage", "--principal=root").err
+        for command in ("consume wage --principal=ann", "group register g wage --principal=bob"):
+            result = cursus(*command.split())
+            assert (result.status, result.err.endswith('not found: "wage"\n')) == (1, True)
+
+
+def test_a_failed_list_leaves_the_error_as_it_is(orders, cursus, monkeypatch):
+    async def fail(*_arguments, **_options):
+        raise ConnectionFailed("the connection was lost")
+
+    monkeypatch.setattr(Client, "topics", fail)
+    result = cursus("consume", "order")
+    assert (result.status, result.err.endswith('topic not found: "order"\n')) == (1, True)
+
+
+def test_a_command_says_once_that_it_has_created_a_group(orders, cursus):
+    for command, message in [
+        (
+            "consume orders --count 1 --group loyality",
+            CREATED.format("loyality") + "; did you mean 'loyalty'?\n",
+        ),
+        ("perf commit orders --count 1 --group speed", CREATED.format("speed") + ".\n"),
+        ("consume orders --count 1 --group x,y", CREATED.format("x,y") + ".\n"),
+    ]:
+        first, second = cursus(*command.split()), cursus(*command.split())
+        assert (first.status, first.err, second.status, second.err) == (0, message, 0, "")
+
+
+#: What the user types, the text that the hint has, and the command that follows the hint.
+HABITS = [
+    ("lag", "`cursus offset get`", None),
+    ("consumer-groups --describe", "`cursus offset get`", None),
+    ("group lag", "`cursus offset get`", None),
+    ("group describe --all-groups", "`cursus offset get`", None),
+    ("offset get --all-groups", "`cursus offset get`", None),
+    ("console-producer", "`cursus produce TOPIC`", None),
+    ("console-consumer", "`cursus consume TOPIC`", "consume orders --until end"),
+    ("group create", "`cursus group register NEW TOPIC`", None),
+    ("group delete loyalty", "--group NEW`", "consume orders --group again --until end"),
+    ("group --delete", "--group NEW`", "consume orders --group again --until end"),
+    ("group --list", "`cursus group list`", None),
+    ("group --describe", "`cursus group describe GROUP`", None),
+    ("offset reset loyalty --to-earliest", "`--to earliest`", "offset reset loyalty --to earliest"),
+    ("offset reset loyalty --to-latest", "`--to latest`", "offset reset loyalty --to latest"),
+    ("offset reset loyalty --to-offset 1", "`--to N`", "offset reset loyalty --to 1"),
+    ("group reset-offsets", "`cursus offset reset GROUP --to latest`", None),
+    ("group --reset-offsets", "`cursus offset reset GROUP --to latest`", None),
+    (
+        "consume orders --from-beginning",
+        "`--from earliest`",
+        "consume orders --from earliest --count 1",
+    ),
+    ("consume orders --max-messages=1", "`--count N`", "consume orders --count 1"),
+    ("consume orders -n1", "`--count N`", "consume orders --count 1"),
+    ("consume orders -n 1", "`--from -N`", "consume orders --from -1 --count 1"),
+    ("consume orders --offset 1", "`--from N`", "consume orders --from 1 --count 1"),
+    ("consume --topic orders", ": cursus consume TOPIC", "consume orders --count 1"),
+    ("topic describe --topic orders", ": cursus topic describe NAME", "topic describe orders"),
+    ("offset get --group loyalty", ": cursus offset get [GROUP]", "offset get loyalty"),
+    ("ping --bootstrap-server x", "`--broker HOST:PORT`", "ping --broker HOST:PORT"),
+    ("produce orders --broker-list x", "`--broker HOST:PORT`", "produce orders --broker HOST:PORT"),
+    ("topic --bootstrap-server x --list", "`cursus topic list --broker HOST:PORT`", None),
+    (
+        "topic create e --event-sourcing",
+        "`--event-sourcing true`",
+        "topic create e --event-sourcing true",
+    ),
+    ("topic create --idempotent i", "`--idempotent true`", "topic create i --idempotent true"),
+    ("topic --list", "`cursus topic list`", None),
+    ("topic --create", "`cursus topic create NEW`", None),
+    ("topic --describe", "`cursus topic describe TOPIC`", None),
+    ("topic --alter", "`cursus topic alter TOPIC`", None),
+    ("topic --delete", "`cursus topic delete TOPIC`", "topic delete orders --yes"),
+]
+
+
+def test_each_hint_leads_to_a_command_that_works(orders, broker, cursus):
+    values = {"TOPIC": "orders", "GROUP": "loyalty", "HOST:PORT": f"127.0.0.1:{broker.port}"}
+    for typed, hint, followed in HABITS:
+        result = cursus(*typed.split())
+        assert (result.status, result.out, hint in result.err) == (2, b"", True), result.err
+        words = (followed or hint.strip("`").removeprefix("cursus ")).split()
+        assert cursus(*(values.get(word, word) for word in words)).status == 0, typed
+
+
+@pytest.mark.parametrize(
+    "typed", ["backup --bootstrap-server x", "topic list --topic t", "produce t --from-beginning"]
+)
+def test_no_hint_names_what_the_command_lacks(cursus, typed):
+    assert not re.search("Use|Pass|Put", cursus(*typed.split()).err)
+
+
+@pytest.mark.parametrize(
+    ("setting", "stored"), [("retention_hours", 876_000), ("retention_bytes", 10**15)]
+)
+def test_a_retention_of_minus_one_gets_a_value_that_works(orders, cursus, setting, stored):
+    result = cursus("topic", "create", "kept", f"--{setting.replace('_', '-')}", "-1")
+    advice = result.err.partition("such as ")[2].split()
+    assert result.status == 1
+    assert cursus("topic", "create", "kept", *advice, "--json").json[setting] == stored

@@ -31,7 +31,7 @@ TASKS: Final = {
     },
     "Consumer groups": {
         "group": "List, describe and register consumer groups.",
-        "offset": "Print or change the committed offsets of a group.",
+        "offset": "Print the lag of groups, or change their offsets.",
     },
     "Backup and repair": {
         "backup": "Back up a log directory, even while its broker runs.",

@@ -55,7 +55,7 @@ _MAX_LISTED: Final = 5
 
 @click.group(cls=Group)
 def offset() -> None:
-    """Print or change the committed offsets of a group."""
+    """Print the lag of groups, or change their offsets."""
 
 
 @offset.command()

@@ -59,7 +59,7 @@ def _definition_options(command: Any) -> Any:
                 "--retention-hours",
                 type=option_types.HOURS,
                 help="Age at which closed segments are deleted, such as 12 (hours) or 7d. "
-                "0 for the broker's default. To keep the records for ever, pass a long time, "
+                "0 for the broker's default. To keep records of any age, pass a long time, "
                 f"such as {_NO_LIMIT['retention_hours']}.",
             ),
             click.option(

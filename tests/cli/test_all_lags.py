@@ -65,6 +65,7 @@ def test_groups_share_the_requests_about_a_topic(shop, cursus, monkeypatch):
     assert asked["LIST_OFFSETS", "bills", True] == 2  # from offset 0, and from offset 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "before", [Command.GROUP_STATUS, Command.FETCH_OFFSET, Command.LIST_OFFSETS]
 )

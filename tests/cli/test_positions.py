@@ -65,6 +65,12 @@ def publish(client, count, key=None):
 
 
 @pytest.mark.slow
+def test_a_mistyped_name_gets_a_suggestion_from_the_file(cursus, restore_to_new_broker):
+    with restore_to_new_broker("a"):
+        assert reset(cursus, "a", "biling").err.endswith("; did you mean 'billing'?\n")
+        assert reset(cursus, "a", "--topic=order").err.endswith("; did you mean 'orders'?\n")
+
+
 def test_the_file_of_another_recovery_moves_no_group(cursus, restore_to_new_broker):
     with restore_to_new_broker("first"):
         pass

@@ -3,6 +3,9 @@
 Each store has a million events: in 1,000 aggregates ("streams long"), or in 250,000 ("streams
 short"). The figures are CPU times of the client and the server together. If PostgreSQL and the
 extra ``peers`` are installed, the same work runs on the ``eventsourcing`` library, in turns.
+
+"streams adjacent" is the opposite case: one aggregate whose events follow each other in the log. It
+compares the broker's CPU time for a load with that for a consumer that reads the same records.
 """
 
 from __future__ import annotations
@@ -25,9 +28,10 @@ from bench import aged_data
 from bench.harness import Benchmark, Figures, Goal, Scale, ratio
 from bench.index import Command
 from bench.server import Started, started
-from cursus.client import Client, EventStore
+from cursus.client import Client, Consumer, EventStore
 
 EVENTS: Final = 1_000_000
+ADJACENT_EVENTS: Final = 30_000
 
 
 class Store(Protocol):
@@ -55,12 +59,13 @@ class _Cursus:
 
 
 def benchmarks() -> list[Benchmark]:
-    """The benchmarks of long and of short streams."""
+    """The benchmarks of long, short and adjacent streams."""
     of_long = [Goal("load_to_postgres", at_most=2)] if _has_peers() else []
     of_short = [Goal("start_mib", at_most=140), Goal("verdict_mib", at_most=140)]
     return [
         Benchmark("streams long", partial(measure_streams, versions=1000, loads=100), of_long),
         Benchmark("streams short", partial(measure_streams, versions=4, loads=1000), of_short),
+        Benchmark("streams adjacent", measure_adjacent, [Goal("load_to_consume", at_most=1.5)]),
     ]
 
 
@@ -113,6 +118,38 @@ def measure_streams(scale: Scale, *, versions: int, loads: int) -> Figures:
         "verdict_cpu_s": verdict.cpu_seconds,
         "verdict_mib": verdict.highest_kib / 1024,
     }
+
+
+def measure_adjacent(scale: Scale) -> Figures:
+    """Measure loads of one aggregate, and reads of its topic, in turns."""
+    repeats = 1 if scale.quick else 20
+
+    async def use_broker(broker: Started) -> Figures:
+        spent: defaultdict[str, list[float]] = defaultdict(list)
+        async with Client(broker.address) as client:
+
+            async def load() -> int:
+                return await _Cursus(broker, client).load(UUID(int=0))
+
+            async def consume() -> int:
+                async with Consumer(client, aged_data.TOPIC, until="end") as events:
+                    return len([event async for event in events])
+
+            await load()  # the first request builds the table of the aggregates
+            for work in (load, consume) * scale.runs:
+                before = broker.processor_time
+                assert {await work() for _ in range(repeats)} == {ADJACENT_EVENTS}
+                seconds = max(broker.processor_time - before, 0.001)  # it counts in clock ticks
+                spent[work.__name__].append(1000 * seconds / repeats)
+        return {
+            "load_ms": median(spent["load"]),
+            "load_to_consume": ratio(spent, "load", "consume"),
+        }
+
+    with scale.place() as place:
+        aged_data.write_events(place / "logs", [str(UUID(int=0)).encode()], ADJACENT_EVENTS)
+        with started(place / "logs") as broker:
+            return asyncio.run(use_broker(broker))
 
 
 async def _take_turns(

@@ -220,13 +220,20 @@ async def _read_events(
             extra_fields["version"] = events.version(key)
         elif len(offsets) > MAX_RECORDS:
             raise _too_many_events_error()
-        # Most aggregates are small, so the first attempt reserves little memory.
+        # Most aggregates are small, so the first attempt reserves little memory. The second
+        # attempt continues where the first has stopped.
+        blocks: list[RecordFrames] = []
         for max_event_bytes in (DEFAULT_FETCH_BYTES, MAX_FETCH_BYTES):
             services.response_budget.release(reserved_bytes)
             reserved_bytes = 0  # in case the wait is cancelled
+            if not services.response_budget.has_room_for(max_event_bytes + snapshot_bytes):
+                snapshot_payload, blocks = b"", []  # the budget does not count a waiting request
             await services.response_budget.reserve(max_event_bytes + snapshot_bytes)
             reserved_bytes = max_event_bytes + snapshot_bytes
-            snapshot_payload, blocks = await events.read(snapshot, offsets, max_event_bytes)
+            if blocks:
+                blocks = (await events.read(None, offsets, max_event_bytes, blocks))[1]
+            else:
+                snapshot_payload, blocks = await events.read(snapshot, offsets, max_event_bytes)
             if _count_records(blocks) == len(offsets):
                 break
         if max_events is None and _count_records(blocks) < len(offsets):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import struct
 from collections.abc import Iterator
 
@@ -80,6 +81,36 @@ def test_an_answer_is_complete_or_refused_unless_the_client_reads_in_parts(clien
     assert "max_events" in client.refusal("READ_STREAM", **CART).fields["reason"]
     assert read(client, max_events=100)[1] == [1, 2, 3, 4]
     assert client.refusal("READ_STREAM", **CART, max_events=0).code == "invalid_batch"
+
+
+def test_adjacent_events_are_read_once_and_in_large_pieces(client, monkeypatch, tmp_path):
+    publish(client, [(b"c", version) for version in range(1, 15_001)])
+    client.ask("SAVE_SNAPSHOT", **CART, version=1, message="x" * 200_000)
+    stored = sum(path.stat().st_size for path in tmp_path.glob("logs/carts/*.log"))
+    assert stored > 1 << 20, "more than the first attempt reserves"
+    sizes, pread = [], os.pread
+    monkeypatch.setattr(os, "pread", lambda *call: sizes.append(call[1]) or pread(*call))
+    head, versions = read(client)
+    assert (len(head["snapshot"]["payload"]), versions) == (200_000, list(range(2, 15_001)))
+    assert stored < sum(sizes) < stored + 200_000 + 300_000
+    assert len(sizes) < 50
+
+
+def test_a_large_read_is_complete_after_it_has_waited_for_memory(tmp_path):
+    with RunningBroker(tmp_path / "logs") as broker, broker.client() as client:
+        client.ask("CREATE", topic="carts", partitions=1, event_sourcing="true")
+        append(client, 1, 2, 3, 4, 5, message="x" * 400_000)
+        client.ask("SAVE_SNAPSHOT", **CART, version=1, message="one")
+        budget = broker.serving.services.response_budget
+        taken = budget.max_bytes // 2 - (2 << 20)  # leaves enough for the first attempt only
+        broker.loop.call_soon_threadsafe(budget.force_reserve, taken)
+        client.begin("READ_STREAM", **CART)
+        wait_for(lambda: budget.waiting)
+        broker.loop.call_soon_threadsafe(budget.release, taken)
+        assert json.loads(client.reply())["snapshot"] == {"version": 1, "payload": "one"}
+        records = decode_batch(client.reply()).records
+        assert [record.aggregate_version for record in records] == [2, 3, 4, 5]
+        wait_for(lambda: not budget.bytes)
 
 
 @pytest.mark.slow

@@ -42,7 +42,7 @@ from cursus.server.context.auth import WILDCARD
 from cursus.server.monitoring.readiness import describe_refusal
 from cursus.server.network import listener
 from cursus.server.network.tls import Certificate
-from cursus.server.process import CONFIGURATION_LINE, FatalError, Process
+from cursus.server.process import CONFIGURATION_LINE, SOURCE_LINE, FatalError, Process
 from cursus.settings.load import LoadedConfig, load_without_corrections
 from cursus.settings.table import Config, ConfigError, User
 from cursus.storage.disk import log_once
@@ -113,9 +113,11 @@ def serve_test() -> None:
     )
     logs.set_up(config.log_level, config.log_format)
     # The whole configuration would fill the screen of a failed test.
-    logging.getLogger("cursus").addFilter(lambda line: line.msg != CONFIGURATION_LINE)
+    hidden = (CONFIGURATION_LINE, SOURCE_LINE)
+    logging.getLogger("cursus").addFilter(lambda line: line.msg not in hidden)
     with _exit_afterwards(parent):
-        process = Process(LoadedConfig(config, sources={}), Certificate(config))
+        sources = dict.fromkeys(request["settings"], "cursus.testing")
+        process = Process(LoadedConfig(config, sources), Certificate(config))
         gc_tuning.run(_run(process, parent, describe_refusal))
 
 

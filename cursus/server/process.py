@@ -65,6 +65,7 @@ _STARTUP_ERRORS: Final = (LogDirectoryError, OSError, RuntimeError, ValueError)
 #: Seconds between two log lines about the progress of the startup check.
 PROGRESS_SECONDS = 5.0
 CONFIGURATION_LINE: Final = "configuration:\n%s"
+SOURCE_LINE: Final = "%s comes from %s"
 
 
 class FatalError(Exception):
@@ -139,7 +140,7 @@ class Process:
         log.log(level, CONFIGURATION_LINE, json.dumps(to_redacted_json(self.config), indent=2))
         for key, source in self._loaded.sources.items():
             if source != "default":
-                log.log(level, "%s comes from %s", key, source)
+                log.log(level, SOURCE_LINE, key, source)
         for warning in self._loaded.warnings:
             log.warning("%s", warning)
         if self.config.listens_everywhere and not self.config.enable_sasl:

@@ -18,6 +18,7 @@ from cursus import testing
 from cursus.client import Client, Consumer, Producer, sync
 from cursus.testing import Broker, BrokerFailure
 from server.process_help import fetch, is_open
+from server.running import wait_for
 
 
 def ports_of(broker: Broker) -> list[int]:
@@ -96,6 +97,9 @@ def test_only_the_given_settings_count(tmp_path: Path, monkeypatch: pytest.Monke
         socket.setdefaulttimeout(None)
     with broker:
         assert broker.log_dir == tmp_path / "logs"
+        wait_for(lambda: "Settings given" in broker.log)
+        assert re.search("Settings given: .*enable_sasl, sasl_users, log_retention", broker.log)
+        assert "comes from" not in broker.log
         with pytest.raises(BrokerFailure, match="max_topics cannot be 0"):
             broker.restart(max_topics=0)
         assert is_open(ports_of(broker)[0])

@@ -30,9 +30,15 @@ log_format: text
 # tls_key_path: /etc/cursus/broker.key
 
 # Users and their permissions: admin, topic.read, topic.write, group, transaction, or *.
+# docs/running-a-broker.md lists the permissions for each task.
+# Write a different secret after each "token:", or the broker does not start.
+# This command prints one: head -c 24 /dev/urandom | base64
 # Make sure that only the broker can read this file (chmod 640, group cursus).
 # enable_sasl: true
 # sasl_users:
-#   - principal: shop
-#     token: change-me
+#   - principal: operator  # manages topics and groups
+#     token:
+#     permissions: [admin, topic.read, group]
+#   - principal: shop      # produces and consumes
+#     token:
 #     permissions: [topic.read, topic.write, group]

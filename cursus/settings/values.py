@@ -197,7 +197,7 @@ def _build_user(principal: str, token: str, permissions: Sequence[str]) -> User:
     if not principal.strip():
         raise ConfigError("a user has no principal")
     if not token.strip():
-        raise ConfigError("a user has no token; quote a token that begins with # or &")
+        raise ConfigError("a user has no token; write one, in quotes if it begins with # or &")
     names = [item.strip().lower() for item in permissions]
     if not names:
         raise ConfigError(f"the user {principal!r} has no permissions")

@@ -19,6 +19,7 @@ from server.running import free_port
 import cursus
 from cursus.server.monitoring.readiness import Phase
 from cursus.settings.load import load
+from cursus.settings.table import Config, ConfigError
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -32,10 +33,25 @@ def test_the_example_configuration_is_accepted() -> None:
 def test_commented_settings_are_accepted_too(tmp_path: Path) -> None:
     text = (ROOT / "deploy" / "cursus.yaml").read_text("utf-8")
     everything = re.sub(r"^# (?=\w+: |\w+:$|  )", "", text, flags=re.MULTILINE)
-    (tmp_path / "all.yaml").write_text(everything)
-    config = load(file=str(tmp_path / "all.yaml")).config
+    assert load_with_own_tokens(everything, tmp_path / "all.yaml").use_tls
+
+
+def test_the_sample_of_the_manual_is_accepted(tmp_path: Path) -> None:
+    page = (ROOT / "docs" / "configuration.md").read_text("utf-8")
+    load_with_own_tokens(page.split("```yaml")[1].partition("```")[0], tmp_path / "sample.yaml")
+
+
+def load_with_own_tokens(sample: str, file: Path) -> Config:
+    """Check that a sample has no token that works, and has a user who can manage topics."""
+    assert not re.search(r"^ +token:.", sample, re.MULTILINE)
+    file.write_text(sample)
+    with pytest.raises(ConfigError, match="a user has no token; write one"):
+        load(file=str(file))
+    file.write_text(sample.replace(" token:\n", " token: secret\n"))
+    config = load(file=str(file)).config
     assert config.enable_sasl
-    assert config.use_tls
+    assert config.sasl_users[0].permissions == {"admin", "topic.read", "group"}
+    return config
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd-analyze here")

@@ -36,6 +36,7 @@ Commands print data on stdout and messages on stderr. Each has `-h` or `--help`.
 | 3 | `inspect-db bootstrap-check` | A check was not possible. |
 | 3 | `cursus backup` | The backup was made, but a link or a special file was left out. |
 | 3 | `cursus restore` | Some of the salvaged data cannot be restored. The rest is restored. |
+| 3 | `cursus offset get` without a group | The lag of a group could not be read. The other groups are shown. |
 | 3 | other commands of `cursus` | It is unknown whether the broker has executed a request. |
 | 4 | `inspect-db verdict` | A broker starts, but data is missing. |
 | 5 | `inspect-db verdict` | A broker will not start. |

@@ -30,6 +30,7 @@ from typing import Any, Final
 from cursus import layout
 from cursus.client import Client, Description, GroupStatus, InvalidRequest
 from cursus.client.client import encode_command
+from cursus.console.suggestions import suggest_name
 from cursus.console.terminal import format_quantity
 from cursus.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
@@ -137,7 +138,8 @@ async def plan(
     """
     planner = _Planner(client, salvage, expected or Expectations(), progress)
     if missing_topics := sorted(set(only) - set(planner.topic_names)):
-        raise RestoreError(f"the salvage has no topic {', '.join(missing_topics)}")
+        hint = suggest_name(missing_topics[0], planner.topic_names)
+        raise RestoreError(f"the salvage has no topic {', '.join(missing_topics)}{hint}")
     refusals: list[str] = []
     for name in planner.topic_names:
         try:

@@ -14,6 +14,7 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from cursus.console.suggestions import suggest_name
 from inspect_db.schema import SqlConnection, schema_objects
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql import name_lookup
@@ -165,8 +166,7 @@ def _check_names(connection: SqlConnection, names: Mapping[str, SqlValue]) -> No
         if cursor.fetchone() is None:
             known = connection.execute(f"{valid_values_sql} limit 1000")
             texts = [str(name) for (name,) in known if isinstance(name, str)]
-            similar = difflib.get_close_matches(str(value), texts, n=1)
-            hint = f"; did you mean {similar[0]!r}?" if similar else ""
+            hint = suggest_name(str(value), texts)
             raise QueryError(f"the database has no {noun} {str(value)!r}{hint}")
 
 

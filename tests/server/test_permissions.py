@@ -96,6 +96,7 @@ TASKS: dict[str, list[Way]] = {
     "Show the lag of one group or of all groups": [
         "group describe NAME",
         "offset get NAME",
+        "offset get",
     ],
     "Move the offsets of a group": ["offset reset NAME --to latest --execute"],
 }

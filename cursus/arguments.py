@@ -18,6 +18,7 @@ import re
 import reprlib
 from collections.abc import Callable, Collection
 from datetime import timedelta
+from functools import cache
 from typing import Any, Final
 
 log = logging.getLogger("cursus.arguments")
@@ -49,6 +50,16 @@ def warn(name: str, value: object, expected: str, effect: str) -> None:
 def warn_unused(name: str, why: str) -> None:
     """Log that an argument is ignored. Its value may be a secret, and is left out."""
     log.warning("%s has no effect %s", name, why)
+
+
+@cache  # once, and not for each record
+def warn_of_raw_bytes(name: str, kind: str) -> None:
+    """Log that a scalar of the type ``kind`` is used as a buffer. Its value is a user's data."""
+    log.warning(
+        "%s has the type %s, so the raw bytes of its memory are sent, not its text; "
+        "pass str(%s) for the text, or bytes(memoryview(%s)) to keep the same bytes",
+        *(name, kind, name, name),
+    )
 
 
 def to_word(value: Any, words: Collection[str]) -> Any:

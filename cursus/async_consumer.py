@@ -22,6 +22,7 @@ from typing import Literal, Self, cast
 
 from cursus import client
 from cursus.client import Assignment, CursusError, Record
+from cursus.client.arguments import Seconds
 from cursus.client.sync import ConsumerOptions
 from cursus.config import ConsumerConfig
 from cursus.connecting import (
@@ -51,7 +52,7 @@ def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
         group=text_of(config.group_id or DEFAULT_GROUP),
         committed_only=isolation == "read_committed",
         commit=config.auto_commit_interval_s,
-        heartbeat=config.heartbeat_interval_ms / 1000,
+        heartbeat=Seconds(config.heartbeat_interval_ms / 1000),
     )
     options["reset"] = cast(Literal["earliest", "latest", "error"], reset)
     return options

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Any, Final, Literal, Self
 
 from cursus.client import CursusError, sync
+from cursus.client.arguments import Seconds
 from cursus.client.sync import ProducerOptions
 from cursus.config import ProducerConfig
 from cursus.connecting import connect_arguments, connect_sync, require_config, total_backoff_seconds
@@ -123,7 +124,7 @@ def producer_options(config: ProducerConfig) -> ProducerOptions:
     return ProducerOptions(
         acks=acks,
         idempotent=config.idempotent,
-        linger=config.linger_ms / 1000,
+        linger=Seconds(config.linger_ms / 1000),
         batch_records=config.batch_size,
         timeout=config.write_timeout_ms / 1000
         + total_backoff_seconds(config.max_retries, config.max_backoff_ms),

@@ -2,14 +2,28 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from cursus.arguments import argument_error, read_seconds, to_flag, to_number, to_word, warn
 from cursus.client.errors import InvalidRequest
 from cursus.wire.compression import Compression
 from cursus.wire.tls import client_context
+
+#: From these numbers on, a duration is more likely Kafka's milliseconds than seconds.
+_LIKELY_MILLISECONDS: Final = {
+    "linger": 1000,
+    "heartbeat": 1000,
+    "commit": 1000,
+    "timeout": 5000,
+    "refresh": 5000,
+}
+
+
+class Seconds(float):
+    """A duration that was converted from another unit, so that its unit is certain."""
 
 
 def require_client(client: object, *, blocking: bool = False) -> None:
@@ -73,7 +87,22 @@ def read_interval(name: str, value: Any, default: float, *, needed: bool = True)
     seconds = read_seconds(name, value, default, needed=needed)
     if isinstance(seconds, int | float) and seconds < 0:
         warn(name, value, "a duration", "it counts as 0 seconds")
+    check_unit(name, value)
     return seconds
+
+
+def check_unit(name: str, value: Any) -> None:
+    """Warn of a duration that looks like milliseconds. It still counts as seconds."""
+    number = None if isinstance(value, Seconds) else to_number(value)
+    # Whole hours, and numbers such as 9999 or a million, are ways to say "practically never".
+    if (
+        isinstance(number, int)
+        and _LIKELY_MILLISECONDS.get(name, math.inf) <= number < 1_000_000
+        and number % 100 == 0
+        and number % 3600 != 0
+    ):
+        effect = f"it means {number / 60:,.0f} minutes; for {number} ms, pass {number / 1000:g}"
+        warn(name, value, "in milliseconds but in seconds", effect)
 
 
 def read_acks(acks: Any) -> Any:
@@ -89,6 +118,8 @@ def read_acks(acks: Any) -> Any:
 
 def read_commit(commit: Any, default: float) -> Any:
     """Return the seconds between automatic commits, or ``None`` for no such commits."""
+    if commit is True:
+        return 1  # as in earlier releases, so that a crash repeats no more records than there
     if isinstance(commit, str):
         number = to_number(commit)
         if number == 0:  # this can mean "never" as well as "at once"

@@ -27,7 +27,13 @@ from types import TracebackType
 from typing import Final, Protocol, Self, runtime_checkable
 
 from cursus.arguments import ArgumentError, read_seconds, to_flag, to_number
-from cursus.client.arguments import read_address, read_compression, read_interval, read_tls
+from cursus.client.arguments import (
+    check_unit,
+    read_address,
+    read_compression,
+    read_interval,
+    read_tls,
+)
 from cursus.client.errors import (
     BrokerFailed,
     Conflict,
@@ -61,6 +67,7 @@ from cursus.client.network.responses import (
 )
 from cursus.client.transaction import Transaction, TransactionalConsumer
 from cursus.formats.metadata.topic_changes import describe_access, describe_changes
+from cursus.wire.arguments import PROBE_FIELD
 from cursus.wire.frame import Command
 
 __all__ = ["REPEATABLE", "Client", "Component", "LazyConnection", "define_topic", "encode_command"]
@@ -114,6 +121,7 @@ class Client:
         dial: Dial = dial,
         random: Random | None = None,
     ) -> None:
+        check_unit("refresh", refresh)
         refresh = read_seconds("refresh", refresh, 20.0)
         if not refresh > 0:
             raise ValueError(f"refresh must be more than 0 seconds, not {refresh}")
@@ -319,8 +327,9 @@ class Client:
         old = None
         if any(value is not None for value in settings.values()):
             # Creating a topic needs no permission to read it, and reports its own errors.
-            with suppress(NotFound, PermissionDenied, InvalidRequest, Conflict, BrokerFailed):
-                old = responses.to_manifest_entry(await Client.topic(self, topic, timeout=timeout))
+            with suppress(PermissionDenied, InvalidRequest, Conflict, BrokerFailed):
+                if (existing := await find_topic(self, topic, timeout)) is not None:
+                    old = responses.to_manifest_entry(existing)
         definition = await define_topic(self, topic, settings, timeout)
         new = responses.to_manifest_entry(definition)
         for text in (*describe_changes(old, new), *describe_access(old, new, settings)):
@@ -430,6 +439,20 @@ class Client:
             await transaction.initialise(timeout=timeout)
         finally:
             await transaction.close()
+
+
+async def find_topic(
+    client: Client, topic: str, timeout: float | None = None
+) -> TopicDefinition | None:
+    """Return the definition of a topic, or ``None``, which the broker does not count as an error.
+
+    The list of topics cannot be used for this, because it omits those that the client may not read.
+    """
+    fields = {"topic": topic, PROBE_FIELD: True}
+    with suppress(NotFound):
+        response = await client.ask(Command.METADATA, fields, timeout=timeout)
+        return responses.parse_definition(response)
+    return None
 
 
 async def define_topic(

@@ -35,6 +35,9 @@ from cursus.wire.frame import Command
 MAX_OFFSET_PAIRS: Final = 1024
 #: Maximum number of whitespace characters in the values before the message.
 MAX_SEPARATORS: Final = 1 << 16
+#: With ``probe=true``, a request only asks whether something exists. The response is the same, but
+#: the metrics do not count "not found" as an error. Upstream Cursus ignores the field.
+PROBE_FIELD: Final = "probe"
 
 _MESSAGE: Final = "message="
 _WHITE_SPACE: Final = " \t\n\v\f\r"
@@ -130,6 +133,15 @@ def expects_no_response(payload: CommandPayload) -> bool:
     return requested_acks(payload) == "0"
 
 
+def is_probe_miss(payload: object, error_code: str) -> bool:
+    """Is this error only the negative result of a request with :data:`PROBE_FIELD`?"""
+    return (
+        error_code in {"topic_not_found", "transaction_not_found"}
+        and isinstance(payload, CommandPayload)
+        and payload.fields.get(PROBE_FIELD) == "true"
+    )
+
+
 def command_payload(
     command: Command, fields: Mapping[str, str], positionals: Sequence[str] = ()
 ) -> CommandPayload:
@@ -146,8 +158,24 @@ def command_payload(
     for name, value in ordered.items():
         if parsed.get(name) != value:
             message = f"the broker would read {name} as {parsed.get(name)!r}, not as {value!r}"
-            raise WireError("invalid_field_value", message)
+            raise WireError("invalid_field_value", _add_broken_rule(command, ordered, message))
     return payload
+
+
+def _add_broken_rule(command: Command, fields: Mapping[str, str], message: str) -> str:
+    """Name the rule behind a misread value. Another field than the misread one can break it."""
+    for name, value in fields.items():
+        if name == "message":
+            return (
+                f"a value cannot begin or end with whitespace: {message}; "
+                "strip text, and encode binary data such as Protobuf with Base64"
+            )
+        if name not in _VERBATIM_FIELDS.get(command, _NO_FIELDS):
+            if any(space in value for space in _WHITE_SPACE):
+                return f"{name} cannot contain whitespace: {message}"
+            if _MESSAGE in value:
+                return f'{name} cannot contain "{_MESSAGE}": {message}'
+    return message
 
 
 def parse_signed(value: str, bits: int = 64) -> int | None:

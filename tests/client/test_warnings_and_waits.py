@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 import cursus
-from client.help import run
+from client.help import Proxy, run
 from cursus import client as aio
 from cursus.cli.target import resolve_target
 from cursus.client.errors import is_low_disk_refusal
@@ -155,3 +155,23 @@ def test_the_token_file_variable_overrides_a_profile(tmp_path, variable, token):
 def test_pickles_find_the_module_paths_of_0_7_0(path):
     module, name = path.split(".")
     assert pickle.loads(f"ccursus.client.{module}\n{name}\n.".encode()) is getattr(aio, name)
+
+
+def test_a_close_without_a_broker_says_why_offsets_are_not_committed(served, client, caplog):
+    client.create_topic("bills", 1)
+    with Producer(client) as producer:
+        producer.send("bills", "a")
+
+    async def main():
+        async with (
+            Proxy(served.port) as proxy,
+            aio.Client(proxy.address, tls=served.tls) as own,
+            aio.Consumer(own, "bills", group="g") as consumer,
+        ):
+            await consumer.get()
+            proxy.stalled = True
+            assert await consumer.close(0.05) == {0: 1}
+            proxy.cut_all()
+            assert f"not committed: {proxy.address} did not respond within 0.05 s" in caplog.text
+
+    run(main())

@@ -116,11 +116,11 @@ class Consumer:
     group, the group begins at ``"earliest"`` or ``"latest"``, and commits that position at once.
 
     ``commit`` is the interval in seconds at which the consumer commits the offsets of processed
-    records. With ``None`` or ``False``, you must call :meth:`commit`. A record counts as processed
-    when the application requests the next record, commits, or closes the consumer after
-    handling it without an exception (:mod:`cursus.client.consumer.commit_on_close`). If the next
-    records no longer exist, ``reset`` determines where the consumer continues. With ``push``, the
-    broker sends records as they arrive, and the consumer does not poll.
+    records. ``True`` means 1. With ``None`` or ``False``, you must call :meth:`commit`. A record
+    counts as processed when the application requests the next record, commits, or closes the
+    consumer after handling it without an exception (:mod:`cursus.client.consumer.commit_on_close`).
+    If the next records no longer exist, ``reset`` determines where the consumer continues. With
+    ``push``, the broker sends records as they arrive, and the consumer does not poll.
     """
 
     def __init__(
@@ -375,9 +375,8 @@ class Consumer:
                     async with asyncio.timeout_at(deadline):
                         await self._commit_last(pending, timeout)
             except (CursusError, TimeoutError) as error:
-                log.warning(
-                    "%s: offsets %s were not committed: %s", self._group_name, pending, error
-                )
+                why = str(error) or f"{self.client.address} did not respond within {timeout:g} s"
+                log.warning("%s: offsets %s were not committed: %s", self._group_name, pending, why)
             self._failed_commits = {
                 partition: offset
                 for partition, offset in self._auto_commit_offsets().items()

@@ -29,7 +29,7 @@ from cursus.client.errors import InvalidRequest, NotFound, PermissionDenied
 from cursus.client.network import responses
 from cursus.client.network.backoff import log
 from cursus.formats.enum_names import enum_text, old_name, old_name_warning
-from cursus.wire.arguments import command_payload
+from cursus.wire.arguments import PROBE_FIELD, command_payload
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 
@@ -142,14 +142,14 @@ async def _should_send_old_name(field: str, old: str, value: str, topic: str, as
     if field == "key":
         return not await _has_events(topic, value, ask) and await _has_events(topic, old, ask)
     if field == "transactional_id":
-        return await _response_or_none(ask(Command.TXN_STATUS, {field: old})) is not None
-    description = await _response_or_none(ask(Command.DESCRIBE, {field: old}))
+        return await _probe(ask, Command.TXN_STATUS, field, old) is not None
+    description = await _probe(ask, Command.DESCRIBE, field, old)
     if description is None:
         return False
     partitions = responses.parse_json(description, responses.Description).partitions
     if any(partition.leo > 0 for partition in partitions):  # the old topic was written to
         return True
-    return await _response_or_none(ask(Command.DESCRIBE, {field: value})) is None
+    return await _probe(ask, Command.DESCRIBE, field, value) is None
 
 
 async def _has_events(topic: str, key: str, ask: Ask) -> bool:
@@ -157,9 +157,9 @@ async def _has_events(topic: str, key: str, ask: Ask) -> bool:
     return responses.parse_fields(response).get("version") != "0"
 
 
-async def _response_or_none(request: Awaitable[bytes]) -> bytes | None:
+async def _probe(ask: Ask, command: Command, field: str, name: str) -> bytes | None:
     """Return the response, or ``None`` if nothing has this name, or can have it."""
     try:
-        return await request
+        return await ask(command, {field: name, PROBE_FIELD: True})
     except (NotFound, InvalidRequest):
         return None

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
-from cursus.arguments import read_seconds
+from cursus.arguments import read_seconds, warn_of_raw_bytes
 from cursus.client.errors import (
     ClientClosed,
     ConnectionFailed,
@@ -37,7 +37,7 @@ from cursus.client.network.enum_names import (
     is_name_field,
 )
 from cursus.formats.enum_names import enum_text, old_name
-from cursus.wire.arguments import command_payload
+from cursus.wire.arguments import PROBE_FIELD, command_payload
 from cursus.wire.command import CommandPayload
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
@@ -51,6 +51,7 @@ _GRACE_SECONDS: Final = 0.1
 _LAST_ATTEMPT_SECONDS: Final = 0.25
 #: Maximum number of pipelined calls. The timeout of each includes the wait for those before it.
 _MAX_PIPELINED: Final = 128
+_BYTE_BUFFERS: Final[frozenset[type]] = frozenset({bytes, bytearray, memoryview})
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
@@ -256,7 +257,7 @@ async def resolve_publish_topic(client: ClientProtocol, topic: str, timeout: flo
         return topic
     value = enum_text(topic)
     try:
-        payload = encode_command(Command.DESCRIBE, {"topic": value})
+        payload = encode_command(Command.DESCRIBE, {"topic": value, PROBE_FIELD: True})
         await Attempts(client, timeout).send_with_retries(client.shared, Command.DESCRIBE, payload)
     except (NotFound, InvalidRequest):
         return await resolve_name(client, "topic", topic, timeout)
@@ -318,12 +319,24 @@ def to_bytes(value: bytes | str, name: str = "value") -> bytes:
         except UnicodeEncodeError as error:
             raise InvalidRequest(str(error), code="invalid_field_value") from error
     try:
-        return bytes(memoryview(value))
+        data = bytes(memoryview(value))
     except TypeError:
         kind = type(value).__name__
         if value is None:
             kind = 'None; Cursus has no null values, so send b"" for an empty one'
         raise TypeError(f"{name} must be bytes or str, not {kind}") from None
+    if type(value) not in _BYTE_BUFFERS and is_scalar(value):
+        warn_of_raw_bytes(name, type(value).__name__)
+    return data
+
+
+def is_scalar(buffer: Any) -> bool:
+    """Is this a single number or date, of NumPy or ctypes, which merely exposes its memory?"""
+    if hasattr(buffer, "dtype"):  # the kinds S, U and V hold bytes or text
+        return getattr(buffer, "shape", None) == () and buffer.dtype.kind not in "SUV"
+    return type(buffer).__name__.startswith("c_") and isinstance(
+        getattr(buffer, "value", None), int | float
+    )
 
 
 def _format_field(command: Command, field: str, value: object) -> str:

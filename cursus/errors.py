@@ -166,7 +166,7 @@ def _format_fields(error: CursusError) -> str:
 
 def _is_network_failure(error: CursusError) -> bool:
     # An error with the field ``outcome`` is a response of the broker, so the network has worked.
-    unanswered = isinstance(error, client.OutcomeUnknown) and "outcome" not in error.fields
+    unanswered = client.is_outcome_unknown(error) and "outcome" not in error.fields
     return unanswered or isinstance(error, client.ConnectionFailed)
 
 

@@ -65,7 +65,11 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class Extras(msgspec.Struct, frozen=True):
-    """Optional fields that few records have."""
+    """Optional fields that few records have.
+
+    The event type and the metadata can each have at most 65,535 bytes. Text in ``metadata`` is
+    encoded as UTF-8.
+    """
 
     event_type: str = ""
     schema_version: int = 0
@@ -124,7 +128,7 @@ def encode(records: Outgoing, head: BatchHead, numbering: Numbering) -> Payload:
     last = first + count - 1
     head = BatchHead(head.topic, head.partition, head.acks, head.idempotent, first, last)
     if records.extras:
-        return encode_batch(Batch(head, _to_wire_records(records, numbering)))
+        return encode_batch(Batch(head, _to_wire_records(records, head, numbering)))
     if count < _MIN_COLUMNAR_ENCODE:
         producer = numbering.producer.encode()
         return encode_simple_batch(head, records.values, records.keys, producer, numbering.epoch)
@@ -134,7 +138,8 @@ def encode(records: Outgoing, head: BatchHead, numbering: Numbering) -> Payload:
     return encode_columns(fields, head, numbering)
 
 
-def _to_wire_records(records: Outgoing, numbering: Numbering) -> list[WireRecord]:
+def _to_wire_records(records: Outgoing, head: BatchHead, numbering: Numbering) -> list[WireRecord]:
+    producer = numbering.producer.encode()
     wire_records = []
     for position, (value, key) in enumerate(
         zip_longest(records.values, records.keys, fillvalue=b"")
@@ -142,9 +147,11 @@ def _to_wire_records(records: Outgoing, numbering: Numbering) -> list[WireRecord
         extra = records.extras.get(position, _NO_EXTRAS)
         wire_records.append(
             WireRecord(
+                topic=head.topic,
+                partition=head.partition,
                 payload=value,
                 key=key,
-                producer_id=numbering.producer.encode(),
+                producer_id=producer,
                 sequence=numbering.first_sequence + position,
                 epoch=numbering.epoch,
                 event_type=extra.event_type.encode("utf-8", "surrogateescape"),

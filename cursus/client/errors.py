@@ -198,6 +198,8 @@ def _combine_classes(first: type[CursusError], second: type[CursusError]) -> Any
 
     def reduce(error: CursusError) -> tuple[Any, ...]:  # pickle cannot find the class by its name
         _, (_combined_class, *parts) = CursusError.__reduce__(error)
+        if second in _COMBINED_CLASSES.values():  # pickle cannot find that class either
+            return _rebuilt_nested, (first, second.__bases__, *parts)
         if first is RecordsLost:  # the form that earlier releases can load
             return _rebuilt_lost, (second, *parts)
         return _rebuilt_combined, (first, second, *parts)
@@ -219,6 +221,10 @@ def _rebuilt_combined(
     first: type[CursusError], second: type[CursusError], *parts: Any
 ) -> CursusError:
     return _rebuilt(_combine_classes(first, second), *parts)
+
+
+def _rebuilt_nested(first: type[CursusError], bases: tuple[Any, Any], *parts: Any) -> CursusError:
+    return _rebuilt_combined(first, _combine_classes(*bases), *parts)
 
 
 def _rebuilt_lost(kind: type[CursusError], *parts: Any) -> CursusError:
@@ -279,6 +285,17 @@ def low_disk_error(error: CursusError, old_class: type[CursusError], result: str
     """Return :class:`Unavailable`, which also has the class that earlier releases raised."""
     kind: type[CursusError] = _combine_classes(Unavailable, old_class)
     return convert_error(error, kind, result)
+
+
+def invalid_request_error(message: str, code: str, old_class: type[CursusError]) -> CursusError:
+    """Return :class:`InvalidRequest`, which also has the class that earlier releases raised."""
+    kind: type[CursusError] = _combine_classes(InvalidRequest, old_class)
+    return kind(message, code=code)
+
+
+def is_outcome_unknown(error: BaseException) -> bool:
+    """May the request have been executed? Some refusals have the class only for old handlers."""
+    return isinstance(error, OutcomeUnknown) and not isinstance(error, NotAccepted)
 
 
 def encoding_error(error: WireError) -> InvalidRequest:

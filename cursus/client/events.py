@@ -39,6 +39,7 @@ from cursus.client.errors import (
 from cursus.client.network import responses
 from cursus.client.network.connection import FRAME_SEPARATOR
 from cursus.client.network.requests import Attempts, encode_command, to_bytes
+from cursus.client.record_fields import check_event_lengths
 from cursus.client.refusal_text import describe_refusal
 from cursus.formats.enum_names import enum_text, old_name
 from cursus.wire.command import CommandPayload
@@ -99,7 +100,8 @@ class EventStore:
 
     Several tasks can use the same store. The protocol cannot carry a key or an event type that
     contains whitespace, or a value that is empty or has whitespace at either end. The methods raise
-    :class:`InvalidRequest` for such values.
+    :class:`InvalidRequest` for such values. Encode binary values, such as Protobuf messages, with
+    Base64. The key, the event type and the metadata can each have at most 65,535 bytes.
     """
 
     def __init__(self, client: Client, topic: str) -> None:
@@ -142,6 +144,7 @@ class EventStore:
             "message": to_bytes(value),
         }
         payload = encode_command(Command.APPEND_STREAM, fields)
+        check_event_lengths(payload)
         attempts = Attempts(self.client, timeout)
         sent_type = payload.fields.get("event_type", "")
         content = (to_bytes(value), sent_type, schema_version or 1, metadata)

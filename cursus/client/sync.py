@@ -112,7 +112,7 @@ class ConsumerOptions(TypedDict, total=False):
     push: bool
     commit: float | None
     heartbeat: float
-    on_rebalance: Callable[[Sequence[int], Sequence[int]], None] | None
+    on_rebalance: Callable[[Sequence[int], Sequence[int]], object] | None
 
 
 def _make_blocking(
@@ -283,6 +283,7 @@ class Producer:
         *,
         key: bytes | str = b"",
         partition: int | None = None,
+        extras: Extras | None = None,
     ) -> None:
         """Add a record to a batch.
 
@@ -309,7 +310,7 @@ class Producer:
         except AttributeError:
             caller = self._find_caller()
         try:
-            entry = make_entry(topic, value, key, partition, None, wait_for, caller)
+            entry = make_entry(topic, value, key, partition, extras, wait_for, caller)
         except Exception as error:
             entry = make_invalid_entry(error, wait_for, caller)
         queue.append(entry)

@@ -75,6 +75,7 @@ from cursus.client.producer.sender import (
     SenderContext,
     cancelled_error,
 )
+from cursus.client.record_fields import read_extras
 from cursus.console.terminal import format_quantity
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
@@ -283,6 +284,9 @@ class Producer:
         if type(value) is not bytes:  # the application may change a buffer after the call
             value = value.encode() if isinstance(value, str) else to_bytes(value)
         size = len(value) + RECORD_OVERHEAD
+        if extras is not None:
+            extras, extras_size = read_extras(extras)
+            size += extras_size
         try:
             if key or partition is not None:
                 if type(key) is not bytes:
@@ -474,7 +478,7 @@ class Producer:
         names, timeout = self._sender_context.names, self._sender_context.timeout
         name = names.get(topic) or await resolve_publish_topic(self.client, topic, timeout)
         definition = await self.client.topic(name, timeout=timeout)
-        names[topic] = name
+        names[topic] = name if isinstance(name, str) else definition.topic  # such as bytes
         self._partition_counts[topic] = definition.partitions
         if definition.partitioner == "round_robin":
             self._round_robin_topics.setdefault(topic, True)
@@ -515,8 +519,10 @@ class Producer:
         if partition is None:
             last = self._keyless_batches.get(topic)
             partition = 0 if last is None else (last.sender.partition + 1) % count
-        if not 0 <= partition < count:
+        if not 0 <= partition < count or partition % 1:
             raise no_partition_error(topic, partition, count)
+        if not hasattr(partition, "__index__"):  # a sender for 1.0 would also fail the records of 1
+            partition = int(partition)
         sender = self._partition_senders.get((topic, partition))
         if sender is None:
             sender = self._partition_senders[topic, partition] = PartitionSender(

@@ -25,6 +25,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
 from functools import cache, partial
 from itertools import takewhile
+from numbers import Real
 from typing import Final
 
 import msgspec
@@ -36,6 +37,7 @@ from cursus.client.errors import ClientClosed, InvalidRequest, NotAccepted
 from cursus.client.network.requests import to_bytes
 from cursus.client.producer.delivery_failures import LossTracker
 from cursus.client.producer.sender import Batch, Receipt, cancelled_error
+from cursus.client.record_fields import read_extras
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 
 #: Approximate size of a record without its value and key, and maximum size of a whole record.
@@ -115,11 +117,14 @@ def make_entry(
     if size > MAX_RECORD_SIZE or len(key) > MAX_TEXT:
         text = f"a record of {size} bytes with a key of {len(key)} bytes is too large"
         raise InvalidRequest(text, code="record_too_large")
+    if extras is not None:  # MAX_RECORD_SIZE leaves space for them
+        extras, extras_size = read_extras(extras)
+        size += extras_size
     return Entry(topic, value, key, partition, extras, size, wait_for, caller)
 
 
 def _convert_key(key: bytes | None) -> bytes:
-    if isinstance(key, int | float) and not key:
+    if key is not None and not key and isinstance(key, Real):
         _warn_of_zero_key()
     return to_bytes(key or b"", "key")
 

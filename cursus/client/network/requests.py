@@ -318,6 +318,8 @@ def to_bytes(value: bytes | str, name: str = "value") -> bytes:
             return value.encode("utf-8", "surrogateescape")
         except UnicodeEncodeError as error:
             raise InvalidRequest(str(error), code="invalid_field_value") from error
+    if type(value) in _BYTE_BUFFERS:
+        return bytes(value)
     try:
         data = bytes(memoryview(value))
     except TypeError:
@@ -325,7 +327,7 @@ def to_bytes(value: bytes | str, name: str = "value") -> bytes:
         if value is None:
             kind = 'None; Cursus has no null values, so send b"" for an empty one'
         raise TypeError(f"{name} must be bytes or str, not {kind}") from None
-    if type(value) not in _BYTE_BUFFERS and is_scalar(value):
+    if is_scalar(value):
         warn_of_raw_bytes(name, type(value).__name__)
     return data
 

@@ -256,7 +256,8 @@ class RecordSender:
 
     async def run(self, parse: InputParser) -> int:
         """Send everything and return the exit code."""
-        from cursus.client import CursusError, OutcomeUnknown, RecordsLost
+        from cursus.client import CursusError, RecordsLost
+        from cursus.client.errors import is_outcome_unknown
 
         problem: Exception | None = None
         with handle_signals(self._on_signal):
@@ -279,7 +280,7 @@ class RecordSender:
         if isinstance(problem, CursusError):
             await add_suggestion(self._client, problem)
         unknown = problem.unknown if isinstance(problem, RecordsLost) else 0
-        if isinstance(problem, OutcomeUnknown):
+        if is_outcome_unknown(problem):
             unknown += 1
         self._report_early_end(f"error: {problem}", unknown)
         return EXIT_OUTCOME_UNKNOWN if unknown else EXIT_REFUSED

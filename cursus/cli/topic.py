@@ -157,19 +157,6 @@ async def _warn_of_access(client: Client, expected: Expectations) -> None:
         print_message(text)
 
 
-async def _find_topic(client: Client, name: str) -> TopicDefinition | None:
-    """Return the definition of a topic, or ``None`` if it does not exist.
-
-    The list of topics cannot be used for this, because it omits those that the client may not read.
-    """
-    from cursus.client import NotFound
-
-    try:
-        return await client.topic(name)
-    except NotFound:
-        return None
-
-
 @topic.command()
 @click.argument("name", required=False)
 @_definition_options
@@ -198,8 +185,10 @@ def create(
             warn_no_effect(f"--{option.replace('_', '-')}", "with --from; edit the file instead")
 
     async def work(client: Client) -> None:
+        from cursus.client.client import find_topic
+
         if name is not None:
-            if await _find_topic(client, name):
+            if await find_topic(client, name):
                 raise click.ClickException(f"{name} exists; change it with: cursus topic alter")
             created = await _define_topic(client, name, settings)
             print_change(created, as_json, describe_definition("Created", created))
@@ -213,6 +202,7 @@ def create(
 async def _create_from_file(client: Client, file: str) -> list[TopicDefinition]:
     """Create or alter the topics of an ``expected.json``."""
     from cursus.client import PermissionDenied
+    from cursus.client.client import find_topic
     from cursus.formats.recovery.expectations import decode
 
     expected = read_file(file, decode)
@@ -220,7 +210,7 @@ async def _create_from_file(client: Client, file: str) -> list[TopicDefinition]:
     created = []
     for item in expected.topics:
         with suppress(PermissionDenied):  # creating a topic needs no permission to read
-            if old := await _find_topic(client, item.topic):
+            if old := await find_topic(client, item.topic):
                 await _warn_of_growth(client, item.topic, old.partitions, item.partitions)
         created.append(await _define_topic(client, item.topic, item.definition()))
     return created

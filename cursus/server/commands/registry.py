@@ -209,7 +209,11 @@ _ENTRIES: Final = (
         arguments="optional",
     ),
     Entry(
-        Command.DESCRIBE, topics.describe, "Describe a topic with its partitions.", _READ, "topic"
+        Command.DESCRIBE,
+        topics.describe,
+        "Describe a topic with its partitions.",
+        _READ,
+        "topic [probe]",
     ),
     Entry(
         Command.INIT_PRODUCER_ID,
@@ -251,7 +255,7 @@ _ENTRIES: Final = (
         transactions.status,
         "Ask for the state of a transaction.",
         _TXN,
-        "transactional_id",
+        "transactional_id [probe]",
     ),
     Entry(
         Command.APPEND_STREAM,
@@ -311,7 +315,7 @@ _ENTRIES: Final = (
         topics.metadata,
         "Ask where the partitions of a topic are served.",
         _READ,
-        "topic",
+        "topic [probe]",
     ),
     Entry(
         Command.INTERNAL_BATCH,

@@ -117,7 +117,10 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_broker_slow_client_disconnects": "Clients that were disconnected, because their slow "
     "request or answer occupied memory that others needed.",
     "cursus_broker_commands": "Commands that were answered.",
-    "cursus_broker_command_errors": "Commands that were refused, by the code of the error.",
+    "cursus_broker_command_errors": (
+        "Commands that were refused, by the code of the error. A missing topic or transaction "
+        "does not count if the request has probe=true."
+    ),
     "cursus_broker_command_duration_seconds": "Time from a request to its answer.",
     "cursus_broker_publish_acknowledgements": "Answers to PUBLISH, by acks.",
     "cursus_broker_client_response_write_failures": "Answers that could not be sent.",

@@ -53,6 +53,7 @@ from cursus.server.context.responses import NO_RESPONSE, AfterDisk, Response, St
 from cursus.server.context.session import Session
 from cursus.server.network.connections import Clients
 from cursus.server.network.large_request import LargeRequest
+from cursus.wire.arguments import is_probe_miss
 from cursus.wire.compression import Compression
 from cursus.wire.connection import (
     Announced,
@@ -503,7 +504,7 @@ class Connection(asyncio.BufferedProtocol):
         now = self._last_active = self._loop.time()
         error_code = ""
         if isinstance(response, ErrorReply):
-            error_code = response.code
+            error_code = "" if is_probe_miss(request.payload, response.code) else response.code
             response = response_to_refusal(self._clients.services, self.session, request, response)
         self._clients.counters.count_command(request.command, error_code, now - pending.started)
         if pending.admitted_bytes:

@@ -24,6 +24,7 @@ _DELETE_GROUP: Final = (
     "A group cannot be deleted on its own. To read the records again, use a new group: "
     "`cursus consume TOPIC --group NEW`."
 )
+_TOPIC_CONFIG: Final = "Each setting has its own option, such as `--retention-hours 1d`."
 #: What to tell a user who has typed a command that this program does not have.
 _COMMAND_HINTS: Final = {
     **{
@@ -54,6 +55,13 @@ _OPTION_HINTS: Final = {
         "or `--from -N` for the last N records of each partition.",
         "--offset": "Use `--from N`.",
     },
+    "produce": {"--property": "For lines with keys, use `--key-separator :`."},
+    "topic create": {
+        "--config": _TOPIC_CONFIG,
+        "--if-not-exists": "To see whether the topic exists, run `cursus topic list`.",
+        "--replication-factor": "Leave it out, because a standalone broker keeps only 1 copy.",
+    },
+    "topic alter": {"--config": _TOPIC_CONFIG},
     "topic": {
         "--list": "Run `cursus topic list`.",
         "--create": "Run `cursus topic create NEW`.",

@@ -124,7 +124,7 @@ class AllLags:
     """The lags of all groups, and the reasons why some groups have no rows."""
 
     def __init__(self) -> None:
-        #: Each row begins with its group. The largest lag comes first, and an unknown lag last.
+        #: Each row begins with its group, and ends with ``group_lag``, the sum of its known lags.
         self.rows: list[_Row] = []
         #: False if a group that still exists has a lag that could not be read.
         self.is_complete = True
@@ -144,8 +144,12 @@ class AllLags:
         for status, group_rows in rows.items():
             if not group_rows:
                 self._omit(status.group_name, "the pattern matches no readable topic")
-            self.rows += [{"group": status.group_name, **row} for row in group_rows]
-        self.rows.sort(key=lambda row: 1 if row["lag"] is None else -row["lag"])
+            lags = [row["lag"] for row in group_rows if row["lag"] is not None]
+            total = sum(lags) if lags else None
+            self.rows += [
+                {"group": status.group_name, **row, "group_lag": total} for row in group_rows
+            ]
+        self.rows.sort(key=lambda row: (_rank(row["group_lag"]), row["group"], _rank(row["lag"])))
 
     async def _call_for_each(
         self, statuses: Sequence[GroupStatus], call: Callable[[GroupStatus], Awaitable[_Result]]
@@ -194,6 +198,11 @@ class AllLags:
                 f"warning: no lag is shown for {format_quantity(len(groups), 'group')} "
                 f"({join_first(sorted(groups))}), because {reason}"
             )
+
+
+def _rank(lag: int | None) -> int:
+    """Return a sort key that puts the largest lag first, and an unknown lag last."""
+    return 1 if lag is None else -lag
 
 
 def show_lags(rows: list[_Row]) -> None:

@@ -29,15 +29,27 @@ def list_lags(result):
 def test_the_largest_lag_comes_first(shop, cursus):
     assert cursus("offset", "get") == (
         0,
-        b"group\ttopic\tpartition\toffset\tend\tlag\tmember\trecord_lag\n"
-        b"stock\tcarts\t1\t2\t12\t10\t\t10\n"
-        b"default-group\tbills\t0\t0 or none\t5\t5\t\t5\n"
-        b"mail\tbills\t0\t2\t5\t3\t\t3\n"
-        b"stock\tcarts\t0\t0 or none\t0\t0\t\t0\n",
+        b"group\ttopic\tpartition\toffset\tend\tlag\tmember\trecord_lag\tgroup_lag\n"
+        b"stock\tcarts\t1\t2\t12\t10\t\t10\t10\n"
+        b"stock\tcarts\t0\t0 or none\t0\t0\t\t0\t10\n"
+        b"default-group\tbills\t0\t0 or none\t5\t5\t\t5\t5\n"
+        b"mail\tbills\t0\t2\t5\t3\t\t3\t3\n",
         "",
     )
     (row,) = cursus("offset", "get", "mail", "--json").json
-    assert cursus("offset", "get", "--json").json[2] == {"group": "mail", **row}
+    assert cursus("offset", "get", "--json").json[3] == {"group": "mail", **row, "group_lag": 3}
+
+
+def test_the_lags_of_a_group_add_up(shop, cursus):
+    cursus("topic", "create", "wide", "--partitions", "3")
+    for partition in "012":
+        cursus("produce", "wide", "--partition", partition, stdin=b"x\n" * 4)
+    cursus("group", "register", "spread", "wide")
+    rows = cursus("offset", "get", "--json").json
+    assert [(row["group"], row["lag"], row["group_lag"]) for row in rows[:4]] == [
+        *[("spread", 4, 12)] * 3,
+        ("stock", 10, 10),
+    ]
 
 
 def test_no_groups_and_an_empty_name(broker, cursus, monkeypatch):
@@ -107,7 +119,8 @@ def test_unknown_lags_come_last_and_their_warnings_are_limited(shop, broker, cur
             with sync.Consumer(client, "bills", group=f"ahead-{n}", commit=None) as consumer:
                 consumer.commit({0: 99})
     result = cursus("offset", "get", "--json")
-    assert [row["lag"] for row in result.json] == [10, 5, 3, 0, *[None] * 7]
+    assert [row["lag"] for row in result.json] == [10, 0, 5, 3, *[None] * 7]
+    assert result.json[-1]["group_lag"] is None
     assert result.err.count("commit 99 is beyond the end 5") == 5
     assert "2 more warnings not shown" in result.err
 

@@ -129,6 +129,23 @@ HABITS = [
         "topic create e --event-sourcing true",
     ),
     ("topic create --idempotent i", "`--idempotent true`", "topic create i --idempotent true"),
+    (
+        "topic create r --config retention.ms=86400000",
+        "`--retention-hours 1d`",
+        "topic create r --retention-hours 1d",
+    ),
+    (
+        "topic alter orders --config x=1",
+        "`--retention-hours 1d`",
+        "topic alter r --retention-hours 1d",
+    ),
+    ("topic create n --replication-factor 3", "Leave it out", "topic create n"),
+    ("topic create x --if-not-exists", "`cursus topic list`", None),
+    (
+        "produce orders --property parse.key=true",
+        "`--key-separator :`",
+        "produce orders --key-separator :",
+    ),
     ("topic --list", "`cursus topic list`", None),
     ("topic --create", "`cursus topic create NEW`", None),
     ("topic --describe", "`cursus topic describe TOPIC`", None),

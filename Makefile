@@ -1,5 +1,5 @@
 # Two commands do everything: `make demo` and `make test`.
-# Both set the project up first, in .venv inside this checkout.
+# Every target first installs what it needs, into .venv inside this checkout.
 
 PYTHON ?= python3
 VENV := .venv
@@ -7,14 +7,11 @@ BIN := $(VENV)/bin
 JOBS ?= 2
 # One more than the cores, because many tests wait for a process or a time-out.
 WORKERS ?= $(shell expr $(JOBS) + 1)
-# Without a wheel, pip would silently compile NumPy or DuckDB, which can take an hour.
-WHEELS = PIP_ONLY_BINARY=$${PIP_ONLY_BINARY:-:all:}
 # Newer Pythons warn if the path of their environment contains "..".
 CAMPAIGN = cd tests && "$(abspath $(BIN))/python"
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools)
 # TESTS="tests/wire tests/cli" runs all tests of these files, slow or not, with any of the targets.
 FAST = $(or $(TESTS),-m 'not slow')
-INSTALL = -m pip install --quiet --disable-pip-version-check
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 	found=$$($(PYTHON) --version 2>&1) || found='not found'; \
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
@@ -22,22 +19,35 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2
 
 .PHONY: setup demo browse test quick test-slow test-full next-datasette coverage mutants test-deps lint docs site fuzz incidents crash simulate programs soak survive bench dependencies clean
 
+# Two runs of pip must not change one environment at the same time.
+.NOTPARALLEL:
+
+# Everything that developers need.
 setup: $(VENV)/.ready
 
-$(VENV)/.ready: pyproject.toml constraints.txt
-	@$(CHECK_PYTHON)
-	@echo 'Installing into $(VENV); this takes about a minute, once.' >&2
-	@$(PYTHON) -m venv $(VENV)
-	@$(WHEELS) $(BIN)/python $(INSTALL) --constraint constraints.txt --editable '.[test]' || { \
-		echo 'If a package has no wheel for this Python, name an older one with PYTHON=,' >&2; \
-		echo 'or let pip compile the package with PIP_ONLY_BINARY=:none:' >&2; exit 1; }
+$(VENV)/.ready: pyproject.toml constraints.txt | $(BIN)/pip
+	@$(BIN)/python tools/install.py 'Cursus and all development tools' --editable '.[test]'
+	@touch $@ $(VENV)/.ready-for-demo $(VENV)/.ready-for-browse
+
+$(VENV)/.ready-for-demo: pyproject.toml constraints.txt | $(BIN)/pip
+	@$(BIN)/python tools/install.py 'Cursus and pytest' --editable . pytest
 	@touch $@
 
-demo: setup
+$(VENV)/.ready-for-browse: pyproject.toml constraints.txt | $(BIN)/pip
+	@$(BIN)/python tools/install.py 'Cursus and Datasette' --editable '.[serve]'
+	@touch $@
+
+# Only the first target creates the environment, so later ones need no PYTHON=.
+%/bin/pip:
+	@$(CHECK_PYTHON)
+	@echo 'Creating a virtual environment in $*.' >&2
+	@$(PYTHON) -m venv $*
+
+demo: $(VENV)/.ready-for-demo
 	@$(BIN)/python tools/demo.py
 
 # The same captures to click through: make browse CASE=offset-goes-backwards PORT=8002
-browse: setup
+browse: $(VENV)/.ready-for-browse
 	@$(BIN)/python tools/browse.py $(CASE) $(if $(PORT),--port $(PORT))
 
 # Ruff and mypy run beside the tests that are not slow, and print their result after them.
@@ -61,15 +71,15 @@ test-full: next-datasette lint
 
 # A pre-release of Datasette shows the pages too. If it cannot be installed, its test is skipped.
 next-datasette: setup
-	@test -d $(VENV)/next || $(WHEELS) $(BIN)/python $(INSTALL) --target $(VENV)/next \
-		datasette==1.0a41 || rm -rf $(VENV)/next
+	@test -d $(VENV)/next || $(BIN)/python -m pip install --quiet --disable-pip-version-check \
+		--only-binary :all: --target $(VENV)/next datasette==1.0a41 || rm -rf $(VENV)/next
 
 # Which lines `make quick` runs. There is no threshold, and a test that fails while it is traced
 # does not stop the report. The tracer slows every start of Python, so it has its own environment.
 coverage: TRACED := $(VENV)/traced
 coverage:
 	@$(MAKE) --no-print-directory setup VENV=$(TRACED)
-	@$(TRACED)/bin/python $(INSTALL) --constraint constraints.txt coverage
+	@$(TRACED)/bin/python tools/install.py 'the tracer' coverage
 	@$(TRACED)/bin/coverage erase
 	-@$(TRACED)/bin/coverage run -m pytest -n $(WORKERS) --dist worksteal $(FAST)
 	@$(TRACED)/bin/coverage combine --quiet
@@ -81,7 +91,7 @@ coverage:
 mutants: MUTATING := $(abspath $(VENV))/mutants
 mutants:
 	@$(MAKE) --no-print-directory setup VENV=$(MUTATING)
-	@$(MUTATING)/bin/python $(INSTALL) --constraint constraints.txt cosmic-ray coverage
+	@$(MUTATING)/bin/python tools/install.py 'Cosmic Ray' cosmic-ray coverage
 	@rm -rf build/mutants && mkdir -p build/mutants
 	@cp -a $(filter-out build,$(wildcard *)) build/mutants
 	@cd build/mutants && PYTHONPATH="$$PWD:$$PWD/tools" $(MUTATING)/bin/python -u -m mutants $(MUTANTS)
@@ -123,10 +133,8 @@ site: $(VENV)/site/.ready
 	@NO_MKDOCS_2_WARNING=1 $(VENV)/site/bin/mkdocs build
 	@echo "To read it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
-$(VENV)/site/.ready: constraints.txt
-	@$(CHECK_PYTHON)
-	@$(PYTHON) -m venv $(VENV)/site
-	@$(VENV)/site/bin/python $(INSTALL) --constraint constraints.txt mkdocs mkdocs-material
+$(VENV)/site/.ready: constraints.txt | $(VENV)/site/bin/pip
+	@$(VENV)/site/bin/python tools/install.py MkDocs mkdocs mkdocs-material
 	@touch $@
 
 # A million mutations of log directories, and a hundred thousand directories whose parts

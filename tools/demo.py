@@ -1,4 +1,4 @@
-"""Run the examples of the README on sample log directories, and then crash and restart a broker.
+"""Run the examples of the README in the same order, and also crash and restart their broker.
 
     python tools/demo.py                      run the demonstration, then remove all files
     python tools/demo.py --into DIR [NAME…]   unpack the samples into DIR and keep them
@@ -38,8 +38,22 @@ SAMPLES = {
     "legacy-august": "written by upstream Cursus in August 2026",
     "v010-clean": "written by upstream Cursus 0.1.0",
 }
-OFFSET_LOSSES = """inspect-db query shop.db --sql "
-    select group_name, partition, offset_before as lost_offset, cause from offset_losses\""""
+FURTHEST_BEHIND = """inspect-db query shop.db --sql "
+    select group_name, topic, sum(unread) as unread from consumer_lag
+    where committed_offset is not null group by 1, 2 order by unread desc limit 3\""""
+SEND_AND_READ = """python - <<'END'
+from cursus.client.sync import Client, Consumer, Producer
+
+with Client("{address}") as client:
+    client.create_topic("bills", partitions=1)
+    with Producer(client) as producer:
+        producer.send("bills", "42 EUR", key="alice")
+        producer.send("bills", "7 EUR", key="bob")
+    with Consumer(client, "bills", until="end") as bills:
+        for bill in bills:
+            print(bill.offset, bill.key, bill.value)
+END"""
+SERVE = "cursus serve --host 127.0.0.1 --log-dir captures/bills"
 #: The variables that commands inherit. Others, such as LOG_DIR or CURSUS_PROFILE, could point the
 #: demonstration at the user's own data or broker.
 INHERITED = ("HOME", "LANG", "LC_", "LD_", "NO_COLOR", "PYTHON", "TMPDIR")
@@ -118,6 +132,7 @@ class Shell:
         local = ("127.0.0.1", 0)
         with socket.create_server(local) as one, socket.create_server(local) as two:
             self._port, health = one.getsockname()[1], two.getsockname()[1]
+        self.address = f"127.0.0.1:{self._port}"
         self._where = where
         self._environment = {
             **{name: value for name, value in os.environ.items() if name.startswith(INHERITED)},
@@ -128,7 +143,7 @@ class Shell:
             "BROKER_PORT": str(self._port),
             "HEALTH_CHECK_PORT": str(health),
             "ENABLE_EXPORTER": "false",
-            "CURSUS_BROKER": f"127.0.0.1:{self._port}",
+            "CURSUS_BROKER": self.address,
         }
 
     def run(self, command: str, expected_status: int = 0) -> None:
@@ -142,10 +157,9 @@ class Shell:
 
     def serve(self) -> subprocess.Popen[bytes]:
         """Start a broker in the background, and wait until it accepts clients."""
-        print(bold("$ cursus serve --host 127.0.0.1 --log-dir logs 2> broker.log &"), flush=True)
-        words = ["cursus", "serve", "--host", "127.0.0.1", "--log-dir", "logs"]
+        print(bold(f"$ {SERVE} 2> captures/bills.log &"), flush=True)
         broker = subprocess.Popen(
-            words, cwd=self._where, env=self._environment, stderr=subprocess.DEVNULL
+            SERVE.split(), cwd=self._where, env=self._environment, stderr=subprocess.DEVNULL
         )
         while broker.poll() is None:
             with suppress(OSError):
@@ -156,15 +170,11 @@ class Shell:
 
 
 def show_inspector(shell: Shell) -> None:
-    """Run the examples of the README, in the same order."""
+    """Show the three uses of the inspector."""
     print_heading("Investigate with SQL")
-    explain("Load a sample into SQLite, and find the groups that have lost their offsets:")
+    explain("Load a sample into SQLite, and find the consumer groups that are furthest behind:")
     shell.run("inspect-db build captures/small-healthy -o shop.db")
-    shell.run(OFFSET_LOSSES)
-    explain(
-        "The groups `billing` and `reporting` were deleted and registered again, so they started "
-        "over. The same happened to `counter` when its topic was truncated."
-    )
+    shell.run(FURTHEST_BEHIND)
     print_heading("Browse the data")
     explain(
         "`inspect-db serve shop.db` shows the inventory of files, and the topics, groups and "
@@ -179,20 +189,17 @@ def show_inspector(shell: Shell) -> None:
     explain("Review the draft, and run it. Here, `sed` stands in for your editor:")
     shell.run("""sed -i 's/"DRAFT[^"]*"/"flipped length field"/' cases/flipped-bit/case.json""")
     shell.run("pytest --cursus-cases cases cases/flipped-bit")
-    print_heading("Diagnose and recover")
-    explain("A segment file has been deleted. Find out what is lost, and what to do next:")
-    shell.run("inspect-db verdict captures/damaged-missing-segment", expected_status=4)
 
 
 def show_broker(shell: Shell) -> None:
-    """Kill a broker between two reads of a consumer group."""
-    print_heading("Crash a broker")
-    explain("Start a broker, send two records, and let a consumer group read the first:")
+    """Send records from Python, and kill the broker between two reads of a consumer group."""
+    print_heading("Run a broker")
+    explain("Start a broker, here on a free port. Send two records, and read them back:")
     broker = shell.serve()
     try:
-        shell.run("cursus topic create bills --partitions 1 > /dev/null")
+        shell.run(SEND_AND_READ.format(address=shell.address))
+        explain("In a shell, let a consumer group read the first record, and commit its offset:")
         shell.run("cursus group register accounting bills")
-        shell.run("printf '42 EUR\\n7 EUR\\n' | cursus produce bills")
         shell.run("cursus consume bills --group accounting --commit --count 1")
         explain("Kill the broker and start it again. The group continues with the second record:")
         print(bold("$ kill -9 $!"), flush=True)
@@ -205,16 +212,24 @@ def show_broker(shell: Shell) -> None:
         broker.wait()
 
 
+def show_verdict(shell: Shell) -> None:
+    """Check the log directory of a broker that has crashed."""
+    print_heading("Diagnose and recover")
+    explain("This broker was killed while it was writing. Find out what is lost, and what to do:")
+    shell.run("inspect-db verdict captures/shop-killed", expected_status=3)
+
+
 def show() -> None:
     """Run the demonstration in a temporary directory."""
     print("Each sample in captures/ is a log directory, where a broker keeps all its data.")
     with tempfile.TemporaryDirectory(prefix="cursus-") as directory:
         captures = Path(directory, "captures")
         captures.mkdir()
-        build(["small-healthy", "damaged-length-bit-flip", "damaged-missing-segment"], captures)
+        build(["small-healthy", "damaged-length-bit-flip", "shop-killed"], captures)
         shell = Shell(captures.parent)
         show_inspector(shell)
         show_broker(shell)
+        show_verdict(shell)
     print_heading("What to try next")
     print(f"\n{NEXT_STEPS}")
 

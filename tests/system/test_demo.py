@@ -12,6 +12,8 @@ import demo
 import pytest
 from support.manual_examples import UNPACK, examples
 
+import cursus
+
 README = demo.ROOT / "README.md"
 
 
@@ -31,16 +33,23 @@ def test_the_demo_runs_the_readme_in_order_and_leaves_nothing_behind(tmp_path: P
     printed = result.stdout
 
     headings = re.findall(r"^(.+)\n=+$", printed, re.MULTILINE)
-    assert headings[:4] == re.findall(r"^## (.+)", README.read_text("utf-8"), re.MULTILINE)[:4]
-    assert headings[-1] == "What to try next"
-    blocks = "".join(block for block, _ in examples(README) if UNPACK not in block)
-    commands = re.findall(r"^\$ (.*(?:\n    select .*)?)", printed, re.MULTILINE)
-    assert "\n".join(commands).startswith(blocks)
+    sections = re.findall(r"^## (.+)", README.read_text("utf-8"), re.MULTILINE)
+    assert headings == [*sections[: sections.index("Limits")], "What to try next"]
+    rest = re.sub(r"127\.0\.0\.1:\d+", "localhost:9000", printed).replace("\n$ ", "\n")
+    lines = iter(rest.splitlines())
+    for block, _ in examples(README):
+        if UNPACK not in block:
+            assert all(line in lines for line in block.splitlines()), block
 
     before_crash, _, after_crash = printed.partition("$ kill -9")
     assert re.findall(r"^\d+ EUR$", before_crash, re.MULTILINE) == ["42 EUR"]
     assert re.findall(r"^\d+ EUR$", after_crash, re.MULTILINE) == ["7 EUR"]
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.smoke
+def test_the_status_line_of_the_readme_has_the_version() -> None:
+    assert f"**Status:** version {cursus.__version__}," in README.read_text("utf-8")
 
 
 def test_a_command_that_fails_ends_the_demo(tmp_path: Path) -> None:

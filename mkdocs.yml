@@ -32,6 +32,7 @@ nav:
       - docs/getting-started.md
       - Which group lost its offsets?: docs/tutorial.md
       - docs/shell.md
+      - docs/coming-from-kafka.md
   - How-to guides:
       - Investigate:
           - docs/questions.md

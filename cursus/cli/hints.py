@@ -1,7 +1,8 @@
 """Tell a user who has typed an unknown command or option what to type instead.
 
 The tasks of a recovery are spread over three programs, so this module knows which program has which
-command. It also knows the habits that people bring from Kafka's tools.
+command. It also knows the habits that people bring from Kafka's tools. Keep those hints in line
+with docs/coming-from-kafka.md.
 """
 
 from __future__ import annotations

@@ -73,6 +73,7 @@ nav:
       - Broker:
           - docs/configuration.md
           - docs/broker-reference.md
+          - docs/limits.md
           - docs/refusals.md
           - docs/protocol.md
           - docs/embedding.md

@@ -74,8 +74,7 @@ nav:
           - docs/configuration.md
           - docs/broker-reference.md
           - docs/limits.md
-          - docs/refusals.md
-          - docs/protocol.md
+          - docs/errors.md
           - docs/embedding.md
           - SECURITY.md
       - docs/api.md

@@ -76,7 +76,7 @@ def findings_page() -> str:
         "A *finding* is something that a command has noticed in a log directory, such as a torn\n"
         "record or a missing segment. Look up its code in the [index](#index) to see what it\n"
         "means and what to do. If a request or an argument was rejected, see\n"
-        "[Error codes](refusals.md) instead. The source of this page is\n"
+        "[Error codes](errors.md) instead. The source of this page is\n"
         "`cursus/catalogue/findings.txt`.\n",
         "A finding has a *severity* (how serious it is) and an *effect* (what a broker does\n"
         "about it). The worst effect decides the verdict. This page shows the usual effect of\n"
@@ -106,25 +106,76 @@ def findings_page() -> str:
     return "\n".join(lines)
 
 
-def refusals_page() -> str:
-    """The page of all error codes for rejected requests and arguments, grouped by subject."""
-    from cursus.catalogue import REFUSALS
+def errors_page() -> str:
+    """The page of all error codes, on which each code stands once."""
+    return "\n".join(
+        [
+            "# Error codes\n",
+            NOTE,
+            "Search this page for an error code to see why a request or an argument was rejected.\n"
+            "It lists the [responses of a broker](#responses-of-a-broker), the\n"
+            "[errors of the storage](#errors-of-the-storage), and\n"
+            "[protocol violations](#protocol-violations). Problems in a log directory are listed\n"
+            "in [Findings](findings.md), and some codes are on both pages.\n",
+            *_list_responses(),
+            *_list_refusals(),
+            *_list_violations(),
+        ]
+    )
 
-    lines = [
-        "# Error codes\n",
-        NOTE,
-        "This page explains why a request or an argument was rejected, and what to do about it.\n"
-        "Problems in a log directory are listed in [Findings](findings.md), and some codes are on\n"
-        "both pages. [Network protocol](protocol.md#error-codes) has the codes in a broker's\n"
-        "responses. The source of this page is `cursus/catalogue/refusals.txt`.\n",
-    ]
-    subject = ""
-    for entry in REFUSALS.values():
-        if entry.subject != subject:
-            subject = entry.subject
-            lines.append(f"## {subject.partition(':')[0]}\n")
-        lines.append(f"### `{entry.code}`\n\n{entry.meaning}\n\nWhat to do: {entry.action}\n")
-    return "\n".join(lines)
+
+def _list_responses() -> Iterator[str]:
+    from cursus.catalogue import REFUSALS
+    from cursus.wire.error_codes import ERROR_CODES, ErrorClass
+
+    yield "## Responses of a broker\n"
+    yield (
+        "A broker rejects a request with a code and a class. A client can retry the request only\n"
+        "after an error of the classes `routing` and `availability`. A code that the storage also\n"
+        "uses, such as [`topic_not_found`](#topic_not_found), is in the next section instead.\n"
+    )
+    for error_class in ErrorClass:
+        yield f"### {error_class.name.lower()}\n\n{error_class.advice}\n"
+        yield "| Code | Meaning |\n|---|---|"
+        for entry in ERROR_CODES.values():
+            if entry.error_class == error_class and entry.code not in REFUSALS:
+                yield f"| `{entry.code}` | {entry.meaning} |"
+        yield ""
+
+
+def _list_refusals() -> Iterator[str]:
+    from cursus.catalogue import REFUSALS
+    from cursus.wire.error_codes import ERROR_CODES
+
+    yield "## Errors of the storage\n"
+    yield (
+        "The broker's storage, the [embedded engine](embedding.md) and `cursus-storage` report\n"
+        "these codes. The source of this section is `cursus/catalogue/refusals.txt`.\n"
+    )
+    for subject, entries in groupby(REFUSALS.values(), key=lambda entry: entry.subject):
+        yield f"### {subject.partition(':')[0]}\n"
+        for entry in entries:
+            yield f"#### `{entry.code}`\n\n{entry.meaning}\n\nWhat to do: {entry.action}\n"
+            if response := ERROR_CODES.get(entry.code):
+                name = response.error_class.name.lower()
+                yield f"As a response of the class [`{name}`](#{name}): {response.meaning}\n"
+
+
+def _list_violations() -> Iterator[str]:
+    from cursus.wire.error_codes import ERROR_CODES
+    from cursus.wire.errors import VIOLATIONS
+
+    yield "## Protocol violations\n"
+    yield (
+        "A broker closes the connection without a response when a client does not follow\n"
+        "[the protocol](spec/wire-v2.md). Its log has the code. A publish batch that cannot be\n"
+        "decoded gets the response `batch_decode_failed`. A code that is also a response, such as\n"
+        "`invalid_acks`, is listed only above.\n"
+    )
+    yield "| Code | Meaning |\n|---|---|"
+    for code, meaning in VIOLATIONS.items():
+        if code not in ERROR_CODES:
+            yield f"| `{code}` | {meaning} |"
 
 
 def _walk_help(command: click.Command, path: list[str]) -> Iterator[tuple[str, str]]:
@@ -175,36 +226,6 @@ def commands_page() -> str:
         "`orphan archive --copy`. The usage text omits them, so that it matches upstream.\n",
         *command_lines,
     ]
-    return "\n".join(lines)
-
-
-def protocol_page() -> str:
-    """The page with all error codes of the protocol."""
-    from cursus.wire.error_codes import ERROR_CODES, ErrorClass
-    from cursus.wire.errors import VIOLATIONS
-
-    lines = [
-        "# Network protocol\n",
-        NOTE,
-        "This page lists the errors of Wire v2. The [specification](spec/wire-v2.md) has the byte\n"
-        "layouts, and the [broker reference](broker-reference.md) has the commands.\n",
-        "## Error codes\n",
-        "A broker rejects a request with one of these codes. A client can retry the request only\n"
-        "after an error of the classes `routing` and `availability`.\n",
-    ]
-    for error_class in ErrorClass:
-        entries = [entry for entry in ERROR_CODES.values() if entry.error_class == error_class]
-        lines.append(f"### {error_class.name.lower()}\n\n{error_class.advice}\n")
-        lines.append("| Code | Meaning |\n|---|---|")
-        lines += [f"| `{entry.code}` | {entry.meaning} |" for entry in entries]
-        lines.append("")
-    lines.append(
-        "## Violations\n\nA broker closes the connection without a response when a client does\n"
-        "not follow the protocol. Its log has the code. A publish batch that cannot be decoded\n"
-        "gets the response `batch_decode_failed`.\n"
-    )
-    lines.append("| Code | Meaning |\n|---|---|")
-    lines += [f"| `{code}` | {meaning} |" for code, meaning in VIOLATIONS.items()]
     return "\n".join(lines)
 
 
@@ -282,7 +303,8 @@ def broker_page() -> str:
         "The broker reports such a key or variable in its log when it starts.\n",
         "## Commands\n",
         "Fields in brackets are optional. With `enable_sasl`, a client needs every permission in\n"
-        "the table. [Network protocol](protocol.md) lists the error codes.\n",
+        "the table. The [specification](spec/wire-v2.md) has the byte layouts of the protocol,\n"
+        "and the [error codes](errors.md) have their own page.\n",
         "| Command | Fields | Permissions | What it does |\n|---|---|---|---|",
     ]
     for command, entry in sorted(COMMANDS.items(), key=lambda item: item[0].name):
@@ -305,9 +327,8 @@ def pages() -> dict[str, Callable[[], str]]:
     """The name of each generated page, and the function that returns its text."""
     generators: dict[str, Callable[[], str]] = {
         "findings.md": findings_page,
-        "refusals.md": refusals_page,
+        "errors.md": errors_page,
         "commands.md": commands_page,
-        "protocol.md": protocol_page,
         "broker-reference.md": broker_page,
     }
     import api_reference

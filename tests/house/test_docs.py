@@ -20,6 +20,8 @@ from cursus.findings import Lost, finding
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.startup import plan
 from cursus.storage.log_settings import LogSettings
+from cursus.wire.error_codes import ERROR_CODES
+from cursus.wire.errors import VIOLATIONS
 from inspect_db.incident.verdict import (
     action_json,
     finding_json,
@@ -51,11 +53,17 @@ def test_generated_pages_are_up_to_date() -> None:
 def test_every_code_is_documented_and_says_what_to_do(
     table: dict[str, FindingCode | Refusal],
 ) -> None:
-    page = (ROOT / "docs" / f"{'findings' if table is FINDINGS else 'refusals'}.md").read_text()
+    page = (ROOT / "docs" / f"{'findings' if table is FINDINGS else 'errors'}.md").read_text()
     for code, entry in table.items():
         assert f"### `{code}`\n" in page
         assert entry.meaning
         assert entry.action
+
+
+def test_the_page_of_errors_has_each_code_once() -> None:
+    page = (ROOT / "docs" / "errors.md").read_text("utf-8")
+    listed = re.findall(r"^(?:\||#+) `(\w+)`", page, re.M)
+    assert sorted(listed) == sorted({*ERROR_CODES, *REFUSALS, *VIOLATIONS})
 
 
 @pytest.mark.parametrize("name", ["findings.txt", "refusals.txt"])

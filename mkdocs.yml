@@ -29,6 +29,7 @@ markdown_extensions:
 nav:
   - Tutorials:
       - Overview: README.md
+      - docs/installation.md
       - docs/getting-started.md
       - Which group lost its offsets?: docs/tutorial.md
       - docs/shell.md

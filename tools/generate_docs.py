@@ -279,14 +279,15 @@ def broker_page() -> str:
         "## Settings\n",
         "A configuration file has one key for each setting. Environment variables override the\n"
         "file, and the file overrides options of the command line.\n",
-        "| Key | Default | Option | Variable | Meaning |\n|---|---|---|---|---|",
+        "| Key, option and variable | Default | Meaning |\n|---|---|---|",
     ]
     for key, setting in SETTINGS.items():
         default = str(setting.default).lower() if isinstance(setting.default, bool) else None
         shown = default or str(setting.default) if setting.default not in {"", ()} else ""
-        names = [f"`{name}`" if name else "" for name in (shown, setting.flag, setting.variable)]
+        # The three names share a cell, because side by side they leave no space for the meaning.
+        names = [f"**`{key}`**", *(f"`{n}`" for n in (setting.flag, setting.variable) if n)]
         meaning = setting.meaning.replace("|", "\\|")
-        lines.append(f"| `{key}` | {' | '.join(names)} | {meaning} |")
+        lines.append(f"| {' <br>'.join(names)} | {shown and f'`{shown}`'} | {meaning} |")
     keys = ", ".join(f"`{name}`" for name in sorted(WITHOUT_EFFECT))
     variables = ", ".join(f"`{name}`" for name in VARIABLES_WITHOUT_EFFECT)
     lines += [

@@ -6,6 +6,7 @@ With the same layout, every link works unchanged, both in the site and as plain 
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
@@ -16,6 +17,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PUBLISHED = ("*.md", "LICENSE", "deploy/*", "docs/**/*.md", "docs/images/*", "docs/examples/*.py")
 #: The pages that a search should find first: what a word means, and what to do about it.
 BOOSTS = {"docs/glossary.md": 4, "docs/runbook.md": 2}
+_CODE = re.compile(r"(?<=<code>)[^<]+")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -35,3 +37,12 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     boost = 0.2 if name.startswith("docs/spec/") else BOOSTS.get(name, 1)
     page.meta["search"] = {"boost": boost}
     return markdown
+
+
+def on_page_content(html: str, **_: object) -> str:
+    """Let code in a table wrap only at spaces. The theme breaks names anywhere to fit a column."""
+    return re.sub(r"<td>.*?</td>", lambda cell: _CODE.sub(_keep_words_whole, cell[0]), html)
+
+
+def _keep_words_whole(code: re.Match[str]) -> str:
+    return re.sub(r"\S+", r'<span style="white-space: nowrap">\g<0></span>', code[0])

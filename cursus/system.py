@@ -24,6 +24,14 @@ if UNIX:
     import fcntl
     import resource
 
+# A portable build of Python, such as conda's, lacks these flags if it was compiled with an old C
+# library. The kernel has them nevertheless, so the defaults are the values of Linux.
+SEEK_DATA: Final[int] = getattr(os, "SEEK_DATA", 3)
+SEEK_HOLE: Final[int] = getattr(os, "SEEK_HOLE", 4)
+#: Only Linux has these two.
+O_PATH: Final[int] = getattr(os, "O_PATH", 0o10000000)
+O_TMPFILE: Final[int] = getattr(os, "O_TMPFILE", 0o20000000 | getattr(os, "O_DIRECTORY", 0))
+
 #: On macOS, ``fsync`` leaves the data in the cache of the drive. Only this request empties it.
 _FULL_FSYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None) if UNIX else None
 #: How a file system, such as an SMB share, says that it does not know the request.

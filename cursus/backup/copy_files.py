@@ -29,7 +29,7 @@ from cursus.host.threads import FileThreads
 from cursus.layout import FileKind
 from cursus.storage.disk.durable import FILE_MODE, FileStatus, ReadableFile
 from cursus.storage.errors import reason
-from cursus.system import sync_to_disk
+from cursus.system import SEEK_DATA, SEEK_HOLE, sync_to_disk
 
 _CHUNK_BYTES: Final = 1 << 20
 #: Some threads compute checksums while others wait for an fsync.
@@ -110,8 +110,8 @@ def _data_ranges(descriptor: int, size: int) -> Iterator[tuple[int, int]]:
     end = 0
     while end < size:
         try:
-            start = os.lseek(descriptor, end, os.SEEK_DATA)
-            end = min(os.lseek(descriptor, start, os.SEEK_HOLE), size)
+            start = os.lseek(descriptor, end, SEEK_DATA)
+            end = min(os.lseek(descriptor, start, SEEK_HOLE), size)
         except OSError as error:
             if error.errno == errno.ENXIO and os.fstat(descriptor).st_size >= size:
                 return

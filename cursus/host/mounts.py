@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
+
+from cursus.system import O_PATH
 
 #: The kinds of storage that are not persistent. The words complete "The directory is ...".
 Volatile = Literal["in memory", "in the container's own layer"]
@@ -40,8 +43,10 @@ def _find_mount(path: str) -> _Mount | None:
 
     The lookup uses the mount ID, because a later mount can hide one with a longer path.
     """
-    with suppress(AttributeError, OSError):  # only Linux has ``O_PATH``
-        descriptor = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    if sys.platform != "linux":
+        return None
+    with suppress(OSError):
+        descriptor = os.open(path, O_PATH | os.O_CLOEXEC)
         try:
             with open(f"/proc/self/fdinfo/{descriptor}", "rb") as fdinfo:
                 mount_ids = re.findall(rb"mnt_id:\s*(\d+)", fdinfo.read())

@@ -36,6 +36,7 @@ from cursus.console.display import safe_text
 from cursus.storage.disk.cut import Cut, CutLostError
 from cursus.storage.disk.durable import FILE_MODE
 from cursus.storage.errors import StoreError, reason
+from cursus.system import O_TMPFILE
 
 log = logging.getLogger("cursus.server.cuts")
 
@@ -204,4 +205,4 @@ def _create_anonymous_file(log_dir: str) -> BinaryIO:
     for folder in ("/dev/shm", None):
         with suppress(OSError):
             return tempfile.TemporaryFile(dir=folder)
-    return open(os.open(log_dir, os.O_TMPFILE | os.O_RDWR, FILE_MODE), "w+b")
+    return open(os.open(log_dir, O_TMPFILE | os.O_RDWR, FILE_MODE), "w+b")

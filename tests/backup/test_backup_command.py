@@ -33,6 +33,7 @@ from cursus.replay.verdict_text import summarize_findings
 from cursus.server import backup_endpoint
 from cursus.storage.disk.cut import CutLostError
 from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
+from cursus.system import O_TMPFILE
 from inspect_db.cli.program import run
 
 LOG = f"rides/{layout.segment_log(0, 0)}"
@@ -430,7 +431,7 @@ def test_a_kept_file_needs_no_temporary_folder(tmp_path, monkeypatch) -> None:
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr(tempfile, "TemporaryFile", read_only)
     try:
-        os.close(os.open(tmp_path, os.O_TMPFILE | os.O_RDWR))
+        os.close(os.open(tmp_path, O_TMPFILE | os.O_RDWR))
     except OSError:
         pytest.skip("this file system has no files without a name")
     with backup_endpoint._as_file(b"kept", str(tmp_path)) as file:

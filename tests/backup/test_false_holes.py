@@ -16,6 +16,7 @@ from cursus.backup import trees
 from cursus.backup.staging import back_up
 from cursus.cli import storage
 from cursus.evidence.fs.files import open_file
+from cursus.system import SEEK_DATA, SEEK_HOLE
 from inspect_db.cli.program import run
 
 __all__ = ["here", "made"]
@@ -26,9 +27,9 @@ def false_holes(monkeypatch):
     real = os.lseek
 
     def lseek(descriptor, position, how):
-        if how == os.SEEK_DATA:
+        if how == SEEK_DATA:
             raise OSError(errno.ENXIO, os.strerror(errno.ENXIO))
-        return real(descriptor, position, os.SEEK_SET if how == os.SEEK_HOLE else how)
+        return real(descriptor, position, os.SEEK_SET if how == SEEK_HOLE else how)
 
     monkeypatch.setattr(os, "lseek", lseek)
     monkeypatch.setattr(trees, "can_rename", lambda *_: False)

@@ -162,3 +162,31 @@ def test_a_refused_limit_of_open_files_is_halved(most, expected, monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
     monkeypatch.setattr(resource, "setrlimit", set_limit)
     assert system.raise_descriptor_limit(65_536) == limits[-1][0] == expected
+
+
+#: What conda's Python 3.11.0 lacks, because it was built with an old C library.
+PORTABLE_BUILD = """
+import os
+del os.SEEK_DATA, os.SEEK_HOLE, os.O_PATH, os.O_TMPFILE, os.memfd_create, os.copy_file_range
+
+import inspect_db
+from cursus import system
+from cursus.backup.staging import back_up
+from cursus.host.mounts import find_volatile_storage
+
+back_up("logs", "backup")
+inspect_db.build("backup", "a.db", jobs=1)
+with inspect_db.open("a.db") as database:
+    print(database.sql("select count(*) from records where topic = 'parcels'").rows)
+print(find_volatile_storage("/dev/shm") is not None)
+print(system.SEEK_DATA, system.SEEK_HOLE, system.O_PATH, system.O_TMPFILE)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(os, "copy_file_range"), reason="this is such a build already")
+def test_a_portable_build_of_python_on_linux_loses_no_feature(project):
+    words = [sys.executable, "-c", PORTABLE_BUILD]
+    done = subprocess.run(words, cwd=project, capture_output=True, text=True, check=False)
+    flags = f"{os.SEEK_DATA} {os.SEEK_HOLE} {os.O_PATH} {os.O_TMPFILE}"
+    assert done.stdout.splitlines() == ["[(4,)]", "True", flags], done.stderr

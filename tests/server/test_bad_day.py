@@ -41,6 +41,8 @@ class Served:
         return [event["message"] for event in events if event["level"] in levels]
 
     def limit(self, descriptors: int) -> None:
+        if not hasattr(resource, "prlimit"):
+            pytest.skip("this build of Python has no prlimit")
         hard = resource.prlimit(self.process.pid, resource.RLIMIT_NOFILE)[1]
         resource.prlimit(self.process.pid, resource.RLIMIT_NOFILE, (descriptors, hard))
 

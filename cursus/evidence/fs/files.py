@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from cursus import layout
 from cursus.console import progress
-from cursus.system import UNIX
+from cursus.system import SEEK_DATA, UNIX
 
 if TYPE_CHECKING:
     from cursus.replay.interfaces import EntryType
@@ -135,7 +135,7 @@ class EvidenceFile:
     def skip_reported_hole(self, position: int) -> int:
         """Like :meth:`data_from`, but trust every hole that the file system reports."""
         try:
-            return min(os.lseek(self._fd, position, os.SEEK_DATA), self.size)
+            return min(os.lseek(self._fd, position, SEEK_DATA), self.size)
         except OSError as error:
             # ENXIO means that only a hole follows, or that the file has become shorter.
             only_hole_follows = error.errno == errno.ENXIO and self.stat().st_size >= self.size

@@ -80,7 +80,8 @@ class Installed:
         self._log_dir = scratch / "log_dir"
         self._database = str(scratch / "sample.db")
         with tarfile.open(SAMPLE) as archive:
-            archive.extractall(scratch / "unpacked", filter="data")
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4
+            archive.extractall(scratch / "unpacked")
         next((scratch / "unpacked").rglob("__consumer_offsets")).parent.rename(self._log_dir)
         _inspect_db("build", str(self._log_dir), "-o", self._database, "--jobs", "1")
 

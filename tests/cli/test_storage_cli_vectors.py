@@ -10,12 +10,12 @@ import re
 import signal
 import subprocess
 import sys
-import tarfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.archives import unpack_tar
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
@@ -79,8 +79,7 @@ def build_tree(tree: list[dict[str, str]], root: Path) -> Path:
 
 def unpack(folder: Path, target: Path) -> Path:
     """The log directory of a capture."""
-    with tarfile.open(folder / "log_dir.tar.xz") as packed:
-        packed.extractall(target, filter="data")
+    unpack_tar(folder / "log_dir.tar.xz", target)
     return target / "log_dir"
 
 

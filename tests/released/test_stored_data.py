@@ -6,11 +6,11 @@ The tests of all fixtures hold each ``fixtures/written-by-*`` to its ``case.json
 import json
 import shutil
 import subprocess
-import tarfile
 from pathlib import Path
 
 import pytest
 from server.running import RunningBroker
+from support.archives import unpack_tar
 from support.warm_commands import warm_commands
 
 import inspect_db
@@ -123,8 +123,7 @@ def test_a_salvage_restores_and_what_it_lacks_is_named(release, expect, tmp_path
 
 @releases_with("exports.tar.xz")
 def test_an_export_is_queried_beside_a_new_one(release, tmp_path):
-    with tarfile.open(HERE / release / "exports.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack_tar(HERE / release / "exports.tar.xz", tmp_path)
     program, exports = warm_commands() / "inspect-db", tmp_path / "exports"
     log_dir = fixtures.materialise(written_by(release), tmp_path / "again")
     subprocess.run([program, "export", log_dir, "-o", exports, "--broker", "node2"], check=True)
@@ -143,8 +142,7 @@ def test_an_export_is_queried_beside_a_new_one(release, tmp_path):
 
 @releases_with("backup.tar.xz")
 def test_the_checksum_list_of_a_backup_still_guards_it(release, tmp_path):
-    with tarfile.open(HERE / release / "backup.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack_tar(HERE / release / "backup.tar.xz", tmp_path)
     program, backup = warm_commands() / "cursus-storage", tmp_path / "backup"
     command = [program, "backup", "validate", "--log-dir", backup]
     assert subprocess.run(command, capture_output=True, check=False).returncode == 0
@@ -155,8 +153,7 @@ def test_the_checksum_list_of_a_backup_still_guards_it(release, tmp_path):
 
 @releases_with("recovery.tar.xz")
 def test_a_recovery_has_its_report_and_goes_into_service(release, tmp_path):
-    with tarfile.open(HERE / release / "recovery.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack_tar(HERE / release / "recovery.tar.xz", tmp_path)
     report = result.decode((tmp_path / "recovery/new-report.json").read_bytes())
     assert (report.complete, report.records) == (True, 5)
     (tmp_path / "logs").mkdir()

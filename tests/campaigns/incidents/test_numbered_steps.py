@@ -3,9 +3,9 @@
 import json
 import os
 import re
-import shutil
 
 import pytest
+from support.archives import unpack_tar
 
 from campaigns.incidents import step_invariants
 from campaigns.incidents.advice import history
@@ -76,7 +76,7 @@ def test_a_segment_that_was_deleted_to_free_space_comes_back(tmp_path):
     scenario, operator = inject_fault("delete_oldest", tmp_path, day=2)
     (backup,) = operator.backups
     if not backup.is_dir():
-        shutil.unpack_archive(backup, tmp_path / "unpacked", filter="data")
+        unpack_tar(backup, tmp_path / "unpacked")
         operator.backups = [backup := (tmp_path / "unpacked/logs").rename(tmp_path / "backup")]
     for path in operator.logs.rglob("*"):  # a backup keeps the times
         os.utime(backup / path.relative_to(operator.logs), ns=(path.stat().st_mtime_ns,) * 2)

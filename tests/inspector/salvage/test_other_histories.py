@@ -2,11 +2,11 @@
 
 import json
 import shutil
-import tarfile
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from support.archives import unpack_tar
 from support.rides import copy, verdict_document
 from support.tellers import Teller, cut_unnoticed, list_frames, run_teller, zero_frames
 
@@ -262,8 +262,7 @@ def test_the_journal_of_an_abandoned_branch_changes_nothing(name, abandoned, log
 @pytest.fixture
 def started_by_0_9_0(tmp_path):
     """Five transfers were made, and debits/0 was cut. Then 0.9.0 started, and made one more."""
-    with tarfile.open(Path(__file__).parents[2] / "released/0.9.0/restarted.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack_tar(Path(__file__).parents[2] / "released/0.9.0/restarted.tar.xz", tmp_path)
     return tmp_path
 
 

@@ -33,10 +33,9 @@ SHOWN = "/srv/cursus"
 COLUMNS = 100
 ELLIPSIS = re.compile(r"^\[….*\]$")
 LINKED = ("tools", "fixtures", "docs")
-#: `make setup` has installed what runs this test. After a block, the shell waits for a broker that
-#: the block started, and prints a mark and the exit status.
+#: After a block, the shell prints a mark and the exit status, and waits for a broker that the block
+#: started.
 BEGIN = """
-make() { [ "$1" = setup ]; }
 end_of_block() {
     printf '\\036%s\\036' $?
     while [ -n "$(jobs -r)" ] && ! (: < "/dev/tcp/127.0.0.1/$BROKER_PORT") 2> /dev/null; do

@@ -41,6 +41,9 @@ def show_progress(lines: Iterable[str]) -> str:
         elif line.startswith("Installing collected packages"):
             show("\n" * bool(column) + "  Unpacking and compiling, which takes longest.\n")
             column = 0
+        elif line.startswith("WARNING: Retrying"):  # without a network, pip waits for minutes
+            show("\n" * bool(column) + line)
+            column = 0
     show("\n" * bool(column))
     return output
 
@@ -54,6 +57,7 @@ def install(description: str, arguments: Sequence[str]) -> int:
         # Without a wheel, pip would silently compile NumPy or DuckDB, which can take an hour.
         env={"PIP_ONLY_BINARY": ":all:", **os.environ},
         stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
         text=True,
         errors="replace",
     ) as pip:

@@ -1,0 +1,70 @@
+"""Each target of the Makefile installs only what it needs, and shows the progress."""
+
+import os
+import re
+import subprocess
+import sys
+
+import install
+import pytest
+from demo import ROOT
+
+
+def plan_installations(target, venv):
+    """Return the arguments that `make TARGET` would give to pip."""
+    words = ["make", "--dry-run", target, f"VENV={venv}"]
+    environment = {"PATH": os.environ["PATH"]}  # without the options of the make that runs this
+    done = subprocess.run(
+        words, cwd=ROOT, env=environment, capture_output=True, text=True, check=True
+    )
+    return re.findall(r"tools/install\.py '.*?' (.*)", done.stdout), done.stdout
+
+
+@pytest.mark.parametrize(
+    ("target", "packages"),
+    [
+        ("demo", ". pytest"),
+        ("browse", "'.[serve]'"),
+        ("setup", "'.[test]'"),
+        ("quick", "'.[test]'"),
+    ],
+)
+def test_a_target_installs_only_what_it_uses(target, packages, tmp_path):
+    assert plan_installations(target, tmp_path)[0] == [f"--editable {packages}"]
+
+
+def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
+    (tmp_path / "bin").mkdir()
+    for name in ("bin/pip", ".ready-for-demo"):
+        (tmp_path / name).touch()
+    assert plan_installations("demo", tmp_path)[0] == []
+    installed, commands = plan_installations("quick", tmp_path)
+    assert installed == ["--editable '.[test]'"]
+    assert "-m venv" not in commands
+
+
+def test_the_progress_names_each_package_and_a_missing_network(capsys):
+    install.show_progress(
+        [
+            "Collecting apsw>=3.45 (from cursus-storage==0.14.0)\n",
+            "  Downloading apsw-3.54.1.0-cp311-cp311-manylinux_2_28_x86_64.whl (6.0 MB)\n",
+            "Collecting backports.zstd>=1.0\n",
+            "WARNING: Retrying (Retry(total=4)) after connection broken\n",
+            "Collecting click\n",
+            "Installing collected packages: click, backports.zstd, apsw\n",
+        ]
+    )
+    assert capsys.readouterr().err.splitlines() == [
+        "  Fetching apsw backports.zstd",
+        "WARNING: Retrying (Retry(total=4)) after connection broken",
+        "  Fetching click",
+        "  Unpacking and compiling, which takes longest.",
+    ]
+
+
+def test_a_failed_installation_shows_the_reason_of_pip():
+    words = [sys.executable, install.__file__, "a toy", "--no-index", "no-such-toy"]
+    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "No matching distribution found for no-such-toy" in done.stderr
+    assert "Pip could not install a toy" in done.stderr

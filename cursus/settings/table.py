@@ -24,8 +24,6 @@ Correction = Callable[[Any, Any], Any]
 #: The key under which a field of :class:`Config` has its description in its metadata.
 _METADATA_KEY: Final = "setting"
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
-#: Unused here, but programs can import it through the released path ``cursus.server.settings``.
-COMPRESSIONS: Final = ("none", "gzip", "snappy", "lz4")
 
 
 class ConfigError(ValueError):

@@ -24,6 +24,16 @@ def test_a_segment_expires_only_above_a_positive_limit(hours, max_bytes, age, ex
 
 
 @pytest.mark.parametrize(
+    ("written_hours", "expired"), [([0, 0, 3, 3], 2), ([0, 3, 0, 3], 1), ([3, 0, 0, 3], 0)]
+)
+def test_retention_stops_at_the_first_segment_that_has_not_expired(written_hours, expired):
+    segments = [Segment(100, written_ns=hours * HOUR) for hours in written_hours]
+    assert (
+        count_expired(LogSettings(log_retention_hours=1), "orders", segments, 3 * HOUR) == expired
+    )
+
+
+@pytest.mark.parametrize(
     ("roll_ms", "size", "age", "due"),
     [(1, 1, 10**6, True), (1, 1, 10**6 - 1, False), (1, 0, HOUR, False), (0, 1, HOUR, False)],
 )

@@ -17,6 +17,14 @@ def test_a_marker_counts_only_below_the_high_watermark(hwm, last_stable_offset):
     assert stable == last_stable_offset
 
 
+@pytest.mark.parametrize(("offset", "visible"), [(4, False), (5, True), (6, True)])
+def test_records_of_a_commit_since_startup_are_visible_from_its_first_offset(offset, visible):
+    visibility = Visibility(TransactionIndex("orders", 0))
+    record = Record(offset=offset, transactional_id=b"pay", transaction_state=b"open")
+    visibility.track_records([record, record, commit_marker("pay", 0, "orders", 0)], first=5)
+    assert visibility.is_record_visible(record, lambda *_: None, hwm=8) == visible
+
+
 @pytest.mark.parametrize(
     ("marker", "state", "blocked"),
     [

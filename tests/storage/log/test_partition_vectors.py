@@ -138,7 +138,7 @@ def truncate(store: BlockingLog, case: dict[str, Any], log_dir: Path) -> None:
             store.truncate(expected["truncate_to"])
         assert refused.value.code == expected["error_code"]
         assert (store.segments, store.leo) == before
-    assert store.leo == store.hwm == store.hwm == expected["next_offset"]
+    assert store.leo == store.hwm == expected["next_offset"]
     assert list(store.segments) == expected["segments"]
 
 

@@ -7,7 +7,7 @@ of each campaign and matrix, and ``--full-size`` runs all of it. ::
     @pytest.mark.smoke              not slow, although it is in one of the SLOW_FOLDERS
     @pytest.mark.sample(every=3)    one case in three, and no large fixture
     @pytest.mark.full_size          not in the sample
-    size(8, 40)                     a fixture: the first number in the sample, else the second
+    size(8, 40)                     a fixture: the first value in the sample, else the second
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ import zlib
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 import pytest
 
+T = TypeVar("T")
 #: Fixtures that take ten times as long as the others.
 LARGE = ("shop-", "manifest-ten-thousand")
 SLOW_FOLDERS = [Path(__file__).resolve().parents[1] / name for name in ("campaigns", "system")]
@@ -57,5 +59,5 @@ def _is_in_sample(item: pytest.Item, cases: Counter[str]) -> bool:
 
 
 @pytest.fixture(scope="session")
-def size(pytestconfig: pytest.Config) -> Callable[[int, int], int]:
+def size(pytestconfig: pytest.Config) -> Callable[[T, T], T]:
     return lambda sample, full: full if pytestconfig.getoption("--full-size") else sample

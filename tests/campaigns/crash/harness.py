@@ -37,6 +37,7 @@ from campaigns.crash.memory import ROOT, Event, Leaf, MemoryFileSystem, Tree, re
 from campaigns.crash.model import Disk, State, crash_states, fingerprint
 from campaigns.crash.operations import INTERNAL_TAIL, NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
 from campaigns.crash.recording import NOON, SETTINGS, Recording, Wrap, machine
+from campaigns.crash.sample import Sampler
 from campaigns.crash.world import Fact, Group, RecoveredWorld, Topic, difference, record_content
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -145,7 +146,8 @@ class Examination:
     """Checks the invariants on the crash states of one recording.
 
     ``wrap`` is how a broken engine is made for the starts too. ``nested``: how
-    many starts that changed something are crashed into themselves.
+    many starts that changed something are crashed into themselves. ``startup_sampler``
+    chooses the states of a crash during a start; without it, all of them are checked.
     """
 
     def __init__(
@@ -154,6 +156,7 @@ class Examination:
         *,
         wrap: Wrap = lambda system: system,
         nested: int = 0,
+        startup_sampler: Sampler | None = None,
         real_remedies: int = 3,
         stop_at: int | None = None,
     ) -> None:
@@ -161,6 +164,7 @@ class Examination:
         self.report = Report()
         self._wrap = wrap
         self._nested = nested
+        self._startup_sampler = startup_sampler
         self._real_remedies = real_remedies
         self._stop_at = stop_at
         self._also_refuses = frozenset[str]()
@@ -305,7 +309,10 @@ class Examination:
         self.inside(actions)
         if disk is None:
             disk = Disk(MemoryFileSystem(state.tree).root)
-        states = crash_states(trace, seed=7, disk=disk, tears=1, mixtures=1)
+        if self._startup_sampler is None:
+            states = crash_states(trace, seed=7, disk=disk, tears=1, mixtures=1)
+        else:
+            states = self._startup_sampler.choose_states(trace, disk)
         seen = {fingerprint(state.tree)}
         for inner in states:
             if fingerprint(inner.tree) not in seen:

@@ -41,7 +41,7 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Final
 
@@ -51,6 +51,8 @@ from campaigns.crash.memory import ROOT_INODE, Directory, Event, Leaf, Tree
 LONG: Final = 8
 #: Pending name operations of one directory whose subsets are all tried.
 ALL_SUBSETS: Final = 4
+#: Each path of a tree with its bytes, or with ``None`` for a directory.
+Contents = frozenset[tuple[str, bytes | None]]
 
 
 @dataclass(slots=True)
@@ -223,6 +225,29 @@ class Disk:
         rng.shuffle(choices)
         yield from map(self._tree, choices)
 
+    def list_losable(self) -> list[Event]:
+        """The first pending operation of each file, and each pending operation on a name."""
+        firsts = [file.pending[0] for file in self.files.values() if file.pending]
+        return firsts + [event for it in self.directories.values() for event in it.pending]
+
+    def tree_without(self, lost: Event | None) -> Tree:
+        """The tree that keeps all but one of :meth:`list_losable`.
+
+        A file loses its later operations too. Of a lost write, almost half stays.
+        """
+        files = {number: file.kept[-1] for number, file in self.files.items() if file.pending}
+        if lost is not None and lost.inode in files:
+            files[lost.inode] = durable = self.files[lost.inode].durable
+            if lost.kind == "write":
+                half = replace(lost, data=lost.data[: (len(lost.data) - 1) // 2])
+                files[lost.inode] = _apply(durable, half)
+        names = {
+            number: it.names(at for at, event in enumerate(it.pending) if event is not lost)
+            for number, it in self.directories.items()
+            if it.pending
+        }
+        return self._tree(_Choice(files, names))
+
     def _choices(self, rng: random.Random, tears: int, mixtures: int) -> Iterator[_Choice]:
         """What a crash may leave of everything that is pending.
 
@@ -287,8 +312,13 @@ class _Choice:
         return _Choice(self.files, {**self.names, number: entries})
 
 
-def fingerprint(tree: Tree) -> bytes:
+def list_contents(tree: Tree) -> Contents:
     """Equal for trees of equal names and bytes; modes and times do not count."""
+    return frozenset([(path, leaf and leaf.data) for path, leaf in tree.items()])
+
+
+def fingerprint(tree: Tree) -> bytes:
+    """A digest of :func:`list_contents`, which is slower to make but cheaper to keep."""
     digest = hashlib.blake2b(digest_size=16)
     for path in sorted(tree):
         leaf = tree[path]
@@ -340,7 +370,7 @@ def crash_states(
     begins (it is changed); an empty one if not given.
     """
     rng = random.Random(seed)
-    found: dict[bytes, State] = {}
+    found: dict[Contents, State] = {}
     recent: list[State] = []
     disk = Disk() if disk is None else disk
     for moment in range(len(trace) + 1):
@@ -352,7 +382,7 @@ def crash_states(
                 continue
         recent = []
         for tree in disk.states(rng, tears=tears, mixtures=mixtures):
-            key = fingerprint(tree)
+            key = list_contents(tree)
             state = found.get(key)
             if state is None:
                 found[key] = State(tree, [moment])

@@ -12,6 +12,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from itertools import count
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -208,6 +209,13 @@ def _marker_late(fs: Any, *rest: Any) -> Any:
     return _REAL_REPLACE_SEGMENT(_MarkerLate(fs), *rest)
 
 
+def _marker_unsynced(fs: Any, *rest: Any) -> Any:
+    """Compaction omits its first directory sync, which follows the rename of the marker."""
+    syncs = count()
+    skipping = SkippingFileSystem(fs, lambda kind, _: kind == "sync_directory" and next(syncs) == 0)
+    return _REAL_REPLACE_SEGMENT(skipping, *rest)
+
+
 def _written_ahead(*arguments: Any) -> None:
     """The high watermark is written one record above what is durable."""
     *where, offset = arguments
@@ -380,8 +388,10 @@ MUTANTS: Final = {
     "marker-directory-not-synced": Mutant(
         "the engine replaces a log before it syncs the directory entry of the compaction marker",
         "compaction",
-        DATA_INVARIANTS | invariants("starts"),
-        wrap=forgets("sync_directory", _is_topic),
+        invariants("starts"),
+        patched=lambda: patch(
+            "cursus.storage.log.partition_files.replace_segment", _marker_unsynced
+        ),
     ),
     "journal-not-synced": Mutant(
         "the engine acknowledges the state of a transaction without an fsync",
@@ -458,8 +468,8 @@ MUTANTS: Final = {
     ),
     "opening-not-synced": Mutant(
         "at startup, the engine treats the unsynced writes of a killed process as durable",
-        "groups",
-        invariants("starts"),
+        "produce",
+        DATA_INVARIANTS | invariants("starts"),
         patched=_patch_method(StartupRepairer, "apply_changes", _skip_startup_sync),
         killed=True,
     ),

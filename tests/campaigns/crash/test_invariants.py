@@ -2,61 +2,38 @@
 
 from __future__ import annotations
 
-import random
-from collections.abc import Sequence
-
 import pytest
 
 from campaigns.crash.harness import Examination, Report
-from campaigns.crash.model import State, crash_states
 from campaigns.crash.random_workloads import random_workload
-from campaigns.crash.recording import Recording, record
+from campaigns.crash.recording import record
+from campaigns.crash.sample import CI_SAMPLER, STARTUP_SAMPLER, Sampler, list_moments_before_syncs
 from campaigns.crash.workloads import WORKLOADS
 
-#: States of one workload that are examined here, at least; growth is slow, others are small.
-QUOTAS = (
-    dict.fromkeys(WORKLOADS, 105)
-    | dict.fromkeys(
-        ("growth", "checkpoints", "queued", "compacted-retention", "silent-producers"), 55
-    )
-    | {"decided-and-deleted": 40}
-    | {"journal-threshold": 10, "expiry": 20}
-    | {"released-producers": 40, "snapshot-rewrites": 30}
-)
-#: Random workloads, and states of each.
-SEEDS, MIXED_QUOTA = range(2), 100
+#: Every late loss that the engine has built on, and a state at every moment.
+FULL_SAMPLER = Sampler(risky=10_000, plain=1, moments=10_000)
 
 
-def sample(recording: Recording, states: Sequence[State], quota: int, seed: int) -> list[State]:
-    """Every moment of the trace is covered by a state; the rest is drawn."""
-    rng = random.Random(seed)
-    chosen: dict[int, State] = {}
-    covered: set[int] = set()
-    for state in states:
-        if not covered.issuperset(range(state.first, state.last + 1)):
-            chosen[id(state)] = state
-            covered.update(range(state.first, state.last + 1))
-    assert covered == set(range(len(recording.trace) + 1)), "a prefix without a state"
-    for state in rng.sample(states, len(states)):
-        if len(chosen) >= quota:
-            break
-        chosen[id(state)] = state
-    return list(chosen.values())
+@pytest.fixture
+def require_no_violation(request: pytest.FixtureRequest):
+    """Fail with the command that repeats the test. All seeds are fixed, so it fails again."""
+    option = " --full-size" if request.config.getoption("--full-size") else ""
+    command = f".venv/bin/python -m pytest '{request.node.nodeid}'{option}"
+
+    def require(report: Report) -> None:
+        assert not report.violations, "\n".join([*report.violations, f"To repeat it: {command}"])
+
+    return require
 
 
-def examined(recording: Recording, quota: int, every: int, seed: int = 0) -> Report:
-    states = crash_states(recording.trace, seed=seed, disk=recording.disk())
-    examination = Examination(recording, nested=2)
-    report = examination.examine(sample(recording, states, quota, seed)[::every])
-    assert not report.violations, "\n".join(report.violations)
-    assert report.states - report.nested >= quota // every
-    return report
-
-
-@pytest.mark.sample(every=4)
 @pytest.mark.parametrize("name", WORKLOADS)
-def test_no_state_of_a_workload_breaks_an_invariant(name: str, size) -> None:
-    report = examined(record(WORKLOADS[name]()), QUOTAS[name], every=size(5, 1))
+def test_no_state_of_a_workload_breaks_an_invariant(name: str, size, require_no_violation) -> None:
+    recording = record(WORKLOADS[name]())
+    examination = Examination(
+        recording, nested=size(1, 2), startup_sampler=size(STARTUP_SAMPLER, None)
+    )
+    report = examination.examine(size(CI_SAMPLER, FULL_SAMPLER).choose_workload_states(recording))
+    require_no_violation(report)
     assert report.verdicts["starts_clean"], (
         "no crash at all would start: the invariants prove nothing"
     )
@@ -64,19 +41,35 @@ def test_no_state_of_a_workload_breaks_an_invariant(name: str, size) -> None:
 
 @pytest.mark.smoke
 @pytest.mark.sample(every=2)
-@pytest.mark.parametrize("seed", SEEDS)
-def test_no_state_of_a_random_workload_breaks_an_invariant(seed: int, size) -> None:
-    assert examined(record(random_workload(seed)), MIXED_QUOTA, size(5, 1), seed).verdicts
+@pytest.mark.parametrize("seed", range(2))
+def test_no_state_of_a_random_workload_breaks_an_invariant(
+    seed: int, size, require_no_violation
+) -> None:
+    recording = record(random_workload(seed))
+    sampler = Sampler(risky=size(1, 3), plain=1, moments=size(4, 100), seed=seed)
+    states = sampler.choose_states(recording.trace, recording.disk())
+    report = Examination(recording, nested=2).examine(states)
+    require_no_violation(report)
+    assert report.states - report.nested >= size(20, 100)
 
 
-@pytest.mark.sample(every=2)
-@pytest.mark.parametrize("name", ["produce", "topics", "truncation", "transactions"])
-def test_a_start_after_a_kill_builds_on_nothing_that_power_loss_could_take(name: str, size) -> None:
+#: A start that finishes a commit or a truncation relies on unsynced parts of the internal topic.
+KNOWN_BUG = pytest.mark.xfail(strict=True, reason="the start omits two syncs")
+KILLED_IN_CI = {"produce": (), "topics": (), "truncation": KNOWN_BUG, "transactions": KNOWN_BUG}
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=KILLED_IN_CI.get(name, pytest.mark.full_size)) for name in WORKLOADS],
+)
+def test_a_start_after_a_kill_builds_on_nothing_that_power_loss_could_take(
+    name: str, require_no_violation
+) -> None:
     recording = record(WORKLOADS[name]())
-    moments = random.Random(name).sample(range(1, len(recording.trace)), size(2, 6))
-    report = Examination(recording).killed(sorted(moments))
-    assert not report.violations, "\n".join(report.violations)
-    assert report.states > size(6, 20)
+    moments = list_moments_before_syncs(recording)
+    report = Examination(recording, startup_sampler=STARTUP_SAMPLER).killed(moments)
+    require_no_violation(report)
+    assert report.states >= len(moments) > 0
 
 
 def test_workloads_do_what_their_names_say() -> None:

@@ -230,15 +230,15 @@ class Disk:
         firsts = [file.pending[0] for file in self.files.values() if file.pending]
         return firsts + [event for it in self.directories.values() for event in it.pending]
 
-    def tree_without(self, lost: Event | None) -> Tree:
+    def tree_without(self, lost: Event | None, *, tear: bool = False) -> Tree:
         """The tree that keeps all but one of :meth:`list_losable`.
 
-        A file loses its later operations too. Of a lost write, almost half stays.
+        A file loses its later operations too. With ``tear``, almost half of a write stays.
         """
         files = {number: file.kept[-1] for number, file in self.files.items() if file.pending}
         if lost is not None and lost.inode in files:
             files[lost.inode] = durable = self.files[lost.inode].durable
-            if lost.kind == "write":
+            if tear and lost.kind == "write":
                 half = replace(lost, data=lost.data[: (len(lost.data) - 1) // 2])
                 files[lost.inode] = _apply(durable, half)
         names = {

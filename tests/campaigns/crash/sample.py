@@ -2,14 +2,15 @@
 
 A sync is missing if the engine builds on an operation that a crash can still undo. The state that
 shows this best is the operation's *late loss*: the power fails just before the sync that would
-make the operation durable, this operation is lost or torn, and everything else is kept. ::
+make the operation durable, this operation is lost, and everything else is kept. ::
 
     rename the marker, rename the log, rename the index, (power failure), sync the directory
     lost               kept            kept
 
 A trace repeats the same steps on many files, so a sample has only a few late losses of each kind.
 Together they are the states just before each kind of sync, so they also show steps in a wrong
-order. Random states at random moments add mixtures of several losses.
+order. A write on which nothing is built is torn instead of lost. Random states at random moments
+add mixtures of several losses.
 """
 
 from __future__ import annotations
@@ -111,15 +112,18 @@ def _find_late_losses(
     for moment, lost in _walk_to_syncs(trace, disk):
         if moment < since:
             continue
-        tree = disk.tree_without(lost)
         # An operation that was pending before the trace is followed by all of it.
         later = trace[moment_after.get(id(lost), 0) : moment]
+        is_acknowledged = moment == len(trace) or any(it.mark == "acknowledged" for it in later)
+        is_overtaken = any(it.kind in {"rename", "unlink", "rmdir"} for it in later)
+        # A start may refuse a torn record, which would hide that the engine has built on it.
+        tree = disk.tree_without(lost, tear=not (is_acknowledged or is_overtaken))
         kind = _LossKind(
             lost.kind,
             _list_changed_paths(disk.tree_without(None), tree),
-            moment == len(trace) or any(event.mark == "acknowledged" for event in later),
-            any(event.kind in {"rename", "unlink", "rmdir"} for event in later),
-            any(event.kind in SYNCS for event in later),
+            is_acknowledged,
+            is_overtaken,
+            any(it.kind in SYNCS for it in later),
         )
         if kind.paths:
             losses[kind].append(State(tree, [moment]))

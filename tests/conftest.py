@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import gc
 import os
 import signal
@@ -94,8 +95,23 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("filterwarnings", UNEXPLAINED)
 
 
+def pytest_collection() -> None:
+    gc.disable()  # nearly all that is made now stays, so a search for garbage would be in vain
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let one worker at a time import a file, so that the others find it compiled."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
 def pytest_collection_finish() -> None:
     gc.freeze()  # thousands of tests and their data, which every full collection would visit
+    gc.enable()
 
 
 def pytest_runtest_setup() -> None:

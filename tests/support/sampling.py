@@ -15,6 +15,7 @@ from __future__ import annotations
 import zlib
 from collections import Counter
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import TypeVar
 
@@ -26,8 +27,13 @@ LARGE = ("shop-", "manifest-ten-thousand")
 SLOW_FOLDERS = [Path(__file__).resolve().parents[1] / name for name in ("campaigns", "system")]
 
 
+@cache
+def _is_in_slow_folder(path: Path) -> bool:
+    return any(map(path.is_relative_to, SLOW_FOLDERS))
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if any(map(item.path.is_relative_to, SLOW_FOLDERS)) and not item.get_closest_marker("smoke"):
+    if _is_in_slow_folder(item.path) and not item.get_closest_marker("smoke"):
         item.add_marker("slow")
 
 

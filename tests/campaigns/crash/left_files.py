@@ -11,7 +11,7 @@ an orderly shutdown, so the list must stay the same.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,14 +23,10 @@ from campaigns.crash.workloads import WORKLOADS
 RECORDED: Final = Path(__file__).with_name("left_files.txt")
 #: Random workloads beside the named ones.
 SEEDS: Final = range(12)
-
-
-def workloads() -> Iterator[Workload]:
-    """Every workload of the list."""
-    for make in WORKLOADS.values():
-        yield make()
-    for seed in SEEDS:
-        yield random_workload(seed)
+#: The function that makes each workload of the list.
+LISTED_WORKLOADS: Final = WORKLOADS | {
+    f"mixed-{seed}": partial(random_workload, seed) for seed in SEEDS
+}
 
 
 def list_files_after(workload: Workload) -> list[str]:
@@ -48,5 +44,5 @@ def list_files_after(workload: Workload) -> list[str]:
 
 
 if __name__ == "__main__":
-    for workload in workloads():
-        print("\n".join(list_files_after(workload)))
+    for make in LISTED_WORKLOADS.values():
+        print("\n".join(list_files_after(make())))

@@ -14,8 +14,8 @@ import hashlib
 
 import pytest
 
-from campaigns.crash.left_files import RECORDED, list_files_after, workloads
-from campaigns.crash.recording import SETTINGS, Workload
+from campaigns.crash.left_files import LISTED_WORKLOADS, RECORDED, list_files_after
+from campaigns.crash.recording import SETTINGS
 
 
 def describe_file(data: bytes) -> str:
@@ -48,8 +48,9 @@ def comparable(lines: list[str]) -> list[str]:
     return kept
 
 
-@pytest.mark.parametrize("workload", list(workloads()), ids=lambda workload: workload.name)
-def test_a_workload_leaves_the_files_that_were_recorded(workload: Workload) -> None:
+@pytest.mark.parametrize("name", LISTED_WORKLOADS)
+def test_a_workload_leaves_the_files_that_were_recorded(name: str) -> None:
+    workload = LISTED_WORKLOADS[name]()
     lines = RECORDED.read_text("utf-8").splitlines()
     expected = comparable([line for line in lines if line.startswith(f"{workload.name} ")])
     assert expected, "nothing was recorded for it"

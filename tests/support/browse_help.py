@@ -12,11 +12,18 @@ from typing import Any
 
 import httpx
 from datasette.app import Datasette
+from jinja2 import FileSystemBytecodeCache
 
 from inspect_db.datasette.databases import PLUGIN
 from support import database_help
 
 _unused: list[tuple[Datasette, asyncio.AbstractEventLoop]] = []
+
+
+@cache
+def _get_compiled_templates() -> FileSystemBytecodeCache:
+    """Share Datasette's templates, because compiling them takes longer than most tests."""
+    return FileSystemBytecodeCache(str(database_help.temporary_folder("cursus-templates-")))
 
 
 def _close_unused_sites() -> None:
@@ -51,6 +58,7 @@ class Site:
             metadata={"databases": databases, **options.pop("metadata", {})},
             **options,
         )
+        self.datasette.jinja_env.bytecode_cache = _get_compiled_templates()
         from datasette.database import Database
 
         for name, path in paths.items():

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Collection, Iterator, Mapping
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -131,9 +132,15 @@ def imports_by_name(function: ast.expr) -> bool:
 
 
 def imports(sources: Mapping[str, str]) -> dict[str, set[str]]:
-    """The other modules of the project that each module imports."""
+    """The other modules of the project that each module imports. Do not change the result."""
+    return _find_imports(tuple(sources.items()))
+
+
+@cache
+def _find_imports(items: tuple[tuple[str, str], ...]) -> dict[str, set[str]]:
+    sources = dict(items)
     return {
-        module: (set(names_in(source, sources)) & set(sources)) - {module} - FORWARDING
+        module: (set(names_in(source, sources)) & sources.keys()) - {module} - FORWARDING
         for module, source in {**sources, **dict.fromkeys(FORWARDING, "")}.items()
     }
 

@@ -1,8 +1,9 @@
 """Everything that a release offered to programs is still there."""
 
 import re
+from copy import copy
 from dataclasses import replace
-from functools import reduce
+from functools import cache, reduce
 from operator import getitem
 from pathlib import Path
 
@@ -22,10 +23,18 @@ def installed(tmp_path_factory):
     return Installed(tmp_path_factory.mktemp("interface"))
 
 
+@pytest.fixture(scope="module")
+def cached_lookups(installed):
+    """The releases have most of their subjects in common, so each subject is looked up once."""
+    remembering = copy(installed)
+    remembering.words = cache(installed.words)
+    return remembering
+
+
 @pytest.mark.parametrize("release", RECORDS)
-def test_nothing_that_was_released_is_gone(installed, release):
+def test_nothing_that_was_released_is_gone(cached_lookups, release):
     assert len(RECORDS[release]) > 100
-    broken = list(installed.broken(RECORDS[release]))
+    broken = list(cached_lookups.broken(RECORDS[release]))
     if release == "8a1d6e4":
         for line in (HERE / release / "withdrawn.txt").read_text("utf-8").splitlines():
             if line and not line.startswith("#"):

@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
@@ -99,13 +100,25 @@ def pytest_collection() -> None:
     gc.disable()  # nearly all that is made now stays, so a search for garbage would be in vain
 
 
+@contextmanager
+def take_turns(path: Path) -> Iterator[None]:
+    """Let one worker at a time fill a cache on disk, so that the others need only read it."""
+    with path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector):
-    """Let one worker at a time import a file, so that the others find it compiled."""
-    if not isinstance(collector, pytest.Module):
+    """In a fresh checkout, each test file is compiled, with the modules that it imports."""
+    with take_turns(collector.path) if isinstance(collector, pytest.Module) else nullcontext():
         return (yield)
-    with collector.path.open("rb") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+
+
+@pytest.hookimpl(wrapper=True, specname="pytest_collection_modifyitems")
+def pytest_collect_constants():
+    """In a fresh checkout, Hypothesis parses all our modules here, to find their constants."""
+    with take_turns(Path(__file__)):
         return (yield)
 
 

@@ -473,4 +473,18 @@ MUTANTS: Final = {
         patched=_patch_method(StartupRepairer, "apply_changes", _skip_startup_sync),
         killed=True,
     ),
+    "inherited-directory-not-synced": Mutant(
+        "at startup, the engine writes to a segment whose name a killed process has not synced",
+        "transactions",
+        DATA_INVARIANTS | invariants("starts"),
+        patched=_patch_method(StartupRepairer, "_sync_inherited_directory", lambda *_: None),
+        killed=True,
+    ),
+    "deleted-group-not-synced": Mutant(
+        "at startup, the engine finishes a truncation although the deletion of a group is unsynced",
+        "truncation",
+        DATA_INVARIANTS,
+        patched=lambda: patch("cursus.replay.changes.planner._sync_internal_logs", lambda *_: ()),
+        killed=True,
+    ),
 }

@@ -53,14 +53,15 @@ def test_no_state_of_a_random_workload_breaks_an_invariant(
     assert report.states - report.nested >= size(20, 100)
 
 
-#: A start that finishes a commit or a truncation relies on unsynced parts of the internal topic.
-KNOWN_BUG = pytest.mark.xfail(strict=True, reason="the start omits two syncs")
-KILLED_IN_CI = {"produce": (), "topics": (), "truncation": KNOWN_BUG, "transactions": KNOWN_BUG}
+KILLED_IN_CI = {"produce", "topics", "truncation", "transactions"}
 
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=KILLED_IN_CI.get(name, pytest.mark.full_size)) for name in WORKLOADS],
+    [
+        pytest.param(name, marks=() if name in KILLED_IN_CI else pytest.mark.full_size)
+        for name in WORKLOADS
+    ],
 )
 def test_a_start_after_a_kill_builds_on_nothing_that_power_loss_could_take(
     name: str, require_no_violation

@@ -32,6 +32,7 @@ from cursus.console.name_lists import join_first, join_with_and
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.system import sync_to_disk
+from cursus.user_files import sync_folder
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -297,6 +298,7 @@ def _write_positions(
             output.flush()
             sync_to_disk(output.fileno())
         temporary.replace(offsets_file)
+        sync_folder(offsets_file.parent)
     except OSError as error:
         raise click.ClickException(f"cannot write {offsets_file}: {error.strerror}") from error
 

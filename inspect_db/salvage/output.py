@@ -41,6 +41,7 @@ def create_directory(output: str, log_dir: str) -> Path:
         if any(target.iterdir()):
             raise Failure(f"{output} is not empty")
         (target / _MARKER_FILE).touch(_FILE_MODE, exist_ok=False)
+        sync_folder(target)
         for path in created:
             sync_folder(path.parent)
     except OSError as error:
@@ -52,6 +53,7 @@ def finish(target: Path, report: bytes) -> None:
     """Write the report, and remove the marker file."""
     write(target, salvage_report.FILE_NAME, [("", report)])
     (target / _MARKER_FILE).unlink()
+    sync_folder(target)
 
 
 def abandon(target: Path) -> None:

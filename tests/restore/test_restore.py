@@ -11,6 +11,7 @@ import signal
 import numpy as np
 import pytest
 from server.running import RunningBroker
+from support.sync_watch import SyncWatch
 
 from cursus import restore
 from cursus.broker.blocking import BlockingRuntime
@@ -135,6 +136,13 @@ def test_positions_follow_the_records_and_are_applied_on_request(cursus, client,
     assert cursus("consume", "orders", "--group", "mail", "--until", "end").out == b"four\nfive\n"
     lags = [(row["topic"], row["lag"]) for row in cursus("offset", "get", "watch").rows]
     assert lags == [("carts", "3"), ("orders", "0"), ("orders", "0")], "one is never read"
+
+
+def test_the_file_of_positions_is_durable_when_the_command_ends(cursus, broker, saved, monkeypatch):
+    watch = SyncWatch(saved, monkeypatch)
+    assert cursus("restore", str(saved), "--execute", "--topic", "orders").status == 0
+    assert watch.unsynced_before("rename", "positions.json") == {"."}
+    assert watch.unsynced() == set()
 
 
 def test_a_group_on_a_pattern_needs_a_topic(cursus, client, saved):

@@ -159,9 +159,9 @@ def archive_orphan(
                 "storage_changed_during_validation",
                 f"{log_dir} changed while it was being examined; stop every writer first",
             )
+        # The orphan leaves the log directory durably, so the path to the archive must be durable.
+        _sync_parents(archive_dir)
         if copy is not None:
-            # The originals are deleted, so the path to their copies must be durable too.
-            _sync_parents(archive_dir)
             copy(result.source, result.destination, dry_run)
             result.changed = result.committed = True
             return

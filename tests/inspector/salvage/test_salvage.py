@@ -183,10 +183,10 @@ def test_an_interrupted_run_leaves_no_file_that_looks_whole(
 ) -> None:
     _segment(tmp_path / "logs", 0, 0, b"one")
 
-    def full(_: int) -> None:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    def full(descriptor: int) -> None:
+        if not os.path.isdir(descriptor):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    (tmp_path / "saved").mkdir()
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(OSError, match="No space"):
         salvage(str(tmp_path / "logs"), str(tmp_path / "saved"))

@@ -109,8 +109,9 @@ def test_a_failed_recovery_takes_its_names_back_durably_before_it_deletes(tmp_pa
 
     monkeypatch.setattr(os, "rename", rename)
     watch = SyncWatch(tmp_path, monkeypatch)
-    with pytest.raises(Killed), work_dir.open_staging(RecoveryPaths(f"{tmp_path}/new")) as staging:
+    with work_dir.open_staging(RecoveryPaths(str(tmp_path / "new"))) as staging:
         write_outputs(staging)
-        staging.publish_outputs()
+        with pytest.raises(Killed):
+            staging.publish_outputs()
     assert watch.unsynced_before("unlink", "new-unfinished/naming", ".") == set()
     assert watch.unsynced_before("rmdir", "new-unfinished/salvage", "new-unfinished") == set()

@@ -1,7 +1,7 @@
 """Find out what a power failure could still undo, at each step of code that writes real files.
 
-A path is *unsynced* if it has changed since its last fsync. A file changes with its size or time,
-and a directory with the names in it. A new mode or owner alone is listed as ``PATH (mode)``::
+A path is *unsynced* if it has changed since its last fsync. A file changes with its bytes, and
+a directory with its names. A new mode, owner or time alone is listed as ``PATH (attributes)``::
 
     watch = SyncWatch(tmp_path, monkeypatch)
     save(tmp_path / "report")
@@ -24,7 +24,9 @@ class SyncWatch:
         self._root = os.path.realpath(root)
         self._synced = dict(map(_read_state, self._list_paths()))
         self._steps = []
+        self._real_pwrite = os.pwrite
         monkeypatch.setattr(os, "fsync", self._fsync)
+        monkeypatch.setattr(os, "pwrite", self._pwrite)
         for name in ("rename", "replace"):
             self._watch_calls(monkeypatch, name, "rename", lambda _, target, **__: target)
         for name in ("unlink", "rmdir", "mkdir"):
@@ -38,36 +40,48 @@ class SyncWatch:
         found = set()
         for path in self._list_paths():
             with suppress(FileNotFoundError):  # another thread is at work
-                inode, (content, mode) = _read_state(path)
-                synced_content, synced_mode = self._synced.get(inode, (None, None))
-                name = os.path.relpath(path, self._root)
+                inode, (content, attributes) = _read_state(path)
+                synced_content, synced_attributes = self._synced.get(inode, (None, None))
+                name = path[len(self._root) + 1 :] or "."
                 if content != synced_content:
                     found.add(name)
-                elif mode != synced_mode:
-                    found.add(f"{name} (mode)")
+                elif attributes != synced_attributes:
+                    found.add(f"{name} (attributes)")
         return {path for path in found if fnmatchcase(path, pattern)}
 
     def unsynced_before(self, action, path, pattern="*"):
-        """Return what was unsynced when such a step first began. A rename has its new path."""
+        """Return the paths that match ``pattern``, and were unsynced before the first such step.
+
+        ``action`` is "create", "write", "rename", "unlink", "mkdir" or "rmdir". ``path`` is a
+        pattern too, and means the new path of a rename.
+        """
         for step_action, step_path, unsynced in self._steps:
             if step_action == action and fnmatchcase(step_path, path):
                 return {it for it in unsynced if fnmatchcase(it, pattern)}
         raise AssertionError(f"no {action} of {path} in {[step[:2] for step in self._steps]}")
 
     def forget_steps(self):
-        """Begin again, as after a kill: what was unsynced stays unsynced."""
+        """Forget the steps so far. What is unsynced stays unsynced, as after a kill."""
         self._steps.clear()
 
     def _fsync(self, descriptor):
         inode, state = _read_state(descriptor)
         self._synced[inode] = state
 
+    def _pwrite(self, descriptor, data, position):
+        self._add_step("write", os.readlink(f"/proc/self/fd/{descriptor}"))
+        self._synced.pop(os.fstat(descriptor).st_ino, None)  # its size may stay the same
+        return self._real_pwrite(descriptor, data, position)
+
+    def _add_step(self, action, path):
+        self._steps.append((action, os.path.relpath(path, self._root), self.unsynced()))
+
     def _watch_calls(self, monkeypatch, name, action, find_path):
         real = getattr(os, name)
 
         def call(*arguments, **options):
             if path := find_path(*arguments, **options):
-                self._steps.append((action, os.path.relpath(path, self._root), self.unsynced()))
+                self._add_step(action, path)
             return real(*arguments, **options)
 
         monkeypatch.setattr(os, name, call)
@@ -79,9 +93,8 @@ class SyncWatch:
 
 def _read_state(path):
     status = os.stat(path)
-    if stat.S_ISDIR(status.st_mode):
-        with os.scandir(path) as entries:
-            content = {entry.name: entry.inode() for entry in entries}
-    else:
-        content = (status.st_size, status.st_mtime_ns)
-    return status.st_ino, (content, (status.st_mode, status.st_uid))
+    attributes = (status.st_mode, status.st_uid)
+    if not stat.S_ISDIR(status.st_mode):
+        return status.st_ino, (status.st_size, (*attributes, status.st_mtime_ns))
+    with os.scandir(path) as entries:
+        return status.st_ino, ({entry.name: entry.inode() for entry in entries}, attributes)

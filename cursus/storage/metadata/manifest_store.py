@@ -187,8 +187,8 @@ class ManifestStore:
     def ensure_internal_topic(self, partitions: int = INTERNAL_PARTITIONS) -> TopicChange:
         """Create ``__consumer_offsets``, or increase its partitions to at least ``partitions``.
 
-        Every startup calls this method. The method also calls :meth:`sync_earlier_renames` if
-        necessary.
+        The broker calls this when its groups need more partitions. The method also calls
+        :meth:`sync_earlier_renames` if necessary.
         """
         if not self._renames_durable:
             self.sync_earlier_renames()

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.sync_watch import SyncWatch
 
 from cursus.storage.disk.durable import Durable, Operation, WriteUnavailableError
 from cursus.storage.disk.locks import StorageLockedError, lock_log_directory, lock_partition
@@ -129,6 +130,19 @@ def test_a_disk_that_is_really_full_closes_the_file_for_writing() -> None:
         assert file.size == 0
         with pytest.raises(WriteUnavailableError):
             file.append(b"a")
+
+
+def test_each_kind_of_sync_reaches_the_operating_system(tmp_path: Path, monkeypatch) -> None:
+    watch, disk = SyncWatch(tmp_path, monkeypatch), Durable()
+    (tmp_path / "foreign").write_bytes(b"x")
+    with disk.create(str(tmp_path / "own")) as file:
+        file.append(b"x")
+        file.fsync()
+    assert watch.unsynced() == {".", "foreign"}
+    disk.sync_file(str(tmp_path / "foreign"))
+    assert watch.unsynced() == {"."}
+    disk.sync_directory(str(tmp_path))
+    assert watch.unsynced() == set()
 
 
 def test_a_link_is_not_followed(tmp_path: Path) -> None:

@@ -1,0 +1,77 @@
+"""A start makes its repairs durable in order, and trusts nothing that a killed broker has left."""
+
+import shutil
+
+import pytest
+from support.replaced_directories import SETTINGS
+from support.sync_watch import SyncWatch
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.startup_repairs import StartupRepairer
+from cursus.formats.metadata.journal_compaction import JournalCopy
+from cursus.formats.record import Record
+from cursus.replay.openings import Remove, ReplaceJournal, Stamp, Sync, Write, make_opening
+from cursus.storage.disk.durable import Durable
+
+
+@pytest.fixture
+def watch(tmp_path, monkeypatch):
+    (tmp_path / "t").mkdir()
+    return SyncWatch(tmp_path, monkeypatch)
+
+
+def leave_unsynced(path):
+    """Write a file as a killed broker does, and return what the startup check sees of it."""
+    path.write_bytes(b"old")
+    status = path.stat()
+    return Stamp(status.st_size, status.st_dev, status.st_ino)
+
+
+def repair(log_dir, *changes):
+    opening = make_opening(2, "repair", "", None, "", changes)
+    StartupRepairer(Durable(), str(log_dir)).apply_changes([opening])
+
+
+def test_the_renames_of_a_killed_broker_are_durable_before_the_first_repair(tmp_path, watch):
+    leave_unsynced(tmp_path / "manifest")
+    repair(tmp_path, Write.create("t/index", size=8))
+    assert watch.unsynced_before("create", "t/index", ".") == set()
+
+
+def test_a_log_is_durable_before_the_checkpoint_that_describes_it(tmp_path, watch):
+    stamp = leave_unsynced(tmp_path / "t/log")
+    repair(tmp_path, Sync("t/log", stamp), Write.create("t/hwm", size=1, data=b"1"))
+    assert watch.unsynced_before("create", "t/hwm", "t/log") == set()
+
+
+def test_a_removal_is_durable_before_a_write_and_the_write_before_the_end(tmp_path, watch):
+    stamp = leave_unsynced(tmp_path / "t/marker")
+    Durable().sync_directory(str(tmp_path / "t"))
+    repair(tmp_path, Remove("t/marker", stamp), Write.create("t/index", size=8))
+    assert watch.unsynced_before("create", "t/index") == set()
+    assert watch.unsynced() == set()
+
+
+def test_a_new_journal_is_durable_before_it_replaces_the_old_one(tmp_path, watch):
+    stamp = leave_unsynced(tmp_path / "journal")
+    repair(tmp_path, ReplaceJournal("journal", stamp, JournalCopy({}, {}, {}), "new", 0, ""))
+    assert watch.unsynced_before("rename", "journal", "new") == set()
+    assert watch.unsynced() == set()
+
+
+def test_a_start_syncs_a_truncated_topic_and_a_checkpoint_syncs_its_log(tmp_path, monkeypatch):
+    with BlockingRuntime.start(str(tmp_path / "first"), SETTINGS) as runtime:
+        runtime.storage.create_topic("t", {"partitions": 1})
+        runtime.storage.truncate_topic("t", 1)
+        runtime.storage.publish("t", 0, [Record(payload=b"x")])
+    (root := tmp_path / "disk").mkdir()
+    watch = SyncWatch(root, monkeypatch)
+    shutil.copytree(tmp_path / "first", root / "logs")  # nothing of it is synced
+    log = f"logs/t/{layout.segment_log(0, 0)}"
+    with BlockingRuntime.start(str(root / "logs"), SETTINGS) as runtime:
+        assert watch.unsynced() & {"logs/t", log} == {log}
+        partition = runtime.storage.inner.topics.partition("t", 0)
+        partition.mark_producers_dirty()
+        assert runtime.storage.run(partition.checkpoint())
+        assert watch.unsynced_before("rename", "logs/t/*", log) == set()

@@ -1,4 +1,5 @@
-"""Measure how many wrong comparisons and conditions the fast tests catch: ``make mutants``.
+"""Measure how many wrong conditions and deleted calls the fast tests catch: ``make mutants``.
 
-``draw`` chooses the mutants, ``runner`` runs tests on one, and ``__main__`` prints the score.
+``draw`` chooses the mutants, ``calls`` finds the calls to delete, ``runner`` runs tests on one
+mutant, and ``__main__`` prints the score.
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import sys
 import tomllib
 from collections import Counter
@@ -13,7 +14,7 @@ from pathlib import Path
 import coverage
 import pytest
 
-from mutants.draw import SOURCES, Mutant, draw_mutants
+from mutants.draw import Mutant, draw_mutants, list_sync_mutants
 from mutants.runner import replace_source, run_tests
 
 TESTS = (
@@ -26,9 +27,20 @@ TESTS = (
     "tests/inspector/salvage",
     "tests/inspector/incident",
     "tests/inspector/load",
+    "tests/inspector/sql",
+    "tests/inspector/fixtures",
+    # The commands and modules that also sync files
+    "tests/backup",
+    "tests/cli",
+    "tests/restore",
+    "tests/inspector/test_durable_outputs.py",
+    "tests/inspector/fleet",
+    "tests/inspector/recovery",
+    "tests/released/test_other_systems.py",
 )
 #: Seconds after which a test hangs. A fast test takes less than half a second.
 TIMEOUT = 15
+ABOUT_SYNCS = re.compile("(?<!a)sync|durabl", re.IGNORECASE)
 EQUIVALENT = tomllib.loads(Path(__file__).with_name("equivalent.toml").read_text())
 
 
@@ -60,7 +72,8 @@ class Measurement:
     def trace_tests(self) -> None:
         """Record the lines and the duration of each test."""
         print(f"Tracing {len(self.tests)} tests without a mutant; this takes several minutes.")
-        tracer = coverage.Coverage("lines.db", include=SOURCES, config_file=False)
+        paths = {mutant.path for mutant in self.mutants}
+        tracer = coverage.Coverage("lines.db", include=paths, config_file=False)
         tracer.set_option("run:disable_warnings", ["no-data-collected"])
         for test, result, seconds in run_tests(list(self.tests.values()), 20 * TIMEOUT, tracer):
             if result == "passed":
@@ -72,6 +85,7 @@ class Measurement:
         """Return the tests that reach the line, the near and quick ones first.
 
         A test comes later if others of its file, or with its route around the line, precede it.
+        Hundreds of tests pass through each sync, so those whose names mention one come first.
         """
         data = coverage.CoverageData("lines.db")
         data.read()
@@ -85,13 +99,16 @@ class Measurement:
             seen.update([file, route])
             distance = 1 if Path(path).parts[1] in file.parts else 3
             costs[name] = self.seconds[name] * distance * (seen[file] * seen[route]) ** 0.5
-        return [self.tests[name] for name in sorted(costs, key=costs.__getitem__)]
+        order = sorted(costs, key=costs.__getitem__)
+        if ABOUT_SYNCS.search(Path(path).read_text().splitlines()[line - 1]):
+            order.sort(key=lambda name: not ABOUT_SYNCS.search(name))
+        return [self.tests[name] for name in order]
 
     def judge_mutant(self, mutant: Mutant) -> str:
         source = mutant.mutate_source()
         pairs = zip(Path(mutant.path).read_text().splitlines(), source.splitlines(), strict=False)
         line, text = next((number, new) for number, (old, new) in enumerate(pairs, 1) if old != new)
-        key = f"{mutant.function}: {' '.join(text.split())}"
+        key = f"{mutant.function}: {mutant.label or ' '.join(text.split())}"
         if reason := EQUIVALENT.get(mutant.path, {}).get(key):
             verdict = "equivalent"
         else:
@@ -133,15 +150,18 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--first", type=int, default=0, help="mutants of this seed to skip")
-    parser.add_argument("--count", type=int, default=100)
+    parser.add_argument("--count", type=int, help="default: 100, or all with --syncs")
     parser.add_argument("--budget", type=float, default=20, help="seconds of tests for a mutant")
     parser.add_argument("--only", default="", help="draw only where PATH:FUNCTION has this text")
+    parser.add_argument("--syncs", action="store_true", help="delete each call that syncs, in turn")
     options = parser.parse_args()
     if Path.cwd().parts[-2:] != ("build", "mutants"):
         parser.error("this program changes source files; `make mutants` runs it on a copy")
-    mutants = [m for m in draw_mutants(options.seed) if options.only in f"{m.path}:{m.function}"]
+    mutants = list_sync_mutants() if options.syncs else draw_mutants(options.seed)
+    mutants = [m for m in mutants if options.only in f"{m.path}:{m.function}"]
+    count = options.count or (len(mutants) if options.syncs else 100)
     print(f"Drawing from {len(mutants)} mutants.")
-    return measure_mutants(mutants[options.first :][: options.count], options.budget)
+    return measure_mutants(mutants[options.first :][:count], options.budget)
 
 
 if __name__ == "__main__":

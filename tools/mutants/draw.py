@@ -1,17 +1,22 @@
-"""Choose the code to mutate, and draw mutants of it with the operators of Cosmic Ray."""
+"""Choose the code to mutate, and draw mutants: a changed condition, or a deleted call."""
 
 from __future__ import annotations
 
+import ast
 import random
 import re
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import parso
 from cosmic_ray.ast import ast_nodes
 from cosmic_ray.mutating import mutate_code
 from cosmic_ray.plugins import get_operator
+
+from mutants import calls
 
 SOURCES = (
     # Durability
@@ -44,10 +49,27 @@ SOURCES = (
     # The outcome of transactions
     "cursus/broker/coordinator/transaction_coordinator.py",
     "cursus/broker/coordinator/transaction_state.py",
-    "inspect_db/salvage/commits/outcomes.py",
-    "inspect_db/salvage/commits/witness.py",
+    "inspect_db/salvage/commits/*.py",
     "inspect_db/salvage/transactions.py",
+    # Compaction
+    "cursus/storage/log/compaction.py",
+    # The index of aggregates
+    "cursus/broker/partition/aggregates.py",
+    "cursus/broker/partition/event_*.py",
+    "cursus/storage/metadata/aggregate_store.py",
+    # The start after a log has lost its end
+    "cursus/broker/startup_repairs.py",
+    "cursus/replay/changes/planner.py",
+    "cursus/replay/checks/lost_end.py",
+    "cursus/replay/startup.py",
+    # The notes on the result of a query
+    "inspect_db/sql/*notes.py",
+    "inspect_db/sql/table_limits.py",
+    # Redaction
+    "inspect_db/fixtures/redact*.py",
 )
+#: Where ``--syncs`` looks.
+PRODUCT = ("cursus/**/*.py", "inspect_db/**/*.py")
 
 _COUNTERS = "epoch|generation|revision|sequence"
 #: The plausible mistakes, each with a pattern for the lines to which it applies.
@@ -74,23 +96,48 @@ OPERATORS = {
 class Mutant:
     path: str
     function: str
-    operator: str
-    occurrence: int
-
-    def mutate_source(self) -> str:
-        operator = get_operator(f"core/{self.operator}")()
-        return mutate_code(Path(self.path).read_text(), operator, self.occurrence)
+    mutate_source: Callable[[], str]
+    #: What a deleted call is called in the output and in equivalent.toml.
+    label: str = ""
 
 
 def draw_mutants(seed: int) -> list[Mutant]:
     """Return all mutants in random order, so that two slices are draws without overlap."""
-    mutants = [mutant for path in SOURCES for mutant in _find_mutants(path)]
+    mutants: list[Mutant] = []
+    for path, source in _read_sources(SOURCES):
+        mutants += _change_conditions(path, source)
+        mutants += _delete_calls(path, source, calls.find_statements(source))
     random.Random(seed).shuffle(mutants)
     return mutants
 
 
-def _find_mutants(path: str) -> Iterator[Mutant]:
-    source = Path(path).read_text()
+def list_sync_mutants() -> list[Mutant]:
+    """Return one mutant for each call in the product that syncs a file or a directory."""
+    return [
+        mutant
+        for path, source in _read_sources(PRODUCT)
+        for mutant in _delete_calls(path, source, calls.find_syncs(source))
+    ]
+
+
+def _read_sources(patterns: Iterable[str]) -> Iterator[tuple[str, str]]:
+    for pattern in patterns:
+        paths = sorted(Path().glob(pattern))
+        assert paths, f"{pattern} has moved; correct its name in {__file__}"
+        yield from ((str(path), path.read_text()) for path in paths)
+
+
+def _delete_calls(path: str, source: str, places: Iterable[calls.Place]) -> Iterator[Mutant]:
+    seen: Counter[tuple[str, str]] = Counter()
+    for function, node in places:
+        label = f"without {ast.unparse(node)}"
+        seen[function, label] += 1
+        if seen[function, label] > 1:  # or the reason for one call would excuse its twin
+            label += f" #{seen[function, label]}"
+        yield Mutant(path, function, partial(calls.delete_call, source, node), label)
+
+
+def _change_conditions(path: str, source: str) -> Iterator[Mutant]:
     lines = source.splitlines()
     nodes = list(ast_nodes(parso.parse(source)))
     for name, pattern in OPERATORS.items():
@@ -100,4 +147,5 @@ def _find_mutants(path: str) -> Iterator[Mutant]:
             function = node.search_ancestor("funcdef")
             text = lines[line - 1].strip()
             if function and re.search(pattern, text) and not text.startswith("assert "):
-                yield Mutant(path, function.name.value, name, occurrence)
+                mutate = partial(mutate_code, source, operator, occurrence)
+                yield Mutant(path, function.name.value, mutate)

@@ -75,3 +75,9 @@ def test_a_start_syncs_a_truncated_topic_and_a_checkpoint_syncs_its_log(tmp_path
         partition.mark_producers_dirty()
         assert runtime.storage.run(partition.checkpoint())
         assert watch.unsynced_before("rename", "logs/t/*", log) == set()
+
+
+def test_a_repair_replaces_the_bytes_after_those_that_it_keeps_with_zeros(tmp_path):
+    stamp = leave_unsynced(tmp_path / "index")
+    repair(tmp_path, Write("index", stamp, keeps=1, data=b"", size=4))
+    assert (tmp_path / "index").read_bytes() == b"o\0\0\0"

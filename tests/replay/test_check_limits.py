@@ -47,6 +47,13 @@ def test_unread_entries_of_an_index_are_reported(logs, monkeypatch, limit, paths
     assert list(find_reached_limits(logs)) == paths
 
 
+def test_a_reached_limit_has_the_startup_step_of_its_check(logs, monkeypatch):
+    monkeypatch.setattr(index_check, "MAX_INDEX_BYTES", 32)
+    with LogDirectory.at(str(logs)) as evidence:
+        findings = startup.plan(evidence).findings
+    assert [item.step for item in findings if item.code == "check_limit_reached"] == [2]
+
+
 @pytest.mark.parametrize(("limit", "paths"), [(2, ["c"]), (3, [])])
 def test_unlisted_log_directories_are_reported(logs, monkeypatch, limit, paths):
     monkeypatch.setattr(strays, "_MAX_DIRECTORIES", limit)

@@ -15,6 +15,7 @@ from cursus.formats.record import Record, encode_frame
 from cursus.formats.segment import control_record
 from cursus.replay import startup
 from cursus.replay.batches import ColumnBatch
+from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.rows.records import ScannedRecord, columns_of
 from inspect_db.load.scan.cache import CacheError, decode_rows, encode_rows
@@ -212,3 +213,14 @@ def test_stored_columns_that_no_scan_makes_are_refused(change):
     changed = replace(rows, settled=structs.replace(rows.settled, **change))
     with pytest.raises(CacheError):
         decode_rows(ref, encode_rows(changed))
+
+
+def test_an_index_that_visits_a_batch_has_the_transactions_that_were_packed_into_columns():
+    ref = SegmentRef("t/log", TOPIC, 0, 0, 0, True, False, False, False)
+    records = list(commits(20))
+    columns = columns_of([ScannedRecord(90 * it.offset, 90, it) for it in records])
+    rows = ColumnBatch(ref, columns, reachable=True).to_rows()
+    index = TransactionIndex(TOPIC, 0)
+    index.visit(rows)
+    assert rows.transactions == ()
+    assert [index.is_committed(key_of(it)) for it in records] == [True] * 40

@@ -12,12 +12,16 @@ from pathlib import Path
 
 import pytest
 from support.plan_help import plan_with_records
+from support.store_help import Topics
 
 from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
 from cursus.catalogue.traits import ACTION_KINDS
 from cursus.evidence.directory import LogDirectory
 from cursus.findings import EFFECT_ORDER, finding
 from cursus.formats import timestamps
+from cursus.formats.consumer_offsets import records as consumer_records
+from cursus.formats.metadata import journal, manifest
 from cursus.formats.record import Record, encode_frame
 from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
@@ -324,3 +328,59 @@ def test_a_disk_error_in_an_offset_index_is_a_finding(
         "recovers",
         2,
     )
+
+
+def write_journal(log_dir: Path, state: str, **staged: object) -> None:
+    """Write a journal with one transaction."""
+    times = {"created_at": AS_OF, "updated_at": AS_OF}
+    transaction = journal.Transaction(
+        id="pay", producer="pay", revision=1, state=state, **times, **staged
+    )
+    (log_dir / layout.JOURNAL).write_bytes(journal.encode_frame(transaction))
+
+
+@pytest.mark.parametrize(("base", "is_reported"), [(0, True), (2, False)])
+def test_a_commit_is_missing_only_from_a_log_that_retention_has_not_shortened(
+    base: int, is_reported: bool, tmp_path: Path
+) -> None:
+    (tmp_path / "t").mkdir()
+    (tmp_path / layout.MANIFEST).write_bytes(
+        manifest.encode([manifest.TopicDefinition("t", 1, 1, 1, 1)])
+    )
+    plain = encode_frame(Record(b"t", offset=base))
+    (tmp_path / "t" / layout.segment_log(0, base)).write_bytes(plain)
+    message = journal.Message(producer_id="pay", sequence=1, transactional_id="pay")
+    write_journal(tmp_path, "committed", messages=[journal.StagedRecord("t", 0, message)])
+    codes = {it.code for it in plan_startup(tmp_path).findings}
+    assert ("committed_transaction_missing_in_log" in codes) == is_reported
+
+
+@pytest.mark.parametrize(("state", "is_blocked"), [("committing", True), ("open", False)])
+def test_only_a_decided_commit_to_one_of_its_groups_blocks_the_truncation_of_a_topic(
+    state: str, is_blocked: bool, tmp_path: Path
+) -> None:
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        for topic in ("t1", "t2"):
+            runtime.storage.create_topic(topic, {"partitions": 1})
+        runtime.storage.register_group("g", "t*", 1)
+        runtime.storage.commit_offsets("g", "t1", {0: 0})
+    Topics.opened(tmp_path).decide_truncation("t1", 1)
+    offset = journal.StagedOffset(
+        topic="t2", group="g", member="m", generation=1, partition=0, offset=0, registration_epoch=1
+    )
+    write_journal(tmp_path, state, offsets=[offset])
+    codes = {it.code for it in plan_startup(tmp_path).findings}
+    assert ("truncation_blocked_by_transaction" in codes) == is_blocked
+
+
+def test_a_group_that_only_the_migration_file_of_an_older_build_registers_exists(
+    tmp_path: Path,
+) -> None:
+    registration = consumer_records.ConsumerRecord(
+        "group_registration", group="billing", epoch=1, topic="orders", partition_count=1
+    )
+    (tmp_path / layout.MANIFEST).write_bytes(b'{"version":1,"topics":[]}')
+    (tmp_path / "__consumer_metadata_migration.json").write_bytes(
+        b'{"records":[%s]}' % consumer_records.encode(registration)
+    )
+    assert list(plan_startup(tmp_path).consumers.groups) == ["billing"]

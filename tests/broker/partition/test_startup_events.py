@@ -1,5 +1,7 @@
 """The events that the startup check hands to the broker, in narrow columns."""
 
+import asyncio
+
 import numpy as np
 import pytest
 
@@ -59,3 +61,31 @@ def test_the_check_reads_snapshots_beyond_its_limit_for_zeros(tmp_path, monkeypa
         checked = startup.plan(evidence).partitions["carts", 0].aggregates
     assert [row.version for row in checked.snapshots] == [1, 1, 1, 9]
     assert [item.code for item in checked.findings] == ["aggregate_snapshot_ahead_of_log"]
+
+
+def test_a_withdrawal_does_not_supersede_the_retry_of_a_failed_snapshot(tmp_path):
+    write_log(tmp_path, [(b"a", 1)])
+    path = tmp_path / layout.aggregate_path("carts", 0, layout.FileKind.AGGREGATE_SNAPSHOTS)
+    path.parent.mkdir()
+    path.write_bytes(aggregate_files.encode_snapshot(b"a", 9, b"ahead of the log"))
+    retries = []
+
+    async def fail_then_retry(carts):
+        await carts.ensure_loaded()
+
+        def fail(_snapshots):
+            del carts._files.save_snapshots
+            retries.append(carts.accept_snapshot(b"a", 1, b"second"))
+            raise OSError("injected")
+
+        carts._files.save_snapshots = fail
+        withdrawal = carts.withdraw_snapshots([b"a"])
+        await asyncio.gather(
+            carts.accept_snapshot(b"a", 1, b"first"), withdrawal, return_exceptions=True
+        )
+        await retries[0]
+        return carts.usable_snapshot(b"a")
+
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        carts = runtime.storage.inner.topics.partition("carts", 0).aggregates
+        assert runtime.storage.run(fail_then_retry(carts)).version == 1

@@ -142,3 +142,11 @@ def test_a_search_says_what_it_does_not_read():
     page = Site({"a": database()}).page("/-/cursus/a/search?q=nowhere")
     assert "Not searched: the snapshots of aggregates, and the metadata and event types" in page
     assert any("snapshots" in it for it in run_named_query(database(), "payload_search").notes)
+
+
+def test_a_named_query_notes_a_loss_in_a_table_that_it_reads():
+    with inspect_db.open(help_.database_of("damaged-missing-segment")) as opened:
+        notes = opened.query("largest_records").notes
+    assert [note[:27] for note in notes if "findings_by_code" in note] == [
+        "this list may be incomplete"
+    ]

@@ -247,6 +247,8 @@ def test_a_store_reads_regular_files_only_and_follows_no_link(tmp_path: Path) ->
 def test_a_modification_time_is_set_and_the_access_time_stays(tmp_path: Path) -> None:
     (tmp_path / "x").write_bytes(b"content")
     before = (tmp_path / "x").stat().st_atime_ns
-    Durable().set_modified(str(tmp_path / "x"), 1_700_000_000_123_456_789)
+    seen: list[Operation] = []
+    Durable(seen.append).set_modified(str(tmp_path / "x"), 1_700_000_000_123_456_789)
+    assert seen == [Operation("utime", str(tmp_path / "x"), position=1_700_000_000_123_456_789)]
     after = (tmp_path / "x").stat()
     assert (after.st_mtime_ns, after.st_atime_ns) == (1_700_000_000_123_456_789, before)

@@ -314,3 +314,26 @@ def test_a_failed_rewrite_does_not_fail_the_save(tmp_path: Path, caplog: Any) ->
     obstacle.rmdir()
     opened.save(b"a", 3, b"4" * 600_000)
     assert (directory_of(tmp_path) / SNAPSHOTS).read_bytes() == record_of(b"a", 3, b"4" * 600_000)
+
+
+@pytest.mark.parametrize(
+    ("old_bytes", "min_superseded", "is_rewritten"),
+    [(200, 100, True), (200, 1000, False), (50, 10, False)],
+)
+def test_snapshots_are_rewritten_only_if_most_and_enough_bytes_are_superseded(
+    old_bytes: int, min_superseded: int, is_rewritten: bool, tmp_path: Path
+) -> None:
+    (tmp_path / "t").mkdir()
+    store = AggregateFiles(files(), str(tmp_path), "t", 0, min_superseded)
+    store.load(LOG)
+    store.save_snapshots([(b"a", 1, b"o" * old_bytes), (b"a", 2, b"n" * 100)])
+    assert (b"ooo" not in (directory_of(tmp_path) / SNAPSHOTS).read_bytes()) == is_rewritten
+
+
+def test_a_rewrite_keeps_snapshots_that_it_copies_in_several_chunks(tmp_path: Path) -> None:
+    state, large = opened(tmp_path, LOG), b"a" * (1 << 20)
+    state.save(b"a", 1, large * 2)
+    state.save(b"a", 2, large)
+    state.save(b"b", 1, b"small")
+    assert (directory_of(tmp_path) / SNAPSHOTS).stat().st_size < len(large) + 100
+    assert (state.snapshot(b"a"), state.snapshot(b"b")) == ((2, large), (1, b"small"))

@@ -62,6 +62,15 @@ def test_the_log_calls_only_a_proven_loss_certain(tmp_path, caplog, committed, c
     assert ("continued a log after its lost offsets" in caplog.text) == (certainty == "is")
 
 
+@pytest.mark.parametrize(("hwm", "first_new"), [(2 + 2**32, 2 + 2**32), (3 + 2**32, 2)])
+def test_a_checkpoint_far_beyond_the_log_proves_no_loss(tmp_path, hwm, first_new):
+    write_two_segments(tmp_path)
+    os.truncate(tmp_path / LAST, 10)
+    (tmp_path / "orders/partition_0.hwm").write_bytes(b"%d" % hwm)
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        assert list(runtime.storage.publish("orders", 0, [Record()])) == [first_new]
+
+
 def test_the_index_of_a_lost_segment_expires_with_the_segment_after_the_gap(tmp_path):
     write_two_segments(tmp_path)
     (tmp_path / LAST).unlink()

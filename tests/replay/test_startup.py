@@ -23,7 +23,9 @@ from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.metadata import journal, manifest
 from cursus.formats.record import Record, encode_frame
+from cursus.formats.segment import compaction_marker, offset_index
 from cursus.formats.segment.offset_index import IndexPrefix
+from cursus.replay.checks.transactions import replay_journal
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.openings import Replace
 from cursus.replay.plan import Plan
@@ -384,3 +386,31 @@ def test_a_group_that_only_the_migration_file_of_an_older_build_registers_exists
         b'{"records":[%s]}' % consumer_records.encode(registration)
     )
     assert list(plan_startup(tmp_path).consumers.groups) == ["billing"]
+
+
+def test_a_marker_for_the_size_of_a_torn_active_log_is_removed_with_the_tail(small: Path) -> None:
+    log = small / "orders" / layout.segment_log(0, 0)
+    log.write_bytes(log.read_bytes() + bytes(3))
+    marker = log.with_name(f"{log.name}.compacted-{log.stat().st_size}")
+    marker.write_bytes(compaction_marker.encode())
+    assert [it.kind for it in plan_startup(small).actions] == ["cut_log", "remove_stale_marker"]
+
+
+def test_a_repair_of_an_index_keeps_the_entries_before_the_wrong_one(small: Path) -> None:
+    log = small / "orders" / layout.segment_log(0, 0)
+    second_position = 4 + int.from_bytes(log.read_bytes()[:4])
+    log.with_suffix(".index").write_bytes(offset_index.encode([(1, second_position), (9, 10**6)]))
+    [action] = plan_startup(small).actions
+    assert (action.kind, action.files[0].keeps) == ("truncate_index", 16)
+
+
+@pytest.mark.parametrize(("in_use", "names"), [(True, ["pay"]), (False, [])])
+def test_only_the_journal_of_a_running_broker_is_read_beyond_its_listed_size(
+    in_use: bool, names: list[str], small: Path
+) -> None:
+    (small / layout.JOURNAL).write_bytes(b"")
+    with LogDirectory.at(str(small)) as evidence:
+        evidence.in_use = in_use
+        assert evidence.get(layout.JOURNAL).size == 0
+        write_journal(small, "aborted")
+        assert list(replay_journal(evidence).transactions) == names

@@ -89,3 +89,14 @@ def test_a_withdrawal_does_not_supersede_the_retry_of_a_failed_snapshot(tmp_path
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         carts = runtime.storage.inner.topics.partition("carts", 0).aggregates
         assert runtime.storage.run(fail_then_retry(carts)).version == 1
+
+
+def test_a_start_removes_a_torn_snapshot_before_the_first_use(tmp_path):
+    write_log(tmp_path, [(b"a", 1)])
+    path = tmp_path / layout.aggregate_path("carts", 0, layout.FileKind.AGGREGATE_SNAPSHOTS)
+    path.parent.mkdir()
+    whole = aggregate_files.encode_snapshot(b"a", 1, b"state")
+    path.write_bytes(whole + whole[:-1])
+    with LogDirectory.at(str(tmp_path)) as evidence:
+        [cut] = [it for it in startup.plan(evidence).actions if "snapshots" in it.kind]
+    assert (cut.kind, cut.files[0].size) == ("cut_aggregate_snapshots", len(whole))

@@ -23,6 +23,7 @@ from inspect_db.cli.program import cli
 from inspect_db.datasette import server
 from inspect_db.failure import Failure
 from inspect_db.sql import catalogue, search
+from inspect_db.sql.notes import reads_payloads
 from inspect_db.sql.session import open_for_queries
 
 FRONT_ENDS = ("command", "shell", "python", "browser")
@@ -372,3 +373,10 @@ def test_every_search_for_an_escaped_letter_has_a_note(shop):
     assert note in site.json("/a/committed_records.json?payload__contains=K%C3%B6ln")["notes"][0]
     assert note in site.page("/a/committed_records?payload__contains=K%C3%B6ln")
     assert note not in site.page("/a/committed_records?payload__contains=city")
+
+
+@pytest.mark.parametrize(
+    ("column", "reads"), [("payload", True), ("key", False), ("payload(topic, 0, 0)", False)]
+)
+def test_only_the_column_payload_depends_on_the_stored_payloads(column, reads):
+    assert reads_payloads(f"select {column} from records") == reads

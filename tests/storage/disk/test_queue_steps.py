@@ -171,3 +171,15 @@ def test_one_job_runs_at_a_time_if_a_callback_adds_items():
         assert len(queue.jobs) == 1
 
     asyncio.run(run())
+
+
+def test_a_log_that_cannot_wait_for_its_files_fails_with_the_cause():
+    async def run():
+        queue, cause = SteppedQueue(stalls_on_open_failure=False), OSError("no descriptors")
+        error = OpenFailedError("partition_open_failed")
+        error.__cause__ = cause
+        queue.add("a")
+        await queue.finish_job(error)
+        assert queue.failure is cause
+
+    asyncio.run(run())

@@ -9,6 +9,7 @@ from support.store_help import OperationRecorder
 from cursus.formats.record import Record
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.disk.durable import Durable
+from cursus.storage.disk.locks import lock_partition
 from cursus.storage.errors import WriteFailedError, WriteRefusedError
 from cursus.storage.log.segment_files import (
     IndexSizes,
@@ -101,3 +102,36 @@ def test_a_new_segment_empties_a_leftover_index(paths):
     index.write_bytes(b"x" * 16)
     create_segment(Durable(), paths, 0, TWO_ENTRIES).close()
     assert index.read_bytes() == bytes(32)
+
+
+def test_a_log_whose_truncation_failed_is_readable_refuses_changes_and_frees_its_lock(paths):
+    def fail_at_truncate(operation):
+        if operation.kind == "truncate" and operation.path.endswith(".log"):
+            raise OSError("injected")
+
+    with BlockingLog.open(Durable(fail_at_truncate), paths.log_dir, "t", 0) as log:
+        log.append_batch([Record(payload=b"x")] * 2)
+        with pytest.raises(WriteFailedError):
+            log.truncate(1)
+        assert [it.offset for it in log.read(0)] == [0, 1]
+        with pytest.raises(WriteFailedError):
+            log.truncate(2)  # although there is nothing to remove
+    lock_partition(paths.log_dir, "t", 0).close()
+
+
+def test_a_compaction_that_was_not_worthwhile_does_not_read_the_same_segments_again(paths):
+    read_paths = []
+
+    class Disk(Durable):
+        def open_read(self, path):
+            read_paths.append(path)
+            return super().open_read(path)
+
+    settings = LogSettings(log_cleanup_policy="compact")
+    with BlockingLog.open(Disk(), paths.log_dir, "t", 0, settings=settings) as log:
+        log.append(Record(key=b"k", payload=b"x"))
+        log.roll()
+        for is_read in (True, False):
+            read_paths.clear()
+            assert log.compact().skipped_reason == "no_superseded_records"
+            assert (paths.log(0) in read_paths) == is_read

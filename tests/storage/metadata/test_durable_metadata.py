@@ -81,6 +81,17 @@ def test_rewritten_snapshots_are_durable_before_they_replace_the_old_ones(tmp_pa
     assert watch.unsynced(AGGREGATES) == set()
 
 
+def test_no_snapshot_is_acknowledged_while_a_crash_could_undo_a_rewrite(tmp_path, watch):
+    disk, armed = failing_once("sync_directory")
+    files = load_aggregates(tmp_path, disk, min_superseded=1)
+    files.save_snapshots([(b"a", 1, b"a long state")])
+    armed.append(True)
+    files.save_snapshots([(b"a", 1, b"state")])
+    assert watch.unsynced(AGGREGATES) == {AGGREGATES}
+    files.save_snapshots([(b"b", 1, b"state")])
+    assert watch.unsynced() & {AGGREGATES, SNAPSHOTS} == set()
+
+
 # -- topics --------------------------------------------------------------------------
 
 

@@ -99,3 +99,14 @@ def test_unfinished_transactions_are_found_by_topic_group_and_producer(store):
         assert not journal.has_unfinished_transaction("committed")
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize(("queued", "frames"), [("open", 1), ("aborted", 2)])
+def test_only_an_open_state_is_replaced_before_it_is_written(store, disk, queued, frames):
+    async def run():
+        journal = Journal(asyncio.get_running_loop(), inline_executor, store)
+        journal.add_prechecked(make_state("a", queued))
+        await journal.until_durable(journal.add_prechecked(make_state("a", "open", epoch=1)))
+
+    asyncio.run(run())
+    assert b"".join(it.data for it in disk.operations).count(b'"id":"a"') == frames

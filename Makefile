@@ -86,8 +86,9 @@ coverage:
 	@$(TRACED)/bin/coverage html --directory build/coverage/html
 	@echo "$$($(TRACED)/bin/coverage report --format total) % of the lines ran."
 
-# How many of 100 wrong comparisons and conditions the fast tests catch, in a copy of the checkout.
-# MUTANTS="--seed 2 --count 200" draws others, and MUTANTS=--help lists the options.
+# How many of 100 wrong conditions and deleted calls the fast tests catch, in a copy of the checkout.
+# MUTANTS="--seed 2 --count 200" draws others, MUTANTS=--syncs deletes each sync in turn, and
+# MUTANTS=--help lists the options.
 mutants: MUTATING := $(abspath $(VENV))/mutants
 mutants:
 	@$(MAKE) --no-print-directory setup VENV=$(MUTATING)

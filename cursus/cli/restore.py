@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -298,7 +298,8 @@ def _write_positions(
             output.flush()
             sync_to_disk(output.fileno())
         temporary.replace(offsets_file)
-        sync_folder(offsets_file.parent)
+        with suppress(PermissionError):  # a directory can be writable without being readable
+            sync_folder(offsets_file.parent)
     except OSError as error:
         raise click.ClickException(f"cannot write {offsets_file}: {error.strerror}") from error
 

@@ -145,6 +145,21 @@ def test_the_file_of_positions_is_durable_when_the_command_ends(cursus, broker, 
     assert watch.unsynced() == set()
 
 
+def test_the_positions_can_go_to_a_folder_that_cannot_be_listed(cursus, broker, saved, monkeypatch):
+    (drop_box := saved.parent / "drop-box").mkdir()
+    real_open = os.open
+
+    def open_as_other_user(path, *arguments, **options):
+        if path == drop_box:
+            raise PermissionError(13, "Permission denied")
+        return real_open(path, *arguments, **options)
+
+    monkeypatch.setattr(os, "open", open_as_other_user)
+    words = ("--execute", "--topic", "orders", "--positions", str(drop_box / "p.json"))
+    assert cursus("restore", str(saved), *words).status == 0
+    assert (drop_box / "p.json").exists()
+
+
 def test_a_group_on_a_pattern_needs_a_topic(cursus, client, saved):
     cursus("restore", str(saved), "--execute")
     found = cursus("offset", "reset", "watch", "--to", "4", "--execute")

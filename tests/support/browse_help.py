@@ -12,7 +12,7 @@ from typing import Any
 
 import httpx
 from datasette.app import Datasette
-from jinja2 import FileSystemBytecodeCache
+from jinja2 import BytecodeCache
 
 from inspect_db.datasette.databases import PLUGIN
 from support import database_help
@@ -20,10 +20,23 @@ from support import database_help
 _unused: list[tuple[Datasette, asyncio.AbstractEventLoop]] = []
 
 
-@cache
-def _get_compiled_templates() -> FileSystemBytecodeCache:
-    """Share Datasette's templates, because compiling them takes longer than most tests."""
-    return FileSystemBytecodeCache(str(database_help.temporary_folder("cursus-templates-")))
+class _CompiledTemplates(BytecodeCache):
+    """Share Datasette's templates, because compiling them takes longer than most tests.
+
+    They stay in memory, because some tests check which files a request opens.
+    """
+
+    def __init__(self) -> None:
+        self._codes = {}
+
+    def load_bytecode(self, bucket) -> None:
+        bucket.code = self._codes.get((bucket.key, bucket.checksum))
+
+    def dump_bytecode(self, bucket) -> None:
+        self._codes[bucket.key, bucket.checksum] = bucket.code
+
+
+_compiled_templates = _CompiledTemplates()
 
 
 def _close_unused_sites() -> None:
@@ -58,7 +71,7 @@ class Site:
             metadata={"databases": databases, **options.pop("metadata", {})},
             **options,
         )
-        self.datasette.jinja_env.bytecode_cache = _get_compiled_templates()
+        self.datasette.jinja_env.bytecode_cache = _compiled_templates
         from datasette.database import Database
 
         for name, path in paths.items():

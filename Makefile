@@ -92,7 +92,8 @@ coverage:
 mutants: MUTATING := $(abspath $(VENV))/mutants
 mutants:
 	@$(MAKE) --no-print-directory setup VENV=$(MUTATING)
-	@$(MUTATING)/bin/python tools/install.py 'Cosmic Ray' cosmic-ray coverage
+	@# One of its dependencies, in pure Python, has no wheel.
+	@PIP_ONLY_BINARY=:none: $(MUTATING)/bin/python tools/install.py 'Cosmic Ray' cosmic-ray coverage
 	@rm -rf build/mutants && mkdir -p build/mutants
 	@cp -a $(filter-out build,$(wildcard *)) build/mutants
 	@cd build/mutants && PYTHONPATH="$$PWD:$$PWD/tools" $(MUTATING)/bin/python -u -m mutants $(MUTANTS)

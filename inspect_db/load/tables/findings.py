@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import fields
 from datetime import UTC, datetime
 
 import cursus
@@ -33,7 +33,9 @@ def load_findings(writer: Writer, plan: CheckResult) -> None:
     writer.insert(
         "finding_codes",
         (
-            asdict(entry) | {"also_named": json.dumps(entry.also_named)}
+            # ``asdict`` would copy each value, which is a tenth of the work for a small store.
+            {item.name: getattr(entry, item.name) for item in fields(entry)}
+            | {"also_named": json.dumps(entry.also_named)}
             for entry in sorted(FINDINGS.values(), key=lambda entry: entry.code)
         ),
     )

@@ -1,13 +1,17 @@
 """A start makes its repairs durable in order, and trusts nothing that a killed broker has left."""
 
+import os
 import shutil
 
 import pytest
 from support.replaced_directories import SETTINGS
+from support.store_help import Topics
 from support.sync_watch import SyncWatch
+from support.tellers import list_frames, run_teller
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
+from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.broker.startup_repairs import StartupRepairer
 from cursus.formats.metadata.journal_compaction import JournalCopy
 from cursus.formats.record import Record
@@ -37,6 +41,12 @@ def test_the_renames_of_a_killed_broker_are_durable_before_the_first_repair(tmp_
     leave_unsynced(tmp_path / "manifest")
     repair(tmp_path, Write.create("t/index", size=8))
     assert watch.unsynced_before("create", "t/index", ".") == set()
+
+
+def test_the_name_of_an_inherited_segment_is_durable_before_a_write_to_it(tmp_path, watch):
+    stamp = leave_unsynced(tmp_path / "t/log")
+    repair(tmp_path, Write("t/log", stamp, keeps=3, data=b"new", size=6))
+    assert watch.unsynced_before("write", "t/log", "t") == set()
 
 
 def test_a_log_is_durable_before_the_checkpoint_that_describes_it(tmp_path, watch):
@@ -81,3 +91,69 @@ def test_a_repair_replaces_the_bytes_after_those_that_it_keeps_with_zeros(tmp_pa
     stamp = leave_unsynced(tmp_path / "index")
     repair(tmp_path, Write("index", stamp, keeps=1, data=b"", size=4))
     assert (tmp_path / "index").read_bytes() == b"o\0\0\0"
+
+
+DEBITS, INTERNAL_LOGS = f"debits/{layout.segment_log(0, 0)}", "__consumer_offsets/*.log"
+
+
+@pytest.fixture
+def logs(tmp_path):
+    """A worker has committed a debit with the offset of its group."""
+
+    async def commit(engine):
+        state = engine.coordinator.initialise("pay")
+        owner = Owner("pay", state.producer, state.epoch)
+        engine.coordinator.begin(owner)
+        engine.coordinator.stage_record(owner, StageRequest(1, "debits", 0, "", "7"), 0)
+        engine.coordinator.stage_offsets(owner, "audit", ("worker", "m", 1), {0: 1})
+        engine.coordinator.decide(owner)
+        await engine.transactions.finish("pay")
+
+    with run_teller(tmp_path / "first") as teller:
+        teller.publish("audit", ["order"])
+        teller.storage.register_group("worker", "audit", 1)
+        teller.storage.run(commit(teller.storage.inner))
+    return tmp_path / "first"
+
+
+def start_on_unsynced_copy(logs, monkeypatch):
+    (root := logs.with_name("disk")).mkdir()
+    watch = SyncWatch(root, monkeypatch)
+    shutil.copytree(logs, root, dirs_exist_ok=True)
+    with BlockingRuntime.start(str(root)) as runtime:
+        assert runtime.ready
+    return watch
+
+
+def test_the_parts_of_a_commit_are_durable_before_the_journal_ends_it(logs, monkeypatch):
+    journal = (logs / layout.JOURNAL).read_bytes()
+    end = 0
+    while b'"committing"' not in journal[:end]:
+        end += 8 + int.from_bytes(journal[end : end + 4])  # a length, the JSON and a checksum
+    os.truncate(logs / layout.JOURNAL, end)
+    watch = start_on_unsynced_copy(logs, monkeypatch)
+    for part in (layout.JOURNAL, DEBITS, INTERNAL_LOGS):
+        assert watch.unsynced_before("write", layout.JOURNAL, part) == set()
+
+
+def test_deleted_groups_are_durable_before_a_truncation_is_finished(logs, monkeypatch):
+    Topics.opened(logs).decide_truncation("credits", 1)
+    watch = start_on_unsynced_copy(logs, monkeypatch)
+    marker = layout.topic_file("credits", layout.LIFECYCLE_EPOCH)
+    assert watch.unsynced_before("rename", marker, INTERNAL_LOGS) == set()
+
+
+@pytest.mark.parametrize("name", [layout.hwm_file_name(0), layout.producers_file_name(0)])
+def test_a_start_syncs_a_log_before_it_replaces_a_checkpoint(name, logs, monkeypatch):
+    (logs / "debits" / name).write_text("damaged")
+    watch = start_on_unsynced_copy(logs, monkeypatch)
+    assert watch.unsynced_before("rename", f"debits/{name}", DEBITS) == set()
+
+
+def test_a_log_that_has_lost_its_end_is_durable_before_the_next_segment_begins(logs, monkeypatch):
+    with run_teller(logs) as teller:
+        teller.transfer([1])
+    path, frames = list_frames(logs, "debits")
+    os.truncate(path, frames[2][0])
+    watch = start_on_unsynced_copy(logs, monkeypatch)
+    assert watch.unsynced_before("create", f"debits/{layout.segment_log(0, 4)}", DEBITS) == set()

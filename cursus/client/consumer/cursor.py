@@ -247,6 +247,14 @@ class Page:
         while self._is_current() and (record := self._cursor.take(owner)) is not None:
             yield record
 
+    def take_all(self) -> Sequence[Record]:
+        """Return the records that no loop has taken.
+
+        Unused here, but programs can call it on the result of the released ``Consumer.page()``.
+        """
+        records = self._cursor.take_many(self._resolve_owner(), None) if self._is_current() else ()
+        return [] if records is None else records
+
 
 def read_max_records(limit: int | None) -> int | None:
     """Return a limit for :meth:`Cursor.take_many`. Raises ``ValueError``."""

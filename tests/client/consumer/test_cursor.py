@@ -172,8 +172,8 @@ def test_a_page_gives_the_records_that_no_loop_has_taken(broker, ten):
         async with Client(broker.address_text) as client, Consumer(client, "t", until="end") as c:
             page = await c.page()
             assert next(iter(page)).offset == 0
-            assert [record.offset for record in page] == list(range(1, 10))
-            assert not list(page)
+            assert [record.offset for record in page.take_all()] == list(range(1, 10))
+            assert not page.take_all()
             assert await c.page() is None
 
     run(main())

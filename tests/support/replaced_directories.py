@@ -45,7 +45,7 @@ def here(made, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "fsync", lambda _: None)
     yield tmp_path
-    subprocess.run(["chmod", "-R", "u+w", tmp_path], check=True)
+    subprocess.run(["chmod", "-R", "u+rwX", tmp_path], check=True)
 
 
 def files(root, *, without=()):

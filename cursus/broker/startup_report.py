@@ -22,8 +22,8 @@ from cursus.console.name_lists import format_names
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.findings import Finding
-from cursus.replay.losses import find_signs_of_loss, select_faults
-from cursus.replay.openings import Action
+from cursus.replay.losses import find_signs_of_loss, is_unsynced_tail, select_faults
+from cursus.replay.openings import Opening, Write
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_names, find_involved_parts, find_suspects
 from cursus.replay.verdict_text import (
@@ -37,6 +37,8 @@ _logger = logging.getLogger("cursus.broker.startup")
 
 #: The log shows this many findings of each code, and changes of each kind. There can be millions.
 _MAX_EXAMPLES: Final = 3
+#: The log shows every change of these kinds, because nothing else records the removed bytes.
+_CUTS: Final = frozenset({"cut_log", "cut_journal", "cut_aggregate_snapshots"})
 #: What the broker has done, for each kind of action.
 CHANGES: Final[Mapping[str, str]] = {
     "cut_log": "removed an incomplete record from the end of a log",
@@ -141,7 +143,13 @@ def report_startup(plan: Plan) -> None:
         _logger.warning("%s", "\n".join(_format_losses(plan, losses)))
     elif plan.openings and not plan.holds_nothing and _logger.isEnabledFor(logging.INFO):
         lines = ["the broker has made these changes at startup; no action is needed"]
-        _logger.info("%s", "\n".join([*lines, *_format_changes(plan.actions)]))
+        lines += _format_changes(plan)
+        if any(map(is_unsynced_tail, plan.findings)):
+            lines.append(
+                "No file shows that the removed bytes were durable. They can have held "
+                "acknowledged data only if the disk has lost a synced write."
+            )
+        _logger.info("%s", "\n".join(lines))
 
 
 def _format_losses(plan: Plan, losses: Sequence[Finding]) -> Iterator[str]:
@@ -156,10 +164,12 @@ def _format_losses(plan: Plan, losses: Sequence[Finding]) -> Iterator[str]:
     for item in losses:
         by_code.setdefault(item.code, []).append(item)
     for code, items in by_code.items():
-        yield from _format_examples(code, map(_describe_finding, items[:_MAX_EXAMPLES]), len(items))
+        yield from _format_examples(
+            code, [*map(_describe_finding, items[:_MAX_EXAMPLES])], len(items)
+        )
     if plan.openings:
         yield "What the broker has done"
-        yield from _format_changes(plan.actions)
+        yield from _format_changes(plan)
     yield "What to do now"
     yield "  1. Save this message. A later check may no longer find everything that it lists."
     yield "  2. Stop the applications and the broker, because new writes make a recovery harder."
@@ -175,20 +185,27 @@ def _describe_finding(item: Finding) -> str:
     return f"{text} (lost: {lost})" if lost else text
 
 
-def _format_changes(actions: Iterable[Action]) -> Iterator[str]:
-    by_kind: dict[str, list[Action]] = {}
-    for action in actions:
-        by_kind.setdefault(action.kind, []).append(action)
+def _format_changes(plan: Plan) -> Iterator[str]:
+    by_kind: dict[str, list[Opening]] = {}
+    for opening in plan.openings:
+        by_kind.setdefault(opening.action.kind, []).append(opening)
     for kind, group in by_kind.items():
-        examples = (
-            f"{safe_text(action.path)}: {safe_text(action.message, MAX_MESSAGE_LENGTH)}"
-            for action in group[:_MAX_EXAMPLES]
-        )
+        shown = group if kind in _CUTS else group[:_MAX_EXAMPLES]
+        examples = [_describe_change(opening) for opening in shown]
         yield from _format_examples(CHANGES.get(kind, kind), examples, len(group))
 
 
-def _format_examples(title: str, examples: Iterable[str], count: int) -> Iterator[str]:
+def _describe_change(opening: Opening) -> str:
+    action = opening.action
+    where = safe_text(action.path)
+    match opening.changes:
+        case [Write(checked_stamp=before, size=size)] if before and action.kind in _CUTS:
+            where += f", {format_quantity(before.size - size, 'byte')} from byte {size}"
+    return f"{where}: {safe_text(action.message, MAX_MESSAGE_LENGTH)}"
+
+
+def _format_examples(title: str, examples: Sequence[str], count: int) -> Iterator[str]:
     yield f"  {title} ({count:,} times)" if count > 1 else f"  {title}"
     yield from (f"    {text}" for text in examples)
-    if count > _MAX_EXAMPLES:
-        yield f"    … and {count - _MAX_EXAMPLES:,} more"
+    if count > len(examples):
+        yield f"    … and {count - len(examples):,} more"

@@ -45,6 +45,7 @@ from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import OLDER_MAX_RECORD_BYTES, Record
 from cursus.formats.segment import compaction_marker, offset_index, older_records
+from cursus.formats.zero_tail import is_unwritten_append
 from cursus.layout import DECODED_KINDS, FileKind
 from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
 from cursus.replay.checks.transactions import report_scan_problem
@@ -245,7 +246,22 @@ def _dump_segment(source: EvidenceFile, path: Path, name: layout.ParsedName, emi
             emit(Row(item.position, item.length, "record", values, batch.reachable))
 
     for item in scan_segment(source, ref, visit).findings:
-        emit(item)
+        emit(_explain_possible_tail(source, item) if ref.active else item)
+
+
+def _explain_possible_tail(source: EvidenceFile, item: Finding) -> Finding:
+    """Refer to the verdict if only other files can show whether this is damage or a torn tail."""
+    if item.effect != "refuses" or item.position is None:
+        return item
+    is_zeros = is_unwritten_append(source.pread, item.position, source.size)
+    if not (is_zeros or item.code == "internal_metadata_tail_truncated"):
+        return item
+    return replace(
+        item,
+        message=f"{item.message}. A power cut can leave this, and a broker then repairs it",
+        action="Run `inspect-db verdict` on the log directory. Only its other files show whether "
+        "these bytes were ever durable.",
+    )
 
 
 def _build_segment_ref(path: Path, name: layout.ParsedName, size: int) -> SegmentRef:
@@ -396,7 +412,7 @@ def _dump_journal(source: EvidenceFile, path: Path, emit: Emit) -> None:
     for frame in (*scan.frames, *scan.frames_after_damage):
         emit(_build_frame_row(frame, transactions_by_last_frame.get(frame.position)))
     if scan.problem is not None:
-        emit(replace(report_scan_problem(scan), path=path.name))
+        emit(_explain_possible_tail(source, replace(report_scan_problem(scan), path=path.name)))
 
 
 def _build_frame_row(frame: JournalFrame, state: Transaction | None) -> Row:

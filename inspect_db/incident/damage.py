@@ -24,6 +24,7 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.findings import Finding
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.losses import is_unsynced_tail
 from cursus.replay.suspects import (
     StoragePart,
     collect_names,
@@ -74,7 +75,9 @@ class Damage:
         # The findings by their probable cause, such as "crash" or "different_times".
         self.findings_by_kind = classification.classify_findings(plan)
         self.faults = classification.select_data_faults(plan)
-        self.is_offsets_topic_suspect = layout.INTERNAL_TOPIC in self.name_suspects(self.faults)
+        # An unsynced tail had no acknowledged commit.
+        suspects = self.name_suspects(it for it in self.faults if not is_unsynced_tail(it))
+        self.is_offsets_topic_suspect = layout.INTERNAL_TOPIC in suspects
         self._codes = {item.code for item in plan.findings}
         may_be_live_copy = bool(self._codes & _SIGNS_OF_A_LIVE_COPY) and classification.was_running(
             plan

@@ -28,6 +28,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from functools import reduce
 from itertools import groupby
 from operator import attrgetter
@@ -53,6 +54,7 @@ from cursus.layout import MAX_OFFSET
 from cursus.replay import release
 from cursus.replay.batches import Batch
 from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.losses import is_unwritten_tail
 from cursus.replay.rows.records import ScannedRecord
 from inspect_db.failure import Failure
 from inspect_db.salvage.extents import (
@@ -130,6 +132,8 @@ class Segment:
         older_release: bool,
         startup_scan: SegmentScan | None,
     ) -> None:
+        if startup_scan is not None and any(map(is_unwritten_tail, startup_scan.findings)):
+            ref = replace(ref, size=startup_scan.end_position)  # these zeros never held a record
         self.evidence = evidence
         self.ref = ref
         self._is_older_release = older_release

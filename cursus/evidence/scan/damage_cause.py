@@ -26,6 +26,7 @@ from cursus.console.terminal import format_quantity, format_range
 from cursus.findings import FormatError, Lost
 from cursus.formats import crlf
 from cursus.formats.segment.later_records import decode
+from cursus.formats.zero_tail import SECTOR
 from cursus.replay.interfaces import SegmentRef, UnreachableRun
 
 #: Maximum number of bytes that are examined in a damaged part. A longer run of zeros is reported
@@ -33,7 +34,6 @@ from cursus.replay.interfaces import SegmentRef, UnreachableRun
 MAX_EXAMINED_BYTES: Final = 1 << 20
 #: A shorter run of zero bytes may belong to a valid record.
 _MIN_ZERO_RUN: Final = 64
-SECTOR: Final = 512
 #: Maximum number of printable characters that a message quotes.
 _MAX_QUOTED_CHARACTERS: Final = 40
 _MIN_TEXT_CHARACTERS: Final = 8

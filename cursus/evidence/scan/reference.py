@@ -42,7 +42,6 @@ from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.read_buffer import ShortReadError, Window
 from cursus.evidence.scan.damage_cause import (
     MAX_EXAMINED_BYTES,
-    SECTOR,
     DamagedRegion,
     explain_damage,
     explain_decode_error,
@@ -60,6 +59,7 @@ from cursus.formats.segment.older_records import A as LAYOUT_A
 from cursus.formats.segment.older_records import OlderLayout
 from cursus.formats.segment.text_column import UInt64s
 from cursus.formats.segment.versions import decode_any
+from cursus.formats.zero_tail import SECTOR
 from cursus.layout import MAX_OFFSET
 from cursus.replay.batches import Batch
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
@@ -489,7 +489,8 @@ class Scan:
     def _report_torn_tail(self, code: str, message: str) -> ScanEnd:
         """Report an unfinished last frame.
 
-        The broker truncates such a frame only in the active segment of an application topic.
+        The file alone makes it a torn tail only in the active segment of an application topic. For
+        ``__consumer_offsets``, ``replay.checks.unsynced_tail`` decides with the other files.
         """
         ref = self.ref
         position, remaining = self.position, ref.size - self.position

@@ -58,7 +58,7 @@ def after(tmp_path, monkeypatch):
                 storage.delete_topic("t")
                 storage.create_topic("t", {"partitions": 1})
             send(storage, b"new")
-        (logs / COMMITS).write_bytes(readable + bytes(1000))
+        (logs / COMMITS).write_bytes(readable + bytes(4096))  # too many for a power cut
         for path in () if times else logs.rglob("*"):
             os.utime(path)  # as after cp -r
         return logs

@@ -106,7 +106,7 @@ def test_the_steps_keep_the_snapshots_before_a_torn_write(logs):
 
 
 def test_the_steps_warn_of_snapshots_of_version_0(logs):
-    (logs / FILE).write_bytes(encode("b0=5 a1=10") + bytes(28))
+    (logs / FILE).write_bytes(encode("b0=5 a1=10") + bytes(4200))
     assert any("version 0" in step["text"] for step in verdict_document(logs)["way_out"])
 
 

@@ -8,8 +8,9 @@ and the *stages* of an operation are the worlds that it passes through (``world.
 2. *whole*: what was not acknowledged is there as one of its stages, or not at all.
 3. *starts*: a start succeeds, or refuses with a code that the operation under
    way may cause (docs/spec/README.md, decision 34), leaves every byte as it was, and after the
-   documented remedy it starts and the first two invariants hold. No checkpoint is ahead of its
-   log, so no start leaves a gap.
+   documented remedy it starts and the first two invariants hold. It also refuses exactly the
+   unsynced tails that ``tails.py`` lists, and all invariants hold without them. No checkpoint is
+   ahead of its log, and no start reports a loss.
 4. *foreseen*: the inspector's verdict before the start is what the start did,
    and every file that changed is named by an action or is a derived one.
 5. *settled*: a second start finds nothing to do and changes nothing.
@@ -35,9 +36,10 @@ from campaigns.crash.evidence import MemoryEvidence
 from campaigns.crash.further_operations import run_further_operations
 from campaigns.crash.memory import ROOT, Event, Leaf, MemoryFileSystem, Tree, replay_trace
 from campaigns.crash.model import Disk, State, crash_states, fingerprint
-from campaigns.crash.operations import INTERNAL_TAIL, NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
+from campaigns.crash.operations import NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
 from campaigns.crash.recording import NOON, SETTINGS, Recording, Wrap, machine
 from campaigns.crash.sample import Sampler
+from campaigns.crash.tails import cut_tails, list_false_alarms, list_refused_tails
 from campaigns.crash.world import Fact, Group, RecoveredWorld, Topic, difference, record_content
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -205,6 +207,12 @@ class Examination:
                 report.violate(
                     "foreseen", f"{self._where(state)}: {verdict.verdict}, yet it started"
                 )
+            if tail := next(list_refused_tails(base, verdict), None):
+                report.violate("starts", f"{self._where(state)}: it started on {tail}")
+            if alarms := list_false_alarms(verdict, base):
+                report.violate("starts", f"{self._where(state)}: it reports {alarms[0].code}")
+            elif any(item.code == "snapshot_zeroed" for item in verdict.findings):
+                report.verdicts["with a warning of zeros in snapshots"] += 1
             after, trace = system.tree(), list(system.trace)
             seen = observe(runtime, self.recording.groups)
             self._compare(state, seen)
@@ -299,8 +307,6 @@ class Examination:
         self._also_refuses = frozenset[str]()
         if "create_internal_topic" in actions:
             self._also_refuses |= {NO_MANIFEST, UNDECLARED}
-        if actions & {"finish_transaction", "resume_truncation"}:
-            self._also_refuses |= {INTERNAL_TAIL}  # a start that writes to groups
 
     def _crash_during_startup(
         self, state: State, trace: list[Event], actions: set[str], disk: Disk | None = None
@@ -344,9 +350,13 @@ class Examination:
     def _refused(self, state: State, runtime: BlockingRuntime, before: Tree, after: Tree) -> None:
         assert runtime.diagnostics is not None
         code, path = runtime.diagnostics.code, runtime.diagnostics.path
-        self.report.refusals[code] += 1
         if before != after:
             self.report.violate("starts", f"{self._where(state)}: {code}, and the tree changed")
+        if tails := list(list_refused_tails(before, runtime.plan)):
+            self.report.refusals[tails[0].reason] += 1
+            self._judge(State(cut_tails(before, tails), state.moments), nested=True)
+            return
+        self.report.refusals[code] += 1
         for moment in self._phases(state):
             if code not in self.recording.allowed(moment)[1] | self._also_refuses:
                 text = (
@@ -359,9 +369,7 @@ class Examination:
     def _remedy(self, state: State, code: str, path: str) -> None:
         """Do what the catalogue says for this code, and start again."""
         self.report.remedies += 1
-        if code == INTERNAL_TAIL:
-            tree: Tree = {}  # clean bootstrap: the complete unit goes
-        elif code == OUT_OF_RANGE:
+        if code == OUT_OF_RANGE:
             tree = _without_undeclared_partitions(state.tree)
         else:
             topic = path if code == UNDECLARED else INTERNAL_TOPIC
@@ -379,7 +387,7 @@ class Examination:
                     return
                 text = f"after the remedy of {code} it refuses {second.code}: {second.reason}"
                 self.report.violate("starts", f"{self._where(state)}: {text}")
-            elif code != INTERNAL_TAIL:
+            else:
                 self._compare(state, observe(runtime, self.recording.groups))
 
     def _where(self, state: State) -> str:

@@ -7,8 +7,10 @@ The model, event by event of :class:`campaigns.crash.memory.Event`:
 * **Files.** ``fsync`` makes the bytes of an inode durable. What was written,
   cut or stamped since then is *pending*: a crash keeps any prefix of it, and of
   the first operation that is not kept, if it is a write, any number of leading
-  bytes (a torn write). Bytes of one file arrive in the order in which they were
-  written.
+  bytes (a torn write).
+* **Zeros.** The length of a file can arrive before its bytes. So the first write
+  that is not kept can leave zeros: up to the end of its block, as on ext4, or
+  for its whole length, also with the later writes kept behind it.
 * **A failed fsync.** The kernel may have dropped what it could not write, and calls it
   clean: a crash keeps it or not, as before, but no later fsync makes it durable. What
   comes behind it then stands behind zeros.
@@ -23,14 +25,10 @@ The model, event by event of :class:`campaigns.crash.memory.Event`:
 
 Limits, and why they are there:
 
-* A file never grows by zeros that nobody wrote, and a sector that was durable
-  never changes. A file system that extends a file before its data arrive
-  (ext4 ``data=writeback``) can leave a zero-filled tail; storage *refuses*
-  such a tail of four bytes or more by design (docs/spec/segments.md, section 10), so
-  there is nothing to survive.
-* Pending writes of one file are not reordered among each other. Reordered
-  appends leave such zeros too; the only files that are overwritten in place
-  are indexes, which every start checks entry by entry against the log.
+* Bytes that were durable never change.
+* Zeros begin where a write begins. With ext4's ``data=writeback``, they can also
+  begin at a block inside a write. A record has no checksum and stays valid with
+  a zeroed end, so no engine survives that (docs/durability.md).
 * Renames between directories are not modelled: the engine has none.
 * Modes and times of files are kept or lost with the bytes around them; those
   of directories are not modelled.
@@ -42,7 +40,7 @@ import hashlib
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import lru_cache, reduce
 from typing import Final
 
 from campaigns.crash.memory import ROOT_INODE, Directory, Event, Leaf, Tree
@@ -51,6 +49,7 @@ from campaigns.crash.memory import ROOT_INODE, Directory, Event, Leaf, Tree
 LONG: Final = 8
 #: Pending name operations of one directory whose subsets are all tried.
 ALL_SUBSETS: Final = 4
+BLOCK: Final = 4096
 #: Each path of a tree with its bytes, or with ``None`` for a directory.
 Contents = frozenset[tuple[str, bytes | None]]
 
@@ -88,7 +87,7 @@ class _File:
         self.dropped = len(self.pending)
 
     def choices(self, rng: random.Random, tears: int) -> list[Leaf]:
-        """Everything kept first, nothing kept last, in between prefixes and torn writes.
+        """Everything kept first, nothing kept last, in between prefixes, tears and zeros.
 
         Of a long row of pending operations (an index is synced seldom) the first
         ones, the last ones and a sample are looked at.
@@ -105,7 +104,21 @@ class _File:
                 for cut in _cuts(len(event.data), rng, tears):
                     torn = Event("write", position=event.position, data=event.data[:cut])
                     found.insert(-1, _apply(self.kept[at], torn))
+            found[-1:-1] = self.list_zeroed(at)
         return found
+
+    def list_zeroed(self, at: int) -> list[Leaf]:
+        """The files in which the bytes of this pending write have not arrived, but its length."""
+        event, before = self.pending[at], self.kept[at]
+        if event.kind != "write":
+            return []
+        old_size, new_size = len(before.data), len(self.kept[at + 1].data)
+        in_block, whole = (
+            _apply(before, Event("truncate", position=size))
+            for size in (min(new_size, old_size + -old_size % BLOCK), new_size)
+        )
+        overtaken = reduce(_apply, self.pending[at + 1 :], whole)
+        return [leaf for leaf in dict.fromkeys([in_block, whole, overtaken]) if leaf != before]
 
 
 def _cuts(length: int, rng: random.Random, tears: int) -> list[int]:
@@ -230,10 +243,11 @@ class Disk:
         firsts = [file.pending[0] for file in self.files.values() if file.pending]
         return firsts + [event for it in self.directories.values() for event in it.pending]
 
-    def tree_without(self, lost: Event | None, *, tear: bool = False) -> Tree:
+    def tree_without(self, lost: Event | None, *, tear: bool = False, zeros: bool = False) -> Tree:
         """The tree that keeps all but one of :meth:`list_losable`.
 
-        A file loses its later operations too. With ``tear``, almost half of a write stays.
+        A file loses its later operations too. With ``tear``, almost half of a write stays. With
+        ``zeros``, the write leaves zeros.
         """
         files = {number: file.kept[-1] for number, file in self.files.items() if file.pending}
         if lost is not None and lost.inode in files:
@@ -241,6 +255,8 @@ class Disk:
             if tear and lost.kind == "write":
                 half = replace(lost, data=lost.data[: (len(lost.data) - 1) // 2])
                 files[lost.inode] = _apply(durable, half)
+            elif zeros:
+                files[lost.inode] = next(iter(self.files[lost.inode].list_zeroed(0)), durable)
         names = {
             number: it.names(at for at, event in enumerate(it.pending) if event is not lost)
             for number, it in self.directories.items()

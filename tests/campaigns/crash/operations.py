@@ -26,7 +26,6 @@ from cursus.layout import INTERNAL_TOPIC
 
 UNDECLARED = "undeclared_persisted_topic"
 OUT_OF_RANGE = "declared_topic_partition_out_of_range"
-INTERNAL_TAIL = "internal_metadata_tail_truncated"
 NO_MANIFEST = "manifest_missing_with_persisted_topics"
 
 Stages = Iterator[World]
@@ -100,7 +99,7 @@ class Delete(Operation):
 
     name: str
 
-    refuses: ClassVar[frozenset[str]] = frozenset({UNDECLARED, INTERNAL_TAIL})
+    refuses: ClassVar[frozenset[str]] = frozenset({UNDECLARED})
 
     def run(self, storage: BlockingStorage) -> Any:
         return storage.delete_topic(self.name)
@@ -127,8 +126,6 @@ class Truncate(Operation):
     """A topic is emptied; a start after a crash inside it goes on with it."""
 
     name: str
-
-    refuses: ClassVar[frozenset[str]] = frozenset({INTERNAL_TAIL})
 
     def run(self, storage: BlockingStorage) -> Any:
         known = storage.topics.get(self.name)
@@ -189,7 +186,7 @@ class Register(Operation):
     topic: str
     partition_count: int
 
-    refuses: ClassVar[frozenset[str]] = frozenset({INTERNAL_TAIL, OUT_OF_RANGE})
+    refuses: ClassVar[frozenset[str]] = frozenset({OUT_OF_RANGE})
 
     def run(self, storage: BlockingStorage) -> Any:
         return storage.register_group(self.group, self.topic, self.partition_count)
@@ -218,8 +215,6 @@ class Commit(Operation):
     topic: str
     offsets: dict[int, int]
 
-    refuses: ClassVar[frozenset[str]] = frozenset({INTERNAL_TAIL})
-
     def run(self, storage: BlockingStorage) -> Any:
         return storage.commit_offsets(self.group, self.topic, self.offsets)
 
@@ -235,8 +230,6 @@ class Commit(Operation):
 @dataclass(frozen=True)
 class Unregister(Operation):
     group: str
-
-    refuses: ClassVar[frozenset[str]] = frozenset({INTERNAL_TAIL})
 
     def run(self, storage: BlockingStorage) -> Any:
         return storage.delete_group(self.group)
@@ -474,8 +467,6 @@ class FinishTransaction(Operation):
     """Carry a decided commit out, step by step. A start would do the steps that are left."""
 
     name: str
-
-    refuses: ClassVar[frozenset[str]] = frozenset({INTERNAL_TAIL})
 
     def run(self, storage: BlockingStorage) -> Any:
         return storage.finish_transaction(self.name)

@@ -9,8 +9,9 @@ make the operation durable, this operation is lost, and everything else is kept.
 
 A trace repeats the same steps on many files, so a sample has only a few late losses of each kind.
 Together they are the states just before each kind of sync, so they also show steps in a wrong
-order. A write on which nothing is built is torn instead of lost. Random states at random moments
-add mixtures of several losses.
+order. A write on which nothing is built is torn instead of lost. Each kind of file also has one
+state with zeros in place of a write. Random states at random moments add mixtures of several
+losses.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ class _LossKind(NamedTuple):
 
     operation: str
     paths: tuple[str, ...]
-    before_acknowledgement: bool
-    before_rename_or_removal: bool
-    before_other_sync: bool
+    before_acknowledgement: bool = False
+    before_rename_or_removal: bool = False
+    before_other_sync: bool = False
 
     @property
     def is_risky(self) -> bool:
@@ -127,6 +128,9 @@ def _find_late_losses(
         )
         if kind.paths:
             losses[kind].append(State(tree, [moment]))
+        if kind.paths and lost.kind == "write":
+            zeroed = State(disk.tree_without(lost, zeros=True), [moment])
+            losses[_LossKind("zeros", kind.paths)].append(zeroed)
     return losses
 
 

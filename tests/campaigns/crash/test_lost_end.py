@@ -4,13 +4,16 @@ from dataclasses import replace
 
 import pytest
 
+from campaigns.crash.evidence import MemoryEvidence
 from campaigns.crash.memory import ROOT, MemoryFileSystem
 from campaigns.crash.model import Disk, crash_states
 from campaigns.crash.recording import NOON, SETTINGS, machine
+from campaigns.crash.tails import cut_tails, list_refused_tails
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord
 from cursus.formats.record import Record
+from cursus.replay.startup import plan
 from cursus.storage.errors import WriteRefusedError
 
 pytestmark = pytest.mark.smoke
@@ -129,10 +132,10 @@ def test_a_decided_commit_is_written_once_after_the_gap():
     system = MemoryFileSystem(files, clock=NOON)
     start(system).close()
     for state in list_crash_states(files, system):
-        with start(MemoryFileSystem(state.tree, clock=NOON)) as runtime:
-            if runtime.storage is None:  # a torn commit of offsets, as in any crash
-                assert runtime.diagnostics.code == "internal_metadata_tail_truncated"
-                continue
+        tree = cut_tails(
+            state.tree, list_refused_tails(state.tree, plan(MemoryEvidence(state.tree)))
+        )
+        with start(MemoryFileSystem(tree, clock=NOON)) as runtime:
             records = runtime.storage.partition("orders", 0).records(END - 1)
             assert [(it.offset, it.payload) for it in records if not it.is_control] == [
                 (END + 2, b"debit")

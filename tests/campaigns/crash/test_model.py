@@ -38,22 +38,30 @@ def synced(system: MemoryFileSystem, name: str, content: bytes) -> None:
     system.sync_directory(ROOT)
 
 
-def test_an_append_without_fsync_may_be_kept_lost_or_torn() -> None:
+def test_an_append_without_fsync_may_be_kept_lost_torn_or_zeros() -> None:
     def script(system: MemoryFileSystem) -> None:
         synced(system, "a", b"12")
         system.open(f"{ROOT}/a").append(b"345")
 
-    assert left(script) == {"a=12", "a=123", "a=1234", "a=12345"}
+    assert left(script) == {"a=12", "a=123", "a=1234", "a=12345", "a=12\0\0\0"}
 
 
-def test_a_second_append_is_never_there_without_the_first() -> None:
+def test_zeros_end_with_the_block_or_with_the_write() -> None:
+    def script(system: MemoryFileSystem) -> None:
+        synced(system, "a", b"1" * 4000)
+        system.open(f"{ROOT}/a").append(b"2" * 200)
+
+    assert {state.count("\0") for state in left(script)} == {0, 96, 200}
+
+
+def test_a_second_append_follows_the_first_or_its_zeros() -> None:
     def script(system: MemoryFileSystem) -> None:
         synced(system, "a", b"")
         with system.open(f"{ROOT}/a") as file:
             file.append(b"1")
             file.append(b"2")
 
-    assert left(script) == {"a=", "a=1", "a=12"}
+    assert left(script) == {"a=", "a=1", "a=12", "a=\0", "a=1\0", "a=\x002"}
 
 
 def test_what_was_synced_stays() -> None:
@@ -75,7 +83,7 @@ def test_a_name_may_be_kept_without_the_bytes() -> None:
             file.append(b"1")
         system.sync_directory(ROOT)
 
-    assert left(script) == {"a=", "a=1"}
+    assert left(script) == {"a=", "a=1", "a=\0"}
 
 
 def test_a_replacement_without_fsync_may_leave_an_empty_file_under_the_name() -> None:
@@ -87,7 +95,7 @@ def test_a_replacement_without_fsync_may_leave_an_empty_file_under_the_name() ->
 
     found = left(script)
     assert "m=" in found, "the trap of a rename without an fsync"
-    assert found == {"m=o", "m=n", "m=", "m=o t=n", "m=o t="}
+    assert found == {"m=o", "m=n", "m=", "m=o t=n", "m=o t=", "m=\0", "m=o t=\0"}
 
 
 def test_a_replacement_through_the_door_is_old_or_new() -> None:
@@ -97,7 +105,7 @@ def test_a_replacement_through_the_door_is_old_or_new() -> None:
     system.replace_file(f"{ROOT}/m", f"{ROOT}/t", b"n")
     states = crash_states(system.trace, seed=0)
     found = {text(state.tree) for state in states if state.last >= before}
-    assert found == {"m=o", "m=n", "m=o t=", "m=o t=n"}
+    assert found == {"m=o", "m=n", "m=o t=", "m=o t=n", "m=o t=\0"}
     end = len(system.trace)
     assert {text(state.tree) for state in states if state.last == end} == {"m=n"}
 
@@ -129,7 +137,7 @@ def test_a_cut_may_be_lost() -> None:
             file.truncate(1)
             file.append(b"x")
 
-    assert left(script) == {"a=123", "a=1", "a=1x"}
+    assert left(script) == {"a=123", "a=1", "a=1x", "a=1\0"}
 
 
 def test_what_an_fsync_failed_for_is_not_made_durable_by_a_later_one() -> None:
@@ -151,7 +159,8 @@ def test_what_an_fsync_failed_for_is_not_made_durable_by_a_later_one() -> None:
     disk = Disk()
     for event in system.trace:
         disk.take(event)
-    assert {text(tree) for tree in disk.states(random.Random(0))} == {"a=1", "a=12", "a=123"}
+    found = {text(tree) for tree in disk.states(random.Random(0))}
+    assert found == {"a=1", "a=12", "a=123", "a=1\0\0"}
     with system.open(f"{ROOT}/a") as file:
         file.append(b"4")
         file.fsync()
@@ -180,7 +189,7 @@ def test_a_write_that_fails_in_the_middle_is_taken_back() -> None:
     for event in system.trace:
         disk.take(event)
     found = {text(tree) for tree in disk.states(random.Random(0), tears=9)}
-    assert found == {"a=1", "a=12", "a=123"}
+    assert found == {"a=1", "a=12", "a=123", "a=1\0\0"}
 
 
 def test_states_know_the_moments_at_which_they_may_be_left() -> None:
@@ -210,7 +219,7 @@ def test_a_trace_may_begin_on_a_disk_where_something_stands() -> None:
     disk = Disk(system.root)
     system.open(f"{ROOT}/d/a").append(b"3")
     states = crash_states(system.trace, seed=0, disk=disk)
-    assert {text(state.tree) for state in states} == {"d/ d/a=12", "d/ d/a=123"}
+    assert {text(state.tree) for state in states} == {"d/ d/a=12", "d/ d/a=123", "d/ d/a=12\0"}
 
 
 def test_a_fingerprint_tells_a_directory_from_an_empty_file() -> None:

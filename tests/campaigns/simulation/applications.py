@@ -66,11 +66,11 @@ class Broker:
                     lambda result, error: done(result, error) if is_alive[0] else None,
                 )
 
-        machine = self.host.machine()
+        machine, found = self.host.machine(), self.host.disk.tree()
         runtime = await Runtime.start(ROOT, BUSY, machine, door=executor)
         check_invariant("starts", runtime.storage is not None, str(runtime.plan.first_cause))
         assert runtime.storage is not None
-        check_nothing_is_missing(runtime.plan)
+        check_nothing_is_missing(runtime.plan, found)
         config, loop = load(SETTINGS).config, self.host.loop
         services = Services(config, runtime.storage, loop, executor, self.host.rng)
         self._server = Server(services)

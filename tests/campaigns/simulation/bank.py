@@ -26,7 +26,7 @@ from unittest.mock import patch
 
 from campaigns.crash.harness import write_tree
 from campaigns.crash.memory import ROOT, MemoryFileSystem, Tree
-from campaigns.crash.operations import INTERNAL_TAIL
+from campaigns.crash.tails import list_refused_tails
 from campaigns.simulation.applications import ClientEndpoint
 from campaigns.simulation.bank_audit import (
     BankLedger,
@@ -137,18 +137,17 @@ class Machine:
         for tree in trees:
             if tree is not None:
                 self.install(tree)
-            executor = self._new_life()
+            executor, found = self._new_life(), self.host.disk.tree()
             runtime = await Runtime.start(ROOT, self.settings, self.host.machine(), door=executor)
             if runtime.storage is not None:
                 break
-            # The specification refuses a torn tail of the internal topic.
             assert runtime.diagnostics is not None
-            excused = runtime.diagnostics.code == INTERNAL_TAIL or self.ever_failed
+            excused = any(list_refused_tails(found, runtime.plan)) or self.ever_failed
             check_invariant("starts", excused, str(runtime.diagnostics))
         check_invariant(
             "starts", runtime.storage is not None, "no disk that the crash has left is accepted"
         )
-        check_nothing_is_missing(runtime.plan)
+        check_nothing_is_missing(runtime.plan, found)
         host, self.storage = self.host, runtime.storage
         self._server = Server(Services(CONFIG, runtime.storage, host.loop, executor, host.rng))
 

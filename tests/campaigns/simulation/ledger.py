@@ -17,6 +17,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import count
 
+from campaigns.crash.memory import Tree
+from campaigns.crash.tails import list_false_alarms
 from cursus.layout import MAX_OFFSET
 from cursus.replay.plan import Plan
 
@@ -31,11 +33,13 @@ def check_invariant(name: str, holds: bool, text: str) -> None:
         raise InvariantError(f"{name}: {text}")
 
 
-def check_nothing_is_missing(plan: Plan) -> None:
+def check_nothing_is_missing(plan: Plan, tree: Tree) -> None:
     """A crash alone must look like no loss, so the start leaves no gap either."""
     has_lost_end = any(item.hwm.is_ahead_of_log for item in plan.partitions.values())
     damaged = plan.verdict == "starts_with_damage" or has_lost_end
     check_invariant("there", not damaged, f"after a crash: {plan.first_cause}")
+    alarms = list_false_alarms(plan, tree)
+    check_invariant("there", not alarms, f"after a crash, the start reports {alarms}")
 
 
 @dataclass

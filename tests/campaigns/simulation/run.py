@@ -20,14 +20,13 @@ import asyncio
 import hashlib
 import random
 from collections import Counter
-from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from itertools import chain
 
 from campaigns.crash.harness import _without_undeclared_partitions
 from campaigns.crash.memory import ROOT, Tree
-from campaigns.crash.operations import INTERNAL_TAIL, NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
+from campaigns.crash.operations import NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
 from campaigns.crash.recording import SETTINGS
+from campaigns.crash.tails import cut_tails, list_refused_tails
 from campaigns.simulation.clients import CHURN, PATIENCE, TOPICS, Clients
 from campaigns.simulation.host import FaultSchedule, SimulatedHost
 from campaigns.simulation.ledger import (
@@ -38,7 +37,7 @@ from campaigns.simulation.ledger import (
     check_invariant,
     check_nothing_is_missing,
 )
-from cursus.broker.runtime import Diagnostics, Runtime
+from cursus.broker.runtime import Runtime
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
 from cursus.layout import INTERNAL_TOPIC, MAX_OFFSET
@@ -87,10 +86,10 @@ class Simulation:
     def run(self) -> Report:
         """Restart the machine until there have been enough requests and one power loss."""
         report = self.report
-        trees: Iterable[Tree] = [{}]
+        tree: Tree = {}
         try:
             while report.requests < self.requests or not report.counts["power lost"]:
-                trees = self._run_until_stopped(trees)
+                tree = self._run_until_stopped(tree)
         except InvariantError as error:
             report.violation = str(error)
         except Exception as error:  # whatever an engine raises here is a violation
@@ -98,32 +97,24 @@ class Simulation:
         report.trace = self._digest.hexdigest()
         return report
 
-    def _run_until_stopped(self, trees: Iterable[Tree]) -> Iterable[Tree]:
-        """Run on the first disk state that can start, and return the states that it may leave."""
-        trees = iter(trees)
-        for tree in trees:
-            host = SimulatedHost(self.rng, tree, self.time, self._accidents())
-            host.counts, host.history = self.report.counts, self.report.history
-            try:
-                refused = host.loop.run(self._live(host))
-            except RuntimeError:
-                if not host.dead_by_accident:
-                    raise
-                refused = None  # the loop has stopped: the power is gone
-            host.end()
-            self.time = host.time
-            self.report.operations.append(host.operations)
-            self._digest.update(repr((host.disk.trace, host.history[-50:])).encode())
-            check_invariant("answer", not host.errors, "; ".join(host.errors))
-            if refused is not None:
-                remedied = self._apply_remedy(tree, refused)
-                if remedied is None:
-                    continue
-                return chain([remedied], trees)  # a second fault may need another disk, too
-            if host.dead_by_accident:
-                return host.left_by_power_loss()
-            return [host.disk.tree()]
-        raise InvariantError("starts: no disk that the crash may have left is accepted")
+    def _run_until_stopped(self, tree: Tree) -> Tree:
+        """Run one boot on a disk state, and return a state that it may leave."""
+        host = SimulatedHost(self.rng, tree, self.time, self._accidents())
+        host.counts, host.history = self.report.counts, self.report.history
+        try:
+            refused = host.loop.run(self._live(host))
+        except RuntimeError:
+            if not host.dead_by_accident:
+                raise
+            refused = None  # the loop has stopped: the power is gone
+        host.end()
+        self.time = host.time
+        self.report.operations.append(host.operations)
+        self._digest.update(repr((host.disk.trace, host.history[-50:])).encode())
+        check_invariant("answer", not host.errors, "; ".join(host.errors))
+        if refused is not None:
+            return self._apply_remedy(tree, refused)
+        return next(host.left_by_power_loss()) if host.dead_by_accident else host.disk.tree()
 
     def _accidents(self) -> FaultSchedule:
         rng = self.rng
@@ -140,18 +131,19 @@ class Simulation:
             storage, self.ledger, self.rng, report.counts, report.history, lambda: host.failed
         )
 
-    async def _live(self, host: SimulatedHost) -> Diagnostics | None:
+    async def _live(self, host: SimulatedHost) -> Runtime | None:
+        """Run one boot. Returns the runtime if it has refused to start."""
         machine = host.machine()
         runtime = await Runtime.start(ROOT, BUSY, machine, door=host.executor)
         if runtime.storage is None:
             assert runtime.diagnostics is not None
             if not host.failed:
-                return runtime.diagnostics
+                return runtime
             await runtime.close()
             return None
         storage = runtime.storage
         clients = self._clients(host, storage)
-        check_nothing_is_missing(runtime.plan)
+        check_nothing_is_missing(runtime.plan, host.tree)
         await self._check(storage, clients)
         await self._create(storage, clients)
         host.armed = True
@@ -288,12 +280,14 @@ class Simulation:
             assert saved is not None
             check_invariant("there", saved[1] == b"%d" % saved[0], text)
 
-    def _apply_remedy(self, tree: Tree, refused: Diagnostics) -> Tree | None:
-        """Apply the documented remedy for a refusal, or return ``None`` to try another disk."""
+    def _apply_remedy(self, tree: Tree, runtime: Runtime) -> Tree:
+        """Apply the documented remedy for a refusal, or remove the tails that it must refuse."""
+        if tails := list(list_refused_tails(tree, runtime.plan)):
+            self.report.counts[f"refused start: {tails[0].reason}"] += 1
+            return cut_tails(tree, tails)
+        refused = runtime.diagnostics
         code, path = refused.code, refused.path.split("/")[0]
         self.report.counts[f"refused start: {code}"] += 1
-        if code == INTERNAL_TAIL:
-            return None
         ledger = self.ledger
         tracked = ledger.topics.get(path)
         moving = (

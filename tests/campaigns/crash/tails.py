@@ -1,0 +1,106 @@
+"""Say from the bytes of a crash state which unsynced tails a start must refuse, and why.
+
+This is the oracle for decisions 13 and 100 of docs/spec/README.md, so it follows the length fields
+itself. No other file can prove a tail that a crash has left, with one exception: some workloads
+commit offsets past the end of a log, as any client can. Only these offsets come from the ``plan``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from campaigns.crash.memory import Leaf, Tree
+from cursus.broker.startup_report import find_losses
+from cursus.findings import Finding
+from cursus.layout import INTERNAL_TOPIC, JOURNAL
+from cursus.replay.plan import Plan
+
+_SEGMENT = re.compile(
+    r"(?P<stem>(?P<topic>.+)/partition_(?P<number>\d+))_segment_(?P<base>\d+)\.log"
+)
+
+
+class RefusedTail(NamedTuple):
+    path: str
+    position: int
+    reason: str
+
+
+def list_refused_tails(tree: Tree, plan: Plan) -> Iterator[RefusedTail]:
+    """Yield the tails of the journal and of the active segments that are outside the rule."""
+    if journal := tree.get(JOURNAL):
+        end, _ = _walk_frames(journal.data, overhead=8)
+        is_zeros = len(journal.data) > end + 4 and not any(journal.data[end : end + 4])
+        if is_zeros and (reason := _explain_zeros(journal.data, end)):
+            yield RefusedTail(JOURNAL, end, reason)
+    active = {match["stem"]: match for match in map(_SEGMENT.fullmatch, sorted(tree)) if match}
+    for partition, name in active.items():
+        path = name[0]
+        data = tree[path].data
+        end, records = _walk_frames(data, overhead=4)
+        is_zeros = data[end : end + 4] == bytes(4)
+        is_torn_commit = end < len(data) and name["topic"] == INTERNAL_TOPIC
+        checkpoint = tree.get(f"{partition}.hwm") or Leaf(b"")
+        if is_zeros and (reason := _explain_zeros(data, end)):
+            yield RefusedTail(path, end, reason)
+        elif (is_zeros or is_torn_commit) and not checkpoint.data.strip().isdigit():
+            tail = "zeros" if is_zeros else "a torn commit"
+            yield RefusedTail(path, end, f"{tail} without a checkpoint")
+        elif is_zeros:
+            committed = _find_highest_commit(plan, name["topic"], int(name["number"]))
+            if committed > int(name["base"]) + records:
+                yield RefusedTail(path, end, "zeros below a committed offset")
+
+
+def cut_tails(tree: Tree, tails: Iterable[RefusedTail]) -> Tree:
+    """Remove the tails, so that the rest can be checked: nothing acknowledged may go with them."""
+    cut = dict(tree)
+    for path, position, _ in tails:
+        leaf = tree[path]
+        cut[path] = Leaf(leaf.data[:position], leaf.mode, leaf.mtime_ns)
+    return cut
+
+
+def list_false_alarms(plan: Plan, tree: Tree) -> list[Finding]:
+    """Return the losses that a start reports.
+
+    It may report a commit past the end of a log, and zeros outside the rule in a snapshot file.
+    """
+    return [
+        item
+        for item in find_losses(plan)
+        if item.code != "committed_offset_out_of_range"
+        if item.code != "snapshot_zeroed" or not _explain_zeros(tree[item.path].data, item.position)
+    ]
+
+
+def _find_highest_commit(plan: Plan, topic: str, partition: int) -> int:
+    offsets = [it.offsets.get(topic, {}).get(partition, 0) for it in plan.consumers.groups.values()]
+    for state in plan.journal.transactions.values():
+        if state.state in {"open", "committing"}:
+            offsets += [
+                it.offset for it in state.offsets if (it.topic, it.partition) == (topic, partition)
+            ]
+    return max(offsets, default=0)
+
+
+def _walk_frames(data: bytes, overhead: int) -> tuple[int, int]:
+    """Return the end of the complete frames, and their number."""
+    end = count = 0
+    while 0 < (length := int.from_bytes(data[end : end + 4])) <= len(data) - end - overhead:
+        end += overhead + length
+        count += 1
+    return end, count
+
+
+def _explain_zeros(data: bytes, start: int) -> str | None:
+    """Return why the zeros from ``start`` on could be damage, or ``None``."""
+    if any(data[start:]):
+        return "data after zeros"
+    if start == 0 or (start - 1) // 4096 != (len(data) - 1) // 4096:
+        return "zeros in a new block"
+    if not any(data[(start + 3) // 512 * 512 :]):
+        return "zeros that fill their sector"
+    return None

@@ -12,6 +12,7 @@ import pytest
 from campaigns.crash.memory import ROOT, MemoryFileSystem
 from campaigns.crash.model import crash_states
 from campaigns.crash.recording import NOON, SETTINGS, machine, record
+from campaigns.crash.tails import list_false_alarms
 from campaigns.crash.workloads import WORKLOADS
 from support import lost_data
 from support.fixture_cases import FIXTURES
@@ -94,7 +95,7 @@ def test_no_power_cut_counts_as_a_loss(name: str) -> None:
     recording = record(WORKLOADS[name]())
     for state in crash_states(recording.trace, seed=1, disk=recording.disk(), tears=1, mixtures=1):
         result = judge(ROOT, SETTINGS, machine(MemoryFileSystem(state.tree, clock=NOON)))
-        assert result.diagnostics or not count_losses(result.plan)
+        assert result.diagnostics or not list_false_alarms(result.plan, state.tree)
 
 
 def test_the_warning_says_what_is_lost_and_what_to_do(

@@ -370,7 +370,7 @@ MUTANTS: Final = {
     "retention-newest-first": Mutant(
         "retention removes the newest closed segment first",
         "retention",
-        DATA_INVARIANTS,
+        DATA_INVARIANTS | {"starts"},  # the start reports the gap
         patched=lambda: patch("cursus.storage.log.partition_files.retain", _newest_first),
     ),
     "compacted-log-not-synced": Mutant(

@@ -101,6 +101,10 @@ def _explain_zeros(data: bytes, start: int) -> str | None:
         return "data after zeros"
     if start == 0 or (start - 1) // 4096 != (len(data) - 1) // 4096:
         return "zeros in a new block"
-    if not any(data[(start + 3) // 512 * 512 :]):
-        return "zeros that fill their sector"
-    return None
+    sector = (start + 3) // 512 * 512
+    if any(data[sector:]):
+        return None
+    is_inside_full_block = len(data) % 4096 == 0 and 512 <= sector % 4096 < 3584
+    if is_inside_full_block and sector < start and any(data[start - 41 :]):
+        return None
+    return "zeros that fill their sector"

@@ -3,7 +3,9 @@
 ``inspect-db recover`` starts :func:`serve`, and ``cursus.testing`` starts :func:`serve_test`.
 The child's stdin and stdout are a socket to the parent, and each side sends lines of JSON::
 
-    to ``serve``         {"settings": {"log_dir": ...}, "principal": ..., "token": ...}
+    from ``serve``       {"loaded": true}
+    to ``serve``         an empty line that carries the descriptor of the recovery's lock, and then
+                         {"settings": {"log_dir": ...}, "principal": ..., "token": ...}
     to ``serve_test``    {"settings": {...}, "log_dir": ..., "ports": [client, health, metrics]}
     to both              {"parent": process ID}, in the same line
     when it serves       {"ports": [client port, health port, metrics port]}
@@ -75,7 +77,9 @@ def serve() -> None:
     The token is the only login. It also prefixes the path of each HTTP page, because metrics
     contain names. If the broker later fails to write, it reports that problem to the parent too.
     """
-    parent, request = _read_start_request()
+    parent = _open_parent_socket()
+    _receive_lock(parent)
+    request = _read_start_request(parent)
     config = Config(
         **request["settings"],
         host=_HOST,
@@ -98,7 +102,8 @@ def serve() -> None:
 
 def serve_test() -> None:
     """Run the broker of a test until SIGTERM. It behaves and logs as ``cursus serve`` does."""
-    parent, request = _read_start_request()
+    parent = _open_parent_socket()
+    request = _read_start_request(parent)
     # If a test forks, the forked process keeps the socket open, so watch the parent's ID too.
     # Without ``grace``, the broker would end with the thread that started it.
     end_with_parent(request["parent"], grace=0.1)
@@ -121,17 +126,31 @@ def serve_test() -> None:
         gc_tuning.run(_run(process, parent, describe_refusal))
 
 
-def _read_start_request() -> tuple[socket.socket, Any]:
-    """Read the parent's start request. From then on, this process ends with the parent."""
+def _open_parent_socket() -> socket.socket:
     parent = socket.socket(fileno=0)
     parent.setblocking(True)  # the parent may have a default timeout for its sockets
+    return parent
+
+
+def _receive_lock(parent: socket.socket) -> None:
+    """Wait for the descriptor of the recovery's lock, which stays open until this process ends."""
+    _send_to_parent(parent, loaded=True)
+    descriptors: list[int] = []
+    with suppress(ConnectionError):
+        _, descriptors, _, _ = socket.recv_fds(parent, 1, 1)
+    if not descriptors:
+        sys.exit("it has not received the lock of the recovery")
+
+
+def _read_start_request(parent: socket.socket) -> Any:
+    """Read the parent's start request. From then on, this process ends with the parent."""
     with parent.makefile("rb") as lines:
         if not (line := lines.readline()):
             sys.exit(0)
     if not start_thread(partial(_exit_when_closed, parent)):
         _send_to_parent(parent, problem=PROCESS_LIMIT)
         sys.exit(1)
-    return parent, json.loads(line)
+    return json.loads(line)
 
 
 def _exit_when_closed(parent: socket.socket) -> None:

@@ -13,7 +13,6 @@ import os
 import signal
 import socket
 import subprocess
-from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from typing import IO, Final
 
@@ -31,9 +30,9 @@ class PrivateChild:
     Without ``log``, the last line of stderr is kept in ``last_stderr_line``. Raises ``OSError``.
     """
 
-    def __init__(
-        self, function: str, *, log: IO[bytes] | None = None, pass_fds: Sequence[int] = ()
-    ) -> None:
+    def __init__(self, function: str, *, log: IO[bytes] | None = None) -> None:
+        #: Whether ``serve`` has imported its modules, and waits for the lock.
+        self.is_loaded = False
         self.ports: list[int] | None = None
         self.problem: str | None = None
         self.last_stderr_line = ""
@@ -46,7 +45,6 @@ class PrivateChild:
                 stdin=child_end.fileno(),
                 stdout=child_end.fileno(),
                 stderr=log or child_end.fileno(),
-                pass_fds=pass_fds,
                 env=os.environ | _ENVIRONMENT,
                 start_new_session=True,  # Ctrl-C reaches only the parent
             )
@@ -61,6 +59,8 @@ class PrivateChild:
             with suppress(ValueError):
                 message = json.loads(line)
             match message:
+                case {"loaded": True}:
+                    self.is_loaded = True
                 case {"ports": ports}:
                     self.ports = ports
                 case {"problem": problem}:

@@ -15,6 +15,7 @@ import asyncio
 import errno
 import os
 import secrets
+import socket
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
@@ -100,8 +101,7 @@ class PrivateBroker:
 
     def _spawn(self) -> PrivateChild:
         # The child's stderr goes to the socket, because a file would lose the error on a full disk.
-        # The child inherits the staging lock, so the next recovery waits until it has ended.
-        return PrivateChild("serve", pass_fds=[self._staging.lock])
+        return PrivateChild("serve")
 
     @contextmanager
     def prespawn(self) -> Iterator[None]:
@@ -131,7 +131,13 @@ class PrivateBroker:
         start_request = encode_start_request(
             settings=self._settings, principal=self.principal, token=self._token
         )
+        # The broker shares the staging lock, so that the next recovery waits until it has ended.
+        # It gets the lock only after its imports, during which it cannot notice a kill of ours.
+        while not child.is_loaded:
+            if not await self._read_output():
+                raise self.make_failure("did not start")
         with suppress(ConnectionError):
+            socket.send_fds(child.control_socket, [b"\n"], [self._staging.lock])
             await asyncio.get_running_loop().sock_sendall(child.control_socket, start_request)
         while child.ports is None and await self._read_output():
             pass

@@ -2,7 +2,7 @@
 
 ::
 
-    NEW-unfinished/recover.lock    held by the command and by its broker
+    NEW-unfinished/recover.lock    held by the command and, from its start on, by its broker
                    broker.log
                    naming          exists while the outputs below are renamed
                    salvage/        NEW-salvage
@@ -92,7 +92,8 @@ class StagingDirectory:
                 for output, name in zip(self._outputs, self._paths.outputs, strict=True):
                     if not os.path.lexists(output) and os.path.lexists(name):
                         os.rename(name, output)
-                sync_folder(os.path.dirname(self._folder))
+            # Also if nothing was undone, because a killed run may not have synced its last rename.
+            sync_folder(os.path.dirname(self._folder))
             os.unlink(self._renaming_marker)
             sync_folder(self._folder)
         for path in (*self._outputs, self.broker_log):

@@ -115,3 +115,13 @@ def test_a_failed_recovery_takes_its_names_back_durably_before_it_deletes(tmp_pa
             staging.publish_outputs()
     assert watch.unsynced_before("unlink", "new-unfinished/naming", ".") == set()
     assert watch.unsynced_before("rmdir", "new-unfinished/salvage", "new-unfinished") == set()
+
+
+def test_the_last_rename_of_a_killed_recovery_is_durable_after_the_rerun(tmp_path, monkeypatch):
+    (tmp_path / "new-unfinished/log").mkdir(parents=True)
+    for name in ("recover.lock", "naming"):
+        (tmp_path / "new-unfinished" / name).touch()
+    watch = SyncWatch(tmp_path, monkeypatch)
+    os.rename(tmp_path / "new-unfinished/log", tmp_path / "new")
+    with work_dir.open_staging(RecoveryPaths(str(tmp_path / "new"))):
+        assert watch.unsynced_before("unlink", "new-unfinished/naming", ".") == set()

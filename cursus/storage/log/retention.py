@@ -19,15 +19,15 @@ Source: docs/spec/segments.md, sections 2 and 12.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from cursus import layout
-from cursus.layout import FileKind
 from cursus.replay.retention_rules import Segment, find_exceeded_limits, has_retention
 from cursus.storage.disk.durable import FILE_MODE, FileSystem
 from cursus.storage.log.segment_files import PartitionPaths
+from cursus.storage.log.segment_listing import SegmentListing
 from cursus.storage.log_settings import LogSettings
 
 #: Mode of a closed segment. Older versions used 0444, and such segments are not changed.
@@ -77,6 +77,7 @@ def retain(
     segments: list[Segment] = []
     limits: list[str] = []
     failure = None
+    listing = SegmentListing(fs, paths)
 
     def note_removal(base: int) -> None:
         removed_bases.append(base)
@@ -89,7 +90,9 @@ def retain(
         for number, base in enumerate(bases[:-1]):
             _make_read_only(fs, paths, base)  # also for the closed segments that remain
             if number < len(limits) and (below is None or base < below):
-                remove_segment(fs, paths, base, note_removal)
+                markers = listing.find_markers(base)
+                lost_indexes = listing.find_indexes(bases[number - 1] + 1 if number else 0, base)
+                remove_segment(fs, paths, base, note_removal, markers, lost_indexes)
     except OSError as error:
         failure = error
     count = len(removed_bases)
@@ -102,9 +105,18 @@ def retain(
 
 
 def remove_segment(
-    fs: FileSystem, paths: PartitionPaths, base: int, on_removed: Callable[[int], None]
+    fs: FileSystem,
+    paths: PartitionPaths,
+    base: int,
+    on_removed: Callable[[int], None],
+    markers: Iterable[str] = (),
+    lost_indexes: Iterable[str] = (),
 ) -> None:
-    """Remove one segment from the log, then free its space. Raises ``OSError``."""
+    """Remove one segment from the log, then free its space. Raises ``OSError``.
+
+    ``lost_indexes`` are the paths of the indexes that lost segments have left before this one. They
+    have shown the loss until now, when the lost records would have expired too.
+    """
     log = paths.log(base)
     index = paths.index(base)
     for path in (log, index):
@@ -123,38 +135,15 @@ def remove_segment(
         raise
     on_removed(base)
     fs.sync_directory(paths.directory)
-    for name in list_compaction_markers(fs, paths, base):
-        fs.unlink(paths.file(name))
+    for path in markers:
+        fs.unlink(path)
     if has_index:
         fs.unlink(layout.deleted_file_name(index))
     if has_log:
         fs.unlink(layout.deleted_file_name(log))
-    for name in _list_earlier_indexes(fs, paths, base):
-        fs.unlink(paths.file(name))
+    for path in lost_indexes:
+        fs.unlink(path)
     fs.sync_directory(paths.directory)
-
-
-def _list_earlier_indexes(fs: FileSystem, paths: PartitionPaths, base: int) -> Iterator[str]:
-    """Yield the indexes that lost segments have left before ``base``, the oldest segment.
-
-    They show the loss until the lost records would have expired too.
-    """
-    for name in fs.list_directory(paths.directory):
-        file = layout.classify((paths.topic, name), directory=False)
-        is_own_index = file.kind is FileKind.SEGMENT_INDEX and file.partition == paths.partition
-        if is_own_index and file.base is not None and file.base < base:
-            yield name
-
-
-def list_compaction_markers(fs: FileSystem, paths: PartitionPaths, base: int) -> list[str]:
-    """The names of all compaction markers of one segment."""
-    prefix = layout.segment_log(paths.partition, base)
-    return [
-        name
-        for name in fs.list_directory(paths.directory)
-        if name.startswith(prefix)
-        and layout.classify((paths.topic, name), directory=False).kind is FileKind.COMPACTION_MARKER
-    ]
 
 
 def _make_read_only(fs: FileSystem, paths: PartitionPaths, base: int) -> None:

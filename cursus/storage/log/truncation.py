@@ -14,8 +14,8 @@ import stat
 from collections.abc import Callable
 
 from cursus.storage.disk.durable import FILE_MODE, FileSystem
-from cursus.storage.log.retention import list_compaction_markers
 from cursus.storage.log.segment_files import PartitionPaths
+from cursus.storage.log.segment_listing import SegmentListing
 
 
 def drop_tail(
@@ -32,6 +32,7 @@ def drop_tail(
     ``on_removed`` is called with the base offset of each removed segment. The index and the markers
     of the target are also removed. After an ``OSError``, the log may be shorter, but has no gap.
     """
+    listing = SegmentListing(fs, paths)
     for base in reversed(later_bases):
         log = paths.log(base)
         index = paths.index(base)
@@ -39,15 +40,15 @@ def drop_tail(
         on_removed(base)
         if fs.status(index) is not None:
             fs.unlink(index)
-        for name in list_compaction_markers(fs, paths, base):
-            fs.unlink(paths.file(name))
+        for marker in listing.find_markers(base):
+            fs.unlink(marker)
         fs.sync_directory(paths.directory)
     index = paths.index(target)
     if fs.status(index) is not None:
         fs.unlink(index)
     # All markers are outdated, and one of them could match the new size of the log.
-    for name in list_compaction_markers(fs, paths, target):
-        fs.unlink(paths.file(name))
+    for marker in listing.find_markers(target):
+        fs.unlink(marker)
     make_writable(fs, paths.log(target))
     with fs.open(paths.log(target)) as log_file:
         log_file.truncate(size)

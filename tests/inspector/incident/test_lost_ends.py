@@ -19,6 +19,7 @@ from support.rides import (
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
+from inspect_db.cli.program import run
 from inspect_db.recovery.missing import add_doubt_of_verdict
 from inspect_db.salvage.directory import salvage_and_keep_open, salvage_with_report
 
@@ -106,3 +107,11 @@ def test_a_recovery_doubts_all_logs_if_the_files_were_copied_from_a_running_brok
     assert figures(verdict_document(logs))[None, "possibly_missing"] == UNKNOWN
     with salvage_and_keep_open(str(logs), "saved") as (report, directory):
         assert (report.complete, add_doubt_of_verdict(report, directory).complete) == (True, False)
+
+
+@pytest.mark.slow
+def test_recover_exits_with_3_if_the_files_were_copied_from_a_running_broker(logs, history, capsys):
+    swap(logs, history, layout.INTERNAL_TOPIC)
+    (logs / "carts/partition_0.hwm").write_text("9\n")
+    assert run(["recover", str(logs), "-o", "new", "--json"]) == 3
+    assert '"possibly_lost"' in capsys.readouterr().out

@@ -1,6 +1,7 @@
 """What a salvage concludes about the transactions of a log that has lost its first records."""
 
 from msgspec.structs import replace
+from support.tellers import run_teller
 
 from cursus import layout
 from cursus.evidence.directory import LogDirectory
@@ -81,3 +82,21 @@ def test_a_lost_commit_without_a_later_one_shows_no_reused_offset(tmp_path):
         parts = history.examine().list_missing_parts(("orders", 0))
         assert [(part.start, part.stop) for part in parts] == [(4, OPEN_END)]
         assert history.find_reused_offset(("orders", 0)) is None
+
+
+def test_a_commit_that_may_have_expired_is_not_certainly_incomplete(tmp_path):
+    logs = tmp_path / "bank"
+    with run_teller(logs) as teller:
+        debits = teller.storage.partition("debits", 0)
+        teller.transfer([0])
+        for value in "ab":
+            debits.roll()
+            teller.publish("debits", [value] * 4)
+        debits.roll()
+        teller.transfer([1])
+    expired = (layout.segment_log(0, 0), layout.segment_index(0, 0))
+    lost = layout.segment_log(0, 6)
+    for name in (*expired, lost):
+        (logs / "debits" / name).unlink()
+    report = salvage_with_report(str(logs), str(tmp_path / "saved"))
+    assert [it.certainty for it in report.incomplete_transactions if it.epoch == 0] == ["possible"]

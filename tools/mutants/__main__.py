@@ -26,6 +26,8 @@ TESTS = (
     "tests/campaigns",
     "tests/inspector/salvage",
     "tests/inspector/incident",
+    "tests/inspector/recovery",
+    "tests/inspector/cli",
     "tests/inspector/load",
     "tests/inspector/sql",
     "tests/inspector/fixtures",
@@ -35,7 +37,6 @@ TESTS = (
     "tests/restore",
     "tests/inspector/test_durable_outputs.py",
     "tests/inspector/fleet",
-    "tests/inspector/recovery",
     "tests/released/test_other_systems.py",
 )
 #: Seconds after which a test hangs. A fast test takes less than half a second.

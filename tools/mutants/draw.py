@@ -40,6 +40,7 @@ SOURCES = (
     # Retention
     "cursus/replay/retention_rules.py",
     "cursus/storage/log/retention.py",
+    "cursus/storage/log/segment_listing.py",
     # Epochs and revisions
     "cursus/broker/coordinator/group_offsets.py",
     "cursus/replay/checks/consumer_groups.py",
@@ -62,6 +63,13 @@ SOURCES = (
     "cursus/replay/changes/planner.py",
     "cursus/replay/checks/lost_end.py",
     "cursus/replay/startup.py",
+    "cursus/replay/checks/vanished_commits.py",
+    # Creating, truncating and deleting topics
+    "cursus/broker/lifecycle.py",
+    # The verdict on a loss, and the recovery from it
+    "inspect_db/incident/*.py",
+    "inspect_db/recovery/*.py",
+    "inspect_db/salvage/log_end.py",
     # The notes on the result of a query
     "inspect_db/sql/*notes.py",
     "inspect_db/sql/table_limits.py",

@@ -81,6 +81,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="times that a broker with clients is killed (make soak: 20)",
     )
     parser.addoption(
+        "--campaign-seed",
+        type=int,
+        default=0,
+        help="draws other cases in the tests of make fuzz, soak and survive (make campaigns)",
+    )
+    parser.addoption(
         "--full-size",
         action="store_true",
         help="the full size of tests that otherwise run a sample (make test-full)",
@@ -94,6 +100,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("filterwarnings", UNEXPLAINED)
+    if config.getoption("--hypothesis-seed", None):  # derandomize would override it
+        settings.register_profile("reseeded", settings.get_profile("seeded"), derandomize=False)
+        settings.load_profile("reseeded")
 
 
 def pytest_collection() -> None:
@@ -148,6 +157,12 @@ def pytest_runtest_makereport(item):
         if any(tool in reason.lower() for tool in TOOLS):
             report.outcome, report.longrepr = "failed", f"This test must run. {reason}"
     return report
+
+
+@pytest.fixture(scope="session")
+def campaign_seed(pytestconfig: pytest.Config) -> int:
+    """0, except in ``make campaigns``. A test adds it to the seeds of its random choices."""
+    return pytestconfig.getoption("--campaign-seed")
 
 
 @pytest.fixture

@@ -222,10 +222,10 @@ def round_of_load(log_dir: Path, number: int, ledger: Ledger, rng: random.Random
 
 @pytest.mark.slow
 def test_a_killed_store_has_everything_that_it_acknowledged(
-    tmp_path: Path, request: pytest.FixtureRequest
+    tmp_path: Path, request: pytest.FixtureRequest, campaign_seed: int
 ) -> None:
     rounds = request.config.getoption("--kill-rounds")
-    log_dir, ledger, rng = tmp_path / "log_dir", Ledger(), random.Random(rounds)
+    log_dir, ledger, rng = tmp_path / "log_dir", Ledger(), random.Random(rounds + campaign_seed)
     verdicts: Counter[str] = Counter()
     for number in range(rounds):
         failures = round_of_load(log_dir, number, ledger, rng)

@@ -15,11 +15,13 @@ import argparse
 import inspect
 import logging
 import sys
+import traceback
 from collections import Counter
 from contextlib import suppress
 from functools import partial, wraps
 from unittest.mock import patch
 
+from campaigns.commands import format_failure
 from campaigns.simulation.ledger import check_invariant
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
@@ -566,19 +568,28 @@ def judge(programs, runner=Simulated, *, number=0, shrink=True, only=None):
     run_state_machine_as_test(seed(number)(lambda: machine(runner())), settings=chosen)
 
 
-def main():
+def main(argv=None):
     parser = argparse.ArgumentParser(description="Run programs against the simulated broker.")
     parser.add_argument("--programs", type=int, default=20_000)
     parser.add_argument("--seed", type=int, default=1, help="the seed of the first 250 programs")
-    options = parser.parse_args()
+    options = parser.parse_args(argv)
     logging.getLogger("cursus").addHandler(logging.NullHandler())
+    failures = []
     for number, done in enumerate(range(0, options.programs, 250), options.seed):
         count = min(250, options.programs - done)
-        judge(count, number=number)
-        print(f"seed {number}: {done + count} programs have broken no invariant", flush=True)
+        try:
+            judge(count, number=number)
+        except Exception:
+            traceback.print_exc()  # Hypothesis has added the shortest program as a note
+            arguments = f"client.judge --programs {count} --seed {number}"
+            failures.append(format_failure(number, arguments))
+        else:
+            print(f"seed {number}: {count} programs have broken no invariant", flush=True)
     for warning_reason, count in WARNED.most_common():
         print(f"{count} warnings: {warning_reason}")
+    print(f"{options.programs} programs, failed seeds: {len(failures)}", *failures, sep="\n")
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

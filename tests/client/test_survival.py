@@ -176,9 +176,11 @@ def test_a_slow_handler_keeps_its_membership(tmp_path: Path, full: bool) -> None
         run(wait())
 
 
-def test_each_partition_continues_after_cuts_at_random_bytes(tmp_path: Path, full: bool) -> None:
+def test_each_partition_continues_after_cuts_at_random_bytes(
+    tmp_path: Path, full: bool, campaign_seed: int
+) -> None:
     cuts = 200 if full else 30
-    chance = random.Random(35)
+    chance = random.Random(35 + campaign_seed)
 
     async def main() -> None:
         async with Client(broker.address) as direct, Proxy(broker.port) as proxy:

@@ -399,7 +399,7 @@ def copy_of(name: str, target: Path) -> Path:
 )
 @pytest.mark.parametrize("half", [0, 1])
 def test_small_directory_damaged_everywhere(
-    name: str, half: int, tmp_path: Path, request: pytest.FixtureRequest
+    name: str, half: int, tmp_path: Path, request: pytest.FixtureRequest, campaign_seed: int
 ) -> None:
     """Every byte and bit with ``make fuzz``, and each 61st mutation otherwise."""
     every = 1 if request.config.getoption("--fuzz-mutations") >= 1_000_000 else 61
@@ -407,8 +407,8 @@ def test_small_directory_damaged_everywhere(
     original = Original(log_dir)
     assert sum(map(len, original.files.values())) <= 4096
     assert judge(log_dir).verdict == "starts_clean"
-    each = mutations_of_everything(original)
-    part = (item for number, item in enumerate(each) if number % (2 * every) == half * every)
+    each = enumerate(mutations_of_everything(original), campaign_seed)
+    part = (item for number, item in each if number % (2 * every) == half * every)
     assert run_mutations(log_dir, original, part)
 
 
@@ -426,13 +426,13 @@ SAMPLED = [
 @pytest.mark.parametrize("name", SAMPLED)
 @pytest.mark.parametrize("half", [0, 1])
 def test_larger_directory_damaged_by_sample(
-    name: str, half: int, tmp_path: Path, request: pytest.FixtureRequest
+    name: str, half: int, tmp_path: Path, request: pytest.FixtureRequest, campaign_seed: int
 ) -> None:
     log_dir = copy_of(name, tmp_path)
     original = Original(log_dir)
     assert judge(log_dir).verdict == "starts_clean"
     count = request.config.getoption("--fuzz-mutations") // (2 * len(SAMPLED))
-    chance = random.Random(json.dumps([name, half, count]))
+    chance = random.Random(json.dumps([name, half, count + campaign_seed]))
     names = [n for n, data in original.files.items() if data]
     weights = [len(original.files[n]) for n in names]
 
@@ -455,7 +455,7 @@ def test_larger_directory_damaged_by_sample(
 
 
 @pytest.mark.slow
-@settings(max_examples=40, deadline=None, derandomize=True)
+@settings(max_examples=40, deadline=None)
 @given(data=st.one_of(st.binary(max_size=400), mutated()), which=st.integers(0, 999))
 def test_any_bytes_in_a_file_are_explained(
     data: bytes, which: int, tmp_path_factory: pytest.TempPathFactory

@@ -199,8 +199,10 @@ class Load:
             assert len(sequences_by_producer.get(name, ())) >= last, f"{name}: {last} acknowledged"
 
 
-def test_a_killed_broker_keeps_its_word(tmp_path: Path, pytestconfig: pytest.Config) -> None:
-    load = Load(tmp_path / "logs", 1)
+def test_a_killed_broker_keeps_its_word(
+    tmp_path: Path, pytestconfig: pytest.Config, campaign_seed: int
+) -> None:
+    load = Load(tmp_path / "logs", 1 + campaign_seed)
     rounds = int(pytestconfig.getoption("--server-kill-rounds"))
     for number in range(rounds + 1):
         with load.broker() as process:

@@ -45,7 +45,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     cases: Counter[str] = Counter()
     kept, dropped = [], []
     for item in items:
-        (kept if _is_in_sample(item, cases) else dropped).append(item)
+        is_named = item.nodeid in config.args  # as in the command that repeats a failure
+        (kept if _is_in_sample(item, cases) or is_named else dropped).append(item)
     config.hook.pytest_deselected(items=dropped)
     items[:] = kept
 

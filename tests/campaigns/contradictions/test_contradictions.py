@@ -1,15 +1,17 @@
 """Generate thousands of inconsistent directories, and check verdict and startup on each.
 
 A failure prints the seed and the smallest directory that still violates the same invariant.
-``invariants.check_seed(seed)`` reproduces it.
+It also prints the command that repeats the seed.
 """
 
 from __future__ import annotations
 
+import traceback
 from collections import Counter
 
 import pytest
 
+from campaigns.commands import format_failure
 from campaigns.contradictions import adapter, invariants, scene
 
 PARTS = 2
@@ -17,15 +19,20 @@ PARTS = 2
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_contradicting_directories_keep_the_invariants(
-    part: int, request: pytest.FixtureRequest
+    part: int, request: pytest.FixtureRequest, campaign_seed: int
 ) -> None:
     count = request.config.getoption("--contradictions") // PARTS
     verdicts: Counter[str] = Counter()
     failures = []
-    for number in range(count):
-        verdict, failure = invariants.check_seed(f"{part}-{number}")
+    for number in range(campaign_seed, campaign_seed + count):
+        seed = f"{part}-{number}"
+        try:
+            verdict, failure = invariants.check_seed(seed)
+        except Exception:
+            verdict, failure = "exception", f"seed {seed!r}: {traceback.format_exc()}"
         verdicts[verdict] += 1
         if failure is not None:
+            print(format_failure(seed, f"campaigns.contradictions.campaign --seed {seed}"))
             failures.append(failure)
             if len(failures) == 5:
                 break

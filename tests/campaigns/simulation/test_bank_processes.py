@@ -36,10 +36,12 @@ async def finish(client: Client, book: BankLedger) -> CommittedData:
     return await read_committed_data(client)
 
 
-def test_the_bank_survives_kill_9(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_the_bank_survives_kill_9(
+    tmp_path: Path, request: pytest.FixtureRequest, campaign_seed: int
+) -> None:
     rounds, rng, book = (
         request.config.getoption("--server-kill-rounds"),
-        random.Random(1),
+        random.Random(1 + campaign_seed),
         BankLedger(),
     )
     with ExitStack() as stack:

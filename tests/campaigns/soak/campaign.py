@@ -22,6 +22,7 @@ import signal
 import sys
 import tempfile
 import time
+import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -33,8 +34,9 @@ from pathlib import Path
 from support.broker_process import BrokerProcess
 from support.transports import tls_in
 
+from campaigns.commands import format_failure
 from campaigns.simulation import bank_audit
-from campaigns.simulation.ledger import InvariantError, check_invariant
+from campaigns.simulation.ledger import check_invariant
 from campaigns.soak import mutants, usage
 from campaigns.soak.ledger import SEGMENT_BYTES
 from campaigns.soak.load import PATIENCE, Load, until
@@ -242,14 +244,14 @@ def _report(result: Result, seconds: float) -> None:
     print(f"\nThe broker and its clients used {sum(os.times()[:4]) / seconds:.2f} cores.")
 
 
-def main() -> int:
+def main(argv: list[str] | None = None) -> int:
     """Run the campaign. Keep the files of a run that fails."""
     parser = argparse.ArgumentParser(description=__doc__.partition(".")[0])
     parser.add_argument("--minutes", type=float, default=15, help="default: 15")
     parser.add_argument("--restarts", type=int, default=10, help="before the steady phase")
     parser.add_argument("--seed", type=int, default=1, help="for the choices of the clients")
     parser.add_argument("--mutant", choices=mutants.FAULTS, help="a fault that must be noticed")
-    options = parser.parse_args()
+    options = parser.parse_args(argv)
     if not 0 < options.minutes < float("inf") or options.restarts < 0:
         parser.error("--minutes must be above 0, and --restarts at least 0")
     folder = Path(tempfile.mkdtemp(prefix="cursus-soak-"))
@@ -262,8 +264,11 @@ def main() -> int:
         has_enough_samples = len(result.samples) >= usage.FEWEST
         leaks = usage.leaks(result.samples) if has_enough_samples else []
         check_invariant("flat", not leaks, "; ".join(leaks))
-    except InvariantError as error:
-        print(f"FAILED, {error}\nThe log directory and the logs remain in {folder}.")
+    except Exception:
+        traceback.print_exc()
+        print(f"The log directory and the logs remain in {folder}.")
+        given = [f"--{name} {value}" for name, value in vars(options).items() if value is not None]
+        print(format_failure(options.seed, f"campaigns.soak.campaign {' '.join(given)}"))
         return 1
     shutil.rmtree(folder)
     print("All answers agree with the ledger.")

@@ -286,10 +286,10 @@ def test_what_cannot_be_read_is_neither_equal_nor_lost(path, open_directory):  #
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_windows_give_what_sets_give(seed, tmp_path, monkeypatch):
+def test_windows_give_what_sets_give(seed, tmp_path, monkeypatch, campaign_seed):
     monkeypatch.setattr(fingerprints, "WINDOW", 15)
     monkeypatch.setattr(fingerprints, "MAX_RANGES", 6)
-    chance, base = random.Random(seed), (2**64 - 100) * (seed % 2)
+    chance, base = random.Random(seed + campaign_seed), (2**64 - 100) * (seed % 2)
     sides = []
     with (tmp_path / "a").open("w+b") as first, (tmp_path / "b").open("w+b") as second:
         prints = [fingerprints.Fingerprints(first), fingerprints.Fingerprints(second)]

@@ -117,10 +117,11 @@ def test_unread_counts_partitions_without_a_commit(where: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(PARTS))
 def test_queries_match_the_reference_implementation_after_random_damage(
-    part: int, tmp_path: Path, pytestconfig
+    part: int, tmp_path: Path, pytestconfig, campaign_seed: int
 ) -> None:
     """The database and plain loops over the bytes give the same rows, whatever happened."""
-    for seed in range(part, pytestconfig.getoption("--accidents"), PARTS):
+    seeds = range(campaign_seed, campaign_seed + pytestconfig.getoption("--accidents"))
+    for seed in seeds[part::PARTS]:
         dice = Random(seed)
         log_dir = tmp_path / f"{seed}" / "log_dir"
         shutil.copytree(help_.log_dir(dice.choice(SMALL)), log_dir)

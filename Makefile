@@ -7,8 +7,9 @@ BIN := $(VENV)/bin
 JOBS ?= 2
 # One more than the cores, because many tests wait for a process or a time-out.
 WORKERS ?= $(shell expr $(JOBS) + 1)
+# tests/campaigns/parts.py lists the parts of the campaigns, with their sizes.
 # Newer Pythons warn if the path of their environment contains "..".
-CAMPAIGN = cd tests && "$(abspath $(BIN))/python"
+CAMPAIGN = cd tests && exec "$(abspath $(BIN))/python" -m campaigns.runner --jobs $(JOBS)
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(if $(REQUIRE_TOOLS),--require-tools)
 # TESTS="tests/wire tests/cli" runs all tests of these files, slow or not, with any of the targets.
 FAST = $(or $(TESTS),-m 'not slow')
@@ -17,7 +18,7 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test quick test-slow test-full next-datasette coverage mutants test-deps lint docs site fuzz incidents crash simulate programs soak survive bench dependencies clean
+.PHONY: setup demo browse test quick test-slow test-full next-datasette coverage mutants test-deps lint docs site campaigns fuzz incidents crash simulate programs soak survive bench dependencies clean
 
 # Two runs of pip must not change one environment at the same time.
 .NOTPARALLEL:
@@ -139,27 +140,22 @@ $(VENV)/site/.ready: constraints.txt | $(VENV)/site/bin/pip
 	@$(VENV)/site/bin/python tools/install.py MkDocs mkdocs mkdocs-material
 	@touch $@
 
+# A sample of every long campaign below; about 15 minutes. It prints its seed, and SEED=7 sets it.
+# PARTS="incidents fuzz/bytes" runs only these. Every campaign runs all its parts, and ends with the
+# command that repeats each failure. The durations are for two cores.
+campaigns: setup
+	@$(CAMPAIGN) --sample $(if $(SEED),--seed $(SEED)) $(PARTS)
+
 # A million mutations of log directories, and a hundred thousand directories whose parts
 # contradict each other; hours. CONTRADICTIONS=N starts another number of them.
 fuzz: setup
-	@$(BIN)/python -m pytest tests/campaigns/contradictions/test_contradictions.py -n $(JOBS) \
-		--contradictions $(or $(CONTRADICTIONS),100000)
-	@$(BIN)/python -m pytest tests/evidence/test_hostile.py -n $(JOBS) --full-size \
-		--fuzz-mutations 1000000
-	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspector/sql/test_questions.py \
-		tests/inspector/diff tests/inspector/fleet -n $(JOBS) --full-size --accidents 500
+	@$(CAMPAIGN) fuzz --options="$(if $(CONTRADICTIONS),--contradictions $(CONTRADICTIONS))"
 
 # The salvage of 2,000 directories after accidents, and the verdict's advice for 500 of them and
 # for 500 with two backups. Then 300 of which half restart before the verdict, and what a bank sees
 # after two incidents: 300 times, and 300 times with files of other histories; over an hour.
 incidents: setup
-	@$(CAMPAIGN) -m campaigns.incidents.campaign
-	@$(CAMPAIGN) -m campaigns.incidents.advice
-	@$(CAMPAIGN) -m campaigns.incidents.advice --first 1000000
-	@$(CAMPAIGN) -m campaigns.incidents.advice --first 500000 --count 300
-	@$(CAMPAIGN) -m campaigns.incidents.pairs
-	@$(CAMPAIGN) -m campaigns.incidents.bank.campaign
-	@$(CAMPAIGN) -m campaigns.incidents.bank.campaign --first 100000
+	@$(CAMPAIGN) incidents
 
 # Ratios inside one run on this machine; minutes. BENCH="scan --runs 3 --json" picks and shapes.
 bench: setup
@@ -169,37 +165,32 @@ bench: setup
 # to the invariants of tests/campaigns/crash/harness.py; half an hour. With FAULTS=8 the disk fails
 # instead, at every operation of the named workloads and of eight random ones.
 crash: setup
-	@$(CAMPAIGN) -m campaigns.crash.campaign --jobs $(JOBS) \
-		$(if $(FAULTS),--faults $(FAULTS),--states 100000)
+	@$(CAMPAIGN) $(if $(FAULTS),crash/faults --options="--faults $(FAULTS)",crash/states)
 
 # A broker and its clients on virtual time, with power cuts and failing disks. MINUTES=60 runs for
 # an hour, SEEDS=500 FROM=1000 runs a range, and SEED=1234 repeats one seed. ENGINE=1 runs only the
 # storage engine, and BANK=1 transactions and event streams.
 simulate: setup
-	@$(CAMPAIGN) -m campaigns.simulation.campaign --jobs $(JOBS) $(if $(ENGINE),--engine) \
-		$(if $(BANK),--bank) $(if $(BACKUPS),--backups) $(if $(MINUTES),--minutes $(MINUTES)) \
-		$(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),10000) --from $(or $(FROM),1000))
+	@$(CAMPAIGN) simulate/$(if $(BACKUPS),backups,$(if $(BANK),bank,$(if $(ENGINE),engine,broker))) \
+		--options="$(strip $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
+		$(if $(SEEDS),--seeds $(SEEDS)) $(if $(FROM),--from $(FROM)))"
 
 # 20,000 generated programs that use the client, against the simulated broker; twenty minutes.
 # PROGRAMS=250 SEED=7 repeats one part.
 programs: setup
-	@$(CAMPAIGN) -m client.judge --programs $(or $(PROGRAMS),20000) \
-		--seed $(or $(SEED),1)
+	@$(CAMPAIGN) programs \
+		--options="$(if $(PROGRAMS),--programs $(PROGRAMS)) $(if $(SEED),--seed $(SEED))"
 
 # Kill a storage engine 200 times and a broker 20 times, under load; then 15 minutes of mixed load
 # over TLS. With MINUTES=60 every command looks at a broker at work for so long instead, and says
 # how often it was certain.
 soak: setup
-	@$(BIN)/python -m pytest -s $(if $(MINUTES),tests/evidence/test_beside_a_broker.py \
-		--minutes $(MINUTES),tests/broker/test_kill.py --kill-rounds 200 \
-		tests/server/test_kill.py tests/campaigns/simulation/test_bank_processes.py --server-kill-rounds 20)
-	$(if $(MINUTES),,@$(CAMPAIGN) -m campaigns.soak.campaign)
+	@$(CAMPAIGN) $(if $(MINUTES),beside-a-broker --options="--minutes $(MINUTES)",soak)
 
 # Producers and groups beside a broker that restarts twenty times, with fifty members that come
 # and go, and a handler that takes a minute; minutes.
 survive: setup
-	@$(BIN)/python -m pytest -s tests/client/test_survival.py tests/client/test_tasks.py \
-		--full-size
+	@$(CAMPAIGN) survive
 
 # A smoke test with the lowest dependencies that pyproject.toml permits, and with the newest; minutes.
 dependencies:

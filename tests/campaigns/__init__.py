@@ -1,4 +1,7 @@
-"""Seeded campaigns: each has a quick sample as a test, and a long run as a target of make."""
+"""Seeded campaigns: each has a quick sample as a test, and a long run as a target of make.
+
+Start with ``parts``, the table of what these targets run.
+"""
 
 import logging
 

@@ -1,18 +1,23 @@
-"""Each target of the Makefile installs only what it needs, and shows the progress."""
+"""Each target of the Makefile installs only what it needs, and shows the progress.
+
+The targets of the campaigns pass their variables to the right parts.
+"""
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 
 import install
 import pytest
+from campaigns import runner
 from demo import ROOT
 
 
 def plan_installations(target, venv):
     """Return the arguments that `make TARGET` would give to pip."""
-    words = ["make", "--dry-run", target, f"VENV={venv}"]
+    words = ["make", "--dry-run", *target.split(), f"VENV={venv}"]
     environment = {"PATH": os.environ["PATH"]}  # without the options of the make that runs this
     done = subprocess.run(
         words, cwd=ROOT, env=environment, capture_output=True, text=True, check=True
@@ -41,6 +46,35 @@ def test_the_tests_add_the_rest_to_the_environment_of_the_demo(tmp_path):
     installed, commands = plan_installations("quick", tmp_path)
     assert installed == ["--editable '.[test]'"]
     assert "-m venv" not in commands
+
+
+@pytest.mark.parametrize(
+    ("target", "parts", "ending"),
+    [
+        ("campaigns SEED=7", 21, "--campaign-seed 248625622"),
+        ("campaigns SEED=7 PARTS=survive", 1, "--campaign-seed 248625622"),
+        ("incidents JOBS=4", 7, "bank.campaign --first 100000 --count 300 --jobs 4)"),
+        ("fuzz CONTRADICTIONS=9", 3, "-n 2 --contradictions 9"),
+        ("crash", 1, "--states 100000 --jobs 2)"),
+        ("crash FAULTS=0", 1, "--faults 0)"),
+        ("simulate", 1, "--broker --from 1000 --seeds 10000 --jobs 2)"),
+        ("simulate BANK=1 SEED=7", 1, "--bank --from 1000 --seeds 10000 --jobs 2 --seed 7)"),
+        ("simulate ENGINE=1 SEEDS=5 FROM=9", 1, "--seeds 5 --from 9)"),
+        ("simulate BACKUPS=1 MINUTES=5", 1, "--minutes 5)"),
+        ("programs PROGRAMS=250 SEED=7", 1, "--programs 250 --seed 7)"),
+        ("soak", 2, "soak.campaign --minutes 15)"),
+        ("soak MINUTES=5", 1, "test_beside_a_broker.py -s --minutes 60 --minutes 5"),
+        ("survive", 1, "test_tasks.py -s --full-size"),
+    ],
+)
+def test_a_campaign_gets_the_variables_of_make(target, parts, ending, tmp_path, monkeypatch):
+    arguments = plan_installations(target, tmp_path)[1].partition("campaigns.runner")[2]
+    runs = []
+    monkeypatch.setattr(sys, "argv", ["runner", *shlex.split(arguments.replace("\\\n", ""))])
+    monkeypatch.setattr(runner, "collect_signals", list)
+    monkeypatch.setattr(runner, "run_parts", lambda planned, *_: runs.extend(planned))
+    runner.main()
+    assert (len(runs), runs[-1].command[-len(ending) :]) == (parts, ending)
 
 
 def test_the_progress_names_each_package_and_a_missing_network(capsys):

@@ -1,0 +1,32 @@
+# A sample of every long campaign, with a new seed each week. The end of the log has the seed, and
+# the command that repeats each failure.
+name: Campaigns
+
+on:
+  schedule:
+    - cron: "23 3 * * 1"
+  workflow_dispatch:
+    inputs:
+      seed:
+        description: The seed of the sample. Leave it empty for a random one.
+        required: false
+
+permissions:
+  contents: read
+
+jobs:
+  campaigns:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    # The same container as in ci.yml.
+    container:
+      image: python:3.11-bookworm
+      options: --init --privileged
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: make test-deps
+      - run: make campaigns
+        env:
+          SEED: ${{ inputs.seed }}

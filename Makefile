@@ -147,13 +147,14 @@ campaigns: setup
 	@$(CAMPAIGN) --sample $(if $(SEED),--seed $(SEED)) $(PARTS)
 
 # A million mutations of log directories, and a hundred thousand directories whose parts
-# contradict each other; hours. CONTRADICTIONS=N starts another number of them.
+# contradict each other; three hours. CONTRADICTIONS=N starts another number of them.
 fuzz: setup
 	@$(CAMPAIGN) fuzz --options="$(if $(CONTRADICTIONS),--contradictions $(CONTRADICTIONS))"
 
 # The salvage of 2,000 directories after accidents, and the verdict's advice for 500 of them and
-# for 500 with two backups. Then 300 of which half restart before the verdict, and what a bank sees
-# after two incidents: 300 times, and 300 times with files of other histories; over an hour.
+# for 500 with two backups. Then 300 of which half restart before the verdict, 300 seeds with pairs
+# of accidents, and what a bank sees after two incidents: 300 times, and 300 times with files of
+# other histories; two to three hours.
 incidents: setup
 	@$(CAMPAIGN) incidents
 
@@ -162,28 +163,29 @@ bench: setup
 	@$(BIN)/python -m bench $(BENCH)
 
 # A hundred thousand disk states that a crash could leave, each started and held
-# to the invariants of tests/campaigns/crash/harness.py; half an hour. With FAULTS=8 the disk fails
-# instead, at every operation of the named workloads and of eight random ones.
+# to the invariants of tests/campaigns/crash/harness.py; an hour. With FAULTS=8 the disk fails
+# instead, at every operation of the named workloads and of eight random ones; up to an hour.
 crash: setup
 	@$(CAMPAIGN) $(if $(FAULTS),crash/faults --options="--faults $(FAULTS)",crash/states)
 
-# A broker and its clients on virtual time, with power cuts and failing disks. MINUTES=60 runs for
-# an hour, SEEDS=500 FROM=1000 runs a range, and SEED=1234 repeats one seed. ENGINE=1 runs only the
-# storage engine, and BANK=1 transactions and event streams.
+# A broker and its clients on virtual time, with power cuts and failing disks: 10,000 seeds; two to
+# three hours. MINUTES=60 runs for an hour, SEEDS=500 FROM=1000 runs a range, and SEED=1234 repeats
+# one seed. ENGINE=1 runs only the storage engine, BANK=1 transactions and event streams, and
+# BACKUPS=1 backups beside them.
 simulate: setup
 	@$(CAMPAIGN) simulate/$(if $(BACKUPS),backups,$(if $(BANK),bank,$(if $(ENGINE),engine,broker))) \
 		--options="$(strip $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
 		$(if $(SEEDS),--seeds $(SEEDS)) $(if $(FROM),--from $(FROM)))"
 
-# 20,000 generated programs that use the client, against the simulated broker; twenty minutes.
+# 20,000 generated programs that use the client, against the simulated broker; 40 minutes.
 # PROGRAMS=250 SEED=7 repeats one part.
 programs: setup
 	@$(CAMPAIGN) programs \
 		--options="$(if $(PROGRAMS),--programs $(PROGRAMS)) $(if $(SEED),--seed $(SEED))"
 
 # Kill a storage engine 200 times and a broker 20 times, under load; then 15 minutes of mixed load
-# over TLS. With MINUTES=60 every command looks at a broker at work for so long instead, and says
-# how often it was certain.
+# over TLS; half an hour. With MINUTES=60 every command looks at a broker at work for so long
+# instead, and says how often it was certain.
 soak: setup
 	@$(CAMPAIGN) $(if $(MINUTES),beside-a-broker --options="--minutes $(MINUTES)",soak)
 

@@ -42,7 +42,7 @@ def _define_simulation(name: str, sample: int) -> Part:
     )
 
 
-#: The samples take about 24 minutes in all. Short ones come last, so that both cores stay busy.
+#: The samples add up to under 24 minutes. Short ones come last, so that both cores stay busy.
 PARTS = (
     _define_incidents("salvage", "campaign", range(1_000_000), full=2000, sample=120),
     _define_incidents("advice", "advice", range(500_000), full=500, sample=16),

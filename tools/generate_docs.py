@@ -255,7 +255,9 @@ that showed the loss, for example by creating a missing transaction journal. So 
 that the broker logs at startup. A gap in a log is reported at every start, until a recovery or
 retention removes the gap. If you accept the loss, silence the alert for that topic.
 
-A crash or a power cut does not raise `CursusDataMissing`. Neither does a loss that leaves the same
+A crash or a power cut does not raise `CursusDataMissing`, unless it leaves
+[zeros that look like damage](durability.md#after-a-power-cut) in a file of aggregate snapshots.
+Neither does a loss that leaves the same
 files as a crash or as retention: records above the last high-watermark checkpoint, or the oldest
 segments together with their indexes. To find such a loss, pass a backup to `inspect-db verdict`
 with `--fill-from`.

@@ -204,7 +204,16 @@ REPLAY_ORDER = (
     {"scan", "index_check"},
     {"checks"},
     {"changes", "older_generations", "release", "later_release"},
-    {"startup", "plan", "partial", "cross_checks", "suspects", "verdict_text", "record_counts"},
+    {
+        "startup",
+        "plan",
+        "partial",
+        "cross_checks",
+        "suspects",
+        "verdict_text",
+        "record_counts",
+        "unsynced_tail",
+    },
 )
 
 

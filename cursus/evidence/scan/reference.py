@@ -490,7 +490,7 @@ class Scan:
         """Report an unfinished last frame.
 
         The file alone makes it a torn tail only in the active segment of an application topic. For
-        ``__consumer_offsets``, ``replay.checks.unsynced_tail`` decides with the other files.
+        ``__consumer_offsets``, ``replay.unsynced_tail`` decides with the other files.
         """
         ref = self.ref
         position, remaining = self.position, ref.size - self.position

@@ -1,6 +1,6 @@
 """Say from the bytes of a crash state which unsynced tails a start must refuse, and why.
 
-This is the oracle for decisions 13 and 100 of docs/spec/README.md, so it follows the length fields
+This is the oracle for docs/spec/README.md, decisions 13 and 100, so it follows the length fields
 itself. No other file can prove a tail that a crash has left, with one exception: some workloads
 commit offsets past the end of a log, as any client can. Only these offsets come from the ``plan``.
 """

@@ -64,6 +64,9 @@ SOURCES = (
     "cursus/replay/checks/lost_end.py",
     "cursus/replay/startup.py",
     "cursus/replay/checks/vanished_commits.py",
+    # The start after a power cut
+    "cursus/formats/zero_tail.py",
+    "cursus/replay/unsynced_tail.py",
     # Creating, truncating and deleting topics
     "cursus/broker/lifecycle.py",
     # The verdict on a loss, and the recovery from it

@@ -90,4 +90,6 @@ def _make_log_dir(log_dir: str) -> None:
         # Another process may have created the directory. The lock decides which process can use it.
         with suppress(FileExistsError):
             _FILES.make_directory(directory)
+    # The syncs come last, so that a broker can lock the directory and report their failure.
+    for directory in reversed(missing):
         _FILES.sync_directory(os.path.dirname(directory))

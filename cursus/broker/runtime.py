@@ -16,7 +16,7 @@ nothing else.
 
 If an action fails, for example because the disk is full, the runtime closes everything, enters
 diagnostics mode, and reports an error code that identifies the cause. The next startup checks the
-directory again.
+directory again. If a sync has failed, the advice is to reboot or remount before that startup.
 
 The check reports each problem as a *finding*, and sums them up in a *verdict*, which says whether a
 broker can start. :func:`judge` runs the first two steps above. Its argument ``machine`` supplies
@@ -52,6 +52,12 @@ from cursus.replay.plan import Plan
 from cursus.replay.scan import ScannedSegment, scan
 from cursus.replay.survey.survey import Survey, survey
 from cursus.storage.disk.executor import Executor, ThreadExecutor, run_job
+from cursus.storage.disk.failed_syncs import (
+    REBOOT_ADVICE,
+    SyncFailedError,
+    UnsafePaths,
+    find_failed_sync,
+)
 from cursus.storage.disk.locks import HeldLock
 from cursus.storage.errors import StoreError
 
@@ -118,11 +124,13 @@ class Judgement:
     """The result of the startup check: the lock of a directory, and its startup plan.
 
     ``lock`` is ``None`` if the lock could not be taken. The plan then contains the reason.
+    ``failed_sync`` is the error if the directory was created, but its name could not be synced.
     """
 
     plan: Plan
     diagnostics: Diagnostics | None
     lock: HeldLock | None
+    failed_sync: SyncFailedError | None = None
 
 
 def judge(
@@ -140,13 +148,20 @@ def judge(
     ``OSError`` if the directory cannot be used.
     """
     log_dir = os.fspath(log_dir)
-    machine.make_log_dir(log_dir)
+    failed_sync = None
+    try:
+        machine.make_log_dir(log_dir)
+    except SyncFailedError as error:
+        # If the process ended, its supervisor would start another, which would trust the directory.
+        failed_sync = error
     lock: HeldLock | None = None
     try:
         lock = machine.lock_log_dir(log_dir)
         locked()
         plan, diagnostics = _check_directory(log_dir, settings, machine, progress)
-        return Judgement(plan, diagnostics, lock)
+        if failed_sync is not None:
+            diagnostics = _diagnostics_for_error(failed_sync, step=1)
+        return Judgement(plan, diagnostics, lock, failed_sync)
     except OSError:
         if lock is not None:
             lock.close()
@@ -217,6 +232,10 @@ class Runtime:
         self._lock = judgement.lock
         self._threads: ThreadExecutor | None = None
         self._owner_pid = os.getpid()
+        #: Outlives a storage that fails to open, for the metrics of diagnostics mode.
+        self._unsafe_paths = UnsafePaths()
+        if judgement.failed_sync is not None:
+            self._unsafe_paths.add(judgement.failed_sync)
 
     @classmethod
     @also_blocking
@@ -269,10 +288,13 @@ class Runtime:
 
     async def _open(self, storage: Storage, loop: asyncio.AbstractEventLoop, upkeep: bool) -> None:
         """Repair and open the storage. A failure is stored in :attr:`diagnostics`."""
+        self._unsafe_paths = storage._unsafe_paths
         try:
             await storage.open(self.plan)
         except (StoreError, FormatError, OSError) as error:
             self.diagnostics = _diagnostics_for_error(error, storage.step)
+            if (failed_sync := find_failed_sync(error)) is not None:
+                self._unsafe_paths.add(failed_sync)
             await storage.abandon()
             return
         self.storage = storage
@@ -373,9 +395,11 @@ class Runtime:
         loop = asyncio.get_running_loop()
         # The other process can still hold locks of partitions. The lock of the directory remains.
         machine = replace(old.machine, lock_partition=None)
-        self.plan, self.diagnostics = _check_directory(
-            self.log_dir, self.settings, machine, _ignore_progress
-        )
+        # After a failed sync in the last attempt, a success would prove nothing.
+        if self.diagnostics is None or not self._unsafe_paths.count:
+            self.plan, self.diagnostics = _check_directory(
+                self.log_dir, self.settings, machine, _ignore_progress
+            )
         if self.diagnostics is None:
             new = Storage(self.log_dir, self.settings, machine, loop, executor)
             await self._open(new, loop, upkeep=self.upkeep is not None)
@@ -397,6 +421,16 @@ class Runtime:
 
 def _diagnostics_for_error(error: StoreError | FormatError | OSError, step: Step) -> Diagnostics:
     """Return the diagnostics for an error while the storage was being opened."""
+    diagnostics = _describe_error(error, step)
+    failed_sync = find_failed_sync(error)
+    if failed_sync is None:
+        return diagnostics
+    is_full = failed_sync.errno in DISK_FULL_ERRNOS
+    action = f"{_DISK_FULL_ADVICE} {REBOOT_ADVICE}" if is_full else REBOOT_ADVICE
+    return replace(diagnostics, path=diagnostics.path or failed_sync.path, action=action)
+
+
+def _describe_error(error: StoreError | FormatError | OSError, step: Step) -> Diagnostics:
     if isinstance(error, OSError):
         path = error.filename if isinstance(error.filename, str) else ""
         action = (

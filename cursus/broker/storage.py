@@ -47,6 +47,7 @@ from cursus.storage.blocking_lock import EngineLock
 from cursus.storage.blocking_loop import CallersLoop
 from cursus.storage.disk.cut import Cut, Cuts
 from cursus.storage.disk.executor import WORKERS, Executor, Job, inline_executor, run_job
+from cursus.storage.disk.failed_syncs import UnsafePaths
 from cursus.storage.disk.free_space import FreeSpaceGuard
 from cursus.storage.disk.loop_affinity import (
     ProcessBoundExecutor,
@@ -115,9 +116,10 @@ class Storage:
         self.settings = settings
         self.machine = machine
         self._loop = loop
+        self._unsafe_paths = UnsafePaths()
         #: Wraps the file system and the executor, so that a running backup can save the old content
         #: of a file before a job changes it; see :meth:`cut`.
-        self._cuts = Cuts(machine.files, door)
+        self._cuts = Cuts(machine.files, door, self._unsafe_paths)
         # A script runs its jobs inline, on its own thread, and serves no backup requests. Other
         # executors have threads, which a fork does not copy, so they are bound to this process.
         self._executor = (
@@ -185,6 +187,7 @@ class Storage:
             compact=machine.compact,
             open_logs=self.open_logs,
             space=self.space,
+            unsafe_paths=self._unsafe_paths,
         )
         topics = self.topics = self._topics_to_close = Topics(
             context=context,
@@ -239,6 +242,7 @@ class Storage:
             state.journal,
             clock=self.machine.moment,
             expiration_ms=self.settings.startup.transactional_id_expiration_ms,
+            unsafe_paths=self._unsafe_paths,
         )
         return manifest, journal
 

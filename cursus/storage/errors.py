@@ -57,6 +57,13 @@ class UnwritableError(WriteFailedError):
     """The store wrote nothing, because an earlier operation failed."""
 
 
+class StartupSyncError(WriteFailedError):
+    """The first sync of a partition's file since startup has failed, which stops the partition.
+
+    An earlier process may have left the file unsynced, and a second attempt would prove nothing.
+    """
+
+
 class ReadError(StoreError):
     """A read failed, because the offset is out of range or the file is damaged."""
 

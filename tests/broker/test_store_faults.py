@@ -45,8 +45,15 @@ class Disk:
     def fail(self, kind: str, path: str, times: int = 1) -> None:
         self.kind, self.path, self.times = kind, path, times
 
+    def fail_without_removal(self, kind: str, path: str) -> None:
+        """After an fsync, fail the truncation too, so that the unacknowledged bytes stay."""
+        if kind == "fsync":
+            self.fail("fsync|truncate", path, times=2)
+        else:
+            self.fail(kind, path)
+
     def _observe(self, effect: Operation) -> None:
-        if self.times and effect.kind == self.kind and re.search(self.path, effect.path):
+        if self.times and effect.kind in self.kind.split("|") and re.search(self.path, effect.path):
             self.times -= 1
             raise OSError(errno.EIO, os.strerror(errno.EIO), effect.path)
 
@@ -98,7 +105,7 @@ def test_a_group_whose_tombstone_may_be_there_takes_nothing_until_a_restart(kind
     """A commit stands in another partition: it would be acknowledged, and then taken back."""
     disk = Disk()
     storage = with_group(disk)
-    disk.fail(kind, disk.log_of(group_key(G)))
+    disk.fail_without_removal(kind, disk.log_of(group_key(G)))
     assert refused(lambda: storage.delete_group(G)) == "tombstone_write_failed"
     trace = len(disk.system.trace)
     for ask in (
@@ -121,7 +128,7 @@ def test_a_group_whose_tombstone_may_be_there_takes_nothing_until_a_restart(kind
 def test_nobody_says_that_there_is_no_group_whose_registration_may_be_there(kind: str) -> None:
     disk = Disk()
     storage = with_group(disk)
-    disk.fail(kind, disk.log_of(group_key("h")))
+    disk.fail_without_removal(kind, disk.log_of(group_key("h")))
     code = "registration_write_failed"
     assert refused(lambda: storage.register_group("h", "orders", 2)) == code
     assert refused(lambda: storage.delete_group("h")) == code
@@ -137,7 +144,7 @@ def test_offsets_that_may_be_there_are_a_reference_of_their_topic() -> None:
     storage = disk.start()
     storage.create_topic("orders", {"partitions": 1})
     storage.register_group(G, "or*", 1)
-    disk.fail("fsync", disk.log_of(offset_key(G, "orders")))
+    disk.fail_without_removal("fsync", disk.log_of(offset_key(G, "orders")))
     assert refused(lambda: storage.commit_offsets(G, "orders", {0: 7})) == "append_failed"
     assert storage.delete_topic("orders")
     assert G not in storage.groups
@@ -155,7 +162,7 @@ def test_a_group_whose_tombstone_was_refused_goes_on() -> None:
         for n in range(99)
         if disk.log_of(group_key(f"other-{n}")) == disk.log_of(group_key(G))
     )
-    disk.fail("fsync", disk.log_of(group_key(G)))
+    disk.fail_without_removal("fsync", disk.log_of(group_key(G)))
     refused(lambda: storage.register_group(name, "orders", 2))
     assert refused(lambda: storage.delete_group(G)) == "tombstone_write_failed"
     assert storage.commit_offsets(G, "orders", {0: 2})
@@ -202,7 +209,7 @@ def test_a_topic_is_not_deleted_while_a_frame_that_names_it_may_be_in_the_journa
     staged = tj.StagedRecord(
         "orders", 0, tj.Message(producer_id="txn-t", sequence=1, payload="x", transactional_id="t")
     )
-    disk.fail("fsync", JOURNAL)
+    disk.fail_without_removal("fsync", JOURNAL)
     decided = state_of("t", "committing", 0, 2, messages=[staged])
     assert refused(lambda: storage.journal_append(decided)) == "journal_write_unavailable"
     storage.delete_topic("orders")

@@ -102,6 +102,8 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_storage_stat_failures": "Files whose size this scrape could not read.",
     "cursus_storage_unwritable_partitions": "Partitions that refuse writes, because a write has "
     "failed or their files cannot be opened.",
+    "cursus_storage_unsafe_paths": "Files and directories that may show data that is not on the "
+    "disk, because a sync has failed. Reboot or remount before the next start.",
     "cursus_storage_maintenance_failures": "Maintenance tasks whose last run failed, by kind.",
     "cursus_storage_retention_deleted_segments": "Segments that retention has deleted.",
     "cursus_storage_retention_deleted_bytes": "Size of the log files that retention has deleted.",
@@ -175,6 +177,7 @@ def collect(readiness: Readiness, runtime: Runtime, clients: Clients | None) -> 
     for label_values, count in readiness.losses.items():
         losses.add_metric(label_values, count)
     yield losses
+    yield _single_gauge("cursus_storage_unsafe_paths", runtime._unsafe_paths.count)
     yield _single_gauge("cursus_distribution_enabled", 0)
     if runtime.storage is not None:
         yield from _storage_metrics(runtime.storage)

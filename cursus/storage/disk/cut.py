@@ -39,6 +39,7 @@ from cursus import layout
 from cursus.layout import FileClass, FileKind
 from cursus.storage.disk.durable import FileStatus, FileSystem, ReadableFile, WritableFile
 from cursus.storage.disk.executor import DoneCallback, Executor, Job
+from cursus.storage.disk.failed_syncs import SyncFailedError, UnsafePaths
 from cursus.storage.errors import reason
 
 #: A replaced file of at most this size is kept in memory. Checkpoints are replaced four times a
@@ -313,13 +314,18 @@ class _CurrentJob(local):
 
 
 class Cuts:
-    """The open cuts of a broker. All file jobs use :attr:`files` and :meth:`submit`."""
+    """The open cuts of a broker. All file jobs use :attr:`files` and :meth:`submit`.
 
-    def __init__(self, files: FileSystem, executor: Executor) -> None:
+    So :attr:`files` also sees each failed sync of a directory, and adds it to ``unsafe_paths``.
+    """
+
+    def __init__(
+        self, files: FileSystem, executor: Executor, unsafe_paths: UnsafePaths | None = None
+    ) -> None:
         self._executor = executor
         self._job = _CurrentJob()
         self._open_cuts: tuple[Cut, ...] = ()
-        self.files: FileSystem = _WatchedFiles(files, self._job)
+        self.files: FileSystem = _WatchedFiles(files, self._job, unsafe_paths or UnsafePaths())
 
     def begin(self, cut: Cut) -> None:
         """Make now the moment of ``cut``. It can be listed when the running jobs have ended."""
@@ -341,9 +347,10 @@ class Cuts:
 class _WatchedFiles:
     """A file system that announces each change to the cuts of the running job."""
 
-    def __init__(self, files: FileSystem, job: _CurrentJob) -> None:
+    def __init__(self, files: FileSystem, job: _CurrentJob, unsafe_paths: UnsafePaths) -> None:
         self._files = files
         self._job = job
+        self._unsafe_paths = unsafe_paths
 
     def prepare_for_change(self, path: str, change: Change) -> None:
         for cut in self._job.cuts:
@@ -359,7 +366,12 @@ class _WatchedFiles:
     def replace_file(self, path: str, temporary: str, content: bytes) -> None:
         self.prepare_for_change(temporary, "rename_or_remove")
         self.prepare_for_change(path, "rename_or_remove")
-        self._files.replace_file(path, temporary, content)
+        try:
+            self._files.replace_file(path, temporary, content)
+        except SyncFailedError as error:
+            if error.path != temporary:  # which no broker reads
+                self._unsafe_paths.add(error)
+            raise
 
     def rename(self, path: str, target: str) -> None:
         self.prepare_for_change(path, "rename_or_remove")
@@ -387,7 +399,11 @@ class _WatchedFiles:
         self._files.set_modified(path, mtime_ns)
 
     def sync_directory(self, path: str) -> None:
-        self._files.sync_directory(path)
+        try:
+            self._files.sync_directory(path)
+        except SyncFailedError as error:
+            self._unsafe_paths.add(error)
+            raise
 
     def open_read(self, path: str) -> ReadableFile:
         return self._files.open_read(path)
@@ -445,6 +461,9 @@ class _WatchedFile:
 
     def fsync(self) -> None:
         self._file.fsync()
+
+    def keep_appended(self) -> None:
+        self._file.keep_appended()
 
     def close(self) -> None:
         self._file.close()

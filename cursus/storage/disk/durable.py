@@ -8,8 +8,9 @@ separate code path.
 
 This module enforces two rules:
 
-* A failed fsync is never repeated on the same file. The kernel may have dropped the pages and
-  marked them clean, so a second fsync that succeeds proves nothing. After a failed write,
+* Nothing is built on bytes whose fsync has failed. The kernel may have marked their pages clean,
+  so a second fsync that succeeds proves nothing, even in another process. The file therefore
+  removes these bytes (``failed_syncs`` covers the cases in which it cannot). After a failed write,
   truncation or fsync, a file raises ``WriteUnavailableError`` until it is opened again
   (docs/spec/segments.md, section 8, item 3).
 * A new or changed file name is durable only when its directory is synced. The methods do not sync
@@ -31,9 +32,11 @@ import stat
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from threading import Lock
 from typing import Final, Literal, Protocol, Self
 
 from cursus.host.birth import read_birth_ns
+from cursus.storage.disk.failed_syncs import SyncFailedError, as_directory_failure
 from cursus.system import sync_to_disk
 
 Kind = Literal[
@@ -141,6 +144,8 @@ class WritableFile(Protocol):
 
     def fsync(self) -> None: ...
 
+    def keep_appended(self) -> None: ...
+
     def close(self) -> None: ...
 
     def __enter__(self) -> Self: ...
@@ -213,7 +218,7 @@ class AppendFile:
     """A file that grows at its end.
 
     Only one thread may use the file at a time, with one exception: a thread may write while another
-    thread calls :meth:`fsync`. Group commits need this exception.
+    thread calls :meth:`fsync`. If that fsync fails, the write is refused or removed too.
 
     ``size`` counts the bytes that were written completely. ``durable`` is the size at the last
     successful fsync.
@@ -221,11 +226,15 @@ class AppendFile:
 
     def __init__(self, path: str, descriptor: int, observer: Observer) -> None:
         self.path = path
-        self.size = os.fstat(descriptor).st_size
-        self.durable = 0
         self._descriptor = descriptor
+        self.size = self._read_size()
+        self.durable = 0
+        #: Where the bytes begin that this handle has appended since its last good fsync.
+        self._unsynced_from = self.size
         self._observer = observer
         self._failed = False
+        #: Keeps an append from landing behind the bytes that a failed fsync removes.
+        self._append_lock = Lock()
 
     def append(self, data: bytes | memoryview) -> int:
         """Write ``data`` at the end, and return the position of its first byte.
@@ -236,14 +245,18 @@ class AppendFile:
         """
         position = self.size
         self._before_operation("write", position, data)
-        try:
-            self._write(position, data)
-        except BaseException as error:
-            self._failed = True
-            if isinstance(error, OSError):
-                self._remove_partial_write(position)
-            raise
-        self.size += len(data)
+        with self._append_lock:
+            if self._failed:  # an fsync has failed in the meantime
+                raise WriteUnavailableError(self.path)
+            try:
+                self._write(position, data)
+            except BaseException as error:
+                self._failed = True
+                if isinstance(error, OSError):
+                    with suppress(OSError):
+                        self._remove_from(position)
+                raise
+            self.size += len(data)
         return position
 
     def overwrite(self, position: int, data: bytes) -> None:
@@ -265,26 +278,37 @@ class AppendFile:
         """Set the size in bytes. New bytes are zeros. Raises ``OSError``."""
         self._before_operation("truncate", size)
         try:
-            os.ftruncate(self._descriptor, size)
+            self._resize(size)
         except BaseException:
             self._failed = True
             raise
+        has_appended = self._unsynced_from < self.size
+        self._unsynced_from = min(self._unsynced_from, size) if has_appended else size
         self.size = size
         self.durable = min(self.durable, size)
 
     def fsync(self) -> None:
         """Wait until every byte is on disk.
 
-        Raises ``OSError``, and never repeats a failed fsync.
+        If that fails, this removes what this handle has appended since its last good fsync, and
+        raises :class:`SyncFailedError`. The bytes that the file had when it was opened always stay.
         """
+        if self._failed:
+            raise WriteUnavailableError(self.path)
         size = self.size
-        self._before_operation("fsync")
         try:
-            sync_to_disk(self._descriptor)
-        except BaseException:
+            self._sync()
+        except BaseException as error:
             self._failed = True
-            raise
-        self.durable = size
+            if not isinstance(error, OSError):
+                raise
+            is_removed = self._remove_unsynced()
+            raise SyncFailedError.of(error, self.path, is_unsafe=not is_removed) from error
+        self.durable = self._unsynced_from = size
+
+    def keep_appended(self) -> None:
+        """Let the bytes that were appended so far stay, even if their fsync fails."""
+        self._unsynced_from = self.size
 
     def close(self) -> None:
         """Close the file without an fsync. You can call this twice."""
@@ -298,18 +322,25 @@ class AppendFile:
     def __exit__(self, *_exception: object) -> None:
         self.close()
 
-    def _write(self, position: int, data: bytes | memoryview) -> None:
-        view = memoryview(data)
-        while view:
-            written = os.pwrite(self._descriptor, view, position + len(data) - len(view))
-            view = view[written:]
+    def _remove_unsynced(self) -> bool:
+        """Remove the bytes whose fsync has failed. Return False if that fails too."""
+        with self._append_lock:
+            try:
+                if self._remove_from(self._unsynced_from):
+                    # Only for the new size. With the old one, a power loss could leave zeros.
+                    self._sync()
+            except OSError:
+                return False
+        return True
 
-    def _remove_partial_write(self, size: int) -> None:
-        """Remove the remains of a failed write. Bytes after ``size`` were never acknowledged."""
-        with suppress(OSError):
-            if os.fstat(self._descriptor).st_size > size:
-                self._observer(Operation("truncate", self.path, size))
-                os.ftruncate(self._descriptor, size)
+    def _remove_from(self, position: int) -> bool:
+        """Remove unacknowledged bytes from a failed file. Return False if there are none."""
+        if self._read_size() <= position:
+            return False
+        self._observer(Operation("truncate", self.path, position))
+        self._resize(position)
+        self.size = position
+        return True
 
     def _before_operation(
         self, kind: Kind, position: int | None = None, data: bytes | memoryview = b""
@@ -323,6 +354,25 @@ class AppendFile:
             except BaseException:
                 self._failed = True
                 raise
+
+    # -- system calls, which the crash tests replace -----------------------------------
+
+    def _read_size(self) -> int:
+        return os.fstat(self._descriptor).st_size
+
+    def _write(self, position: int, data: bytes | memoryview) -> None:
+        view = memoryview(data)
+        while view:
+            written = os.pwrite(self._descriptor, view, position + len(data) - len(view))
+            view = view[written:]
+
+    def _resize(self, size: int) -> None:
+        os.ftruncate(self._descriptor, size)
+
+    def _sync(self) -> None:
+        if self._observer is not _no_observer:
+            self._observer(Operation("fsync", self.path))
+        sync_to_disk(self._descriptor)
 
 
 class _Reader:
@@ -427,13 +477,15 @@ class Durable:
 
     def sync_directory(self, path: str) -> None:
         """Make the names in a directory durable."""
-        self._observer(Operation("sync_directory", path))
+        with as_directory_failure(path):
+            self._observer(Operation("sync_directory", path))
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             sync_to_disk(descriptor)
         except OSError as error:  # a share that cannot do this says only "Invalid argument"
             text = f"fsync of the directory failed: {error.strerror}"
-            raise OSError(error.errno, text, path) from error
+            with as_directory_failure(path):
+                raise OSError(error.errno, text, path) from error
         finally:
             os.close(descriptor)
 

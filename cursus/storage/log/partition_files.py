@@ -34,9 +34,16 @@ from cursus.replay.changes.storage_state import LogState
 from cursus.replay.retention_rules import Segment, count_expired
 from cursus.storage.checkpoint_store import replace_hwm_if_present
 from cursus.storage.disk.durable import FileSystem, discard
+from cursus.storage.disk.failed_syncs import SyncFailedError
 from cursus.storage.disk.locks import HeldLock, StorageLockedError, TakeLock
 from cursus.storage.disk.open_logs import OpenLogs
-from cursus.storage.errors import OpenFailedError, RefusedError, WriteRefusedError, reason
+from cursus.storage.errors import (
+    OpenFailedError,
+    RefusedError,
+    StartupSyncError,
+    WriteRefusedError,
+    reason,
+)
 from cursus.storage.log.compaction import (
     RewrittenSegment,
     remove_empty_segments,
@@ -232,9 +239,13 @@ class PartitionFiles:
         If the previous process was killed, its last writes may not be on disk. A power loss could
         then remove records that consumers have already read.
         """
-        active.log.fsync()
-        self.fs.sync_directory(self.paths.directory)
-        self.fs.sync_directory(self.paths.log_dir)
+        try:
+            active.log.fsync()
+            self.fs.sync_directory(self.paths.directory)
+            self.fs.sync_directory(self.paths.log_dir)
+        except SyncFailedError as error:
+            error.is_unsafe |= not active.is_empty
+            raise StartupSyncError("partition_write_unavailable", str(error)) from error
         self._synced_since_startup = True
 
     def _reopen_segment(self, base: int) -> ActiveSegment:

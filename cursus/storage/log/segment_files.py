@@ -194,7 +194,7 @@ class ActiveSegment:
             self._last_offset, self._last_indexed_position = entries[-1]
 
     def write_out(self) -> None:
-        """Write the buffered frames, then their index entries."""
+        """Write the buffered frames."""
         buffered, self._buffered = self._buffered, []
         for is_large, pieces in groupby(buffered, lambda piece: len(piece) >= _LARGE_FRAME_BYTES):
             if is_large:
@@ -202,18 +202,24 @@ class ActiveSegment:
                     self.log.append(piece)
             else:
                 self.log.append(b"".join(pieces))
-        if self._entries:
-            data = offset_index.encode(self._entries)
-            if self.index.size < self._sizes.size:
-                self.index.truncate(self._sizes.size)
-            self.index.overwrite(self.index_used - len(data), data)
-            self._entries = []
-            self._index_dirty = True
 
     def sync_log(self) -> None:
-        """Make all frames durable."""
+        """Make all frames durable, and then write their index entries.
+
+        A failed fsync removes the frames, so earlier entries would point past the end of the log.
+        """
         self.write_out()
         self.log.fsync()
+        if self._entries:
+            self._write_entries()
+
+    def _write_entries(self) -> None:
+        data = offset_index.encode(self._entries)
+        if self.index.size < self._sizes.size:
+            self.index.truncate(self._sizes.size)
+        self.index.overwrite(self.index_used - len(data), data)
+        self._entries = []
+        self._index_dirty = True
 
     def sync_index(self) -> None:
         """Make the index entries durable, if there are new ones."""

@@ -1,9 +1,9 @@
 """Write the file of the transaction journal while a broker runs: append, compact and expire.
 
 Every new state of a transaction is written as a frame at the end of the file, and synced before
-:meth:`JournalStore.append_all` returns. The last frame of an ID contains its current state. After a
-failed append, the next append first truncates the file after the last valid frame and syncs it.
-Otherwise the remaining bytes could look like damage.
+:meth:`JournalStore.append_all` returns. The last frame of an ID contains its current state. The
+file removes the bytes of a failed write or fsync. If some remain, the next append first truncates
+the file after the last valid frame and syncs it. Otherwise they could look like damage.
 
 Compaction removes superseded frames. It writes the last frame of each ID to a new file, syncs it,
 renames it over the journal, and syncs the directory::
@@ -52,6 +52,7 @@ from cursus.replay.checks.transactions import (
 )
 from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
 from cursus.storage.disk.durable import FileSystem, WritableFile, discard
+from cursus.storage.disk.failed_syncs import UnsafePaths
 from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.errors import StoreError, reason
 
@@ -90,8 +91,10 @@ class JournalStore:
         *,
         clock: TimestampClock,
         expiration_ms: int = DEFAULT_EXPIRATION_MS,
+        unsafe_paths: UnsafePaths | None = None,
     ) -> None:
         self._files = files
+        self._unsafe_paths = unsafe_paths or UnsafePaths()
         self._log_dir = log_dir
         self._path = os.path.join(log_dir, layout.JOURNAL)
         self._clock = clock
@@ -122,6 +125,7 @@ class JournalStore:
         *,
         clock: TimestampClock,
         expiration_ms: int = DEFAULT_EXPIRATION_MS,
+        unsafe_paths: UnsafePaths | None = None,
     ) -> JournalStore:
         """Open the journal with the state that was read at startup, or create a new journal.
 
@@ -129,7 +133,9 @@ class JournalStore:
         directory, because the previous process may have died before it synced them. Raises
         :class:`StoreError`.
         """
-        store = cls(files, log_dir, clock=clock, expiration_ms=expiration_ms)
+        store = cls(
+            files, log_dir, clock=clock, expiration_ms=expiration_ms, unsafe_paths=unsafe_paths
+        )
         store._states = {
             name: journal_format.summarize_finished(item)
             for name, item in state.transactions.items()
@@ -148,6 +154,7 @@ class JournalStore:
                 store._file.fsync()
             files.sync_directory(log_dir)
         except OSError as error:
+            store.close()  # an open file would prevent a remount
             raise _make_unavailable_error("opened", reason(error)) from error
         return store
 
@@ -211,7 +218,9 @@ class JournalStore:
             written = self._write(items)
         except OSError as error:
             self.close()
+            self._unsafe_paths.add_if_unsafe(error)
             raise _make_unavailable_error("written", reason(error)) from error
+        self._unsafe_paths.mark_repaired(self._path)
         self._tail_uncertain = False
         for state, length in written:
             self._frame_count += 1

@@ -244,11 +244,9 @@ def test_epochs_go_above_every_record_of_the_group(tmp_path: Path) -> None:
 # -- failures ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("kind", "good_operations", "offset_after_restart"), [("write", 0, 5), ("fsync", 1, 9)]
-)
+@pytest.mark.parametrize(("kind", "good_operations"), [("write", 0), ("fsync", 1)])
 def test_commit_is_not_visible_after_a_failed_write_or_fsync(
-    kind: str, good_operations: int, offset_after_restart: int, tmp_path: Path
+    kind: str, good_operations: int, tmp_path: Path
 ) -> None:
     recorder = OperationRecorder()
     storage = Storage(tmp_path, recorder)
@@ -258,14 +256,13 @@ def test_commit_is_not_visible_after_a_failed_write_or_fsync(
     with pytest.raises(StoreError) as error:
         storage.commit("g", "t", 0, 9)
     assert error.value.code == "append_failed"
-    assert recorder.operations[-1].kind == kind
+    assert recorder.operations[recorder.fail_at].kind == kind
     assert storage.groups.committed("g", "t", 0) == 5
     with pytest.raises(StoreError):  # that partition takes nothing until a restart
         storage.commit("g", "t", 0, 7)
     storage.close()
-    # The machine goes on, so that what was written is there: the commit may have happened.
     replayed = plan_of(tmp_path).consumers
-    assert replayed.groups["g"].offsets["t"][0] == offset_after_restart
+    assert replayed.groups["g"].offsets["t"][0] == 5
     assert replayed.failure is None
 
 

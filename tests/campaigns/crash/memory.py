@@ -17,7 +17,6 @@ import errno
 import os
 import threading
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, Literal, Self
@@ -27,12 +26,13 @@ from support.sources import ByteSourceBase
 from cursus.storage.disk.durable import (
     DIRECTORY_MODE,
     FILE_MODE,
+    AppendFile,
     FileStatus,
     Observer,
     Operation,
     WritableFile,
-    WriteUnavailableError,
 )
+from cursus.storage.disk.failed_syncs import as_directory_failure
 
 ROOT: Final = "/memory"
 #: Inode of the root directory.
@@ -236,7 +236,8 @@ class MemoryFileSystem:
 
     def sync_directory(self, path: str) -> None:
         with self._lock:
-            self._observer(Operation("sync_directory", path))
+            with as_directory_failure(path):
+                self._observer(Operation("sync_directory", path))
             found = self._find(path)
             if not isinstance(found, Directory):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
@@ -383,102 +384,56 @@ def _replay(inodes: dict[int, File | Directory], event: Event, clock: int) -> No
         found.mtime_ns = event.position
 
 
-class MemoryFile:
-    """A handle on a file; see ``cursus.storage.disk.durable.AppendFile``."""
+class MemoryFile(AppendFile):
+    """The engine's own handle, with its rules for errors. Only the system calls are replaced."""
 
     def __init__(self, system: MemoryFileSystem, path: str, file: File) -> None:
-        self.path = path
-        self.size = len(file.data)
-        self.durable = 0
         self._system = system
         self._file = file
-        self._failed = False
         self._closed = False
-
-    def append(self, data: bytes) -> int:
-        position = self.size
-        try:
-            self._write(position, data)
-        except ShortWriteError:
-            self._take_back(position)
-            raise
-        self.size += len(data)
-        return position
-
-    def overwrite(self, position: int, data: bytes) -> None:
-        if position < 0 or position + len(data) > self.size:
-            raise ValueError(f"{self.path}: {len(data)} bytes at {position} extend past the end")
-        self._write(position, data)
-
-    def truncate(self, size: int) -> None:
-        with self._system._lock:
-            self._begin(Operation("truncate", self.path, size))
-            data = self._file.data
-            if size < len(data):
-                del data[size:]
-            else:
-                data.extend(bytes(size - len(data)))
-            self._file.mtime_ns = self._system.clock
-            self._system._note("truncate", self._file.number, position=size)
-        self.size = size
-        self.durable = min(self.durable, size)
-
-    def fsync(self) -> None:
-        size = self.size
-        with self._system._lock:
-            try:
-                self._begin(Operation("fsync", self.path))
-            except WriteUnavailableError:
-                raise
-            except OSError:
-                self._system._note("fsync_failed", self._file.number)
-                raise
-            self._system._note("fsync", self._file.number)
-        self.durable = size
+        #: The observer's error for the next write, which first stores a part of its data.
+        self._short_write: ShortWriteError | None = None
+        super().__init__(path, -1, self._observe)
 
     def close(self) -> None:
         self._closed = True
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_exception: object) -> None:
-        self.close()
-
-    def _write(self, position: int, data: bytes) -> None:
-        data = bytes(data)
+    def _observe(self, operation: Operation) -> None:
+        if self._closed:
+            raise OSError(errno.EBADF, os.strerror(errno.EBADF), self.path)
         with self._system._lock:
             try:
-                self._begin(Operation("write", self.path, position, data))
+                self._system._observer(operation)
             except ShortWriteError as error:
-                self._put(position, data[: error.written])
+                self._short_write = error
+
+    def _read_size(self) -> int:
+        return len(self._file.data)
+
+    def _write(self, position: int, data: bytes | memoryview) -> None:
+        error, self._short_write = self._short_write, None
+        stored = bytes(data if error is None else data[: error.written])
+        self._change(Event("write", self._file.number, position=position, data=stored))
+        if error is not None:
+            raise error
+
+    def _resize(self, size: int) -> None:
+        self._change(Event("truncate", self._file.number, position=size))
+
+    def _sync(self) -> None:
+        with self._system._lock:
+            try:
+                self._observe(Operation("fsync", self.path))
+            except OSError:
+                self._system._note("fsync_failed", self._file.number)
                 raise
-            self._put(position, data)
+            self._system._note("fsync", self._file.number)
 
-    def _put(self, position: int, data: bytes) -> None:
-        there = self._file.data
-        if position > len(there):
-            there.extend(bytes(position - len(there)))
-        there[position : position + len(data)] = data
-        self._file.mtime_ns = self._system.clock
-        self._system._note("write", self._file.number, position=position, data=data)
-
-    def _take_back(self, size: int) -> None:
-        with suppress(OSError), self._system._lock:
-            self._system._observer(Operation("truncate", self.path, size))
-            del self._file.data[size:]
-            self._system._note("truncate", self._file.number, position=size)
-
-    def _begin(self, operation: Operation) -> None:
-        if self._failed:
-            raise WriteUnavailableError(self.path)
-        try:
-            if self._closed:
-                raise OSError(errno.EBADF, os.strerror(errno.EBADF), self.path)
-            self._system._observer(operation)
-        except BaseException:
-            self._failed = True
-            raise
+    def _change(self, event: Event) -> None:
+        with self._system._lock:
+            _replay({event.inode: self._file}, event, self._system.clock)
+            self._file.mtime_ns = self._system.clock
+            self._system.trace.append(event)
 
 
 class MemoryReader(ByteSourceBase):

@@ -153,6 +153,7 @@ def test_what_an_fsync_failed_for_is_not_made_durable_by_a_later_one() -> None:
     failing = True
     with system.open(f"{ROOT}/a") as file:
         file.append(b"23")
+        file.keep_appended()
         with pytest.raises(OSError, match="Input/output"):
             file.fsync()
     failing = False

@@ -210,16 +210,17 @@ def test_invalid_transaction_state_is_not_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("good_operations", "next_operations"),
+    ("good_operations", "is_lasting", "next_operations"),
     [
-        pytest.param(0, ["write", "fsync"], id="write fails"),
-        pytest.param(1, ["truncate", "fsync", "write", "fsync"], id="fsync fails"),
+        pytest.param(0, False, ["write", "fsync"], id="write fails"),
+        pytest.param(1, False, ["write", "fsync"], id="fsync fails"),
+        pytest.param(1, True, ["truncate", "fsync", "write", "fsync"], id="removal fails too"),
     ],
 )
 def test_failed_append_is_truncated_before_the_next(
-    tmp_path: Path, good_operations: int, next_operations: list[str]
+    tmp_path: Path, good_operations: int, is_lasting: bool, next_operations: list[str]
 ) -> None:
-    recorder = OperationRecorder()
+    recorder = OperationRecorder(dead=is_lasting)
     store = opened(tmp_path, recorder)
     append(store, state("a"))
     recorder.fail_at = len(recorder.operations) + good_operations
@@ -228,13 +229,14 @@ def test_failed_append_is_truncated_before_the_next(
     assert error.value.code == "journal_write_unavailable"
     assert set(store.transactions) == {"a"}
     recorder.operations.clear()
+    recorder.dead = False
     append(store, state("b"))
     assert recorder.kinds() == [f"{kind} {layout.JOURNAL}" for kind in next_operations]
     assert journal(tmp_path) == tj.encode_frame(state("a")) + tj.encode_frame(state("b"))
 
 
 def test_an_append_that_failed_may_be_there_after_a_crash(tmp_path: Path) -> None:
-    recorder = OperationRecorder()
+    recorder = OperationRecorder(dead=True)
     store = opened(tmp_path, recorder)
     append(store, state("a"))
     recorder.fail_at = len(recorder.operations) + 1

@@ -105,6 +105,8 @@ class FailingDisk:
         self.fault = fault
         self.armed = False
         self.effects: list[Effect] = []
+        #: For each effect, the number of events before it.
+        self.moments: list[int] = []
         self.trace: Sequence[Event] = ()
         #: Events that had happened when the fault came.
         self.met: int | None = None
@@ -113,6 +115,7 @@ class FailingDisk:
         if not self.armed:
             return
         self.effects.append(effect)
+        self.moments.append(len(self.trace))
         fault, count = self.fault, len(self.effects)
         if fault is None or count < fault.at or (count > fault.at and not fault.lasting):
             return
@@ -361,7 +364,8 @@ class FaultedRun:
     """A workload that has run on a failing disk.
 
     ``moments`` are the crash points before and after the shutdown. ``inside`` are those between the
-    fault and the end of the operation that it hit.
+    fault and the end of the operation that it hit. ``effect_moments`` has the crash point before
+    each of the ``effects``.
     """
 
     recording: Recording
@@ -371,6 +375,8 @@ class FaultedRun:
     effects: list[Effect]
     shown: VisibleData
     broken: list[str]
+    effect_moments: list[int]
+    advises_reboot: bool
 
 
 def run(
@@ -378,21 +384,26 @@ def run(
     base: tuple[Tree, World],
     fault: Fault | None,
     wrap: Wrap = lambda system: system,
+    *,
+    reads: bool = True,
 ) -> FaultedRun:
-    """Run a workload to its end despite errors, and shut down. For ``base``, see ``run_setup``."""
+    """Run a workload to its end despite errors, and shut down. For ``base``, see ``run_setup``.
+
+    With ``reads``, a client reads everything before the shutdown.
+    """
     disk = FailingDisk(fault)
     begun = begin(*base, wrap, disk)
     disk.armed, disk.trace = True, begun.system.trace
     expected, broken = Expected([begun.current]), list[str]()
     for operation in workload.operations:
-        violation, done = _step(begun, operation, expected)
+        violation, done = run_step(begun, operation, expected)
         if violation is None and not done and fault is not None and fault.again:
-            violation, _ = _step(begun, operation, expected)
+            violation, _ = run_step(begun, operation, expected)
         if violation is not None:
             broken.append(f"{workload.name} with {fault}, in {operation!r:.120}: {violation}")
             break
     end = len(begun.system.trace)
-    shown = _read_visible_data(begun.runtime)
+    shown = _read_visible_data(begun.runtime) if reads else VisibleData({}, {}, {})
     try:
         begun.runtime.close()
     except RAISED:
@@ -406,11 +417,19 @@ def run(
     met = moments[1] if disk.met is None else disk.met
     over = min((s.acknowledged for s in begun.steps if s.acknowledged > met), default=met)
     return FaultedRun(
-        recording, moments, range(met, over), system.tree(), disk.effects, shown, broken
+        recording,
+        moments,
+        range(met, over),
+        system.tree(),
+        disk.effects,
+        shown,
+        broken,
+        disk.moments,
+        advises_reboot=begun.runtime._runtime._unsafe_paths.count > 0,
     )
 
 
-def _step(
+def run_step(
     begun: StartedEngine, operation: Operation, expected: Expected
 ) -> tuple[str | None, bool]:
     """Run one operation. Return the violation, if any, and whether the operation is done."""
@@ -524,16 +543,24 @@ class FaultExamination:
 
     # -- starts ------------------------------------------------------------------------
 
-    def examine_starts(self, seed: int, count: int, every: int = 1) -> None:
-        """Crash at ``count`` points, and inject disk errors into the startups that follow."""
+    def examine_starts(
+        self, seed: int, count: int, every: int = 1, sample: int | None = None
+    ) -> None:
+        """Crash at ``count`` points, and inject disk errors into the startups that follow.
+
+        ``sample`` limits the number of errors.
+        """
         rng = random.Random(seed)
         recording = record(self.workload, self._wrap)
         states = crash_states(recording.trace, seed=seed, disk=recording.disk())
+        cases = []
         for state in rng.sample(states, min(count, len(states))):
             effects = self._start(recording, state, None)
             for at in range(1 + rng.randrange(every), len(effects) + 1, every):
-                for lasting in (False, True):
-                    self._start(recording, state, Fault(at, lasting=lasting))
+                cases += [(state, Fault(at, lasting=lasting)) for lasting in (False, True)]
+        rng.shuffle(cases)
+        for state, fault in cases[:sample]:
+            self._start(recording, state, fault)
 
     def _start(self, recording: Recording, state: State, fault: Fault | None) -> list[Effect]:
         """Start on a failing disk. Then restart on the result, with and without a crash."""

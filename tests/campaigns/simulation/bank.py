@@ -97,6 +97,11 @@ class Machine:
         host.disk = MemoryFileSystem(tree, self._observe, clock=host.now_ns())
         self._dark = self.failed = False
 
+    @property
+    def is_reboot_advised(self) -> bool:
+        """Has the broker said that a restart is not enough? The operator then follows it."""
+        return self.storage._unsafe_paths.count > 0
+
     def count(self, what: str) -> None:
         """Count an injected fault."""
         self.report.counts[what] += 1
@@ -302,11 +307,10 @@ class Bank:
             machine.failure = -1
             if machine.down.is_set():
                 pass
-            elif machine.failed or rng.random() < 0.4:
-                # The simulated disk has no page cache that would outlive a failed fsync.
+            elif machine.is_reboot_advised or rng.random() < 0.4:
                 machine.cut_power()
             else:
-                machine.count("killed")
+                machine.count("killed after a disk error" if machine.failed else "killed")
                 machine.kill()
             await asyncio.sleep(rng.uniform(0.01, 0.3))
             machine.power = rng.randrange(1, 40) if rng.random() < 0.2 else -1

@@ -61,7 +61,19 @@ groups:
             Partitions refuse writes.
           description: >-
             /ready names them and the cause. After a failed write, check the disk and restart the
-            broker.
+            broker. If its log advises that, or CursusRebootNeeded fires, reboot or remount first.
+
+      - alert: CursusRebootNeeded
+        expr: >-
+          cursus_storage_unsafe_paths > 0
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            A sync has failed, and files may show data that is not on the disk.
+          description: >-
+            Stop the broker and check the disk. Before the next start, reboot the machine or remount
+            the volume (umount, then mount). A restart alone ends this alert, but can lose
+            acknowledged records. The log of the broker names the files.
 
       - alert: CursusWritesRefused
         expr: >-

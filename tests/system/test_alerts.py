@@ -32,6 +32,7 @@ SERIES = {
     "cursus_startup_loss_findings": ('topic="t",code="c"', "_x30", "1x30"),
     "cursus_partition_blocked": ('topic="t",partition="0"', "_x30", "1x30"),
     "cursus_storage_unwritable_partitions": ("", "0x30", "1x30"),
+    "cursus_storage_unsafe_paths": ("", "0x30", "1x30"),
     "cursus_storage_filesystem_headroom_ready": ("", "1x30", "1x30"),
     "cursus_storage_filesystem_refused_writes_total": ("", "7x30", "0+1x30"),
     "cursus_storage_filesystem_free_bytes": ("", "50x30", "10x30"),

@@ -82,7 +82,8 @@ class Fault:
     """Fails disk operation number ``at`` of a workload (from 1) with the errno ``code``.
 
     ``part`` is the fraction of a write, in 256ths, that succeeds first. With ``lasting``, all later
-    operations fail too, until the restart. With ``again``, the failed request is retried.
+    operations fail too, until the restart. With ``again``, the failed request is retried. With
+    ``twice``, the next operation fails too, so that the bytes of a failed fsync stay in the file.
     """
 
     at: int
@@ -90,10 +91,12 @@ class Fault:
     part: int | None = None
     lasting: bool = False
     again: bool = False
+    twice: bool = False
 
     def __str__(self) -> str:
         how = "" if self.part is None else f", {self.part}/256 written"
         how += ", and everything behind it" if self.lasting else ""
+        how += ", and the next one" if self.twice else ""
         how += ", asked for again" if self.again else ""
         return f"{errno.errorcode[self.code]} at {self.at}{how}"
 
@@ -117,7 +120,11 @@ class FailingDisk:
         self.effects.append(effect)
         self.moments.append(len(self.trace))
         fault, count = self.fault, len(self.effects)
-        if fault is None or count < fault.at or (count > fault.at and not fault.lasting):
+        if (
+            fault is None
+            or count < fault.at
+            or (count > fault.at + fault.twice and not fault.lasting)
+        ):
             return
         if self.met is None:
             self.met = len(self.trace)
@@ -462,7 +469,7 @@ def faults(effects: Sequence[Effect], *, every: int = 1, first: int = 0) -> Iter
     """Yield faults for the disk operations of a successful run, or for a sample from ``first`` on.
 
     Each operation gets a transient error, a permanent error and a full disk. A write also gets
-    three lengths of a short write.
+    three lengths of a short write, and an fsync also fails together with the removal of its bytes.
     """
     rng = random.Random(len(effects))
     count = 0
@@ -473,6 +480,8 @@ def faults(effects: Sequence[Effect], *, every: int = 1, first: int = 0) -> Iter
             kinds += [Fault(at, errno.EIO, rng.randrange(256))]
         elif effect.kind in {"create", "mkdir", "truncate"}:
             kinds += [Fault(at, errno.ENOSPC)]
+        elif effect.kind == "fsync":
+            kinds += [Fault(at, twice=True)]
         for fault in kinds:
             if count % every == first % every:
                 yield fault

@@ -58,14 +58,12 @@ def test_every_effect_fails_in_every_way() -> None:
 
 
 def caught(mutant: Mutant) -> Report:
-    """Inject faults until one violates an invariant. Try transient faults and fsyncs first."""
+    """Inject faults until one violates an invariant. Try fsyncs whose bytes stay first."""
     with mutant.patched():
         examination = FaultExamination(WORKLOADS[mutant.workload](), wrap=mutant.wrap, inside=True)
         found = list(faults(examination.effects))
         random.Random(3).shuffle(found)
-        found.sort(
-            key=lambda f: (f.lasting, f.again, examination.effects[f.at - 1].kind != "fsync")
-        )
+        found.sort(key=lambda f: (f.lasting, f.again, not f.twice))
         for fault in found:
             examination.examine(fault)
             if examination.report.invariants:

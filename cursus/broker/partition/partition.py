@@ -145,6 +145,8 @@ class Partition:
         self._producer_changes = self._saved_producer_changes = 0
         #: Startup may have found producers in the log that the checkpoint lacks.
         self._saved_since_startup = not log_state.producers
+        #: Retention saves only if this is known, so that it needs no write to free a full disk.
+        self._lagged_at_startup = log_state.has_unsaved_producers
         #: Functions to call when more records are durable, for waiting fetches and streams.
         self.watchers: dict[Callable[[], None], None] = {}
         #: The reason why the last checkpoint could not be written, or ``None``.
@@ -364,7 +366,8 @@ class Partition:
 
     async def save_producers(self) -> bool:
         """Write the producer checkpoint, before retention removes records of the producers."""
-        if self._producer_changes == self._saved_producer_changes:
+        still_lags = self._lagged_at_startup and not self._saved_since_startup
+        if self._producer_changes == self._saved_producer_changes and not still_lags:
             return True
         return await self._write_checkpoints(producers=self.producers.checkpoint_entries())
 

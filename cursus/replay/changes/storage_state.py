@@ -49,7 +49,7 @@ class LogState:
     ``forgotten_producers`` are in the log below ``hwm``, but not in the producer checkpoint.
     Probably the previous broker dropped them as idle. But it may also have crashed between writing
     the two checkpoints, so they stay in ``producers``, and the new broker saves them before it
-    removes records.
+    removes records. With ``has_unsaved_producers``, the checkpoint may lag for other producers too.
     """
 
     topic: str
@@ -61,6 +61,7 @@ class LogState:
     hwm: int | None = 0
     producers: dict[str, ProducerEntry] = field(default_factory=dict)
     forgotten_producers: frozenset[str] = frozenset()
+    has_unsaved_producers: bool = field(default=False, compare=False)
 
     @classmethod
     def of(
@@ -79,6 +80,13 @@ class LogState:
             forgotten = frozenset(
                 name for name in absent if (producers[name].offset or 0) < (hwm or 0)
             )
+        saved = checkpoint.producers if checkpoint else {}
+        has_unsaved = any(
+            name not in saved
+            or (saved[name].epoch, saved[name].sequence) != (it.epoch, it.sequence)
+            for name, it in producers.items()
+            if it.sequence and name not in forgotten
+        )
         return cls(
             log.topic,
             log.partition,
@@ -91,6 +99,7 @@ class LogState:
             hwm=hwm,
             producers=producers,
             forgotten_producers=forgotten,
+            has_unsaved_producers=has_unsaved,
         )
 
     @property
@@ -235,7 +244,9 @@ class StorageState:
         """Update the producer state after an append. A lower epoch or sequence has no effect."""
         if key not in self._copied_producers:
             self._copied_producers.add(key)
-            self.logs[key] = replace(self.logs[key], producers=dict(self.logs[key].producers))
+            self.logs[key] = replace(
+                self.logs[key], producers=dict(self.logs[key].producers), has_unsaved_producers=True
+            )
         producers = self.logs[key].producers
         for record in records:
             name = record.producer_id.decode("utf-8", "surrogateescape")

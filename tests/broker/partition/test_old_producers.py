@@ -171,3 +171,19 @@ def test_power_loss_while_empty_segments_are_removed_loses_no_record():
                 assert runtime.plan.verdict == "starts_clean", runtime.plan.first_cause
                 log = runtime.storage.partition("prices", 0)
                 assert [it.offset for it in log.records()] == [2, 6]
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_retention_after_a_kill_first_saves_what_only_the_log_has(tmp_path, has_checkpoint):
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        create(runtime.storage, **RETENTION)
+        send(runtime.storage, "a")
+        if has_checkpoint:
+            runtime.storage.checkpoint()
+        send(runtime.storage, "a", sequence=2)
+        runtime.storage.partition("prices", 0).roll()
+        crash(runtime)
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        assert runtime.storage.retain("prices", 0).removed == (0,)
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        assert send(runtime.storage, "a", sequence=2) == []

@@ -27,7 +27,7 @@ from campaigns.crash import faults
 from campaigns.crash.harness import Examination, Report, observe
 from campaigns.crash.memory import ROOT, MemoryFileSystem, Tree, replay_trace
 from campaigns.crash.model import Disk, State
-from campaigns.crash.operations import UNDECLARED, Delete, Operation
+from campaigns.crash.operations import UNDECLARED, Delete, DropTail, Operation
 from campaigns.crash.recording import (
     NOON,
     SETTINGS,
@@ -153,10 +153,12 @@ class RestartExamination:
         interrupted = operations[0]
         worlds = [world.started() for world in first.allowed(moment)[0]]
         expected = faults.Expected(worlds)
-        if isinstance(interrupted, Delete):
-            # The removal of its logs may be unsynced (docs/spec/README.md, decision 34).
-            expected.left[interrupted.name] = frozenset({UNDECLARED})
-        if restart.reads_first:
+        if restart.sequence == KILL and isinstance(interrupted, Delete):
+            # The next engine does not own the directory, so it never syncs the removal of the logs.
+            # They can come back as an orphan (docs/spec/README.md, decision 34).
+            expected.left["the killed deletion"] = frozenset({UNDECLARED})
+        # A read does not promise that the records of an unacknowledged truncation stay away.
+        if restart.reads_first and not isinstance(interrupted, DropTail):
             self._read(engine, expected, interrupted)
         for operation in operations:
             violation, _ = faults.run_step(engine, operation, expected)

@@ -78,19 +78,17 @@ def _mutant_case(
 
 MUTANTS: Final = (
     _mutant_case(
-        "stages before the disk", transactions, "_respond_when_durable", _at_once, 52, "there"
+        "stages before the disk", transactions, "_respond_when_durable", _at_once, 13, "there"
     ),
     _mutant_case(
         "lets a fenced producer commit", Coordinator, "require_owned_state", _any_epoch, 1, "fenced"
     ),
     _mutant_case("lets a former member commit", Membership, "require_owner", _anybody, 2, "once"),
-    _mutant_case(
-        "commits without the offsets", engine, "staged_offsets", _no_offsets, 1, "offsets"
-    ),
+    _mutant_case("commits without the offsets", engine, "staged_offsets", _no_offsets, 1, "there"),
     _mutant_case(
         "skips a partition", engine, "_add_missing", _without_the_first_partition, 0, "there"
     ),
-    _mutant_case("never times out", Coordinator, "abort_overdue", _nothing, 9, "time-out"),
+    _mutant_case("never times out", Coordinator, "abort_overdue", _nothing, 7, "time-out"),
     _mutant_case(
         "accepts two writers",
         PartitionAggregates,
@@ -100,13 +98,13 @@ MUTANTS: Final = (
         "there",
     ),
     _mutant_case("appends before the disk", events, "AfterDisk", _event_at_once, 0, "answer"),
-    _mutant_case("client skips aborted records", Consumer, "rewind", _nothing, 2, "offsets"),
+    _mutant_case("client skips aborted records", Consumer, "rewind", _nothing, 0, "offsets"),
     _mutant_case(
         "client trusts lost steps",
         Transaction,
         "_restart_in_new_epoch",
         _assume_executed,
-        20,
+        0,
         "whole",
     ),
 )

@@ -22,7 +22,7 @@ Source: docs/spec/segments.md, sections 6 to 9, 12, 13, 15 and 17.
 from __future__ import annotations
 
 import errno
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -423,7 +423,8 @@ class PartitionFiles:
 
     def _forget_segment(self, base: int) -> None:
         """Record that a segment no longer belongs to the log."""
-        self._bases = tuple(other for other in self._bases if other != base)
+        bases = self._bases
+        self._bases = bases[: bisect_left(bases, base)] + bases[bisect_right(bases, base) :]
         self._compacted_bases -= {base}
 
     def _broken_on_error(self) -> _BrokenOnError:

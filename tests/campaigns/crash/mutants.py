@@ -415,7 +415,7 @@ MUTANTS: Final = {
         "the engine marks a commit as complete in the journal before it writes the records of the "
         "transaction",
         "transactions",
-        DATA_INVARIANTS,
+        DATA_INVARIANTS | {"starts"},  # the start reports the missing records
         patched=_patch_method(Transactions, "_finish", _committed_first),
     ),
     "snapshot-not-synced": Mutant(

@@ -49,7 +49,7 @@ MAX_LOST_OFFSETS: Final = 1 << 32
 class KnownEnd(NamedTuple):
     """A log end offset that ``source``, an index or a group's commit, implies.
 
-    ``synced`` is false for an offset index, which is written before its records are durable.
+    ``synced`` is false for an offset index, which releases before 0.15.0 wrote before the sync.
 
     An offset ``of_group`` proves no record, because it can be from before a truncation.
     """

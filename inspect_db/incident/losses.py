@@ -116,6 +116,12 @@ class Loss:
             missing[key] = max(highest, highest_versions.get(key, 0)) - count
         return missing
 
+    def explains_missing_versions(self, highest_versions: Mapping[bytes, int]) -> bool:
+        """Can the counted records have held all events that the aggregates lack?"""
+        most = (self.count_destroyed() + self.lost_after_end).high
+        missing = sum(self.count_missing_versions(highest_versions).values())
+        return most is None or missing <= most + len(self.untrusted_offsets)
+
     def count_hole_offsets(self, start: int = 0) -> int:
         """The number of offsets in the holes from ``start`` on."""
         return sum(max(0, stop - max(first, start)) for first, stop in self.holes)
@@ -181,7 +187,7 @@ def count_loss(
         offset for offset in loss.untrusted_offsets if not _is_in_hole(loss, offset)
     )
     loss.markers = _count_markers(log, loss, salvaged, commits)
-    has_hidden_loss = directory.commit_history.find_hidden_loss(key) is not None
+    has_hidden_loss = directory.commit_history.shows_loss_outside_gaps(key)
     is_end_unknown = stale or has_hidden_loss or explain_unproven_end(log)
     loss.lost_after_end = UNKNOWN if is_end_unknown else _count_beyond_end(log, loss, salvaged)
 
@@ -195,6 +201,8 @@ def count_loss(
         has_markers = salvaged.markers or commits.get(key)
         least = max(0, certain_end - max(loss.end, first_unexpired) - offsets_in_journal)
         loss.lost_after_end = UNKNOWN if has_markers else Count.at_least(least)
+    elif max(log.longer_backup_ends.values(), default=0) > loss.end + offsets_in_journal:
+        loss.lost_after_end = loss.lost_after_end or UNKNOWN
     # If nothing else shows what an older copy of a log lacks, the journal's commits may.
     partition = directory.plan.partitions.get(key)
     has_known_loss = loss.lost_after_end.low or loss.holes or loss.backup_records

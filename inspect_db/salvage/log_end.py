@@ -8,7 +8,7 @@ truncated at offset 40, its checkpoint says 95, and a backup supplies 40 to 94::
     the broker was killed            the log may have ended at 100, and no file shows that
 
 A start on such a log removes all signs of the kill, and leaves a gap up to 95 that looks like any
-lost segment. Nothing can be said about that case.
+lost segment. Only the journal (``commits``), a snapshot or a backup can then show a larger loss.
 
 A salvage lists the result of :func:`explain_unproven_end` as a problem, and the verdict then gives
 its figures no upper bound.
@@ -22,6 +22,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.catalogue import INCIDENTS, Trait, codes_with
+from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
 from inspect_db.salvage.log import Log
 
@@ -40,6 +41,8 @@ def explain_unproven_end(log: Log) -> str | None:
             return f"{more}, because its checkpoint is missing or outdated"
         if _may_checkpoints_lag(log.plan):
             return f"{more}, because the broker was not stopped cleanly"
+    elif names := _list_producers_ahead_after_gaps(log):
+        return f"the last records of the producers {format_names(names)} are lost, but in no gap"
     return None
 
 
@@ -63,6 +66,19 @@ def _has_lost_end(log: Log) -> bool:
         # Overwritten bytes still show the size of the file, unless more than these is missing.
         return int(log.slice_extents(tail.start_offset, log.end)["length"].sum()) > tail.length
     return log.end > find_own_end(log)
+
+
+def _list_producers_ahead_after_gaps(log: Log) -> list[str]:
+    """Return those that lack their last records, although they have one after the last gap."""
+    if (partition := log.plan.partitions.get(log.key)) is None:
+        return []
+    last_records = partition.producers.from_log
+    gaps_end = max(log.list_possible_restarts(), default=log.end)
+    return [
+        name
+        for name in partition.producers.in_gap
+        if name in last_records and (last_records[name].offset or 0) >= gaps_end
+    ]
 
 
 def _may_checkpoints_lag(plan: Plan) -> bool:

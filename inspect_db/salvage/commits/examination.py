@@ -12,7 +12,11 @@ from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db.salvage.commits.incomplete import Incomplete, find_incomplete
 from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRanges
-from inspect_db.salvage.commits.missing_parts import MissingPart, find_missing_parts
+from inspect_db.salvage.commits.missing_parts import (
+    MissingPart,
+    find_missing_parts,
+    overfill_ranges,
+)
 from inspect_db.salvage.commits.outcomes import prove_commits
 from inspect_db.salvage.commits.placement import place_copies
 from inspect_db.salvage.commits.runs import insert_runs, iter_runs, select_runs
@@ -59,14 +63,30 @@ class Examination:
                 return run.stop
         return None
 
+    def has_overfilled_gaps(self, key: PartitionKey) -> bool:
+        """Does the journal have more lost records than the gaps of a log can have held?"""
+        log = self.suspects.get_log(key)
+        lost, restarts = LostRanges(log), log.list_possible_restarts()
+        # Damage inside a segment proves its own size, which a doubtful part cannot refute.
+        parts = (
+            part
+            for part in self.witness.list_missing_parts(log, lost)
+            if part.is_proven or (restarts and part.start >= lost.expired_below)
+        )
+        # A gap before an empty last segment is an open range, but the verdict counts its offsets.
+        return overfill_ranges(parts, lost, log.end if log.end in restarts else OPEN_END)
+
     def find_reused_offset(self, key: PartitionKey) -> int | None:
         """Return the lowest offset that a broker can have given to a new record after a loss."""
         log = self.suspects.get_log(key)
         lost, marker = LostRanges(log), self.find_lost_marker(key)
+        restarts = log.list_possible_restarts()
         offsets = [
             part.start
             for part in self.list_missing_parts(key)
             if part.is_proven and part.stop != OPEN_END and not lost.select(part.start, part.stop)
+            # A start continues after all committed offsets, so no group skips a record there.
+            if not any(part.start <= offset <= part.stop for offset in restarts)
         ]
         if marker is not None and marker < log.end:
             offsets.append(marker)

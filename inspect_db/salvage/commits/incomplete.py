@@ -9,7 +9,9 @@ One of the five lost offsets held the first record of a:3, and one the marker of
 *unexplained*. They may have held more records of a:1, or another commit, which needs two. If only
 two offsets were lost, a:1 would be whole, and no other transaction could be affected.
 
-If a broker has reused the lost offsets, their number is unknown. Such a place is a *seam*.
+If a broker has reused the lost offsets, their number is unknown. Such a place is a *seam*. The
+number is also unknown if more is accounted for than a range can hold: after a kill, a start leaves
+a gap only up to a checkpoint that lags.
 """
 
 from __future__ import annotations
@@ -163,7 +165,7 @@ class _Search:
 
     def _list_places_with_room(self) -> list[LostRange]:
         """Return the ranges and seams in which a whole commit can have been lost."""
-        roomy = (it for it, count in self._unexplained.items() if count >= _SMALLEST_COMMIT)
+        roomy = (it for it, count in self._unexplained.items() if not 0 <= count < _SMALLEST_COMMIT)
         return [*roomy, *self._seams]
 
     def may_have_others(self) -> bool:

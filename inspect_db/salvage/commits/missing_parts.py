@@ -16,7 +16,7 @@ other was decided.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -79,6 +79,21 @@ def find_missing_parts(
             records = [*commit.records[key].values(), _make_marker(key, commit)]
             parts.append(MissingPart(transaction, commit, records, *bounds.find(transaction)))
     return [it for it in parts if not (_is_still_to_be_written(it) or _has_expired(it, lost))]
+
+
+def overfill_ranges(parts: Iterable[MissingPart], lost: LostRanges, end: int) -> bool:
+    """Do the parts need more offsets below ``end`` than the lost ranges in their bounds have?"""
+    free = {it: min(it.stop, end) - it.start for it in lost.ranges}
+    # The part that must end first takes the lowest offsets, which leaves the most for the others.
+    for part in sorted(parts, key=lambda it: it.stop):
+        needed = len(part.records)
+        for lost_range in lost.select(part.start, part.stop):
+            taken = min(needed, free[lost_range])
+            free[lost_range] -= taken
+            needed -= taken
+        if needed:
+            return True
+    return False
 
 
 def _is_still_to_be_written(part: MissingPart) -> bool:

@@ -75,7 +75,9 @@ class Suspects:
         """May this log have lost a part of a transaction?"""
         if key not in self.faulty or not self.is_transactional(key):
             return False
-        has_lost_offsets = bool(LostRanges(self.get_log(key)).ranges)
+        log = self.get_log(key)
+        # Even if a backup has filled the gap that a start left, later commits may be lost.
+        has_lost_offsets = bool(LostRanges(log).ranges or log.list_possible_restarts())
         lacks_commit = StoragePart(*key) in self._lacking_commits
         return has_lost_offsets or lacks_commit or self._lacks_marker(key)
 

@@ -24,4 +24,8 @@ only the verdicts::
     cd tests && python -m campaigns.incidents.advice --first 500000 --count 300
 
 The package ``bank`` follows the advice in the same way, and checks transactions and aggregates.
+
+``seeds`` is the command line of all four campaigns, and ``exemptions`` lists what they do not
+check. If a seed violates an invariant, first show which bytes distinguish it from a harmless
+history. If some do, fix the product. If none do, add an exemption.
 """

@@ -12,6 +12,7 @@ from itertools import product
 import msgspec
 
 from campaigns.incidents.application import OFFICE, TOPICS
+from campaigns.incidents.exemptions import InAdvice
 from campaigns.incidents.invariants import MANIFEST
 from inspect_db import bootstrap
 
@@ -52,7 +53,8 @@ def _to_be_named(scenario, result):
         # that an older copy lacks, no file shows it.
         truth = scenario.ledger.settings
         kept = {topic for topic in truth if f'"{topic}"'.encode() in left}
-        sources.append({it: truth[it] for it in (kept & unknown if b"\0" in left else kept)})
+        due = InAdvice.ZEROED_PROTECTION.subtract(kept, kept - unknown if b"\0" in left else ())
+        sources.append({it: truth[it] for it in due})
         unknown -= kept
     pairs = product(result, sources)
     return unknown | {

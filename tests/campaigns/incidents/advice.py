@@ -1,14 +1,23 @@
-"""Run incidents, follow the verdict's advice, and compare the result with the ledger."""
+"""Run incidents, follow the verdict's advice, and compare the result with the ledger.
+
+Every lost, skipped or redelivered record must lie within the verdict's figures, and a recovery that
+is called complete must have every record. Only what no file shows is exempt (``hidden.py``). In a
+whole run, the verdict must name the causes of 90% of the incidents that have left a trace.
+
+    seeds from   incidents
+    0            one or two accidents, with up to two backups (``scenarios.py``)
+    100,000      also zeros after the last commit, and a deleted oldest segment
+    500,000      in the even seeds, a restart on the damage before the verdict (``restarts.py``)
+    1,000,000    two backups with checksums, and bytes that change silently (``witnesses.py``)
+
+To see one incident and its verdict, pass ``--first 17 --count 1 --show``.
+"""
 
 import argparse
 import json
 import subprocess
 import tempfile
-from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
-from functools import lru_cache, partial
-from itertools import groupby
-from multiprocessing import get_context
+from functools import lru_cache
 from pathlib import Path
 
 from campaigns.incidents import (
@@ -21,6 +30,7 @@ from campaigns.incidents import (
 )
 from campaigns.incidents import advice_invariants as invariants
 from campaigns.incidents.days import PER_HISTORY, WITNESSED_FROM, run_days
+from campaigns.incidents.exemptions import AfterRestart, InAdvice
 from campaigns.incidents.recovery import (
     Operator,
     changes_the_broker,
@@ -28,11 +38,14 @@ from campaigns.incidents.recovery import (
     resume_application,
 )
 from campaigns.incidents.scenarios import AFTER_A_RECOVERY, WEIGHTS, FaultScenario, is_at
+from campaigns.incidents.seeds import Campaign
 from campaigns.incidents.witnesses import BackupFaultScenario
 
 RECORDS = ("lost", "recoverable", "missing_versions")
 GROUPS = ("read_again", "never_read")
 MACHINE = ("permissions", "space")
+#: The quota of the incidents with a trace whose causes the verdict names.
+MIN_NAMED = 0.9
 
 
 @lru_cache(maxsize=2)
@@ -55,50 +68,37 @@ def scenario_for_seed(seed, only=WEIGHTS):
     )
 
 
-def run(seeds, show=False, only=WEIGHTS, log=None) -> tuple[Counter, list[str]]:
-    """Count the outcomes, and describe each incident that breaks an invariant.
-
-    ``log`` is a file that gets a line of JSON for each seed.
-    """
-    total, broken = Counter(), []
-    for seed in seeds:
-        scenario, counts = scenario_for_seed(seed, only), Counter()
-        story = f"seed {seed}, {scenario.story}"
-        with tempfile.TemporaryDirectory() as name:
-            operator = Operator(Path(name), scenario)
-            if show:
-                print(story, operator.verdict(""), sep="\n")
-            violations = []
-            try:
-                violations += _check(scenario, operator, counts, story)
-            except Exception as error:
-                violations.append(f"{error!r:.900}")
-        counts.update({"incidents": 1, "after a recovery": bool(scenario.earlier)})
-        counts["aged"] += scenario.days.aged
-        text = "\n    ".join([story, *dict.fromkeys(violations)])
-        if violations:
-            broken.append(text)
-        if violations or counts["good records replaced"]:
-            print(text if violations else f"{story}\n    a good record is replaced", flush=True)
-        total.update(counts)
-        if log:
-            line = {"seed": seed, "broken": bool(violations), "text": text, "counts": +counts}
-            with log.open("a") as file:
-                file.write(json.dumps(line) + "\n")
-    return total, broken
+def check_seed(result, show=False, only=WEIGHTS):
+    """Yield the violations of a seed. ``only`` limits its accidents."""
+    scenario, counts = scenario_for_seed(result.seed, only), result.counts
+    result.story.append(scenario.story)
+    counts["incidents"] += 1
+    counts["after a recovery"] += bool(scenario.earlier)
+    counts["aged"] += scenario.days.aged
+    with tempfile.TemporaryDirectory() as name:
+        operator = Operator(Path(name), scenario)
+        if show:
+            print(result.describe(), operator.verdict(""), sep="\n")
+        yield from _check(scenario, operator, counts)
 
 
-def read_results(log, seeds):
-    """The last result of each of the seeds that an earlier run has written to ``log``."""
-    lines = map(json.loads, log.read_text().splitlines() if log and log.exists() else ())
-    return {line["seed"]: line for line in lines if line["seed"] in seeds}
+def _check_causes(scenario, named, counts):
+    untrue = list(invariants.named_incidents_happened(scenario, named))
+    yield from untrue
+    traceless = [item for item in scenario.accidents if not item.trace(scenario.traces)]
+    counts.update(f"no trace: {accident.names[0]}" for accident in traceless)
+    InAdvice.NO_TRACE.applies(any(not it.harmless and it.names[0] not in named for it in traceless))
+    if due := {item.names[0] for item in scenario.accidents if item not in traceless}:
+        counts["with a trace"] += 1
+        counts["named correctly"] += not (InAdvice.UNNAMED_CAUSE.applies(due - named) or untrue)
+        counts.update(f"not named: {name}" for name in due - named)
 
 
 def _outcome(scenario, logs):
     return witness_invariants.as_written(scenario, resume_application(logs, scenario.ledger), logs)
 
 
-def _check(scenario, operator, counts, story):
+def _check(scenario, operator, counts):
     verdict = json.loads(operator.verdict())
     yield from copy_invariants.the_verdict_is_about_the_files(verdict, operator)
     yield from copy_invariants.a_salvage_knows_what_it_lacks(scenario, operator)
@@ -121,26 +121,12 @@ def _check(scenario, operator, counts, story):
     if scenario.full and any("no place for new files" in it["text"] for it in verdict["way_out"]):
         verdict = json.loads(operator.verdict())  # as the way out says, now that there is room
     impact, named = verdict["impact"], {item["kind"] for item in verdict["incidents"]}
-    hidden = [item for item in scenario.accidents if not item.trace(scenario.traces)]
-    # Only an accident that costs something and leaves no trace excuses a wrong impact.
-    excused = not all(accident.harmless for accident in hidden)
-    untrue = list(invariants.named_incidents_happened(scenario, named))
-    yield from untrue
-    if not (scenario.changes or scenario.lost_keys):  # the other commands take no backup
+    yield from _check_causes(scenario, named, counts)
+    # The other commands take no backup.
+    if not InAdvice.CHANGED_RECORDS.applies(scenario.changes or scenario.lost_keys):
         yield from invariants.all_commands_agree(verdict, operator)
-    due = {item.names[0] for item in scenario.accidents if item not in hidden}
-    counts.update(f"no trace: {accident.names[0]}" for accident in hidden)
-    counts["excused"] += excused
-    if due:
-        right = due <= named and not untrue
-        counts.update({"with a trace": 1, "named correctly": right})
-        if due - named:
-            print(
-                f"{story}\n    not named: {sorted(due - named)}, only {sorted(named)}", flush=True
-            )
     counts.update(f"figures: {row['precision']}" for row in impact)
-    if not excused:
-        yield from invariants.no_figure_is_needlessly_unknown(scenario, impact)
+    yield from invariants.no_figure_is_needlessly_unknown(scenario, impact)
     if scenario.expects and any(" recover " in (it["command"] or "") for it in verdict["way_out"]):
         counts[f"expectations: {scenario.expects}"] += 1
         yield from access_invariants.expectations_open_nothing_silently(scenario, operator)
@@ -161,6 +147,7 @@ def _check(scenario, operator, counts, story):
         yield from witness_invariants.lost_compaction_is_announced(scenario, verdict, operator)
     if operator.recovered:
         counts["recoveries"] += 1
+        counts["recoveries: complete"] += operator.recovered.report["complete"]
         yield from figure_invariants.the_result_is_predicted(
             verdict, announces_doubt, operator.recovered.report
         )
@@ -181,21 +168,20 @@ def _check(scenario, operator, counts, story):
             *invariants.nothing_is_invented(scenario, outcome),
             *invariants.snapshots_survive(scenario, outcome),
         ]
-        if not excused:
-            # The owner's step says itself what the groups read again without it.
-            measures = (*RECORDS, *GROUPS) if with_owner else RECORDS
-            if counts["good records replaced"]:  # no file shows that, and ``run`` reports it
-                measures = tuple(name for name in measures if name != "recoverable")
-            found += invariants.the_impact_is_true(scenario, outcome, impact, measures)
-            found += invariants.each_bound_is_true(scenario, outcome, impact, measures)
-        if not with_owner and not excused:
+        # The owner's step says itself what the groups read again without it.
+        measures = (*RECORDS, *GROUPS) if with_owner else RECORDS
+        if InAdvice.GOOD_RECORD_REPLACED.applies(counts["good records replaced"]):
+            measures = tuple(name for name in measures if name != "recoverable")
+        found += invariants.the_impact_is_true(scenario, outcome, impact, measures)
+        found += invariants.each_bound_is_true(scenario, outcome, impact, measures)
+        if operator.recovered:
+            report = operator.recovered.report
+            found += invariants.a_complete_recovery_has_every_record(scenario, outcome, report)
+        if not with_owner:
             step = next(step for step in verdict["way_out"] if step["owner"])
             found += invariants.the_cost_without_the_owner_is_true(scenario, outcome, impact, step)
         if with_owner:
             may_repeat = witnessed and witnesses.has_ambiguous_tail("rides")
-            counts["repeats after an ambiguous last record"] += bool(
-                may_repeat and outcome.paid_twice
-            )
             found += invariants.harmless_accidents_cost_nothing(scenario, outcome, may_repeat)
             accepted = _outcome(scenario, operator.logs) if changing else outcome
             found += copy_invariants.nothing_in_a_copy_is_lost(scenario, accepted, gains)
@@ -215,37 +201,34 @@ def _check(scenario, operator, counts, story):
                 found += restarts.check_restarted_application(scenario, outcome)
             if other:
                 counts["compared with a recovery"] += 1
-                found += step_invariants.a_recovery_is_no_better(scenario, outcome, other, offers)
+                recovered, report = other
+                found += invariants.a_complete_recovery_has_every_record(
+                    scenario, recovered, report
+                )
+                found += step_invariants.a_recovery_is_no_better(
+                    scenario, outcome, recovered, offers
+                )
         yield from found
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--first", type=int, default=0)
-    parser.add_argument("--count", type=int, default=500)
-    parser.add_argument("seeds", type=int, nargs="*", help="instead of --first and --count")
-    parser.add_argument("--show", action="store_true", help="print each accident and its verdict")
-    parser.add_argument("--jobs", type=int, default=2, help="the number of processes")
-    parser.add_argument("--log", type=Path, help="append each result, and skip the seeds it has")
-    options = parser.parse_args()
-    seeds = options.seeds or range(options.first, options.first + options.count)
-    done = read_results(options.log, seeds)
-    left = (seed for seed in seeds if seed not in done)
-    parts = [list(part) for _, part in groupby(left, lambda seed: seed // PER_HISTORY)]
-    counts = sum((Counter(line["counts"]) for line in done.values()), Counter())
-    broken = [line["text"] for line in done.values() if line["broken"]]
-    with ProcessPoolExecutor(options.jobs, get_context("spawn")) as pool:
-        for more, stories in pool.map(partial(run, show=options.show, log=options.log), parts):
-            counts.update(more)
-            broken += stories
-    print(*(f"{counts[name]:6} {name}" for name in sorted(counts)), sep="\n")
-    named = counts["named correctly"] / max(counts["with a trace"], 1)
+def measure_ratios(counts):
+    named = counts["named correctly"] / counts["with a trace"] if counts["with a trace"] else 1
+    yield f"{named:6.1%} of the incidents with a trace are named correctly", named >= MIN_NAMED
     figures = sum(count for name, count in counts.items() if name.startswith("figures"))
-    print(f"{named:6.1%} of the incidents with a trace are named correctly")
-    print(f"{counts['figures: exact'] / max(figures, 1):6.1%} of the figures are exact")
-    print(f"{len(broken):6} broke an invariant")
-    return 1 if broken or (counts["with a trace"] and named < 0.9) else 0
+    yield f"{counts['figures: exact'] / max(figures, 1):6.1%} of the figures are exact", True
 
+
+CAMPAIGN = Campaign(
+    "campaigns.incidents.advice",
+    check_seed,
+    [*InAdvice, *AfterRestart],
+    default_count=500,
+    per_history=PER_HISTORY,
+    measure_ratios=measure_ratios,
+)
+run = CAMPAIGN.run
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--show", action="store_true", help="print each accident and its verdict")
+    raise SystemExit(CAMPAIGN.main(parser))

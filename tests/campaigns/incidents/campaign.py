@@ -4,14 +4,15 @@ import argparse
 import os
 import shutil
 import tempfile
-from collections import Counter
 from contextlib import contextmanager
-from itertools import groupby
+from functools import lru_cache
 from pathlib import Path
 
 from campaigns.incidents import invariants
 from campaigns.incidents.accidents import Incident
+from campaigns.incidents.exemptions import InSalvage
 from campaigns.incidents.history import put, run_workload
+from campaigns.incidents.seeds import Campaign
 from inspect_db.check.judgement import judge
 from inspect_db.incident.verdict import format_page
 from inspect_db.salvage import salvage
@@ -20,20 +21,20 @@ PER_HISTORY = 20
 NOBODY = 65534
 
 
-def run(seeds: range) -> tuple[Counter, list[str]]:
-    """Count the outcomes, and describe each incident that breaks an invariant."""
-    outcomes, broken = Counter(), []
-    for number, group in groupby(seeds, lambda seed: seed // PER_HISTORY):
-        with tempfile.TemporaryDirectory() as name:
-            history, healthy = _healthy(number, Path(name))
-        for seed in group:
-            incident = Incident(seed, history)
-            with tempfile.TemporaryDirectory() as name:
-                try:
-                    outcomes[_check(incident, healthy, Path(name))] += 1
-                except Exception as error:
-                    broken.append(f"seed {seed}, {incident.story}: {error!r:.300}")
-    return outcomes, broken
+def check_seed(result):
+    """Count the outcome of a seed. Its invariants are assertions, so no violation is returned."""
+    history, healthy = _make_history(result.seed // PER_HISTORY)
+    incident = Incident(result.seed, history)
+    result.story += incident.story
+    with tempfile.TemporaryDirectory() as name:
+        result.counts[_check(incident, healthy, Path(name))] += 1
+    return ()
+
+
+@lru_cache(maxsize=1)
+def _make_history(number):
+    with tempfile.TemporaryDirectory() as name:
+        return _healthy(number, Path(name))
 
 
 def _healthy(number, work):
@@ -93,16 +94,14 @@ def deny_reading(work, paths, mode=0):
             path.chmod(0o700)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--first", type=int, default=0)
-    parser.add_argument("--count", type=int, default=2000)
-    options = parser.parse_args()
-    outcomes, broken = run(range(options.first, options.first + options.count))
-    print(*broken, *(f"{count:6} {name}" for name, count in outcomes.most_common()), sep="\n")
-    print(f"{len(broken):6} broke an invariant")
-    return 1 if broken else 0
-
+CAMPAIGN = Campaign(
+    "campaigns.incidents.campaign",
+    check_seed,
+    [*InSalvage],
+    default_count=2000,
+    per_history=PER_HISTORY,
+)
+run = CAMPAIGN.run
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    raise SystemExit(CAMPAIGN.main(argparse.ArgumentParser(description=__doc__)))

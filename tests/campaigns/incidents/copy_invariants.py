@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 from campaigns.incidents import advice_invariants
 from campaigns.incidents.application import GROUPS
 from campaigns.incidents.days import OFFSETS
+from campaigns.incidents.exemptions import InAdvice
 from campaigns.incidents.invariants import MANIFEST
 from campaigns.incidents.recovery import definitions_in
 from inspect_db.check.judgement import judge
@@ -118,7 +119,8 @@ def offers_cost_nothing(scenario, unasked, accepted):
             advice_invariants.facts(scenario, it)["never_read"] for it in (unasked, accepted)
         )
         # The ledger does not have what groups have read in another directory.
-        if after - before and scenario.accidents[0].names[0] != "another history":
+        has_diverged = scenario.accidents[0].names[0] == "another history"
+        if after - before and not InAdvice.ANOTHER_HISTORY.applies(has_diverged):
             yield f"after the offers, groups skip records: {dict(after - before)}"
 
 

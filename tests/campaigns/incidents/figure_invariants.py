@@ -7,6 +7,7 @@ import re
 from collections import Counter
 
 from campaigns.incidents.advice_invariants import LOST, bounds, facts
+from campaigns.incidents.exemptions import InAdvice
 
 #: The kinds of ``missing`` in the report of a recovery that are about lost records.
 MISSING_RECORDS = ("lost", "possibly_lost", "doubtful", "left_out")
@@ -41,7 +42,9 @@ def the_result_is_predicted(verdict, announces_doubt, report):
         yield f"the verdict expects a loss, but recover reports none: {expected[:1]}"
     # The figures omit what only a backup has. The verdict offers a command for that.
     is_in_backup = any(item["copy"] for item in verdict["offers"])
-    if reported and not (expected or announces_doubt or is_in_backup):
+    if reported and not (
+        expected or announces_doubt or InAdvice.OFFER_OF_A_BACKUP.applies(is_in_backup)
+    ):
         yield f"the verdict expects no loss, but recover reports one: {reported[0]}"
 
 
@@ -76,7 +79,9 @@ def _lost_records(impact, recovery):
                 yield "the screen of recover lacks the count of lost records"
             # A count of offsets includes those of markers, which the verdict leaves out.
             most = sum(high for _, high in rows)
-            if item["count"] > most and "offset" not in item["text"]:
+            if item["count"] > most and not InAdvice.COUNT_OF_OFFSETS.applies(
+                "offset" in item["text"]
+            ):
                 yield f"recover counts {item['count']} lost records, the verdict at most {most}"
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from campaigns.incidents.exemptions import InSalvage
 from campaigns.incidents.history import PARTITIONS
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.partition.fetch import fetch
@@ -65,9 +66,11 @@ def good_records_were_acknowledged(incident, saved, snapshots):
     ledger = incident.history.ledger
     for entry, offset in saved.items():
         true = entry in ledger and ledger[entry] in {None, offset}
-        assert true or _undetectable(incident, entry, offset), f"invented: {offset} {entry}"
+        assert true or InSalvage.ZEROED_VALUE.applies(_undetectable(incident, entry, offset)), (
+            f"invented: {offset} {entry}"
+        )
     for entry in snapshots.keys() - incident.history.snapshots:
-        assert b"\0" in entry[3], f"invented snapshot: {entry}"
+        assert InSalvage.ZEROED_SNAPSHOT.applies(b"\0" in entry[3]), f"invented snapshot: {entry}"
         assert not any(entry[3] + bytes(14) in data for data, _ in incident.files.values()), entry
 
 
@@ -93,7 +96,10 @@ def visible_losses_are_reported(incident, healthy, saved, complete):
             assert not (declared and all(complete.values())), f"{where} is not mentioned"
     for entry, offset in healthy.items():
         if entry not in saved and (*entry[:2], offset) not in offsets and complete.get(entry[:2]):
-            assert not _shown(files, *entry[:2], offset), f"lost in silence: {entry[:2]} {offset}"
+            is_hidden = not _shown(files, *entry[:2], offset)
+            assert InSalvage.INVISIBLE_LOSS.applies(is_hidden), (
+                f"lost in silence: {entry[:2]} {offset}"
+            )
 
 
 def _shown(files, topic, partition, offset):
@@ -118,7 +124,8 @@ def a_loss_is_not_called_clean(found, headline, doubtful):
     """The one exception is `record value`: only a salvage compares values with the journal."""
     zeroed = doubtful and all(b"\0" in entry[3] for entry in doubtful)
     signs = [item for item in found if not replace(item, doubtful=0).complete]
-    assert "CLEAN" not in headline or (zeroed and not signs), f"called clean: {signs}"
+    if "CLEAN" in headline:
+        assert InSalvage.ZEROED_BUT_CLEAN.applies(zeroed and not signs), f"called clean: {signs}"
 
 
 def a_broker_serves_nothing_more(served, saved):

@@ -14,8 +14,10 @@ from support.rides import verdict_document
 from campaigns.incidents.advice import history
 from campaigns.incidents.advice_invariants import LOST, bounds
 from campaigns.incidents.days import PER_HISTORY
+from campaigns.incidents.exemptions import InPairs
 from campaigns.incidents.history import put
 from campaigns.incidents.scenarios import ENDINGS, WEIGHTS, FaultScenario, NoFileError
+from campaigns.incidents.seeds import Campaign
 
 #: The accidents that can lose records.
 FIRST = ["copy_while_running", "old_part", "lose", "lose_topic", "zero_records", "zero_events"]
@@ -27,25 +29,24 @@ FURTHER = [
 ]
 
 
-def run(seeds, further=FURTHER) -> tuple[Counter, list[str]]:
-    """Count the pairs, and describe each that breaks the invariant."""
-    counts, broken = Counter(), []
-    for seed in seeds:
-        name = FIRST[seed % len(FIRST)]
-        first = FaultScenario(seed, history(seed // PER_HISTORY, False), chosen=[name])
-        with tempfile.TemporaryDirectory() as work:
-            backups = [Path(work, f"backup-{number}") for number in range(len(first.copies))]
-            for files, path in zip(first.backups, backups, strict=True):
-                put(files, path)
-            gone = _gone(first)
-            warned = gone & _announced(first, backups, gone) if gone else None
-            for both in _followed(first, further) if warned else ():
-                due = {place: warned[place] for place in warned if _still_shows(first, both, place)}
-                counts["pairs" if due else "pairs without evidence"] += 1
-                if due and (lost := Counter(due) - _announced(both, backups, due)):
-                    broken.append(f"seed {seed}, {both.story}\n    no longer counts {dict(lost)}")
-                    print(broken[-1], flush=True)
-    return counts, broken
+def check_seed(result, further=FURTHER):
+    """Count the pairs of a seed, and describe each that breaks the invariant."""
+    seed = result.seed
+    name = FIRST[seed % len(FIRST)]
+    first = FaultScenario(seed, history(seed // PER_HISTORY, False), chosen=[name])
+    result.story.append(first.story)
+    with tempfile.TemporaryDirectory() as work:
+        backups = [Path(work, f"backup-{number}") for number in range(len(first.copies))]
+        for files, path in zip(first.backups, backups, strict=True):
+            put(files, path)
+        gone = _gone(first)
+        warned = gone & _announced(first, backups, gone) if gone else None
+        for both in _followed(first, further) if warned else ():
+            due = {place: warned[place] for place in warned if _still_shows(first, both, place)}
+            InPairs.LOST_EVIDENCE.applies(len(due) < len(warned))
+            result.counts["pairs" if due else "pairs without evidence"] += 1
+            if due and (lost := Counter(due) - _announced(both, backups, due)):
+                yield f"{both.accidents[-1].story}: no longer counts {dict(lost)}"
 
 
 def _followed(first, names):
@@ -89,16 +90,8 @@ def _still_shows(first, both, place):
     return bool(shown) and shown <= after.mentioned(*place)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--first", type=int, default=0)
-    parser.add_argument("--count", type=int, default=300)
-    options = parser.parse_args()
-    counts, broken = run(range(options.first, options.first + options.count))
-    print(*(f"{counts[name]:6} {name}" for name in sorted(counts)), sep="\n")
-    print(f"{len(broken):6} broke the invariant")
-    return 1 if broken else 0
-
+CAMPAIGN = Campaign("campaigns.incidents.pairs", check_seed, [*InPairs], per_history=PER_HISTORY)
+run = CAMPAIGN.run
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    raise SystemExit(CAMPAIGN.main(argparse.ArgumentParser(description=__doc__)))

@@ -135,6 +135,8 @@ class Operator:
         before = copy_of(self.logs)
         text = self.run(f"inspect-db verdict {self.evidence} {options}", (0, 3, 4, 5))
         assert copy_of(self.logs) == before, "the verdict has changed the directory"
+        # The verdict then calls every figure unknown, which no bound would contradict.
+        assert "Because of a bug" not in text, "the assessment has raised an exception"
         return text
 
     def is_ready(self):

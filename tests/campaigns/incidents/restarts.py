@@ -2,7 +2,9 @@
 
 On a server, systemd starts the broker at boot. :func:`find_lost_ends` tells from the bytes alone
 whether the rule of proof applies to a log that has lost its end, and the invariants below check
-what the rule promises. ``advice.py`` and the bank both use them.
+what the rule promises: the strict verdict shows the gap, no group skips a new record, and the steps
+restore what a backup has. The totals count the losses that stay unprovable. The application may get
+only the errors that lost events explain. ``advice.py`` and the bank both use these invariants.
 
 For ``advice.py``, the even seeds from ``RESTARTED_FROM`` up to ``days.WITNESSED_FROM`` have a
 :class:`RestartScenario`.
@@ -12,14 +14,17 @@ import json
 import re
 import struct
 import tempfile
-from contextlib import suppress
+from contextlib import contextmanager
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
 from campaigns.incidents import traces
 from campaigns.incidents.application import GROUPS, Application
 from campaigns.incidents.days import OFFSETS, SETTINGS, WITNESSED_FROM, list_work
+from campaigns.incidents.exemptions import AfterRestart
+from campaigns.incidents.hidden import Hit
 from campaigns.incidents.history import copy_of, put
 from campaigns.incidents.scenarios import FaultScenario, InjectedFault
 from cursus import layout
@@ -136,6 +141,13 @@ class Restart:
     def reuses_offsets(self):
         return bool(self.unproven or self.partly_reused)
 
+    def select_overwritten(self, offsets):
+        """Of the records with these old ``offsets``, return the lost ones that are in no gap."""
+        first_reused = {key: self.lost_ends[key].end for key in self.unproven}
+        for key in self.partly_reused:
+            first_reused[key] = self.gap_ends.get(key, self.lost_ends[key].end)
+        return {it for it, at in offsets.items() if at >= first_reused.get(it[:2], inf)}
+
     def count(self):
         """Yield a name for each thing that the campaigns count."""
         yield "restarts"
@@ -146,6 +158,27 @@ class Restart:
                 yield "lost ends: proven" + ", although the checkpoint lagged" * item.lagged
             else:
                 yield "lost ends: UNPROVABLE" + ", with a lagging checkpoint" * item.lagged
+
+
+@contextmanager
+def tolerate_explained_errors(surviving, lost=()):
+    """Ignore the errors that follow from lost events. The arguments are records before the work."""
+    try:
+        yield
+    except StoreError as error:
+        if not _is_explained(error, surviving, lost):
+            raise
+
+
+def _is_explained(error, surviving, lost):
+    if error.code == "stream_index_gap":
+        versions = {(it.key, it.version) for it in surviving}
+        has_gap = any(at > 1 and (key, at - 1) not in versions for key, at in versions)
+        return AfterRestart.VERSION_GAP.applies(has_gap)
+    if error.code == "snapshot_version_exceeds_stream":
+        is_lost = any(it.version == error.detail["version"] for it in lost)
+        return AfterRestart.SNAPSHOT_OF_LOST_EVENT.applies(is_lost)
+    return False
 
 
 def only_proven_losses_get_a_gap(restart):
@@ -174,9 +207,15 @@ def no_new_record_is_hidden(restart, served):
 
 def no_group_skips_a_new_record(restart, group, topic, received):
     """``received`` tells whether the group has got a record, before or after the steps."""
-    due = (it for it in restart.new_records if it.topic == topic and it[:2] not in restart.unproven)
-    if skipped := [entry for entry in due if not received(entry)]:
-        yield f"{group} skips {len(skipped)} records from after the start, such as {skipped[0]}"
+    skipped = {it for it in restart.new_records if it.topic == topic and not received(it)}
+    if skipped := drop_unprovable_skips(restart, skipped):
+        yield f"{group} skips {len(skipped)} records from after the start, such as {min(skipped)}"
+
+
+def drop_unprovable_skips(restart, skipped):
+    """This is the limit of the rule of proof: without a gap, a group can be ahead of its log."""
+    reusing = (it for it in restart.new_records if it[:2] in restart.unproven)
+    return AfterRestart.REUSED_OFFSETS.subtract(skipped, reusing)
 
 
 def a_backup_fills_the_gap(restart, in_backup, served):
@@ -184,9 +223,9 @@ def a_backup_fills_the_gap(restart, in_backup, served):
     first_new = {}
     for entry in (it for it in restart.new_records if it.version):
         first_new.setdefault(entry.key, entry.version)
-    due = (it for it in in_backup if it[:2] in restart.proven)
-    due = (it for it in due if not it.version or it.version < first_new.get(it.key, 1 << 64))
-    if lost := sorted(it for it in due if it not in served):
+    lost = {it for it in in_backup if it[:2] in restart.proven and it not in served}
+    overtaken = (it for it in lost if it.version >= first_new.get(it.key, inf))
+    if lost := sorted(AfterRestart.OVERTAKEN_EVENTS.subtract(lost, overtaken)):
         yield f"the steps do not restore {len(lost)} records of a backup, such as {lost[0]}"
 
 
@@ -259,18 +298,23 @@ class RestartScenario(FaultScenario):
         restart = self.restart = Restart(self.healthy, self.files, storage)
         app = Application(storage, self.rng, self.ledger, serial=5_000)
         steps = list(list_work(app))
+        damaged = traces.Traces(self.files, self.ledger)
+        lost = damaged.find_lost()
         for step in steps[: self.rng.choice([0, 4, len(steps) // 3, len(steps)])]:
-            with suppress(StoreError):  # the aggregates of a partition that lacks a version
+            with tolerate_explained_errors(self.ledger.records.keys() - lost, lost):
                 step()
         restart.new_records = [it for it in app.ledger.records if it not in self.ledger.records]
         self.passed_in_gaps = {
             (group, entry)
-            for entry in traces.Traces(self.files, self.ledger).absent()
+            for entry in damaged.absent()
             for group, topic in GROUPS.items()
             if entry.topic == topic and (group, entry) not in app.ledger.processed
             if self.ledger.records[entry]
             < storage.groups[group].offsets.get(topic, {}).get(entry.partition, 0)
         }
+        # The start removes the last signs of the records outside its gaps, and of a lost decision.
+        overwritten = lost & restart.select_overwritten(self.ledger.records)
+        self.hidden |= Hit(frozenset(overwritten)) | self.lost_decision
         self.ledger = app.ledger
         # The start has removed the signs of a crash, and those of the losses without a whole gap.
         self.accidents = [

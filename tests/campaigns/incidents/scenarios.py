@@ -2,6 +2,9 @@
 
 An *accident* is a single injected fault. A seed selects the accidents from ``WEIGHTS``, and the
 backups that the operator has.
+
+Give a new accident the weight 0 in ``WEIGHTS`` and its real weight in ``LATER_WEIGHTS``, so that
+the seeds in existing tests keep their incidents.
 """
 
 import copy
@@ -10,6 +13,7 @@ import os
 import random
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -24,7 +28,10 @@ from campaigns.incidents.days import (
     another_day,
     run_broker_on,
 )
+from campaigns.incidents.exemptions import InAdvice
+from campaigns.incidents.hidden import Hit, find_hit
 from campaigns.incidents.invariants import MANIFEST
+from cursus import layout
 
 #: The accidents of the first seeds, so that few seeds cover the common ones.
 FIRST = [
@@ -111,6 +118,7 @@ class InjectedFault(NamedTuple):
     harmless: bool = False
     restores: tuple[str, ...] = ()
     offer: str | None = None
+    hit: Hit = Hit()
 
     @property
     def bounded(self):
@@ -168,6 +176,8 @@ class FaultScenario:
             self.forbidden, self.full = None, False
             #: The topics that somebody has deleted or truncated after the last backup.
             self.emptied, self.older = set(), Ledger()
+            #: What a killed commit had still to write, if the journal has lost that commit.
+            self.lost_decision = Hit()
             self.ledger, self.files = days.stops[-1].ledger, dict(days.stops[-1].files)
             self.copies = [days.stops[n] for n in rng.choice([[], [], [0], [1], [1, 0]])]
             self.frames = traces.frames_by_value(self.files)
@@ -184,6 +194,7 @@ class FaultScenario:
             other.shuffle(self.named)
         #: The file of expectations with which the operator tries another recovery.
         self.expects = other.choice([None, "outdated", "contradictory"]) if later else None
+        self.hidden = self._find_hidden_damage()
         self._finish()
 
     def followed_by(self, name):
@@ -212,14 +223,39 @@ class FaultScenario:
     def backups(self):
         return [backup.files for backup in self.copies]
 
+    def find_ledger_of_files(self) -> Ledger:
+        """Return the ledger as the files tell it, if they have gone back in time unnoticed."""
+        if not self.files:
+            return self.copies[0].ledger  # a new disk gets the backup as it is
+        if self.older.records:
+            return self.older
+        return replace(self.ledger, processed=self.ledger.processed - self.hidden.reads)
+
+    def _find_hidden_damage(self) -> Hit:
+        """Return what the accidents without a trace have hit. Harmless ones must cost nothing."""
+        hidden, seen = Hit(), traces.Traces(self.files, self.ledger)
+        for accident in self.accidents:
+            if not (accident.harmless or accident.trace(seen)):
+                hidden |= accident.hit
+        # Without the journal and the payments, nothing shows that there were any transactions.
+        is_traceless = not (seen.journal or seen.log("payments/"))
+        if InAdvice.VANISHED_COMMIT.applies(any(self.lost_decision) and is_traceless):
+            hidden |= self.lost_decision
+        return hidden
+
     def happen(self, name):
         """A later accident can remove a trace of this one, but it cannot add one."""
         if not self.files and name != "fill_disk":
             raise NoFileError
+        before = traces.Traces(self.files, self.ledger)
         accident = getattr(self, name)()
+        after = traces.Traces(self.files, self.ledger)
+        accident = accident._replace(hit=find_hit(before, after))
+        if before.unfinished() and not after.unfinished():
+            self.lost_decision = accident.hit
         if name in ENDINGS:
             self.last_manifest = self.files.get(MANIFEST, [None])[0]
-        if accident.trace(traces.Traces(self.files, self.ledger)):
+        if accident.trace(after):
             return accident
         return accident._replace(trace=lambda _: False)
 
@@ -295,12 +331,14 @@ class FaultScenario:
     def empty_disk(self):
         self.files, day = {}, self.rng.randrange(3)
         self.copies = [self.days.stops[day]]
+        self.frames |= traces.frames_by_value(self.backups[0])
         story = f"a new disk beside backup {day}"
         return InjectedFault(story, ("another directory", "missing"), lambda _: False)
 
     def older_directory(self):
         day = self.rng.randrange(2)
         self.files, self.older = dict(self.days.stops[day].files), self.days.stops[day].ledger
+        self.frames |= traces.frames_by_value(self.files)
         self.copies = [self.days.stops[self.rng.randint(day + 1, 2)]]
         return harmless_fault(f"went back to backup {day} beside a newer copy", "another directory")
 
@@ -378,11 +416,19 @@ class FaultScenario:
         part = self.pick(["rides/", "payments/", "trips/", JOURNAL, MANIFEST])
         # The manifest has not changed since the second backup.
         story = self.replace(part, 0 if part == MANIFEST else self.rng.randrange(2))
+        if part == MANIFEST and not self._has_later_epoch("offers"):
+            # Only the later epoch of offers proves that the manifest is old. Without it, the files
+            # are those of lost topics, and of a crash while partitions were added.
+            return InjectedFault(story, ("missing", "different_times", "crash"))
         if part == MANIFEST:
             return InjectedFault(story, ("different_times",))
         if part == JOURNAL:
             return InjectedFault(story, ("different_times",), traces.Traces.journal_behind_logs)
         return InjectedFault(story, ("different_times",), lambda seen: seen.shows_loss(part[:-1]))
+
+    def _has_later_epoch(self, topic):
+        """A truncation writes this marker, and a deletion removes it."""
+        return f"{topic}/{layout.LIFECYCLE_EPOCH}" in self.files
 
     def leave_orphan(self):
         """The deletion of a topic has stopped after the manifest.

@@ -9,7 +9,9 @@ import subprocess
 
 from campaigns.incidents.advice_invariants import bounds
 from campaigns.incidents.application import GROUPS
+from campaigns.incidents.exemptions import InAdvice
 from campaigns.incidents.recovery import resume_application
+from campaigns.incidents.restarts import drop_unprovable_skips
 from cursus.formats.recovery.positions import UNPROVEN_RISK
 
 _NEW_GROUP = re.compile(r"Give the consumers of .* a new group\.")
@@ -41,16 +43,18 @@ def _gains(scenario, steps, other):
 
 
 def _has_a_price(offers):
-    return any(price in offer["text"] for offer in offers for price in PRICES)
+    has_price = any(price in offer["text"] for offer in offers for price in PRICES)
+    return InAdvice.OFFER_WITH_A_PRICE.applies(has_price)
 
 
 def the_steps_are_the_best_route(scenario, unasked, accepted, offers):
-    if not _has_a_price(offers):
-        yield from (f"an offer without a price {it}" for it in _gains(scenario, unasked, accepted))
+    for gain in _gains(scenario, unasked, accepted):
+        if not _has_a_price(offers):
+            yield f"an offer without a price {gain}"
 
 
 def recover_instead(scenario, verdict, operator):
-    """Return the outcome of ``recover``, if the printed steps keep a doubtful directory."""
+    """Return the outcome and report of ``recover``, if the steps keep a doubtful directory."""
     commands = [step["command"] or "" for step in verdict["way_out"]]
     replaces = any("cursus replace" in command for command in commands)
     # Until conflict copies have left the directory, ``cursus replace`` refuses it.
@@ -64,16 +68,18 @@ def recover_instead(scenario, verdict, operator):
     subprocess.run(["cp", "-a", operator.logs, kept], check=True)
     try:
         command = f"inspect-db recover {operator.evidence} -o instead --allow-missing --json"
-        operator.take_all(json.loads(operator.run(command))["steps"])
-        return resume_application(operator.logs, scenario.ledger)
+        report = json.loads(operator.run(command))
+        operator.take_all(report["steps"])
+        return resume_application(operator.logs, scenario.ledger), report
     finally:
         subprocess.run(["rm", "-rf", operator.logs, *operator.work.glob("instead*")], check=True)
         kept.rename(operator.logs)
 
 
 def a_recovery_is_no_better(scenario, unasked, recovered, offers):
-    if not _has_a_price(offers):
-        yield from (f"a recovery {it}" for it in _gains(scenario, unasked, recovered))
+    for gain in _gains(scenario, unasked, recovered):
+        if not _has_a_price(offers):
+            yield f"a recovery {gain}"
 
 
 def both_lists_have_the_same_numbers(verdict, recovery):
@@ -98,22 +104,22 @@ def no_group_skips_a_record(scenario, outcome, verdict, recovered):
     published after a loss and the directory is kept, the impact may announce the skip instead.
     It may also announce restored records that a group has passed while they were missing.
     """
-    if scenario.accidents[0].names[0] == "another history":
+    if InAdvice.ANOTHER_HISTORY.applies(scenario.accidents[0].names[0] == "another history"):
         return  # the ledger does not have what groups have read in the other directory
     steps, may_announce = verdict["way_out"], "and published" in scenario.story and not recovered
     replaced = " ".join(step["text"] for step in steps if _NEW_GROUP.search(step["text"]))
     for group, topic in GROUPS.items():
         real = scenario.ledger.records.keys() | scenario.revived
         due = {it for it in outcome.served if it.topic == topic and it in real}
-        if restart := scenario.restart:  # the limit of the rule of proof, which the totals count
-            due -= {it for it in restart.new_records if it[:2] in restart.unproven}
         done = {entry for name, entry in scenario.ledger.processed if name == group}
         skipped = due - done - set(outcome.received[group])
+        if scenario.restart:
+            skipped = drop_unprovable_skips(scenario.restart, skipped)
         rows = (it for it in verdict["impact"] if it["measure"] == "never_read")
         announced = sum(bounds(it)[1] for it in rows if it["group"] in {None, group})
         were_passed = all((group, entry) in scenario.passed_in_gaps for entry in skipped)
-        if (
-            len(skipped) > (announced if may_announce or were_passed else 0)
-            and f'"{group}"' not in replaced
+        is_announced = (may_announce or were_passed) and len(skipped) <= announced
+        if skipped and not InAdvice.ANNOUNCED_SKIP.applies(
+            is_announced or f'"{group}"' in replaced
         ):
             yield f"{group} skips {len(skipped)} records that exist, such as {min(skipped)}"

@@ -46,6 +46,24 @@ def test_a_backup_fills_the_gap_on_which_the_application_has_run():
 
 
 @pytest.mark.full_size
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(224, id="an older directory is offered records that expired later"),
+        pytest.param(500_281, id="the same offer in another history"),
+        pytest.param(500_195, id="a deletion removes the proof that the manifest is old"),
+        pytest.param(500_253, id="a killed recovery is run again"),
+        pytest.param(507_030, id="no file has the commit in which the broker was killed"),
+        pytest.param(207_004, id="groups have read on in the newer directory"),
+        pytest.param(3010, id="a new disk gets records that expired later"),
+        pytest.param(611_005, id="a backup restores records that expired later"),
+    ],
+)
+def test_a_rare_incident_breaks_no_invariant(seed):
+    assert advice.run([seed])[1] == []
+
+
+@pytest.mark.full_size
 def test_a_backup_restores_a_changed_record_unless_it_has_the_damage_itself():
     """These seeds compare with backups. One record is restored, and one good record is kept."""
     counts, broken = advice.run([1_000_025, 1_000_029, 1_000_037])

@@ -11,7 +11,7 @@ from campaigns.incidents.application import TOPICS
 from campaigns.incidents.days import JOURNAL, OFFSETS
 from campaigns.incidents.invariants import MANIFEST
 
-_VALUE = rb"(rides|pay|leg|offers|clicks|drivers|tariffs|wages)-\d+/v+"
+_VALUE = rb"(rides|pay|leg|offers|clicks|drivers|tariffs|wages|trial)-\d+/v+"
 _STAGED = rb'"Group":"billing",[^}]*"Partition":(\d+),"Offset":(\d+)'
 _COMMIT = rb'"offset_snapshot","group":"(\w+)","topic":"(\w+)"[^[]*\[([^]]*)\]'
 
@@ -77,6 +77,20 @@ class Traces:
         """The records of the ledger that no log has."""
         logs = {topic: self.log(f"{topic}/") for topic in TOPICS}
         return [it for it in self.ledger.records if it.value.encode() not in logs[it.topic]]
+
+    def find_lost(self):
+        """Return the absent records, except for those that a start writes from the journal."""
+        return {entry for entry in self.absent() if not self.is_due(entry)}
+
+    def find_forgotten_reads(self):
+        """Return each group with each processed record that it would get again after a start."""
+        staged = re.findall(_STAGED, self.states[-1]) if self.unfinished() else ()
+        positions = self.positions | {("billing", "rides", int(at)): int(end) for at, end in staged}
+        return {
+            (group, entry)
+            for group, entry in self.ledger.processed
+            if self.ledger.records.get(entry, -1) >= positions[group, *entry[:2]]
+        }
 
     def shows_loss(self, topic, partition=None):
         """Does another file mention a record that the log does not have?"""

@@ -13,6 +13,7 @@ import re
 import shlex
 from dataclasses import replace
 
+from campaigns.incidents.exemptions import InAdvice
 from campaigns.incidents.history import copy_of
 from campaigns.incidents.witnesses import records_in
 from cursus import layout
@@ -108,22 +109,24 @@ def each_difference_is_reported(witnesses, verdict, operator, counts):
     """Only a difference at the end of a backup may be taken for another history."""
     listed = {(it["topic"], it["partition"], it["offset"]): it for it in verdict["differences"]}
     due = {_place(it): it for it in witnesses.changes if witnesses.differs(it)}
-    counts["changed records that no backup shows"] += len(witnesses.changes) - len(due)
+    InAdvice.NO_WITNESS.applies(len(due) < len(witnesses.changes))
     for place, change in due.items():
         counts["differences"] += 1
         if (found := listed.get(place)) is None:
             offered = any(it["topic"] in {None, place[0]} for it in verdict["offers"])
-            if witnesses.is_between_equals(change) or not offered:
+            is_last = not witnesses.is_between_equals(change)
+            if not InAdvice.DIFFERENCE_AT_THE_END.applies(is_last and offered):
                 yield f"the difference at {place} is not reported"
-            counts["differences at the end, reported as another history"] += 1
             continue
         if (found["path"], found["position"]) != (change.path, change.position):
             yield f"the difference at {change.path}:{change.position} is reported as {found}"
-        if witnesses.choice(change) not in {None, found["replaced"]}:
+        choice = witnesses.choice(change)
+        if not InAdvice.EITHER_VERSION.applies(choice is None) and choice != found["replaced"]:
             yield f"the rules choose otherwise at {place}: {found}"
     # Zeroed sectors can end inside a value, and then they are a true difference.
     zeroed = {it.story.split()[1] for it in witnesses.scenario.accidents if "zeroed" in it.story}
-    if false := [it for at, it in listed.items() if at not in due and it["path"] not in zeroed]:
+    further = (it for at, it in listed.items() if at not in due)
+    if false := [it for it in further if not InAdvice.ZEROED_FILE.applies(it["path"] in zeroed)]:
         yield f"reports a difference in a record that has not changed: {false[0]}"
     if listed or verdict["lost_keys"]:
         operator.run(f"inspect-db verdict {operator.evidence} --strict", (4, 5))
@@ -188,6 +191,7 @@ def as_written(scenario, outcome, logs):
     received = {group: restore(entries) for group, entries in outcome.received.items()}
     found = _contents_of(logs) if written else ()
     changed = frozenset(it.entry for it in scenario.changes if _content(it.bad) in found)
+    InAdvice.CHANGED_RECORD_SERVED.applies(changed)
     served, received = restore(outcome.served), outcome.received | received
     return replace(outcome, served=served, received=received, changed=changed)
 
@@ -204,7 +208,9 @@ def no_offer_repeats_the_steps(scenario, verdict, operator, outcome):
         (ledger,) = (ledgers[name] for name in offer["copy"].split(os.sep) if name in ledgers)
         lacking = {it for it in ledger.records if it.topic == offer["topic"]} - {*outcome.served}
         undecided = "may have removed" in offer["text"] or "deleted topic" in offer["text"]
-        if not lacking or (lacking <= scenario.ledger.removed and not undecided):
+        # An older directory has not let expire what the ledger has removed since.
+        known = scenario.older if scenario.older.records else scenario.ledger
+        if not lacking or (lacking <= known.removed and not undecided):
             yield f"offers records that the steps bring back, or that have expired: {offer['text']}"
 
 

@@ -9,7 +9,7 @@ import asyncio
 import random
 import shutil
 import zlib
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
@@ -19,11 +19,11 @@ from campaigns.incidents.application import Entry
 from campaigns.incidents.bank.ledger import Commit, Ledger
 from campaigns.incidents.days import SETTINGS
 from campaigns.incidents.invariants import consume_all
+from campaigns.incidents.restarts import tolerate_explained_errors
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.broker.machine import this_machine
 from cursus.formats.record import Record, encoded_size
-from cursus.storage.errors import StoreError
 from cursus.storage.log.compaction import compact_copies
 
 TOPICS = {
@@ -102,8 +102,9 @@ class Bank:
     def resume_work(self):
         """Do a little of each kind of work on a store that may have lost records."""
         steps = [self.transfer, self._take_orders, self.run_worker, self._book, self._set_limits]
+        events = self._read("accounts", 0).values()
         for step in self.rng.choices(steps, k=self.rng.choice([0, 4, 12, 12])):
-            with suppress(StoreError):  # the aggregates of a partition that lacks a version
+            with tolerate_explained_errors(events):
                 step()
 
     def outdate_snapshots(self):

@@ -33,7 +33,7 @@ class HistoryTrial(Trial):
         super().__init__(seed, work, keeps_evidence=keeps_evidence)
         # Only a reused ID has superseded frames, so these seeds seldom have unique IDs.
         self.bank.reuses_ids, self.bank.charges_fees = seed % 6 != 5, True
-        self.story = [f"seed {seed}, {'reused' if self.bank.reuses_ids else 'unique'} IDs"]
+        self.story = [f"{'reused' if self.bank.reuses_ids else 'unique'} IDs"]
         #: The plan for the next incident, and the topic that it is about.
         self.life = self.incident = self.topic = None
         #: The backup after the first of its two days.

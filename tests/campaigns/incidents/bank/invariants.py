@@ -9,7 +9,8 @@ from collections import Counter
 from dataclasses import replace
 
 from campaigns.incidents import restarts
-from campaigns.incidents.advice_invariants import bounds
+from campaigns.incidents.advice_invariants import LOST, bounds
+from campaigns.incidents.exemptions import InBank
 
 
 def name_of(row):
@@ -104,6 +105,34 @@ def each_loss_in_the_journal_is_named(truth, delivered, listed):
             yield f"the journal has what {commit.name} has lost in {partition}, but it is not named"
 
 
+def no_bound_is_below_the_journal(truth, delivered, impact):
+    """The verdict allows at least as many lost records as the journal proves."""
+    proven = Counter()
+    for commit, partition in find_losses_in_journal(truth, delivered):
+        lost = set(commit.entries).difference(delivered) - truth.untraceable
+        proven[partition] += sum(entry[:2] == partition for entry in lost)
+    for (topic, number), count in proven.items():
+        scopes = {(topic, number), (topic, None), (None, None)}
+        rows = (row for row in impact if row["measure"] in LOST and partition_of(row) in scopes)
+        if (most := sum(bounds(row)[1] for row in rows)) < count:
+            yield f"the journal has {count} lost records of {topic}/{number}, not at most {most}"
+
+
+def a_complete_result_has_every_record(truth, delivered, report):
+    """``report`` is that of a salvage or a recovery."""
+    if report["complete"]:
+        shown = {
+            entry
+            for commit, partition in truth.find_losses(delivered)
+            for entry in commit.entries
+            if entry[:2] == partition
+        }
+        hidden = (truth.untraceable | truth.without_hole) - shown
+        lost = set(truth.before.records).difference(delivered)
+        if lost := InBank.HIDDEN_BUT_COMPLETE.subtract(lost, hidden):
+            yield f"the result is complete, but lacks {label(lost)}"
+
+
 def a_loss_in_the_journal_fails_the_strict_verdict(truth, run_strict_verdict):
     """It needs no backup for that."""
     losses = find_losses_in_journal(replace(truth, in_backup=set()), truth.intact.offsets)
@@ -172,7 +201,9 @@ def find_announced_without_first_events(view, steps) -> set[str]:
 
 def snapshots_agree_with_events(view, without_first_events):
     for key, (with_snapshot, without) in view.states.items():
-        if with_snapshot != without and key not in without_first_events:
+        if with_snapshot != without and not InBank.LOST_FIRST_EVENTS.applies(
+            key in without_first_events
+        ):
             yield f"the aggregate {key} has another state with its snapshot than without"
 
 
@@ -202,8 +233,9 @@ def each_order_is_processed_once(truth, written, view, impact):
 
 def the_restart_hides_nothing(truth, restart, ledger, delivered):
     """Compaction may remove a limit, so only the other topics count. The worker has caught up."""
-    kept = {it for it in (*restart.new_records, *truth.in_backup) if it.topic != "limits"}
-    served = set(delivered).union(it for it in ledger.written if it not in kept)
+    limits = {it for it in (*restart.new_records, *truth.in_backup) if it.topic == "limits"}
+    InBank.COMPACTED_TABLE.applies(limits.difference(delivered))
+    served = limits.union(delivered)
     yield from restarts.no_new_record_is_hidden(restart, served)
     yield from restarts.a_backup_fills_the_gap(restart, truth.in_backup, served)
     processed = {entry.key for entry in ledger.written if entry.topic == "receipts"}

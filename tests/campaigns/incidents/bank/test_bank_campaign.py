@@ -2,21 +2,27 @@
 
 import pytest
 
-from campaigns.incidents.bank.campaign import run_seed
+from campaigns.incidents.bank.campaign import CAMPAIGN
 
 
 def test_transfers_and_balances_are_whole_or_named_after_two_incidents():
     """Seed 1 zeroes commit markers of a store with withdrawn snapshots."""
-    result = run_seed(1)
-    assert result["violations"] == []
-    assert result["counts"]["incidents"] == 2
-    assert result["counts"]["transactions: really incomplete"]
+    result = CAMPAIGN.run_seed(1)
+    assert result.violations == []
+    assert result.counts["incidents"] == 2
+    assert result.counts["transactions: really incomplete"]
 
 
 @pytest.mark.slow
 def test_no_record_of_an_earlier_life_fills_a_hole():
     """Seed 100,000 truncates a topic, and later creates it again. A hole fits each earlier life."""
-    result = run_seed(100_000)
-    assert result["violations"] == []
-    assert result["counts"]["lives that leave commits of the earlier one in the journal"] == 2
-    assert result["counts"]["faults: make_fitting_hole"] == 2
+    result = CAMPAIGN.run_seed(100_000)
+    assert result.violations == []
+    assert result.counts["lives that leave commits of the earlier one in the journal"] == 2
+    assert result.counts["faults: make_fitting_hole"] == 2
+
+
+@pytest.mark.full_size
+def test_the_list_admits_further_transactions_if_the_loss_exceeds_its_gap():
+    """Seed 122 loses 30 offsets after a kill, and the start leaves a gap of 25."""
+    assert CAMPAIGN.run_seed(122).violations == []

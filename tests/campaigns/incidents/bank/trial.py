@@ -20,6 +20,7 @@ from campaigns.incidents.bank.damage import Damage, copy_directory
 from campaigns.incidents.bank.frames import IntactFrames, find_lost_heads, read_logs
 from campaigns.incidents.bank.truth import Truth
 from campaigns.incidents.days import Days
+from campaigns.incidents.exemptions import InBank
 from campaigns.incidents.history import copy_of
 from campaigns.incidents.recovery import Operator
 from inspect_db.check.judgement import judge
@@ -54,7 +55,7 @@ class Trial:
         self.keeps_evidence = keeps_evidence
         self.operator = Operator(work, _NO_FILES)
         self.bank = Bank(self.operator.logs, self.rng, reuses_ids=seed % 3 != 2)
-        self.story = [f"seed {seed}, {'reused' if self.bank.reuses_ids else 'unique'} IDs"]
+        self.story = [f"{'reused' if self.bank.reuses_ids else 'unique'} IDs"]
         self.counts = Counter()
         self.restarts = seed % 2 == 0
         #: The history and the records of each backup.
@@ -114,6 +115,7 @@ class Trial:
         """Expect nothing from a backup for a partition in which it has records of another life."""
         for _, records in self.backups.values():
             diverged = {entry[:2] for entry in records if is_gone(entry)}
+            InBank.DIVERGED_BACKUP.applies(diverged)
             records.difference_update([entry for entry in records if entry[:2] in diverged])
 
     def _choose_backup(self):
@@ -135,7 +137,9 @@ class Trial:
         restart = self._restart(healthy_files) if self.restarts else None
         if restart:
             damage.story.append("restarted")
-            damage.without_hole |= _find_overwritten(healthy, restart)
+            damage.without_hole |= restart.select_overwritten(
+                IntactFrames(healthy, healthy).offsets
+            )
             restarted = read_logs(bank.logs)
             # Concurrent tellers do not finish in the order of their records.
             restart.new_records.sort(key=IntactFrames(restarted, restarted).offsets.get)
@@ -144,7 +148,7 @@ class Trial:
             intact = IntactFrames(restarted, read_logs(bank.logs))
             destroyed = IntactFrames(restarted, restarted).offsets.keys() - intact.offsets.keys()
             restart.new_records = [it for it in restart.new_records if it not in destroyed]
-        if bank.ledger.has_foreign_journal:
+        if InBank.FOREIGN_JOURNAL.applies(bank.ledger.has_foreign_journal):
             intact.in_journal.clear()  # it proves nothing, even where the histories begin alike
         bank.ledger.extend_order(before.records)
         self._discount_backups(damage.without_hole.__contains__)
@@ -212,13 +216,16 @@ class Trial:
         delivered = view.records
         if restart:
             yield from invariants.the_restart_hides_nothing(truth, restart, bank.ledger, delivered)
-            self.has_unprovable_loss = self._must_end_after(restart)
+            self.has_unprovable_loss = InBank.ENDS_EARLY.applies(self._must_end_after(restart))
         yield from _prefix("salvage", self._check_salvage(truth, salvage))
         yield from _check_records(truth, delivered)
         yield from _prefix("verdict", _check_list(truth, delivered, listed))
+        yield from invariants.no_bound_is_below_the_journal(truth, delivered, verdict["impact"])
         if operator.recovered:
-            reported = operator.recovered.report[LIST]
-            yield from _prefix("recovery report", _check_list(truth, delivered, reported))
+            report = operator.recovered.report
+            self.counts["recoveries: complete"] += report["complete"]
+            yield from invariants.a_complete_result_has_every_record(truth, delivered, report)
+            yield from _prefix("recovery report", _check_list(truth, delivered, report[LIST]))
         yield from _prefix("SQL", self._check_rows(truth, delivered, rows, listed))
         for findings in (verdict["findings"], stored_findings):
             yield from invariants.untraceable_losses_are_admitted(truth, delivered, findings)
@@ -252,8 +259,7 @@ class Trial:
         self.counts["results: records filled from the journal"] += filled
         named = {invariants.name_of(row) for row in listed if row["certainty"] != "unknown"}
         self.counts["results: transactions named"] += len(named)
-        exception = "transactions: EXCEPTION, in the journal, but nothing proves their life"
-        self.counts[exception] += invariants.count_unproven_copies(truth)
+        InBank.UNPROVEN_LIFE.applies(invariants.count_unproven_copies(truth))
         if restart and restart.reuses_offsets:
             in_journal = invariants.find_losses_in_journal(truth, truth.intact.offsets)
             self.counts["reused offsets: restarts"] += 1
@@ -264,12 +270,10 @@ class Trial:
             yield from invariants.snapshots_agree_with_events(view, self.without_first_events)
 
     def _add_totals(self, truth, totals):
-        exception = "aggregates: EXCEPTION, the steps say that their first events are lost"
-        self.counts[exception] += len(self.without_first_events)
         self.counts.update({f"transactions: {name}": total for name, total in totals.items()})
         # No file says when a life began, so any earlier commit can fit a hole near its start.
-        has_one_life = not truth.ledger.renewed_topics
-        if self.bank.reuses_ids and self.faults == {"zero_sectors"} and has_one_life:
+        has_quota = self.bank.reuses_ids and self.faults == {"zero_sectors"}
+        if has_quota and not InBank.SEVERAL_LIVES.applies(truth.ledger.renewed_topics):
             self.counts.update({f"{SECTORS}: {name}": total for name, total in totals.items()})
 
     def _follow(self, steps):
@@ -313,6 +317,7 @@ class Trial:
         saved = _read_saved_records(folder)
         report = json.loads((folder / "salvage.json").read_text())
         yield from _check_records(truth, saved)
+        yield from invariants.a_complete_result_has_every_record(truth, saved, report)
         yield from _check_list(truth, saved, report[LIST])
         yield from file_invariants.check_file(truth, saved, folder)
         doubtful = _read_saved_records(folder / "doubtful")
@@ -325,17 +330,6 @@ def _read_saved_records(folder):
         for path in sorted(folder.glob("*.jsonl"))
         for it in map(json.loads, path.read_text().splitlines())
     ]
-
-
-def _find_overwritten(healthy, restart):
-    """Return the records of the ``healthy`` logs whose offsets the restart has made free."""
-    first_reused = {key: restart.lost_ends[key].end for key in restart.unproven}
-    for key in restart.partly_reused:
-        first_reused[key] = restart.gap_ends.get(key, restart.lost_ends[key].end)
-    offsets = IntactFrames(healthy, healthy).offsets
-    return {
-        it for it, at in offsets.items() if it[:2] in first_reused and at >= first_reused[it[:2]]
-    }
 
 
 def _check_records(truth, delivered):

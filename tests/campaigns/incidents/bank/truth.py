@@ -6,6 +6,7 @@ from campaigns.incidents.application import Entry
 from campaigns.incidents.bank.application import View
 from campaigns.incidents.bank.frames import IntactFrames
 from campaigns.incidents.bank.ledger import Commit, Ledger
+from campaigns.incidents.exemptions import InBank
 
 
 @dataclass
@@ -43,10 +44,13 @@ class Truth:
 
         A loss without a hole counts only if the files show it.
         """
-        lost = set(self.before.records) - set(delivered) - self.untraceable
+        lost = InBank.LOST_HEAD.subtract(
+            set(self.before.records) - set(delivered), self.untraceable
+        )
         for commit in self.ledger.commits:
             for partition in sorted({it[:2] for it in lost.intersection(commit.entries)}):
-                if self._has_hole(commit, partition) or self.shows_loss(commit, partition):
+                is_shown = self._has_hole(commit, partition) or self.shows_loss(commit, partition)
+                if not InBank.NO_HOLE.applies(not is_shown):
                     yield commit, partition
 
     def shows_loss(self, commit: Commit, partition) -> bool:
@@ -83,8 +87,9 @@ class Truth:
         """
         from_here = self.ledger.commits[self.ledger.commits.index(commit) :]
         entries = (entry for it in filter(self.is_in_journal, from_here) for entry in it.entries)
-        return set(commit.entries) <= self.without_hole and self.intact.offsets.keys().isdisjoint(
-            entries
+        return InBank.MAYBE_ABANDONED.applies(
+            set(commit.entries) <= self.without_hole
+            and self.intact.offsets.keys().isdisjoint(entries)
         )
 
     def must_save_copies(self, commit: Commit, partition) -> bool:

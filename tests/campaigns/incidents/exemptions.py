@@ -1,0 +1,96 @@
+"""The cases in which an invariant does not apply. Each can hide a fault, so each is counted.
+
+An invariant asks ``EXEMPTION.applies(condition)``, if possible only after it has found what would
+otherwise be a violation. A campaign prints in how many seeds each of its exemptions has applied.
+
+Before you add one, show that no bytes distinguish the case from a harmless history.
+"""
+
+from enum import Enum
+
+_applied = set()
+
+
+class Exemption(Enum):
+    """The value says what is not checked, and when."""
+
+    def applies(self, condition=True) -> bool:
+        """Return whether ``condition`` holds. If so, note this exemption for the current seed."""
+        if condition:
+            _applied.add(self)
+        return bool(condition)
+
+    def subtract(self, items: set, exempt) -> set:
+        """Return the ``items`` that are not ``exempt``."""
+        remaining = items.difference(exempt)
+        self.applies(remaining != items)
+        return remaining
+
+
+def take_applied() -> list[str]:
+    """Return the names of the exemptions that have applied since the last call."""
+    names = sorted(exemption.name for exemption in _applied)
+    _applied.clear()
+    return names
+
+
+class InSalvage(Exemption):
+    ZEROED_VALUE = "a wrong record is saved as good, because the zeros end inside its value"
+    ZEROED_SNAPSHOT = "a wrong snapshot is saved as good, because the zeros end inside it"
+    ZEROED_BUT_CLEAN = "the verdict is clean, because only a salvage compares values"
+    INVISIBLE_LOSS = "a partition is called complete, because no name or checkpoint shows its loss"
+
+
+class InPairs(Exemption):
+    LOST_EVIDENCE = "a warning may vanish, because the further accident has removed its evidence"
+
+
+class AfterRestart(Exemption):
+    VERSION_GAP = "a request fails, because an aggregate lacks a version"
+    SNAPSHOT_OF_LOST_EVENT = "a snapshot is refused, because the event of its version is lost"
+    REUSED_OFFSETS = "a group skips new records after an unprovable loss"
+    OVERTAKEN_EVENTS = "events of a backup stay lost, because new events have their versions"
+
+
+class InAdvice(Exemption):
+    HIDDEN_LOSS = "a figure is too low or absent, by what an accident without a trace has hit"
+    HIDDEN_BUT_COMPLETE = "a recovery is called complete after a loss without a trace"
+    EARLIER_TIME = "a lower bound counts records that were removed or read after the files' time"
+    VANISHED_COMMIT = "a commit counts as hidden, because it was unfinished and no file has it"
+    NO_TRACE = "a cause is not named, because it has left no trace"
+    UNNAMED_CAUSE = "a cause with a trace is not named, which the quota limits"
+    WIDER_FIGURE = "a figure is too low, but one about an overlapping subject covers the rest"
+    UNKNOWN_WITHOUT_MANIFEST = "a figure is unknown, because the manifest is lost"
+    REUSED_VERSION = "a lost event is no missing version, because a new event has its version"
+    UNNAMED_AGGREGATE = "an aggregate is not named, because nothing follows its lost events"
+    PASSED_IN_GAP = "a lost record that a group has already passed counts only as destroyed"
+    REVIVED_RECORD = "a removed record is served, because the accident has put it back"
+    ONLY_A_COPY_SHOWS = "other commands are not compared, because only a backup shows the loss"
+    CHANGED_RECORDS = "other commands are not compared, because records have changed silently"
+    OFFER_WITH_A_PRICE = "another route is better than the steps, but an offer names a price"
+    OFFER_OF_A_BACKUP = "only recover reports a loss, but the verdict has an offer for a backup"
+    COUNT_OF_OFFSETS = "recover counts more than the verdict, because it includes markers"
+    ANOTHER_HISTORY = "skips are not checked, because the ledger lacks the other directory"
+    ANNOUNCED_SKIP = "a group skips records, and the verdict says so or replaces the group"
+    ZEROED_PROTECTION = "a setting needs no warning, because zeros may have destroyed it"
+    CHANGED_RECORD_SERVED = "a changed record is served, and counts as the one that was written"
+    GOOD_RECORD_REPLACED = "a backup with checksums of wrong bytes replaces a good record"
+    AMBIGUOUS_TAIL = "rides are paid twice, because the last record of a backup differs"
+    EITHER_VERSION = "the rules permit either version of a changed record"
+    NO_WITNESS = "a changed record is not reported, because no backup differs"
+    DIFFERENCE_AT_THE_END = "a change at the end of a backup is reported as another history"
+    ZEROED_FILE = "a further difference is reported in a file with zeroed sectors"
+
+
+class InBank(Exemption):
+    ENDS_EARLY = "after reused offsets, the seed ends without checking aggregates, table and worker"
+    LOST_HEAD = "lost records need no entry, because retention could have removed them"
+    NO_HOLE = "a transaction needs no entry, because its loss has left no hole and no other sign"
+    HIDDEN_BUT_COMPLETE = "a recovery is called complete after a loss without a trace"
+    UNPROVEN_LIFE = "a commit in the journal need not be named, because nothing proves its life"
+    MAYBE_ABANDONED = "a commit in the journal could be from an abandoned branch"
+    FOREIGN_JOURNAL = "the journal counts as no evidence, because it is from another history"
+    DIVERGED_BACKUP = "a backup need not fill a partition in which it has records of another life"
+    LOST_FIRST_EVENTS = "a snapshot differs from its events, and a step says that some are lost"
+    COMPACTED_TABLE = "a record of the compacted table is not served after a restart"
+    SEVERAL_LIVES = "an incident does not count for the quota, because a topic had an earlier life"

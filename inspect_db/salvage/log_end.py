@@ -35,7 +35,7 @@ _SIGNS_OF_NO_CLEAN_STOP: Final = frozenset(
 
 def explain_unproven_end(log: Log) -> str | None:
     """Return why more records may be lost than the gaps of ``log`` show, or ``None``."""
-    if _has_lost_end(log):
+    if has_lost_end(log):
         more = f"the log has lost its end, and may have had records from offset {log.end} on"
         if log.hwm < log.end:
             return f"{more}, because its checkpoint is missing or outdated"
@@ -58,7 +58,7 @@ def find_own_end(log: Log) -> int:
     return max(ends, default=0)
 
 
-def _has_lost_end(log: Log) -> bool:
+def has_lost_end(log: Log) -> bool:
     """Did the log have records after the last byte of its active segment?"""
     partition = log.plan.partitions.get(log.key)
     active = partition.log.active if partition else None

@@ -67,6 +67,16 @@ def test_the_journal_alone_can_fill_a_lost_end(logs):
     assert predict_and_salvage(logs, "payments") == (NOTHING, True)
 
 
+def test_both_lists_doubt_a_filled_end_beside_a_damaged_journal(logs, backup):
+    os.truncate(logs / PAYMENTS, (logs / PAYMENTS).stat().st_size - 600)
+    journal = logs / layout.JOURNAL
+    journal.write_bytes(journal.read_bytes().replace(b"pay-7", b"pay-8", 1))
+    predicted = verdict_document(logs, backup)["incomplete_transactions"]
+    report = salvage_with_report(str(logs), "saved", fill_from=[str(backup)])
+    assert [it["topic"] for it in predicted] == ["payments", None]
+    assert [it.topic for it in report.incomplete_transactions] == ["payments", None]
+
+
 def test_the_offset_of_a_group_does_not_prove_where_a_log_ended(logs, backup):
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.commit_offsets("notify", "rides", {0: 30})

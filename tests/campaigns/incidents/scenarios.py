@@ -549,9 +549,14 @@ class FaultScenario:
         """A power cut has made a log of commits longer, but has not written the data."""
         logs = sorted(self.logs(OFFSETS, least=0))
         name = self.pick({it.partition("_segment")[0]: it for it in logs}.values())
-        data = self.files[name][0] + bytes(self.rng.choice([16, 400, 4096]))
+        written = self.files[name][0]
+        data = written + bytes(self.rng.choice([16, 400, 4096]))
         self.files[name] = (data, len(data))
-        return InjectedFault(f"left zeros at the end of {name}", ("damaged_bytes",))
+        story = f"left zeros at the end of {name}"
+        if (len(written) - 1) // 4096 != (len(data) - 1) // 4096:  # they reach another block
+            return InjectedFault(story, ("damaged_bytes",))
+        # A start cuts nearly all such zeros as a torn tail, unless there is other damage too.
+        return InjectedFault(story, ("crash", "damaged_bytes"), lambda _: len(self.accidents) < 2)
 
     def delete_oldest(self):
         """Somebody frees space. Without a copy, that looks like retention."""

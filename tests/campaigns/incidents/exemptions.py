@@ -92,5 +92,6 @@ class InBank(Exemption):
     FOREIGN_JOURNAL = "the journal counts as no evidence, because it is from another history"
     DIVERGED_BACKUP = "a backup need not fill a partition in which it has records of another life"
     LOST_FIRST_EVENTS = "a snapshot differs from its events, and a step says that some are lost"
+    ZEROED_STATE = "a wrong snapshot is served, because zeros have hit only its opaque payload"
     COMPACTED_TABLE = "a record of the compacted table is not served after a restart"
     SEVERAL_LIVES = "an incident does not count for the quota, because a topic had an earlier life"

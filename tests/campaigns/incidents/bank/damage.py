@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import subprocess
 from pathlib import Path
 
@@ -10,6 +11,8 @@ from campaigns.incidents.days import JOURNAL
 
 SECTOR = 512
 TOPIC_WEIGHTS = {"postings": 10, "receipts": 3, "accounts": 3, "limits": 2, "orders": 1}
+#: A last snapshot whose key, version and length are intact, and whose state ends with a zero.
+_ZEROED_STATE = re.compile(rb"([a-z]+)\0{6}..\0\0\0\x30.{47}\0\Z", re.DOTALL)
 
 
 def copy_directory(source, target):
@@ -25,6 +28,8 @@ class Damage:
         self.kinds, self.story, self.topics = set(), [], set()
         #: The records that are lost although their logs look whole.
         self.without_hole = set()
+        #: The aggregates whose snapshot is still valid, because zeros have hit only its state.
+        self.zeroed_states = set()
         #: Further names for the totals of the campaign.
         self.cases = []
 
@@ -76,6 +81,7 @@ class Damage:
     def zero_snapshots(self):
         for path in self.logs.rglob("*_snapshots.dat"):
             self._zero(path, 1)
+            self.zeroed_states.update(map(bytes.decode, _ZEROED_STATE.findall(path.read_bytes())))
 
     def _choose_log(self):
         """Return the segments of one partition that have data."""

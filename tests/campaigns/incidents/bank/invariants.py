@@ -199,12 +199,13 @@ def find_announced_without_first_events(view, steps) -> set[str]:
     return keys if f" {len(unnamed)} more" in names else keys - unnamed
 
 
-def snapshots_agree_with_events(view, without_first_events):
-    for key, (with_snapshot, without) in view.states.items():
-        if with_snapshot != without and not InBank.LOST_FIRST_EVENTS.applies(
-            key in without_first_events
-        ):
-            yield f"the aggregate {key} has another state with its snapshot than without"
+def snapshots_agree_with_events(view, without_first_events, zeroed_states):
+    wrong = {
+        key for key, (with_snapshot, without) in view.states.items() if with_snapshot != without
+    }
+    wrong = InBank.LOST_FIRST_EVENTS.subtract(wrong, without_first_events)
+    for key in sorted(InBank.ZEROED_STATE.subtract(wrong, zeroed_states)):
+        yield f"the aggregate {key} has another state with its snapshot than without"
 
 
 def older_values_are_announced(truth, view, damaged_topics, steps):

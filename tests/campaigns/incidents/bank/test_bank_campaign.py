@@ -26,3 +26,9 @@ def test_no_record_of_an_earlier_life_fills_a_hole():
 def test_the_list_admits_further_transactions_if_the_loss_exceeds_its_gap():
     """Seed 122 loses 30 offsets after a kill, and the start leaves a gap of 25."""
     assert CAMPAIGN.run_seed(122).violations == []
+
+
+@pytest.mark.full_size
+def test_zeros_inside_the_payload_of_the_last_snapshot_are_a_counted_limit():
+    result = CAMPAIGN.run_seed(61_009)
+    assert (result.violations, "ZEROED_STATE" in result.exemptions) == ([], True)

@@ -63,6 +63,8 @@ class Trial:
         #: The kinds of faults since the last recovery. A verdict also lists a gap that was kept.
         self.faults = set()
         self.without_first_events = set()
+        #: These last for the whole seed, because each snapshot is computed from the one before.
+        self.zeroed_states = set()
         self.has_unprovable_loss = False
 
     def run(self):
@@ -157,6 +159,7 @@ class Trial:
             deepcopy(bank.ledger), before, intact, in_backup, lost_heads, damage.without_hole
         )
         self.faults |= damage.kinds
+        self.zeroed_states |= damage.zeroed_states
         story = [*damage.story, *(f"with {path.name}" for path in operator.backups)]
         self.story.append(f"incident {number}: {', '.join(story)}")
         self.counts.update(["incidents", *(f"faults: {kind}" for kind in damage.kinds)])
@@ -267,7 +270,9 @@ class Trial:
 
     def _check_snapshots(self, *views):
         for view in views:
-            yield from invariants.snapshots_agree_with_events(view, self.without_first_events)
+            yield from invariants.snapshots_agree_with_events(
+                view, self.without_first_events, self.zeroed_states
+            )
 
     def _add_totals(self, truth, totals):
         self.counts.update({f"transactions: {name}": total for name, total in totals.items()})

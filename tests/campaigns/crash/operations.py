@@ -288,9 +288,11 @@ class Journal(Operation):
 
     def after(self, world: World) -> Stages:
         values = self.values
+        is_finished = world.transactions.get(values["id"]) == ("committed", values["epoch"])
         world.transactions[values["id"]] = (values["state"], values["epoch"])
         if self.due:
-            world.due[values["id"]] = self.due
+            # A start may have finished the commit before this retry. Nothing is written twice.
+            world.due[values["id"]] = self.due[-1:] if is_finished else self.due
         yield world
 
 

@@ -136,6 +136,11 @@ def test_a_rebuilt_index_does_not_adopt_a_snapshot_whose_fsync_failed(host) -> N
     assert host.storage.aggregates("e", 0).snapshot(b"k") == (1, b"old")
 
 
+def test_a_failed_fsync_of_snapshots_is_logged(host, caplog) -> None:
+    host.fail_write(SNAPSHOTS, "fsync")
+    assert "snapshots cannot be saved in e/partition_0: Input/output error" in caplog.text
+
+
 def test_an_aggregate_index_whose_fsync_failed_is_built_again(host) -> None:
     storage = host.restart(r"\.idx$", "fsync")
     with pytest.raises(StoreError, match="Input/output error"):

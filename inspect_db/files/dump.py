@@ -557,7 +557,11 @@ def _dump_aggregate_keys(data: bytes, path: Path, emit: Emit) -> None:
 
 def _dump_aggregate_snapshots(data: bytes, path: Path, emit: Emit) -> None:
     snapshots, end = aggregate_files.decode_snapshots(data)
+    zeros_from = len(data.rstrip(b"\0"))
     for item in snapshots:
+        if item.position >= zeros_from:  # zeros decode as snapshots without a key
+            end = item.position
+            break
         values = {"key": item.key, "version": item.version, "payload": item.payload}
         emit(Row(item.position, item.length, "aggregate_snapshot", values))
     _emit_unfinished_tail(data, end, emit)

@@ -42,8 +42,9 @@ from cursus.formats.recovery.salvage_report import Salvaged
 from cursus.formats.segment.columns import RecordColumns
 from cursus.formats.segment.later_records import ExtendedRecord, checksum_matches
 from cursus.layout import FileKind
-from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
+from cursus.replay.checks.aggregates import AggregateFiles, AggregateIndex, SnapshotRow
 from cursus.replay.finding_limits import format_names
+from cursus.replay.losses import is_unwritten_tail
 from inspect_db.check.scrub_result import Scrub, describe_loss
 from inspect_db.salvage import blocks, output
 from inspect_db.salvage.commits.history import CommitHistory
@@ -367,9 +368,7 @@ class PartitionSalvage:
         if not checked.is_opened_by_broker:
             aggregates = AggregateIndex(*key).finish(self._evidence, checked.log, openable=False)
         path = layout.aggregate_path(*key, FileKind.AGGREGATE_SNAPSHOTS)
-        yield from self._read_current_format_snapshots(
-            path, [it for it in aggregates.snapshots if not it.later_path]
-        )
+        yield from self._read_current_format_snapshots(path, aggregates)
         for path in layout.later_snapshot_paths(*key):
             snapshots = [
                 snapshot for snapshot in aggregates.snapshots if snapshot.later_path == path
@@ -396,12 +395,14 @@ class PartitionSalvage:
                 payload = data[payload_start : -later_snapshots.CHECKSUM_BYTES]
                 yield self._classify_snapshot(snapshot, payload, sound=checksum_matches(data))
 
-    def _read_current_format_snapshots(self, path: str, snapshots: Sequence[SnapshotRow]) -> _Lines:
+    def _read_current_format_snapshots(self, path: str, aggregates: AggregateFiles) -> _Lines:
         entry = self._evidence.get(path)
         if entry is None:
             return
+        snapshots = [it for it in aggregates.snapshots if not it.later_path]
         valid_bytes = sum(snapshot.length for snapshot in snapshots if snapshot.is_intact)
-        if valid_bytes != entry.size:
+        is_whole = valid_bytes == entry.size or any(map(is_unwritten_tail, aggregates.findings))
+        if not is_whole:
             self._add_problem(f"the snapshots in {path} cannot be read from byte {valid_bytes} on")
         if not snapshots:
             return
@@ -415,7 +416,7 @@ class PartitionSalvage:
         with self._evidence.open(path) as source:
             for snapshot in (snapshot for snapshot in snapshots if snapshot.key):
                 # Unreadable bytes can hide the withdrawal of any snapshot before them.
-                sound = valid_bytes == entry.size and snapshot.position not in doubtful
+                sound = is_whole and snapshot.position not in doubtful
                 payload = source.pread(snapshot.payload_bytes, snapshot.payload_position)
                 yield self._classify_snapshot(snapshot, payload, sound=sound)
 

@@ -116,6 +116,15 @@ def test_the_verdict_the_salvage_and_the_dump_agree(logs, path, capsys):
     assert "A power cut can leave this" in " ".join("".join(capsys.readouterr()).split())
 
 
+def test_the_salvage_keeps_the_snapshots_before_an_unwritten_one(logs, capsys):
+    append_zeros(logs / SNAPSHOTS)
+    assert salvage_with_report(str(logs), "saved").complete
+    (saved,) = logs.parent.glob("saved/snapshots/*")
+    assert "3 teas" in saved.read_text()
+    run(["dump", str(logs / SNAPSHOTS)])
+    assert capsys.readouterr().out.count("aggregate_snapshot") == 1
+
+
 def test_the_inspections_of_cursus_storage_still_report_damage(logs, capfd):
     append_zeros(logs / AUDIT)
     assert storage_cli.main(["backup", "validate", "--log-dir", str(logs)]) == 1

@@ -64,7 +64,7 @@ def assume_torn(evidence: Evidence, files: SegmentFiles, report: SegmentReport) 
     torn = mark_unsynced_tail(torn, damage.code, is_zeros=is_zeros)
     # The index entries that point into the tail must be removed with it.
     without_tail = replace(files, ref=replace(ref, size=position))
-    index = scan_segment(evidence, without_tail).index
+    index = scan_segment(evidence, without_tail).index if files.index else report.index
     return SegmentReport(replace(scan, end="torn", findings=(torn,)), index)
 
 

@@ -141,6 +141,14 @@ def test_a_half_written_commit_is_removed(logs, length):
     assert (logs / COMMITS).read_bytes() == data
 
 
+def test_a_log_whose_first_commit_is_torn_gets_its_missing_index(logs):
+    log = logs / layout.INTERNAL_TOPIC / layout.segment_log(0, 0)
+    log.write_bytes((logs / COMMITS).read_bytes()[:10])
+    log.with_suffix(".index").unlink()
+    with BlockingRuntime.start(logs) as runtime:
+        assert [it.kind for it in runtime.plan.actions] == ["cut_log", "create_index"]
+
+
 def test_a_truncated_commit_below_the_checkpoint_prevents_a_start(logs):
     os.truncate(logs / COMMITS, 600)
     assert start(logs) == "internal_metadata_tail_truncated"

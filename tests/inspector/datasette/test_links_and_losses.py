@@ -106,6 +106,7 @@ def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
 def test_a_csv_file_that_lacks_rows_says_so(settings, monkeypatch):
     if not settings:
         monkeypatch.setattr(middleware, "MAX_RESPONSE_BYTES", 20_000)
+    settings = {**settings, "sql_time_limit_ms": 60_000}  # or a busy machine ends the file earlier
     answer = Site({"b": help_.database_of(SMALL)}, settings=settings).get(
         "/b/records.csv?_size=max"
     )

@@ -45,6 +45,7 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage as storage_cli
 from cursus.layout import INTERNAL_TOPIC, FileClass, FileKind
+from cursus.replay.losses import is_unwritten_tail
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
 from cursus.storage.errors import StoreError
@@ -209,6 +210,8 @@ class Examination:
                 )
             if tail := next(list_refused_tails(base, verdict), None):
                 report.violate("starts", f"{self._where(state)}: it started on {tail}")
+            if any(map(is_unwritten_tail, verdict.findings)):
+                report.verdicts["with zeros removed"] += 1
             if alarms := list_false_alarms(verdict, base):
                 report.violate("starts", f"{self._where(state)}: it reports {alarms[0].code}")
             elif any(item.code == "snapshot_zeroed" for item in verdict.findings):

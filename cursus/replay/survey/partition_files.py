@@ -216,11 +216,13 @@ def _report_lost_compacted_logs(files: PartitionListing, compacted: set[str]) ->
     """Report the segments of which only a marker is left, where nothing else shows the loss.
 
     Retention can leave a marker behind, but only before the first segment. A gap after a segment
-    that is not compacted has its own finding, and so has an index without a log.
+    that is not compacted has its own finding, and so has an index without a log. A marker for
+    the size 0 shows no loss: a crash leaves it while the broker removes an emptied segment.
     """
     paths = {entry.base or 0: entry.path for entry in files.logs}
     bases = sorted(paths)
     known = {*bases, *files.indexes, *(entry.base for entry in files.deleted)}
+    known.update(marker.base for marker in files.markers if marker.number == 0)
     for marker in files.markers:
         if marker.base is None or marker.base in known or marker.type != "file":
             continue

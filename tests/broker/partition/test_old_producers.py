@@ -20,6 +20,7 @@ from support.upkeep_help import (
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
+from cursus.broker.startup_report import count_losses
 from cursus.formats.record import Record
 from cursus.storage.compaction_child import compact_in_a_child
 from cursus.storage.log.compaction import compact_copies
@@ -169,6 +170,7 @@ def test_power_loss_while_empty_segments_are_removed_loses_no_record():
         for crashed_tree in disk.states(random.Random(0)):
             with started(MemoryFileSystem(crashed_tree, clock=recording.NOON)) as runtime:
                 assert runtime.plan.verdict == "starts_clean", runtime.plan.first_cause
+                assert not count_losses(runtime.plan)
                 log = runtime.storage.partition("prices", 0)
                 assert [it.offset for it in log.records()] == [2, 6]
 

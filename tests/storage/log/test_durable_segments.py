@@ -6,6 +6,7 @@ from support.sync_watch import SyncWatch
 
 from cursus import layout
 from cursus.formats.record import Record
+from cursus.storage.log.compaction import remove_empty_segments
 
 #: Every record but the first of a segment gets an index entry.
 DENSE = {"log_index_interval_bytes": 1, "log_min_cleanable_dirty_ratio": 0.01}
@@ -67,6 +68,20 @@ def test_an_empty_segment_loses_its_index_its_log_and_its_marker_in_this_order(t
         assert watch.unsynced_before("unlink", log_at(2), "orders") == set()
         assert watch.unsynced_before("unlink", f"{log_at(2)}.*", "orders") == set()
         assert watch.unsynced("orders") == set()
+
+
+def test_only_the_marker_that_shows_an_empty_log_outlives_it(tmp_path, watch):
+    with open_three_segments(tmp_path, log_cleanup_policy="compact") as log:
+        log.roll()
+        log.compact()
+        outdated = tmp_path / f"{log_at(2)}.compacted-99"
+        outdated.touch()
+        remained = []
+        files = log.inner._files
+        remove_empty_segments(
+            files.fs, files.paths, files.extent(), lambda _: remained.append(outdated.exists())
+        )
+    assert remained == [False]
 
 
 def test_a_truncation_removes_one_segment_durably_before_the_next(tmp_path, watch):

@@ -7,6 +7,7 @@ what a broker serves.
 import json
 import re
 import struct
+from collections import Counter
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -122,8 +123,16 @@ def _shown(files, topic, partition, offset):
 
 def a_loss_is_not_called_clean(found, headline, doubtful):
     """The one exception is `record value`: only a salvage compares values with the journal."""
-    zeroed = doubtful and all(b"\0" in entry[3] for entry in doubtful)
-    signs = [item for item in found if not replace(item, doubtful=0).complete]
+    changed = [entry for entry, offset in doubtful.items() if offset is not None]
+    zeroed = changed and all(b"\0" in entry[3] for entry in changed)
+    # The journal's copy of such a record has no offset, and adds one problem to its partition.
+    copies = Counter(entry[:2] for entry, offset in doubtful.items() if offset is None)
+    zeroed = zeroed and copies <= Counter(entry[:2] for entry in changed)
+    signs = []
+    for item in found:
+        problems = item.problems[1:] if copies[item.topic, item.partition] else item.problems
+        if not replace(item, doubtful=0, problems=problems).complete:
+            signs.append(item)
     if "CLEAN" in headline:
         assert InSalvage.ZEROED_BUT_CLEAN.applies(zeroed and not signs), f"called clean: {signs}"
 

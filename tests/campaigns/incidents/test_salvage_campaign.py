@@ -149,3 +149,8 @@ def test_a_group_without_its_registration_keeps_its_offsets_if_the_directory_is_
 def test_a_recovery_is_offered_for_the_oldest_records_of_a_diverged_copy():
     """Seed 400072 runs a broker on a backup, and deletes the oldest segment of ``rides``."""
     assert advice.run([400072])[1] == []
+
+
+@pytest.mark.full_size
+def test_the_journals_copy_of_a_zeroed_value_is_no_further_loss():
+    assert campaign.run([841_322]) == ({"incomplete, STARTS CLEAN": 1}, [])

@@ -182,7 +182,9 @@ def copies_in_the_journal_are_saved(truth, delivered, saved_text):
 
 def no_copy_of_another_history_is_offered(truth, doubtful):
     """An application's team may send the ``doubtful`` records of a salvage again."""
-    if foreign := set(doubtful) - set(truth.ledger.written) - truth.ledger.uncommitted:
+    unknown = set(doubtful) - set(truth.ledger.written) - truth.ledger.uncommitted
+    is_zeroed = InBank.ZEROED_DOUBTFUL.applies
+    if foreign := {it for it in unknown if not is_zeroed((it.key or it.value).endswith("\0"))}:
         yield f"records of another history are offered as copies: {label(foreign)}"
 
 

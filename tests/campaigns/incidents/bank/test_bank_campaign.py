@@ -32,3 +32,9 @@ def test_the_list_admits_further_transactions_if_the_loss_exceeds_its_gap():
 def test_zeros_inside_the_payload_of_the_last_snapshot_are_a_counted_limit():
     result = CAMPAIGN.run_seed(61_009)
     assert (result.violations, "ZEROED_STATE" in result.exemptions) == ([], True)
+
+
+@pytest.mark.full_size
+def test_a_record_with_a_zeroed_key_is_no_record_of_another_history():
+    result = CAMPAIGN.run_seed(25_685)
+    assert (result.violations, "ZEROED_DOUBTFUL" in result.exemptions) == ([], True)

@@ -236,13 +236,24 @@ def _damaged_ranges(segments: Sequence[LiveSegment]) -> Iterator[tuple[int, int]
             first_damaged = int(runs.last[index - 1]) + 1 if index else base
             if first_damaged < int(runs.first[index]):
                 yield first_damaged, int(runs.first[index]) - 1
-        if runs.end == scan.segment.size or scan.end == "in_progress":
+        count = _count_runs_before_repeats(item)
+        if count == len(runs) and (runs.end == scan.segment.size or scan.end == "in_progress"):
             continue
-        first_damaged = int(runs.last[-1]) + 1 if len(runs) else base
+        first_damaged = int(runs.last[count - 1]) + 1 if count else base
         if next_base is None:
             yield first_damaged, first_damaged
         elif first_damaged < next_base:
             yield first_damaged, next_base - 1
+
+
+def _count_runs_before_repeats(segment: LiveSegment) -> int:
+    """Leave out the runs after the last damage, if they only repeat earlier offsets."""
+    runs = segment.runs
+    index = int(np.flatnonzero(runs.after_damage).max(initial=0))
+    # Older releases wrote their records in any order.
+    if index and not segment.scan.layouts and runs.last[index:].max() <= runs.last[index - 1]:
+        return index
+    return len(runs)
 
 
 def _compacted_ranges(segments: Sequence[LiveSegment]) -> Iterator[tuple[int, int]]:

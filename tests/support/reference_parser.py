@@ -102,6 +102,7 @@ class Segment:
     gaps: bool = False
     records: list[Record] = field(default_factory=list)
     damage: list[int] = field(default_factory=list)
+    repeats_after_damage: bool = False
 
     def read(self) -> None:
         """Decode every record, and judge which of them a reader gets."""
@@ -114,6 +115,7 @@ class Segment:
             if fields is not None and not resumed:
                 ours = (fields["topic"].decode("latin-1"), fields["partition"])
                 older = last is not None and fields["offset"] <= last
+                self.repeats_after_damage |= older and ours == (self.topic, self.partition)
                 if older or ours != (self.topic, self.partition):
                     fields = None
             if fields is None:

@@ -348,6 +348,28 @@ class Group:
     when: dict[str, tuple[int, int]] = field(default_factory=dict)
 
 
+#: The members of a manifest, and their values as text (docs/spec/manifest.md, section 2).
+_MANIFEST_VALUES = {
+    "version": "3",
+    "name": r"[A-Za-z0-9._=-]+",
+    "cleanup_policy": "(delete|compact|,)*",
+    "partitioner": "|hash_key|round_robin",
+    "auth_policy": "|open|deny_write|deny_read|acl",
+    **dict.fromkeys(("revision", "lifecycle_epoch", "partitions"), r"[1-9]\d*"),
+    **dict.fromkeys(("replication_factor", "min_in_sync_replicas"), r"[1-9]\d*"),
+    **dict.fromkeys(("retention_hours", "retention_bytes"), r"\d+"),
+    **dict.fromkeys(("idempotent", "event_sourcing"), "true|false"),
+    **dict.fromkeys(("topics", "policy", "read_acl", "write_acl"), ".*"),
+}
+
+
+def _check_manifest_object(members: dict[str, Any]) -> dict[str, Any]:
+    for name, value in members.items():
+        if not re.fullmatch(_MANIFEST_VALUES[name], str(value).lower()):
+            raise ValueError(name)
+    return members
+
+
 class Directory:
     """A log directory, read as a whole."""
 
@@ -412,7 +434,8 @@ class Directory:
         if not os.path.lexists(path):
             return {}
         try:
-            return {item["name"]: item for item in json.loads(path.read_bytes())["topics"]}
+            manifest = json.loads(path.read_bytes(), object_hook=_check_manifest_object)
+            return {item["name"]: item for item in manifest["topics"]}
         except (ValueError, KeyError, TypeError, OSError):
             return None
 

@@ -129,6 +129,10 @@ def a_complete_result_has_every_record(truth, delivered, report):
         }
         hidden = (truth.untraceable | truth.without_hole) - shown
         lost = set(truth.before.records).difference(delivered)
+        table = truth.before.select("limits")
+        latest = {entry.key: entry for entry in table}
+        superseded = {entry for entry in table if latest[entry.key] not in lost}
+        lost = InBank.SUPERSEDED_VALUE.subtract(lost, superseded)
         if lost := InBank.HIDDEN_BUT_COMPLETE.subtract(lost, hidden):
             yield f"the result is complete, but lacks {label(lost)}"
 

@@ -38,3 +38,9 @@ def test_zeros_inside_the_payload_of_the_last_snapshot_are_a_counted_limit():
 def test_a_record_with_a_zeroed_key_is_no_record_of_another_history():
     result = CAMPAIGN.run_seed(25_685)
     assert (result.violations, "ZEROED_DOUBTFUL" in result.exemptions) == ([], True)
+
+
+@pytest.mark.full_size
+def test_a_backup_need_not_restore_superseded_values_of_a_compacted_segment():
+    result = CAMPAIGN.run_seed(20_277)
+    assert (result.violations, "SUPERSEDED_VALUE" in result.exemptions) == ([], True)

@@ -63,13 +63,15 @@ class Room:
         return hole.length - int(from_backups["length"].sum())
 
     def _has_remains_of_others(self, records: Sequence[Record]) -> bool:
-        """Does the hole have bytes that these records did not have?
+        """May the hole have bytes that these records did not have?
 
         Zeros and cuts leave the other bytes as they were. After other damage, none proves anything.
         """
         if self._hole is None or self._hole[1].start_offset != self._lost.start:
             return False
         segment, hole = self._hole
+        if segment.scan.end == "unreadable":
+            return True  # the file can have any records
         expected = b"".join(map(encode_frame, records))
         with segment.open() as source:
             remains = source.pread(min(hole.length, len(expected)), hole.position)

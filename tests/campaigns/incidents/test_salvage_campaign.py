@@ -154,3 +154,7 @@ def test_a_recovery_is_offered_for_the_oldest_records_of_a_diverged_copy():
 @pytest.mark.full_size
 def test_the_journals_copy_of_a_zeroed_value_is_no_further_loss():
     assert campaign.run([841_322]) == ({"incomplete, STARTS CLEAN": 1}, [])
+
+
+def test_a_salvage_goes_on_if_the_journals_commits_fit_an_unreadable_segment():
+    assert campaign.run([945_952]) == ({"incomplete, REFUSES": 1}, [])

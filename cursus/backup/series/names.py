@@ -1,0 +1,83 @@
+"""The names of the backups of a series, which say when each was made and whether it is good.
+
+The names are a stored format: the systemd units of earlier releases write and read them too.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from datetime import UTC, datetime
+from enum import StrEnum
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from cursus import layout
+
+_NAME: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d{6}Z)(?:\.(suspect|unchecked))?", re.ASCII)
+
+
+class Grade(StrEnum):
+    """What the checks have found. The name of a backup ends with it, unless it is ``good``."""
+
+    GOOD = "good"
+    #: A check has found damage, in this run or in an earlier one of the series.
+    SUSPECT = "suspect"
+    #: The checks were interrupted, or had no result.
+    UNCHECKED = "unchecked"
+
+
+class Member(NamedTuple):
+    """A backup of a series. ``time`` is in Unix seconds, so members sort from the oldest.
+
+    A *foreign* member has only the name of one: it is a link, or a broker has run on it. It is
+    never deleted, and nothing is compared with it.
+    """
+
+    time: int
+    grade: Grade
+    is_foreign: bool = False
+
+    @property
+    def name(self) -> str:
+        """The name of its directory, such as ``2030-01-31T030000Z.suspect``."""
+        return format_time(self.time) + ("" if self.grade is Grade.GOOD else f".{self.grade}")
+
+
+def format_time(seconds: int) -> str:
+    """Format a Unix time for a name. It has no colons, which some shares reject."""
+    moment = datetime.fromtimestamp(seconds, UTC)
+    return f"{moment.date().isoformat()}T{moment:%H%M%S}Z"
+
+
+def parse_name(name: str) -> Member | None:
+    """Return the member with this name, or ``None`` if no backup can have the name."""
+    if not (match := _NAME.fullmatch(name)):
+        return None
+    try:
+        seconds = int(datetime.fromisoformat(match[1]).timestamp())
+        member = Member(seconds, Grade(match[2] or Grade.GOOD))
+        return member if member.name == name else None
+    except ValueError:
+        return None
+
+
+def list_members(folder: Path) -> list[Member]:
+    """List the backups in a folder, from the oldest. Raises ``OSError``."""
+    members = []
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            if member := parse_name(entry.name):
+                members.append(member._replace(is_foreign=_is_foreign(entry)))
+    return sorted(members)
+
+
+def _is_foreign(entry: os.DirEntry[str]) -> bool:
+    if not entry.is_dir(follow_symlinks=False):
+        return True
+    try:
+        names = set(os.listdir(entry))
+    except OSError:
+        return False  # so a comparison with it fails, and is not skipped
+    # Any directory would pass a comparison with an empty one.
+    return layout.LOG_DIR_LOCK in names or names.isdisjoint({layout.MANIFEST, layout.CHECKSUM_LIST})

@@ -1,0 +1,104 @@
+"""The record of a series' last run, from which a broker exports its metrics about backups.
+
+A run locks the folder, and writes the record when it begins and when it ends. So a record that says
+``running`` in an unlocked folder is that of a killed run. The lock is on the directory itself,
+because a lock file would need free space and the right owner.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from enum import StrEnum
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from cursus.backup.series.names import Grade, list_members
+from cursus.storage.disk.durable import Durable
+
+RECORD_NAME: Final = "last-run.json"
+_MAX_RECORD_BYTES: Final = 1 << 16
+#: A backup with a later date was named by a wrong clock, and would hide the age of the others.
+_CLOCK_SKEW_SECONDS: Final = 3600
+
+
+class RunResult(StrEnum):
+    """How a run has ended: with a backup of one of the three grades, by an error, or by a kill."""
+
+    GOOD = "good"
+    SUSPECT = "suspect"
+    UNCHECKED = "unchecked"
+    FAILED = "failed"
+    KILLED = "killed"
+
+
+class RunRecord(msgspec.Struct, frozen=True):
+    """The content of the record. While a run is ``running``, ``result`` is that of the one before.
+
+    ``started`` is in Unix seconds. ``last_good`` names the good backup that was made last, which
+    does not have the latest date if the clock has jumped.
+    """
+
+    version: int = 1
+    started: int = 0
+    running: bool = False
+    result: RunResult | None = None
+    last_good: str | None = None
+
+
+class SeriesStatus(NamedTuple):
+    """The result of the last run that has ended, and the Unix time of the last good backup."""
+
+    result: RunResult | None
+    last_good_time: int | None
+
+
+def read_status(folder: Path, now: float) -> SeriesStatus:
+    """Read the status of a series. This blocks as long as the folder does. Raises ``OSError``."""
+    record = read_record(folder)
+    # The run may end between the first two steps, so the record is read again.
+    was_killed = record.running and not _is_locked(folder) and read_record(folder) == record
+    good_times = [
+        item.time
+        for item in list_members(folder)
+        if item.grade is Grade.GOOD
+        and not item.is_foreign
+        and item.time <= now + _CLOCK_SKEW_SECONDS
+    ]
+    return SeriesStatus(
+        RunResult.KILLED if was_killed else record.result, max(good_times, default=None)
+    )
+
+
+def read_record(folder: Path) -> RunRecord:
+    """Read the record. An empty one is how a run on a full disk says that it has failed."""
+    try:
+        with Durable().open_read(str(folder / RECORD_NAME)) as file:
+            return msgspec.json.decode(file.pread(_MAX_RECORD_BYTES, 0), type=RunRecord)
+    except FileNotFoundError:
+        return RunRecord()
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return RunRecord(result=RunResult.FAILED)
+
+
+@contextmanager
+def lock_folder(folder: Path, mode: int = fcntl.LOCK_EX) -> Iterator[None]:
+    """Hold the lock of a series. Raises ``BlockingIOError`` if somebody else has it."""
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _is_locked(folder: Path) -> bool:
+    try:
+        with lock_folder(folder, fcntl.LOCK_SH):
+            return False
+    except BlockingIOError:
+        return True

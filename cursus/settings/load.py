@@ -47,15 +47,24 @@ class LoadedConfig:
     sources: Mapping[str, str]
     warnings: tuple[str, ...] = ()
 
+    @property
+    def explicit(self) -> dict[str, Any]:
+        """The effective value of each setting that some source sets."""
+        keys = (key for key, source in self.sources.items() if source != "default")
+        return {key: getattr(self.config, key) for key in keys}
+
 
 def load(
     options: Mapping[str, str] = MappingProxyType({}),
     environment: Mapping[str, str] = MappingProxyType({}),
     file: str | None = None,
+    *,
+    needs_users: bool = True,
 ) -> LoadedConfig:
     """Load the effective configuration. ``options`` maps setting keys to text.
 
-    ``file`` is the path of the configuration file; the default is ``CONFIG_PATH``. Raises
+    ``file`` is the path of the configuration file; the default is ``CONFIG_PATH``. A tool that
+    cannot know the broker's variable ``SASL_USERS`` clears ``needs_users``. Raises
     :class:`ConfigError`.
     """
     values: dict[str, Any] = {}
@@ -74,7 +83,7 @@ def load(
         with error_context(sources[key]):
             values[key] = _correct_value(key, value, warnings)
     config = _reconcile(Config(**values))
-    _validate(config)
+    _validate(config, needs_users=needs_users)
     warnings += _warn_of_ineffective_settings(config, sources, environment)
     return LoadedConfig(config, MappingProxyType(sources), tuple(warnings))
 
@@ -125,7 +134,7 @@ def load_to_predict(file: str, *, strict: bool = False) -> LoadedConfig:
     if not file:
         raise ConfigError("--config needs the name of a file")
     try:
-        return load(file=file)
+        return load(file=file, needs_users=False)
     except ConfigError as error:
         refusal = f"{REJECTED}: {error}"
     if strict:
@@ -183,11 +192,11 @@ def _reconcile(config: Config) -> Config:
     return replace(config, max_stream_connections=streams)
 
 
-def _validate(config: Config) -> None:
+def _validate(config: Config, *, needs_users: bool = True) -> None:
     """Raise :class:`ConfigError` if settings contradict each other or a port is invalid."""
     if config.use_tls and not (config.tls_cert_path and config.tls_key_path):
         raise ConfigError("use_tls needs tls_cert_path and tls_key_path")
-    if config.enable_sasl and not config.sasl_users:
+    if needs_users and config.enable_sasl and not config.sasl_users:
         raise ConfigError("enable_sasl needs at least one user in sasl_users")
     for name, count in Counter(user.principal for user in config.sasl_users).items():
         if count > 1:

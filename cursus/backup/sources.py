@@ -47,6 +47,10 @@ _NO_CUT: Final = (
 )
 
 
+class BrokerNotReadyError(BackupError):
+    """The process that holds the log directory accepts no backup request, at least not yet."""
+
+
 @contextmanager
 def open_source(log_dir: str) -> Iterator[Source]:
     """Yield a cut of ``log_dir``. Raises :class:`BackupError`, ``CutLostError`` and ``OSError``.
@@ -121,7 +125,7 @@ def _connect(log_dir: str, lock: OpenFile) -> socket.socket:
             )
         stack.pop_all()
         return connection
-    raise BackupError(_NO_CUT.format(log_dir))
+    raise BrokerNotReadyError(_NO_CUT.format(log_dir))
 
 
 def _open_below(log_dir: str, path: str) -> OpenFile:

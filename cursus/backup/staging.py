@@ -85,12 +85,17 @@ def back_up(log_dir: str, target: str, progress: Progress = lambda _done, _all: 
             except CutLostError as error:
                 last_error = error
     except OSError as error:
-        text = f"{error.filename or target}: {reason(error)}"
-        advice = permission_advice(error)
-        raise BackupError(f"{text}. {advice}" if advice else text) from error
+        raise BackupError(describe_os_error(error, target)) from error
     raise BackupError(
         f"the directory changed too much during {_MAX_ATTEMPTS} attempts: {last_error}"
     )
+
+
+def describe_os_error(error: OSError, path: str) -> str:
+    """Describe an error, with advice if there is any. ``path`` is for one that names no file."""
+    text = f"{error.filename or path}: {reason(error)}"
+    advice = permission_advice(error)
+    return f"{text}. {advice}" if advice else text
 
 
 def _check_paths(log_dir: str, target: str) -> tuple[str, str]:

@@ -1,10 +1,11 @@
-"""``cursus backup``: copy a log directory from one point in time."""
+"""``cursus backup``: copy a log directory from one point in time, once or as part of a series."""
 
 from __future__ import annotations
 
 import os
 import signal
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
@@ -12,7 +13,7 @@ from typing import Final
 import click
 
 from cursus.backup.copy_files import BackupError, Progress
-from cursus.backup.staging import back_up
+from cursus.backup.staging import Backup, back_up
 from cursus.cli.output import print_message
 from cursus.cli.signals import exit_code
 from cursus.console.display import safe_text
@@ -28,30 +29,114 @@ _EXIT_FILES_LEFT_OUT: Final = 3
 @click.option(
     "-o",
     "--output",
-    required=True,
     metavar="NEW_DIR",
-    help="The directory for the backup. It must not exist yet.",
+    help="The directory for a single backup. It must not exist yet.",
 )
-def backup(log_dir: str, output: str) -> None:
+@click.option(
+    "--series", metavar="FOLDER", help="Add a checked backup to the series in this folder."
+)
+@click.option(
+    "--keep",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Keep only N good backups in the series. Default: $KEEP_BACKUPS, or else all.",
+)
+@click.option(
+    "--config",
+    metavar="FILE",
+    help="The broker's configuration file, for the checks of a series. Default: $CONFIG_PATH.",
+)
+@click.option(
+    "--new-series",
+    is_flag=True,
+    help="Set the old backups aside, and accept the gaps in offsets that exist now.",
+)
+def backup(
+    log_dir: str,
+    output: str | None,
+    series: str | None = None,
+    keep: int | None = None,
+    config: str | None = None,
+    new_series: bool = False,
+) -> None:
     """Back up a log directory, whether its broker is running or not.
 
     The backup is consistent: it has every record that was acknowledged before the command began. It
     also has a list of checksums. Run the command on the broker's machine, as the broker's account
     or as root.
 
+    Use --series every night. It also compares the log directory with the last good backup,
+    validates the new one, and names it by its time and the result. A good backup is deleted only
+    after a newer good one exists. The checks take the broker's retention from --config, from
+    variables such as LOG_RETENTION_HOURS, and from the defaults.
+
     \b
     Examples:
       cursus backup --log-dir /var/lib/cursus -o /var/backups/cursus/monday
       cursus-storage backup validate --log-dir /var/backups/cursus/monday
+      cursus backup --log-dir /var/lib/cursus --series /backups --keep 14
 
     To restore the backup, use `cursus replace`.
 
-    The exit code is 1 if no backup was made, and 3 if a link or a special file was left out.
+    The exit code is 1 if no backup was made, and 3 if a link or a special file was left out. With
+    --series, it is 0 for a good backup, and 1 for any failure.
     """
+    if series is not None and output is None:
+        _add_to_series(log_dir, series, keep, config, new_series=new_series)
+    elif series is not None or output is None:
+        raise click.UsageError("Pass either -o/--output for a single backup, or --series.")
+    elif keep is not None or config is not None or new_series:
+        raise click.UsageError("--keep, --config and --new-series need --series.")
+    else:
+        _make_single_backup(log_dir, output)
+
+
+def _add_to_series(
+    log_dir: str, folder: str, keep: int | None, config: str | None, *, new_series: bool
+) -> None:
+    from cursus.backup.series.request import Request
+    from cursus.backup.series.run import run_series
+    from cursus.backup.series.status import RunResult
+
+    # An unset variable in a script must not select the current directory, or default settings.
+    for option, value in (("--log-dir", log_dir), ("--series", folder), ("--config", config)):
+        if value is not None and not value.strip():
+            raise click.UsageError(f"The value of {option} is empty.")
+    config = config or os.environ.get("CONFIG_PATH")
+    request = Request(
+        _make_absolute(log_dir),
+        _make_absolute(folder),
+        keep,
+        _make_absolute(os.path.expanduser(config)) if config else None,
+        new_series,
+        os.environ,
+    )
+    try:
+        with _exit_on_signals():
+            result = run_series(request, _print_line, now=int(time.time()), make_backup=_copy)
+    except (KeyboardInterrupt, SystemExit):
+        with suppress(OSError):  # after SIGHUP, the terminal is gone
+            print_message("interrupted: run the same command again")
+        raise
+    if result is not RunResult.GOOD:
+        sys.exit(_EXIT_FAILED)
+
+
+def _make_absolute(path: str) -> str:
+    # ``abspath`` would remove "link/..", which changes the meaning.
+    return os.path.realpath(path) if os.pardir in path.split(os.sep) else os.path.abspath(path)
+
+
+def _print_line(line: str) -> None:
+    with suppress(OSError):  # a run must come to its end even if `kubectl exec` has disconnected
+        click.echo(safe_text(line))
+
+
+def _make_single_backup(log_dir: str, output: str) -> None:
     existed = os.path.lexists(output)
     try:
-        with _exit_on_signals(), _progress_bar() as progress:
-            result = back_up(log_dir, output, progress)
+        with _exit_on_signals():
+            result = _copy(log_dir, output)
     except BackupError as error:
         print_message(f"error: no backup was made: {error}")
         sys.exit(_EXIT_FAILED)
@@ -65,10 +150,6 @@ def backup(log_dir: str, output: str) -> None:
                     "interrupted: no backup was made, and no data was changed. Run it again"
                 )
         raise
-    for path in result.left_out:
-        print_message(f"warning: {path} was left out, because it is a link or a special file")
-    for warning in result.warnings:
-        print_message(f"warning: {warning}")
     broker = "a running" if result.running else "a stopped"
     click.echo(
         safe_text(
@@ -78,6 +159,17 @@ def backup(log_dir: str, output: str) -> None:
     click.echo(safe_text(_validation_hint(result.path)))
     if result.left_out:
         sys.exit(_EXIT_FILES_LEFT_OUT)
+
+
+def _copy(log_dir: str, target: str) -> Backup:
+    """Make a backup, and print its progress and its warnings."""
+    with _progress_bar() as progress:
+        result = back_up(log_dir, target, progress)
+    for path in result.left_out:
+        print_message(f"warning: {path} was left out, because it is a link or a special file")
+    for warning in result.warnings:
+        print_message(f"warning: {warning}")
+    return result
 
 
 def _validation_hint(path: str) -> str:

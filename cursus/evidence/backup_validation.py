@@ -17,6 +17,7 @@ Source: docs/spec/manifest.md, section 8.8; docs/spec/README.md, decision 18.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from typing import Final
 
 from cursus import layout
 from cursus.evidence.inventory import Inventory, ScanSegment, Topic, take_inventory
@@ -30,6 +31,10 @@ from cursus.replay.interfaces import Evidence, SegmentRef, SegmentScan, Visit
 from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.plan import Plan
 from cursus.replay.verdict_text import HEADLINES, format_location
+
+#: What the inventory reports for a gap, the second until a record follows the gap. If there is
+#: another cause, the plan reports it too.
+_GAP_PROBLEMS: Final = frozenset({"segment_offsets_gap", "hwm_checkpoint_ahead_of_log"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,12 +65,18 @@ class BackupReport:
         return self.problem is None
 
 
-def validate_backup(evidence: Evidence, plan: Plan | None = None) -> BackupReport:
+def validate_backup(
+    evidence: Evidence, plan: Plan | None = None, *, ignore_gaps: bool = False
+) -> BackupReport:
     """Check a backup. Raises ``InventoryError`` if the inventory cannot be taken.
 
     If the caller passes the startup ``plan`` of the backup, undamaged segments are not read again.
+    ``ignore_gaps`` is for a plan from ``offset_gaps.separate_gaps``.
     """
     inventory = take_inventory(evidence, _reuse_scans(plan, evidence) if plan else None)
+    if ignore_gaps:
+        others = (item for item in inventory.problems if item.code not in _GAP_PROBLEMS)
+        inventory = replace(inventory, problems=tuple(others))
     journal = _check_journal(evidence)
     mismatches = (
         item for item in evidence.walk_findings if item.code == "backup_checksum_mismatch"

@@ -120,6 +120,8 @@ class Problem:
 
     path: str
     message: str
+    #: The key in :data:`PROBLEM_TEXTS`, if it is known.
+    code: str = field(default="", compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,7 +266,7 @@ class _Collector:
         self, path: str, code: str, variant: int = _GENERAL_TEXT, **values: object
     ) -> None:
         """Record a problem. ``variant`` selects one of the code's :data:`PROBLEM_TEXTS`."""
-        self._problems[Problem(path, PROBLEM_TEXTS[code][variant].format(**values))] += 1
+        self._problems[Problem(path, PROBLEM_TEXTS[code][variant].format(**values), code)] += 1
 
     def list_problems(self) -> tuple[Problem, ...]:
         ordered = sorted(

@@ -78,8 +78,10 @@ def check_host(
     except OSError:
         return
     if disk.f_flag & os.ST_RDONLY:
-        text = "The file system is read-only. If a broker is to run here, mount it for writing."
-        yield Offer("permissions", text, command=None)
+        # A broker that runs here has a mount of its own, as it does beside a sandboxed service.
+        if not plan.in_use:
+            text = "The file system is read-only. If a broker is to run here, mount it for writing."
+            yield Offer("permissions", text, command=None)
         return
     if shortage := _find_shortage(disk, space, space.reserve(settings)):
         yield _offer_free_space(root, shortage, space, evidence, plan, settings)

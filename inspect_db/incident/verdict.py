@@ -126,39 +126,59 @@ def check_and_assess(
     with open_and_check(source.require_whole_directory(), config, as_of) as (evidence, plan):
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
-        assessment, offers, behind_backup, scrub = _assess_safely(
-            evidence, plan, config, settings or {}, fill_from, config_file
+        return assess_plan(
+            evidence,
+            plan,
+            config,
+            settings=settings or {},
+            fill_from=fill_from,
+            config_file=config_file,
         )
-        # Warn of groups that retention has overtaken, unless other advice covers lost records.
-        if not (assessment.impact or offers):
-            offers = tuple(
-                retention.warn_of_overtaken_groups(
-                    plan, has_config=bool(config_file), has_backups=bool(fill_from)
-                )
+
+
+def assess_plan(
+    evidence: LogDirectory,
+    plan: Plan,
+    config: StartupConfig | None,
+    *,
+    settings: Mapping[str, Any],
+    fill_from: Sequence[str],
+    config_file: str | None = None,
+) -> Judgement:
+    """Add the assessment, the scrub and the offers to the result of a startup check."""
+    assessment, offers, behind_backup, scrub = _assess_safely(
+        evidence, plan, config, settings, fill_from, config_file
+    )
+    # Warn of groups that retention has overtaken, unless other advice covers lost records.
+    if not (assessment.impact or offers):
+        offers = tuple(
+            retention.warn_of_overtaken_groups(
+                plan, has_config=bool(config_file), has_backups=bool(fill_from)
             )
-        # Files that were unpacked from an archive say nothing about the broker's machine.
-        if not evidence.location.is_copy:
-            host_offers = list(host_checks.check_host(evidence, plan, settings or {}, config_file))
-            # If wrong permissions hid files, the conclusions above are void.
-            if denial := host_checks.explain_denial(plan, assessment, host_offers):
-                assessment = denial
-                offers = ()
-                behind_backup = False
-            # A segment is overdue if retention will delete it soon after the broker starts.
-            offers = (
-                *host_offers,
-                *offers,
-                *retention.warn_of_overdue_segments(evidence, plan, settings or {}),
-            )
-        judgement = replace(
-            Judgement.of(plan),
-            assessment=assessment,
-            offers=offers,
-            behind_copy=behind_backup,
-            scrub=scrub,
-            plain_topics=_find_plain_topics(plan, assessment),
         )
-        return _drop_requests_for_backups(judgement, assessment) if fill_from else judgement
+    # Files that were unpacked from an archive say nothing about the broker's machine.
+    if not evidence.location.is_copy:
+        host_offers = list(host_checks.check_host(evidence, plan, settings, config_file))
+        # If wrong permissions hid files, the conclusions above are void.
+        if denial := host_checks.explain_denial(plan, assessment, host_offers):
+            assessment = denial
+            offers = ()
+            behind_backup = False
+        # A segment is overdue if retention will delete it soon after the broker starts.
+        offers = (
+            *host_offers,
+            *offers,
+            *retention.warn_of_overdue_segments(evidence, plan, settings),
+        )
+    judgement = replace(
+        Judgement.of(plan),
+        assessment=assessment,
+        offers=offers,
+        behind_copy=behind_backup,
+        scrub=scrub,
+        plain_topics=_find_plain_topics(plan, assessment),
+    )
+    return _drop_requests_for_backups(judgement, assessment) if fill_from else judgement
 
 
 def _find_plain_topics(plan: Plan, assessment: Assessment) -> frozenset[str]:

@@ -174,7 +174,8 @@ def add_gap_warning(steps: Sequence[Step], topics: Sequence[str]) -> list[Step]:
     return _add_before_start(
         steps,
         f"Decide whether to keep the gap in {format_names(topics)}. While it remains, new backups "
-        f"fail their validation, and the nightly check fails too. {RECOVERY_REMOVES_GAP}",
+        "fail their validation, and nightly ones need `--new-series` once. "
+        f"Retention never removes it from an event topic or a compacted one. {RECOVERY_REMOVES_GAP}",
     )
 
 

@@ -211,6 +211,7 @@ REPLAY_ORDER = (
         "cross_checks",
         "suspects",
         "verdict_text",
+        "offset_gaps",
         "record_counts",
         "unsynced_tail",
     },

@@ -1,0 +1,148 @@
+"""Run the checks of a series: the verdict on the log directory, and the validation of a backup.
+
+The verdict comes from the inspector, which ``cursus`` does not import. It runs as a child process
+of the same installation (``inspect_db.incident.series_check``), and returns the verdict's JSON.
+Both checks list gaps in offsets separately, because only ``decisions`` knows which are accepted.
+
+``settings`` are the broker's, and include ``log_dir``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from cursus.backup.series.decisions import Check, Outcome, Restorable
+from cursus.evidence import confirm
+from cursus.evidence.backup_validation import validate_backup
+from cursus.evidence.directory import LogDirectoryError
+from cursus.evidence.inventory import InventoryError
+from cursus.findings import FormatError
+from cursus.host.processes import start_child
+from cursus.replay.losses import find_signs_of_loss
+from cursus.replay.offset_gaps import OffsetGap, separate_gaps
+from cursus.storage.errors import reason
+
+Document = Mapping[str, Any]
+
+
+def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) -> Check:
+    """Check the log directory as ``verdict --strict`` does, and compare it with ``backups``."""
+    document = request_verdict(settings, list(map(str, backups)), apart_from_gaps=True)
+    if "error" in document:
+        text = f"The log directory could not be checked: {document['error']}"
+        return Check(Outcome.NO_RESULT, (text,))
+    outcome = Outcome.PASSED
+    if document["verdict"] == "undetermined":
+        outcome = Outcome.NO_RESULT
+    elif document["verdict"] == "refuses" or document["data_may_be_missing"]:
+        outcome = Outcome.DAMAGE
+    offers = document["offers"]
+    return Check(
+        outcome,
+        reasons=() if outcome is Outcome.PASSED else tuple(_list_reasons(document)),
+        gaps=msgspec.convert(document["offset_gaps"], tuple[OffsetGap, ...]),
+        changed=_count_changes(document),
+        lacks_records=outcome is Outcome.DAMAGE and _lacks_records(document),
+        compared=max((item["compared"] for item in document["comparisons"]), default=0),
+        removed_topics=tuple(
+            sorted({it["topic"] for it in offers if it["kind"] in {"absent", "truncated"}})
+        ),
+    )
+
+
+def validate(backup: Path) -> Check:
+    """Check a backup as ``cursus-storage backup validate`` does."""
+    try:
+        with confirm.open_and_check(str(backup)) as (evidence, whole_plan):
+            plan, gaps = separate_gaps(whole_plan)
+            problem = validate_backup(evidence, plan, ignore_gaps=bool(gaps)).problem
+    except (InventoryError, FormatError) as error:
+        return Check(Outcome.DAMAGE, (f"The new backup is not valid: {error}",))
+    except (LogDirectoryError, OSError) as error:
+        return Check(Outcome.NO_RESULT, (f"The new backup could not be validated: {error}",))
+    if problem is None:
+        return Check(Outcome.PASSED, gaps=tuple(gaps))
+    _, message = problem
+    text = f"The new backup is not valid: {message}"
+    if plan.verdict == "starts_with_repairs" and not find_signs_of_loss(plan.findings):
+        text += ". This is left from a crash, so start the broker"
+        return Check(Outcome.NO_RESULT, (text,), tuple(gaps))
+    return Check(Outcome.DAMAGE, (text,), tuple(gaps))
+
+
+def count_restorable(settings: Mapping[str, Any], backups: Sequence[Path]) -> Restorable | None:
+    """Count what a recovery with ``backups`` could bring back. ``None`` means unknown."""
+    document = request_verdict(settings, list(map(str, backups)), apart_from_gaps=False)
+    if "error" in document or document["verdict"] == "undetermined":
+        return None
+    offers = document["offers"]
+    if any(item["kind"] == "unknown" for item in offers):
+        return None
+    recoverable = (row for row in document["impact"] if row["measure"] == "recoverable")
+    return Restorable(
+        records=sum(row["records"] or 0 for row in recoverable),
+        changed=_count_changes(document),
+        has_more=document["behind_backup"]
+        or any(not it["restored"] for it in document["lost_keys"]),
+        has_removed=any(item["copy"] for item in offers),
+    )
+
+
+def request_verdict(
+    settings: Mapping[str, Any], fill_from: Sequence[str], *, apart_from_gaps: bool
+) -> Document:
+    """Get the verdict's JSON from the inspector. If there is none, the key ``error`` says why."""
+    try:
+        child = start_child("inspect_db.incident.series_check", "main")
+    except OSError as error:
+        return {"error": f"no process can start: {reason(error)}"}
+    try:
+        child.send(
+            {"settings": settings, "fill_from": fill_from, "apart_from_gaps": apart_from_gaps}
+        )
+        return dict(child.receive())
+    except EOFError as error:
+        return {"error": f"the inspector {error}"}
+    finally:
+        child.end()
+
+
+def _count_changes(document: Document) -> int:
+    """Count the records and snapshots that differ. Several backups can show the same one."""
+    differences = (*document["differences"], *document["snapshot_differences"])
+    return len({(item["path"], item["position"]) for item in differences})
+
+
+def _lacks_records(document: Document) -> bool:
+    """Is the damage more than changed records and snapshots?"""
+    return bool(
+        not _count_changes(document)
+        or document["verdict"] in {"refuses", "starts_with_damage"}
+        or document["behind_backup"]
+        or document["lost_keys"]
+        or any(item["kind"] not in {"damaged_bytes", "crash"} for item in document["incidents"])
+    )
+
+
+def _list_reasons(document: Document) -> Iterator[str]:
+    """Yield why the check has not passed. The incidents omit what a recovery does not repair."""
+    yield from (item["text"] for item in document["incidents"])
+    for item in document["differences"]:
+        if not item["replaced"]:
+            yield (
+                f"The record at offset {item['offset']} of {item['topic']}/{item['partition']} "
+                f"differs from {item['copy']}. Either can be wrong, because {item['reason']}"
+            )
+    for item in document["lost_keys"]:
+        if not item["restored"]:
+            yield f"{item['topic']}/{item['partition']} lacks values that {item['copy']} has"
+    for item in document["offers"] if document["behind_backup"] else ():
+        if item["copy"]:
+            topic = f' of "{item["topic"]}"' if item["topic"] else ""
+            yield f"{item['copy']} has data{topic} that the log directory may lack"
+        elif item["kind"] == "unknown":
+            yield item["text"]

@@ -1,0 +1,132 @@
+"""The rules of a series, as pure functions: what to compare, how to grade, and what to delete.
+
+``earlier`` are always the members of the series without the new backup, from the oldest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from enum import Enum, auto
+from typing import NamedTuple
+
+from cursus.backup.series.names import Grade, Member
+from cursus.replay.offset_gaps import OffsetGap
+
+
+class Outcome(Enum):
+    """The result of one check, apart from gaps in offsets."""
+
+    PASSED = auto()
+    NO_RESULT = auto()
+    DAMAGE = auto()
+
+
+class Check(NamedTuple):
+    """What the copy, the verdict or the validation has shown. ``reasons`` are only for people."""
+
+    outcome: Outcome
+    reasons: tuple[str, ...] = ()
+    gaps: tuple[OffsetGap, ...] = ()
+    #: The number of records and snapshots that differ from the last good backup.
+    changed: int = 0
+    lacks_records: bool = False
+    #: The number of records that were compared with the last good backup.
+    compared: int = 0
+    #: The topics that were deleted or truncated since then.
+    removed_topics: tuple[str, ...] = ()
+
+
+class Restorable(NamedTuple):
+    """What some backups have, and the log directory does not."""
+
+    #: The records that a recovery brings back. Some may come from the transaction journal.
+    records: int = 0
+    #: The records and snapshots that differ.
+    changed: int = 0
+    #: Whether they have more, which a recovery does not use and nothing explains.
+    has_more: bool = False
+    #: Whether they have data that may be gone on purpose, such as a deleted topic.
+    has_removed: bool = False
+
+
+def choose_time(earlier: Sequence[Member], now: int) -> int:
+    """Return the time for the name of a new backup, which no other member has."""
+    taken = {item.time for item in earlier}
+    while now in taken:
+        now += 1
+    return now
+
+
+def choose_references(earlier: Sequence[Member], last_good: str | None, now: int) -> list[Member]:
+    """Return the good backups with which to compare: the last one, and rarely a second.
+
+    ``last_good`` is from the record of the last run. If the dates name another backup, the clock
+    has jumped or the record is outdated. Either backup can then be the newer one.
+    """
+    good = _select(earlier, Grade.GOOD)
+    by_record = [item for item in good if item.name == last_good] or good[-1:]
+    by_date = [item for item in good if item.time <= now][-1:]
+    return list(dict.fromkeys([*by_record, *by_date]))
+
+
+def collect_gaps(checks: Sequence[Check], accepted: Collection[OffsetGap] = ()) -> list[OffsetGap]:
+    """Return the gaps that the checks have found, without those inside an accepted gap."""
+    found = {gap for check in checks for gap in check.gaps}
+    return sorted(gap for gap in found if not any(item.contains(gap) for item in accepted))
+
+
+def grade_backup(
+    checks: Sequence[Check], accepted: Collection[OffsetGap], earlier: Sequence[Member]
+) -> Grade:
+    """Grade the new backup.
+
+    One suspect backup makes all later ones suspect. Otherwise retention would remove the damaged
+    records, the checks would pass again, and the only backup with the right ones would be deleted.
+    """
+    outcomes = {check.outcome for check in checks}
+    follows_damage = any(item.grade is Grade.SUSPECT for item in earlier)
+    if Outcome.DAMAGE in outcomes or collect_gaps(checks, accepted) or follows_damage:
+        return Grade.SUSPECT
+    return Grade.GOOD if outcomes == {Outcome.PASSED} else Grade.UNCHECKED
+
+
+def choose_deletions(
+    earlier: Sequence[Member], new: Member, keep: int, references: Sequence[Member] = ()
+) -> list[Member]:
+    """Return the backups to delete, so that ``keep`` of the new one's grade remain, including it.
+
+    So only a good backup ever displaces a good one. It also displaces the unchecked backups that
+    are older than all good ones that stay. The oldest suspect backup stays if there is room,
+    because it is the closest to the time before the damage.
+    """
+    peers = _select(earlier, new.grade)
+    preferred = peers[:1] if new.grade is Grade.SUSPECT else references[:1]
+
+    def rank(item: Member) -> tuple[bool, bool, int]:
+        # Backups that a wrong clock has dated in the future must not take the places for ever.
+        return item in preferred, item.time < new.time, item.time
+
+    ranked = sorted(peers, key=rank, reverse=True)
+    kept, surplus = [new, *ranked[: keep - 1]], ranked[keep - 1 :]
+    if new.grade is Grade.GOOD and len(kept) == keep:
+        oldest_time = min(item.time for item in kept)
+        surplus += (item for item in _select(earlier, Grade.UNCHECKED) if item.time < oldest_time)
+    return sorted(surplus)
+
+
+def restores_more(old: Restorable | None, new: Restorable | None) -> bool:
+    """May an old suspect backup restore something that the new one cannot? ``None`` is unknown."""
+    if old is None or new is None:
+        return True
+    return old.records > new.records or old.changed > new.changed or old.has_more > new.has_more
+
+
+def choose_sources(earlier: Sequence[Member], references: Sequence[Member]) -> list[Member]:
+    """Return the backups that can have missing records: the last good one, and all others since."""
+    since = min((item.time for item in references), default=0)
+    unchecked = [item for item in _select(earlier, Grade.UNCHECKED) if item.time > since]
+    return [*references, *sorted([*unchecked, *_select(earlier, Grade.SUSPECT)])]
+
+
+def _select(members: Sequence[Member], grade: Grade) -> list[Member]:
+    return [item for item in members if item.grade is grade and not item.is_foreign]

@@ -1,0 +1,197 @@
+"""Change the folder of a series, so that a kill or a power cut at any step loses no backup.
+
+Beside the backups, the folder has::
+
+    last-run.json              the result of the last run; see ``status``
+    series.json                the accepted gaps, and a change of series that is still unfinished
+    broker-settings.yaml       the settings for the printed commands, unless a file has them all
+    being-deleted/             a backup while it is deleted, so that no half passes for a backup
+    series-2030-01-31T030000Z/ the backups of an earlier series, which are never deleted
+
+All methods can raise ``OSError``.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, Literal
+
+import msgspec
+
+from cursus.backup import trees
+from cursus.backup.copy_files import BackupError
+from cursus.backup.series.names import Grade, Member, format_time, parse_name
+from cursus.backup.series.status import RECORD_NAME, RunRecord
+from cursus.host.access import Account
+from cursus.host.attributes import Attributes
+from cursus.replay.offset_gaps import OffsetGap
+from cursus.storage.disk.durable import Durable, discard
+
+BEING_DELETED: Final = "being-deleted"
+STATE_NAME: Final = "series.json"
+SETTINGS_NAME: Final = "broker-settings.yaml"
+_OLD_SERIES_PREFIX: Final = "series-"
+_MAX_STATE_BYTES: Final = 1 << 26
+#: The files have no secret, and the broker must read the record even if root owns the folder.
+_FILE_MODE: Final = 0o644
+
+
+class _Change(msgspec.Struct, frozen=True):
+    """The names of the first backup of a new series, and of the backups to set aside."""
+
+    first: str
+    old: tuple[str, ...]
+
+    def __post_init__(self) -> None:
+        if not all(map(parse_name, (self.first, *self.old))):
+            raise ValueError("a name is not that of a backup")
+
+
+class _State(msgspec.Struct, frozen=True, omit_defaults=True):
+    version: Literal[1]
+    accepted_gaps: tuple[OffsetGap, ...]
+    unfinished: _Change | None = None
+
+
+class SeriesFolder:
+    """The folder of a series. If root runs the command, ``owner`` gets what it creates."""
+
+    def __init__(self, path: Path, disk: Durable, owner: Account | None) -> None:
+        self.path, self._disk = path, disk
+        self._attributes = Attributes[str](disk, owner)
+
+    def locate(self, members: Sequence[Member]) -> list[Path]:
+        """Return the paths of backups."""
+        return [self.path / item.name for item in members]
+
+    def name_backup(self, unchecked: Member, grade: Grade) -> Member:
+        """Durably give a backup the name for its grade."""
+        graded = unchecked._replace(grade=grade)
+        if graded != unchecked:
+            self._disk.rename(str(self.path / unchecked.name), str(self.path / graded.name))
+            self._sync()
+        return graded
+
+    def delete_backup(self, member: Member) -> None:
+        """Delete a backup. Its name is durably gone before its first file is."""
+        self.finish_deletion()
+        self._disk.rename(str(self.path / member.name), str(self.path / BEING_DELETED))
+        self.finish_deletion()
+
+    def finish_deletion(self) -> None:
+        """Remove what is left of a deleted backup, but nothing on another file system."""
+        path = str(self.path / BEING_DELETED)
+        if not os.path.lexists(path):
+            return
+        self._sync()
+        for directory, _, _ in () if os.path.islink(path) else os.walk(path):
+            if os.path.ismount(directory):
+                raise OSError(errno.EBUSY, "another file system is mounted here", directory)
+        trees.discard(self._disk, path)
+
+    def write_record(self, record: RunRecord) -> None:
+        """Record a run. If that fails, empty the record, which needs no space and says so."""
+        try:
+            self._write_json(RECORD_NAME, record)
+        except OSError:
+            path = str(self.path / RECORD_NAME)
+            open_file = self._disk.open if os.path.lexists(path) else self._disk.create
+            with suppress(OSError), open_file(path) as file:
+                file.truncate(0)
+                self._attributes.set_owner(path)
+            raise
+
+    def write_settings(self, settings: Mapping[str, Any]) -> Path:
+        """Save the broker's settings as a configuration file, and return its path."""
+        lines = [
+            "# The broker's settings without its users, for the commands that `cursus backup`",
+            "# has printed. No broker reads this file.",
+            *(f"{key}: {json.dumps(value)}" for key, value in sorted(settings.items())),
+        ]
+        self._write(SETTINGS_NAME, "".join(f"{line}\n" for line in lines).encode())
+        return self.path / SETTINGS_NAME
+
+    # -- the accepted gaps, and a new series ---------------------------------------------
+
+    def read_accepted_gaps(self) -> tuple[OffsetGap, ...]:
+        """Return the accepted gaps. Raises :class:`BackupError` if their file is damaged."""
+        return self._read_state().accepted_gaps
+
+    def write_accepted_gaps(self, gaps: Sequence[OffsetGap]) -> None:
+        """Replace the accepted gaps."""
+        self._write_json(STATE_NAME, _State(1, tuple(gaps)))
+
+    def locate_old_series(self, first: Member) -> Path:
+        """Return where the old backups go when a series begins with ``first``."""
+        return self.path / f"{_OLD_SERIES_PREFIX}{format_time(first.time)}"
+
+    def list_old_series(self) -> dict[str, Member]:
+        """Map the name of each earlier series to the backup that began the next one."""
+        return {
+            name: first
+            for name in sorted(os.listdir(self.path))
+            if name.startswith(_OLD_SERIES_PREFIX)
+            and (first := parse_name(name.removeprefix(_OLD_SERIES_PREFIX)))
+        }
+
+    def begin_series(self, first: Member, old: Sequence[Member], gaps: Sequence[OffsetGap]) -> None:
+        """Accept ``gaps``, set the ``old`` backups aside, and name the unchecked ``first`` good.
+
+        One atomic write decides all this, and any later run finishes it. So no run sees a mixture
+        of two series, in which it would delete old backups or compare with none.
+        """
+        change = _Change(first.name, tuple(item.name for item in old))
+        self._write_json(STATE_NAME, _State(1, tuple(gaps), change))
+        self.finish_change()
+
+    def finish_change(self) -> Path | None:
+        """Finish :meth:`begin_series` if necessary, and then return where the old backups are."""
+        state = self._read_state()
+        if not state.unfinished or not (first := parse_name(state.unfinished.first)):
+            return None
+        self._sync()  # a killed run may not have made its decision durable
+        if os.path.lexists(self.path / first.name):
+            self.name_backup(first, Grade.GOOD)
+        target = self.locate_old_series(first)
+        if state.unfinished.old:
+            trees.make_folders(self._disk, str(self.path), [target.name], self._attributes)
+            for name in state.unfinished.old:
+                if os.path.lexists(self.path / name):
+                    self._disk.rename(str(self.path / name), str(target / name))
+            self._sync(target.name)
+        self.write_accepted_gaps(state.accepted_gaps)
+        return target if state.unfinished.old else None
+
+    def _read_state(self) -> _State:
+        path = str(self.path / STATE_NAME)
+        try:
+            with self._disk.open_read(path) as file:
+                data = file.pread(min(file.size, _MAX_STATE_BYTES), 0)
+            return msgspec.json.decode(data, type=_State)
+        except FileNotFoundError:
+            return _State(1, ())
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            raise BackupError(f"{path} is damaged ({error})") from None
+
+    def _write_json(self, name: str, document: msgspec.Struct) -> None:
+        self._write(name, msgspec.json.format(msgspec.json.encode(document)) + b"\n")
+
+    def _write(self, name: str, content: bytes) -> None:
+        """Replace a file atomically. It has its owner before it gets its name."""
+        temporary = str(self.path / f".{name}.tmp")
+        discard(self._disk, temporary)
+        with self._disk.create(temporary) as file:
+            self._attributes.set_mode(temporary, _FILE_MODE)
+            self._attributes.set_owner(temporary)
+            file.append(content)
+            file.fsync()
+        self._disk.rename(temporary, str(self.path / name))
+        self._sync()
+
+    def _sync(self, *subdirectories: str) -> None:
+        trees.sync_folders(self._disk, str(self.path), subdirectories)

@@ -1,0 +1,173 @@
+"""Format what a run of a series prints. Each line is one entry in the log of a service."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from cursus.backup.series.decisions import Check, Restorable
+from cursus.backup.series.names import Grade, Member
+from cursus.backup.series.request import Request
+from cursus.console.name_lists import format_names
+from cursus.console.shell import quote
+from cursus.console.terminal import format_quantity, format_range
+from cursus.replay.offset_gaps import OffsetGap
+
+_MAX_REASONS: Final = 10
+_TRY_AGAIN: Final = "Remove the cause, and run the backup again."
+
+
+class Commands(NamedTuple):
+    """Two verdicts: with all backups that can have missing records, and with the last good one.
+
+    Backups from before and after a change disagree, so a recovery with both would choose neither.
+    """
+
+    for_missing: str
+    for_changed: str
+
+    def select(self, *, lacks_records: bool, has_changes: bool) -> Iterator[str]:
+        """Yield the commands that apply."""
+        if lacks_records and has_changes and self.for_missing != self.for_changed:
+            yield f"For the missing records, run: {self.for_missing}"
+            yield f"For the changed records, run: {self.for_changed}"
+            yield (
+                "Read both results before you recover. To repair both at once, follow the first, "
+                "but omit the backups that were made after the change."
+            )
+        else:
+            command = self.for_changed if has_changes else self.for_missing
+            yield f"Check the log directory with: {command}"
+
+
+def format_verdict_command(log_dir: str, config: str | None, backups: Sequence[Path]) -> str:
+    """Return the command that prints the recovery steps."""
+    options = [f"--config {quote(config)}"] if config else []
+    options += (f"--fill-from {quote(str(path))}" for path in backups)
+    return " ".join(["inspect-db verdict", quote(log_dir), "--strict", *options])
+
+
+def format_success(
+    new: Member, checks: Sequence[Check], references: Sequence[Member], gaps: Sequence[OffsetGap]
+) -> Iterator[str]:
+    """Yield the lines for a good backup."""
+    yield f"OK: the backup {new.name} is good."
+    if references:
+        records = format_quantity(sum(check.compared for check in checks), "record")
+        names = " and ".join(item.name for item in references)
+        yield f"Compared {records} with {names}, and none differs."
+    else:
+        yield "The series has no earlier good backup to compare with."
+    if gaps:
+        topics = format_names(sorted({gap.topic for gap in gaps}))
+        yield f"The backup has {format_quantity(len(gaps), 'accepted gap')}, in {topics}."
+    if removed := [topic for check in checks for topic in check.removed_topics]:
+        yield f"Deleted or truncated since the last good backup: {format_names(removed)}."
+
+
+def format_failure(
+    new: Member, checks: Sequence[Check], new_gaps: Sequence[OffsetGap], earlier: Sequence[Member]
+) -> Iterator[str]:
+    """Yield the result and the reasons for a backup that is not good."""
+    reasons = list(_format_reasons(checks, new_gaps))
+    if new.grade is Grade.UNCHECKED:
+        yield f"FAILED: the backup {new.name} did not pass its checks, but no damage was found."
+        yield from (*reasons, _TRY_AGAIN)
+        return
+    yield f"FAILED: the backup {new.name} may contain damage, so no good backup is deleted."
+    yield from reasons
+    if oldest := next((item for item in earlier if item.grade is Grade.SUSPECT), None):
+        if not reasons:
+            yield "The checks find no damage now, but an earlier run did. See its log."
+        yield f"The oldest suspect backup is {oldest.name}."
+
+
+def format_way_to_new_series(request: Request) -> Iterator[str]:
+    """Say how the failures end."""
+    if request.new_series:
+        yield "A new series accepts only gaps in offsets. Follow those steps, and then try again."
+    else:
+        command = request.format_new_series_command()
+        yield f"Every run fails until you have followed those steps, and then run: {command}"
+
+
+def format_refused_series(new: Member, checks: Sequence[Check]) -> Iterator[str]:
+    """Yield why no new series was begun."""
+    yield f"FAILED: no new series was begun, because the backup {new.name} is not good."
+    yield from _format_reasons(checks, ())
+    if new.grade is Grade.UNCHECKED:
+        yield _TRY_AGAIN
+
+
+def format_restorable(found: Restorable | None, commands: Commands) -> Iterator[str]:
+    """Yield what the backups of the old series could still restore, and the command for that."""
+    if found == Restorable():
+        yield "A recovery with the old backups would bring back no record."
+        return
+    if found is None:
+        yield "The old backups could not be compared, so they may have records that are missing."
+        found = Restorable()
+    if found.records:
+        records = format_quantity(found.records, "record")
+        yield f"A recovery with the old backups could still restore {records}."
+    if found.changed:
+        changed = format_quantity(found.changed, "record or snapshot", "records or snapshots")
+        yield (
+            f"The old backups have another version of {changed}. "
+            "The new series takes the log directory's version for the right one."
+        )
+    if found.has_more or found.has_removed:
+        yield (
+            "The old backups have data that a recovery would not use, for example from before an "
+            "earlier recovery, or of a deleted topic."
+        )
+    lacks_records = bool(found.records or found.has_more)
+    yield from commands.select(lacks_records=lacks_records, has_changes=bool(found.changed))
+
+
+def format_uncompared(old_series: Sequence[str]) -> Iterator[str]:
+    """Name the earlier series, because they may restore more than the last one."""
+    if old_series:
+        yield f"The backups in {format_names(old_series[::-1])} were not compared."
+
+
+def format_new_series(
+    first: Member, gaps: Sequence[OffsetGap], moved: int, old_series: Path
+) -> Iterator[str]:
+    """Yield the result of a new series."""
+    yield f"OK: the backup {first.name} is good, and begins a new series."
+    yield from (f"Accepted: {_describe_gap(gap)}." for gap in gaps)
+    if moved:
+        backups = format_quantity(moved, "old backup")
+        yield f"Moved {backups} to {old_series}. No run deletes that directory."
+
+
+def format_finished_change(old_series: Path) -> str:
+    """Say that this run has finished the work of an interrupted one."""
+    return f"Finished an interrupted --new-series. The backups before it are in {old_series}."
+
+
+def format_waiting(seconds: int) -> str:
+    """Say why nothing happens."""
+    return f"The broker accepts no backup, and may be starting. Waiting up to {seconds} seconds."
+
+
+def format_error(cause: str, backup: Member | None) -> str:
+    """Say why a run has not come to its end, and whether it has made its ``backup``."""
+    if backup is None:
+        return f"FAILED: no backup was made, and none was deleted: {cause}"
+    return f"FAILED: the run has made the backup {backup.name}, but could not finish: {cause}"
+
+
+def _format_reasons(checks: Sequence[Check], gaps: Sequence[OffsetGap]) -> Iterator[str]:
+    reasons = [*map(_describe_gap, gaps), *(text for check in checks for text in check.reasons)]
+    reasons = list(dict.fromkeys(reasons))
+    yield from (f"- {text.removesuffix('.')}." for text in reasons[:_MAX_REASONS])
+    if more := len(reasons[_MAX_REASONS:]):
+        yield f"… and {more:,} more."
+
+
+def _describe_gap(gap: OffsetGap) -> str:
+    offsets = format_range("offset", gap.first_offset, gap.last_offset)
+    return f"{gap.topic}/{gap.partition} has a gap at {offsets}"

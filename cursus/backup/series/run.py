@@ -1,0 +1,281 @@
+"""One run of a series. The order of its steps is what protects the last good backup:
+
+1. Lock the folder, record that a run has begun, and finish what a killed run has left.
+2. Make the backup, as ``.unchecked``. This comes before the comparison, so that no damage can slip
+   in between them.
+3. Compare the log directory with the last good backup, and validate the new one.
+4. Durably give the new backup the name for its grade.
+5. Only then delete older backups, and record the result.
+
+A new series compares with no backup in step 3, and sets the old ones aside instead of step 5.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec import structs
+
+from cursus import layout
+from cursus.backup.copy_files import BackupError
+from cursus.backup.series import checks, decisions, report, status
+from cursus.backup.series.decisions import Check, Outcome
+from cursus.backup.series.folder import BEING_DELETED, SeriesFolder
+from cursus.backup.series.names import Grade, Member, list_members
+from cursus.backup.series.request import Request
+from cursus.backup.series.status import RunResult
+from cursus.backup.sources import BrokerNotReadyError
+from cursus.backup.staging import Backup, back_up, describe_os_error
+from cursus.evidence.fs.identity import is_inside
+from cursus.host.access import find_log_owner
+from cursus.replay.offset_gaps import OffsetGap
+from cursus.settings.table import ConfigError
+from cursus.storage.disk.durable import Durable
+
+#: A timer that makes up for a missed night can run while the broker is still starting.
+_BROKER_WAIT_SECONDS: Final = 120
+#: A broker holds the lock for an instant when it looks for a killed run.
+_LOCK_ATTEMPTS: Final = 5
+_LOCK_PAUSE_SECONDS: Final = 0.05
+
+#: Copies a log directory to a new path.
+MakeBackup = Callable[[str, str], Backup]
+
+
+def run_series(
+    request: Request,
+    print_line: Callable[[str], None],
+    *,
+    now: int,
+    make_backup: MakeBackup = back_up,
+    disk: Durable | None = None,
+) -> RunResult:
+    """Add a backup to a series, and print the result. ``now`` is the Unix time for its name."""
+    path = Path(request.folder)
+    try:
+        with ExitStack() as stack:
+            _check_paths(request.log_dir, path)
+            _lock(path, stack)
+            folder = SeriesFolder(path, disk or Durable(), find_log_owner(request.log_dir))
+            return _Run(request, folder, print_line, make_backup, now).execute()
+    except (BackupError, OSError) as error:
+        print_line(report.format_error(_describe_error(error, path), backup=None))
+        return RunResult.FAILED
+
+
+def _check_paths(log_dir: str, folder: Path) -> None:
+    """Refuse a folder in which a run would change a log directory."""
+    if not folder.is_dir():
+        raise BackupError(f"{folder} is not a directory; create or mount it first")
+    if is_inside(os.path.realpath(folder), log_dir):
+        raise BackupError(f"{folder} is inside the log directory; choose a folder outside it")
+    if os.path.lexists(folder / layout.MANIFEST):
+        raise BackupError(f"{folder} is a log directory or a backup, not a folder for backups")
+    for name in (BEING_DELETED, *(item.name for item in list_members(folder))):
+        path = folder / name
+        if not path.is_symlink() and is_inside(os.path.realpath(log_dir), str(path)):
+            raise BackupError(f"{log_dir} is itself a backup of this series")
+
+
+def _lock(folder: Path, stack: ExitStack) -> None:
+    for _ in range(_LOCK_ATTEMPTS):
+        with suppress(BlockingIOError):
+            stack.enter_context(status.lock_folder(folder))
+            return
+        time.sleep(_LOCK_PAUSE_SECONDS)
+    raise BackupError(f"another run is using {folder}; wait until it has ended")
+
+
+def _describe_error(error: Exception, folder: Path) -> str:
+    return describe_os_error(error, str(folder)) if isinstance(error, OSError) else str(error)
+
+
+class _Run:
+    """The steps of a run that holds the lock of its folder."""
+
+    def __init__(
+        self,
+        request: Request,
+        folder: SeriesFolder,
+        print_line: Callable[[str], None],
+        make_backup: MakeBackup,
+        now: int,
+    ) -> None:
+        self._request, self._folder = request, folder
+        self._print_line, self._make_backup, self._now = print_line, make_backup, now
+        self._record = status.RunRecord()
+        with suppress(OSError):  # the run replaces a record that it cannot read, such as a link
+            self._record = status.read_record(folder.path)
+        #: The new backup, once it exists.
+        self._new: Member | None = None
+        self._earlier: list[Member] = []
+        self._references: list[Member] = []
+        self._checks: list[Check] = []
+        #: The broker's settings, unless they are invalid.
+        self._settings: dict[str, Any] | None = None
+
+    def execute(self) -> RunResult:
+        """Run all steps between the two writes of the record."""
+        with suppress(OSError):  # this frees space, but must not prevent a backup
+            self._folder.finish_deletion()
+        before = RunResult.KILLED if self._record.running else self._record.result
+        self._write_record(started=self._now, running=True, result=before)
+        try:
+            result = RunResult(self._add_backup())
+            self._write_record(running=False, result=result)
+        except (BackupError, ConfigError, OSError) as error:
+            result = RunResult.FAILED
+            with suppress(OSError):
+                self._write_record(running=False, result=result)
+            cause = _describe_error(error, self._folder.path)
+            self._print_line(report.format_error(cause, self._new))
+        return result
+
+    def _add_backup(self) -> Grade:
+        accepted = self._open_series()
+        self._earlier = list_members(self._folder.path)
+        taken = [*self._earlier, *self._folder.list_old_series().values()]
+        new = Member(decisions.choose_time(taken, self._now), Grade.UNCHECKED)
+        last_good = self._record.last_good
+        self._references = decisions.choose_references(self._earlier, last_good, new.time)
+        self._copy_and_check(new)
+        if self._request.new_series:
+            return self._begin_series(new)
+        if accepted is None:  # nothing says which gaps are new, and the run fails anyway
+            accepted = decisions.collect_gaps(self._checks)
+        return self._continue_series(new, accepted)
+
+    def _open_series(self) -> Sequence[OffsetGap] | None:
+        """Finish an interrupted change of series. Return the accepted gaps, if they are known."""
+        try:
+            if old_series := self._folder.finish_change():
+                self._print_line(report.format_finished_change(old_series))
+            return self._folder.read_accepted_gaps()
+        except BackupError as error:
+            if not self._request.new_series:
+                command = self._request.format_new_series_command()
+                reason = f"{error}. Begin a new series with `{command}`"
+                self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
+            return None
+
+    def _copy_and_check(self, new: Member) -> None:
+        path = self._folder.path / new.name
+        if self._copy_when_ready(path).left_out:
+            reason = "The new backup lacks the links or special files that the warnings name"
+            self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
+        self._new = new
+        try:
+            self._settings = self._request.load_settings()
+        except ConfigError as error:
+            reason = f"The broker's settings are invalid: {error}"
+            self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
+        else:
+            references = [] if self._request.new_series else self._folder.locate(self._references)
+            self._checks.append(checks.check_log_directory(self._settings, references))
+        self._checks.append(checks.validate(path))
+
+    def _copy_when_ready(self, path: Path) -> Backup:
+        for second in range(_BROKER_WAIT_SECONDS):
+            with suppress(BrokerNotReadyError):
+                return self._make_backup(self._request.log_dir, str(path))
+            if not second:
+                self._print_line(report.format_waiting(_BROKER_WAIT_SECONDS))
+            time.sleep(1)
+        return self._make_backup(self._request.log_dir, str(path))
+
+    def _continue_series(self, new: Member, accepted: Sequence[OffsetGap]) -> Grade:
+        grade = decisions.grade_backup(self._checks, accepted, self._earlier)
+        self._new = new = self._folder.name_backup(new, grade)
+        new_gaps = decisions.collect_gaps(self._checks, accepted)
+        if grade is Grade.GOOD:
+            self._write_record(last_good=new.name)
+            # A gap that is gone must not excuse a later loss at its offsets, as in a new topic.
+            if (gaps := decisions.collect_gaps(self._checks)) != list(accepted):
+                self._folder.write_accepted_gaps(gaps)
+            self._print(report.format_success(new, self._checks, self._references, gaps))
+        else:
+            self._print(report.format_failure(new, self._checks, new_gaps, self._earlier))
+        try:
+            self._delete_surplus(new)
+        finally:
+            # The advice comes last, because its commands name the backups that remain.
+            if grade is Grade.SUSPECT:
+                self._advise_on_damage(has_new_gaps=bool(new_gaps))
+        return grade
+
+    def _delete_surplus(self, new: Member) -> None:
+        if not (keep := self._request.find_limit()):
+            return
+        surplus = decisions.choose_deletions(self._earlier, new, keep, self._references)
+        # After a second loss, a suspect backup can be the only one that has the records.
+        compares = bool(surplus) and new.grade is Grade.SUSPECT
+        from_new = self._count_restorable([new]) if compares else None
+        for old in surplus:
+            if compares and decisions.restores_more(self._count_restorable([old]), from_new):
+                self._print_line(f"Kept {old.name}, which may have data that was lost since.")
+            else:
+                self._earlier.remove(old)
+                self._folder.delete_backup(old)
+                self._print_line(f"Deleted {old.name}.")
+
+    def _advise_on_damage(self, *, has_new_gaps: bool) -> None:
+        sources = decisions.choose_sources(self._earlier, self._references)
+        has_changes = any(check.changed for check in self._checks)
+        commands = self._format_commands(self._folder.path, sources)
+        lacks_records = has_new_gaps or any(check.lacks_records for check in self._checks)
+        self._print(commands.select(lacks_records=lacks_records, has_changes=has_changes))
+        self._print(report.format_way_to_new_series(self._request))
+
+    def _begin_series(self, new: Member) -> Grade:
+        gaps = decisions.collect_gaps(self._checks)
+        grade = decisions.grade_backup(self._checks, accepted=gaps, earlier=())
+        if grade is not Grade.GOOD:
+            self._new = new = self._folder.name_backup(new, grade)
+            self._print(report.format_refused_series(new, self._checks))
+            if grade is Grade.SUSPECT:
+                self._advise_on_damage(has_new_gaps=False)
+            return grade
+        old_series = self._folder.locate_old_series(new)
+        if sources := [item for item in self._earlier if not item.is_foreign]:
+            commands = self._format_commands(old_series, sources)
+            self._print(report.format_restorable(self._count_restorable(sources), commands))
+        self._print(report.format_uncompared(list(self._folder.list_old_series())))
+        # Even a foreign entry would make the new series suspect, if it is named so.
+        old = [it for it in self._earlier if not it.is_foreign or it.grade is Grade.SUSPECT]
+        self._folder.begin_series(new, old, gaps)
+        self._new = new = new._replace(grade=grade)
+        self._write_record(last_good=new.name)
+        self._print(report.format_new_series(new, gaps, len(old), old_series))
+        return grade
+
+    def _count_restorable(self, members: Sequence[Member]) -> decisions.Restorable | None:
+        if self._settings is None:
+            return None
+        return checks.count_restorable(self._settings, self._folder.locate(members))
+
+    def _format_commands(self, parent: Path, sources: Sequence[Member]) -> report.Commands:
+        """Format the verdicts to run, for backups that are in ``parent`` by then."""
+        request = self._request
+        config = request.config_file
+        # The inspector ignores variables, and a repair shell does not have the broker's.
+        if self._settings and not request.has_complete_config_file():
+            config = str(self._folder.write_settings(self._settings))
+
+        def format_with(members: Sequence[Member]) -> str:
+            backups = [parent / item.name for item in members]
+            return report.format_verdict_command(request.log_dir, config, backups)
+
+        return report.Commands(format_with(sources), format_with(self._references or sources[:1]))
+
+    def _write_record(self, **changes: Any) -> None:
+        self._record = structs.replace(self._record, **changes)
+        self._folder.write_record(self._record)
+
+    def _print(self, lines: Iterable[str]) -> None:
+        for line in lines:
+            self._print_line(line)

@@ -1,0 +1,67 @@
+"""Compute verdicts for ``cursus backup --series``, which runs this module as a child process.
+
+``cursus.backup.series.checks`` is the other side. The settings arrive through a pipe, so that they
+can come from the broker's variables without appearing in an argument or a file.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from cursus.formats import timestamps
+from cursus.host.processes import connect_to_parent
+from cursus.replay.offset_gaps import OffsetGap, separate_gaps
+from cursus.replay.startup_config import StartupConfig
+from cursus.settings.table import Config
+from inspect_db.check.judgement import Judgement, open_and_check
+from inspect_db.failure import Failure
+from inspect_db.incident import verdict
+
+
+def main() -> None:
+    """Answer one request of the parent."""
+    parent = connect_to_parent()
+    parent.send(compute_verdict(**parent.receive()))
+
+
+def compute_verdict(
+    settings: Mapping[str, Any], fill_from: Sequence[str], *, apart_from_gaps: bool
+) -> dict[str, Any]:
+    """Return the JSON of ``inspect-db verdict`` for the ``log_dir`` of the settings, or ``error``.
+
+    The key ``behind_backup`` is added. With ``apart_from_gaps``, gaps in offsets do not count in
+    the verdict, but are listed as ``offset_gaps``.
+    """
+    config = StartupConfig.from_config(Config(**settings))
+    now = timestamps.from_unix_ns(time.time_ns())
+    try:
+        with open_and_check(settings["log_dir"], config, now) as (evidence, whole_plan):
+            plan, gaps = separate_gaps(whole_plan) if apart_from_gaps else (whole_plan, [])
+            result = verdict.assess_plan(
+                evidence, plan, config, settings=settings, fill_from=fill_from
+            )
+    except (Failure, OSError) as error:
+        return {"error": str(error)}
+    return verdict.verdict_json(_drop_impact_of_gaps(result, gaps)) | {
+        "behind_backup": result.behind_copy,
+        "offset_gaps": msgspec.to_builtins(gaps),
+    }
+
+
+def _drop_impact_of_gaps(result: Judgement, gaps: Sequence[OffsetGap]) -> Judgement:
+    """After a mere crash, the assessment counts all losses of a partition, also its old gaps."""
+    assessment = result.assessment
+    if assessment is None or any(item.kind != "crash" for item in assessment.incidents):
+        return result
+    partitions = {(gap.topic, gap.partition) for gap in gaps}
+    rows = (
+        row
+        for row in assessment.impact
+        if row.measure == "recoverable" or (row.topic, row.partition) not in partitions
+    )
+    return replace(result, assessment=msgspec.structs.replace(assessment, impact=tuple(rows)))

@@ -13,8 +13,9 @@ metadata:
   name: cursus-backups
 spec:
   accessModes: [ReadWriteOnce]
-  # Beside the backups, a repair keeps a salvage, the new directory and the old files here.
-  resources: {requests: {storage: 120Gi}}
+  # Ten times cursus-data: for two good and two suspect backups, the next backup, and a repair, which
+  # keeps a salvage, the new directory and the old files here.
+  resources: {requests: {storage: 200Gi}}
 ---
 apiVersion: v1
 kind: Service

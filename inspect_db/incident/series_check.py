@@ -59,9 +59,12 @@ def _drop_impact_of_gaps(result: Judgement, gaps: Sequence[OffsetGap]) -> Judgem
     if assessment is None or any(item.kind != "crash" for item in assessment.incidents):
         return result
     partitions = {(gap.topic, gap.partition) for gap in gaps}
+    # Recoverable records can be new losses. But before the repair of a torn tail, no backup is good
+    # anyway, so they can wait for the next run.
+    counted = () if result.verdict == "starts_with_repairs" else ("recoverable",)
     rows = (
         row
         for row in assessment.impact
-        if row.measure == "recoverable" or (row.topic, row.partition) not in partitions
+        if row.measure in counted or (row.topic, row.partition) not in partitions
     )
     return replace(result, assessment=msgspec.structs.replace(assessment, impact=tuple(rows)))

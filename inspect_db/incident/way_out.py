@@ -175,7 +175,7 @@ def add_gap_warning(steps: Sequence[Step], topics: Sequence[str]) -> list[Step]:
         steps,
         f"Decide whether to keep the gap in {format_names(topics)}. While it remains, new backups "
         "fail their validation, and nightly ones need `--new-series` once. "
-        f"Retention never removes it from an event topic or a compacted one. {RECOVERY_REMOVES_GAP}",
+        f"Retention never removes it from event or compacted topics. {RECOVERY_REMOVES_GAP}",
     )
 
 

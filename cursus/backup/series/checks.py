@@ -130,7 +130,13 @@ def _lacks_records(document: Document) -> bool:
 
 def _list_reasons(document: Document) -> Iterator[str]:
     """Yield why the check has not passed. The incidents omit what a recovery does not repair."""
-    yield from (item["text"] for item in document["incidents"])
+    messages = {(it["path"], it["position"]): it["message"] for it in document["findings"]}
+    for item in document["incidents"]:
+        message = messages.get((item["path"], item["position"]))
+        # The cause may be unknown only because the verdict has not seen the gaps.
+        yield (
+            f"{item['path']}: {message}" if message and item["kind"] == "unknown" else item["text"]
+        )
     for item in document["differences"]:
         if not item["replaced"]:
             yield (

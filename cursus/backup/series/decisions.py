@@ -57,14 +57,16 @@ def choose_time(earlier: Sequence[Member], now: int) -> int:
     return now
 
 
-def choose_references(earlier: Sequence[Member], last_good: str | None, now: int) -> list[Member]:
+def choose_references(
+    earlier: Sequence[Member], last_good: Sequence[str], now: int
+) -> list[Member]:
     """Return the good backups with which to compare: the last one, and rarely a second.
 
-    ``last_good`` is from the record of the last run. If the dates name another backup, the clock
-    has jumped or the record is outdated. Either backup can then be the newer one.
+    The first existing name in ``last_good`` is the backup that this command made last. If the dates
+    point to another one, the clock has jumped, or the unit of an earlier release has run since.
     """
     good = _select(earlier, Grade.GOOD)
-    by_record = [item for item in good if item.name == last_good] or good[-1:]
+    by_record = [item for name in last_good for item in good if item.name == name][:1] or good[-1:]
     by_date = [item for item in good if item.time <= now][-1:]
     return list(dict.fromkeys([*by_record, *by_date]))
 

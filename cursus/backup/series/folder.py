@@ -3,7 +3,7 @@
 Beside the backups, the folder has::
 
     last-run.json              the result of the last run; see ``status``
-    series.json                the accepted gaps, and a change of series that is still unfinished
+    series.json                see :class:`SeriesState`
     broker-settings.yaml       the settings for the printed commands, unless a file has them all
     being-deleted/             a backup while it is deleted, so that no half passes for a backup
     series-2030-01-31T030000Z/ the backups of an earlier series, which are never deleted
@@ -52,9 +52,15 @@ class _Change(msgspec.Struct, frozen=True):
             raise ValueError("a name is not that of a backup")
 
 
-class _State(msgspec.Struct, frozen=True, omit_defaults=True):
-    version: Literal[1]
-    accepted_gaps: tuple[OffsetGap, ...]
+class SeriesState(msgspec.Struct, frozen=True):
+    """What a series must remember beside the names of its backups."""
+
+    version: Literal[1] = 1
+    accepted_gaps: tuple[OffsetGap, ...] = ()
+    #: The last good backup, which dates cannot show if the clock has jumped. It is recorded before
+    #: it gets this name, so the one before it follows.
+    last_good: tuple[str, ...] = ()
+    #: A change of series that is decided, but not yet finished.
     unfinished: _Change | None = None
 
 
@@ -116,15 +122,11 @@ class SeriesFolder:
         self._write(SETTINGS_NAME, "".join(f"{line}\n" for line in lines).encode())
         return self.path / SETTINGS_NAME
 
-    # -- the accepted gaps, and a new series ---------------------------------------------
+    # -- the state, and a new series -----------------------------------------------------
 
-    def read_accepted_gaps(self) -> tuple[OffsetGap, ...]:
-        """Return the accepted gaps. Raises :class:`BackupError` if their file is damaged."""
-        return self._read_state().accepted_gaps
-
-    def write_accepted_gaps(self, gaps: Sequence[OffsetGap]) -> None:
-        """Replace the accepted gaps."""
-        self._write_json(STATE_NAME, _State(1, tuple(gaps)))
+    def write_state(self, state: SeriesState) -> None:
+        """Replace the state atomically."""
+        self._write_json(STATE_NAME, state)
 
     def locate_old_series(self, first: Member) -> Path:
         """Return where the old backups go when a series begins with ``first``."""
@@ -146,12 +148,12 @@ class SeriesFolder:
         of two series, in which it would delete old backups or compare with none.
         """
         change = _Change(first.name, tuple(item.name for item in old))
-        self._write_json(STATE_NAME, _State(1, tuple(gaps), change))
+        self.write_state(SeriesState(accepted_gaps=tuple(gaps), unfinished=change))
         self.finish_change()
 
     def finish_change(self) -> Path | None:
         """Finish :meth:`begin_series` if necessary, and then return where the old backups are."""
-        state = self._read_state()
+        state = self.read_state()
         if not state.unfinished or not (first := parse_name(state.unfinished.first)):
             return None
         self._sync()  # a killed run may not have made its decision durable
@@ -164,17 +166,18 @@ class SeriesFolder:
                 if os.path.lexists(self.path / name):
                     self._disk.rename(str(self.path / name), str(target / name))
             self._sync(target.name)
-        self.write_accepted_gaps(state.accepted_gaps)
+        self.write_state(msgspec.structs.replace(state, unfinished=None))
         return target if state.unfinished.old else None
 
-    def _read_state(self) -> _State:
+    def read_state(self) -> SeriesState:
+        """Read the state. Raises :class:`BackupError` if its file is damaged."""
         path = str(self.path / STATE_NAME)
         try:
             with self._disk.open_read(path) as file:
                 data = file.pread(min(file.size, _MAX_STATE_BYTES), 0)
-            return msgspec.json.decode(data, type=_State)
+            return msgspec.json.decode(data, type=SeriesState)
         except FileNotFoundError:
-            return _State(1, ())
+            return SeriesState()
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise BackupError(f"{path} is damaged ({error})") from None
 

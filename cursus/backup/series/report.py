@@ -86,7 +86,7 @@ def format_failure(
 def format_way_to_new_series(request: Request) -> Iterator[str]:
     """Say how the failures end."""
     if request.new_series:
-        yield "A new series accepts only gaps in offsets. Follow those steps, and then try again."
+        yield "A new series cannot accept this damage. Follow those steps, and then try again."
     else:
         command = request.format_new_series_command()
         yield f"Every run fails until you have followed those steps, and then run: {command}"

@@ -25,7 +25,7 @@ from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.series import checks, decisions, report, status
 from cursus.backup.series.decisions import Check, Outcome
-from cursus.backup.series.folder import BEING_DELETED, SeriesFolder
+from cursus.backup.series.folder import BEING_DELETED, SeriesFolder, SeriesState
 from cursus.backup.series.names import Grade, Member, list_members
 from cursus.backup.series.request import Request
 from cursus.backup.series.status import RunResult
@@ -137,25 +137,25 @@ class _Run:
         return result
 
     def _add_backup(self) -> Grade:
-        accepted = self._open_series()
+        state = self._open_series()
         self._earlier = list_members(self._folder.path)
         taken = [*self._earlier, *self._folder.list_old_series().values()]
         new = Member(decisions.choose_time(taken, self._now), Grade.UNCHECKED)
-        last_good = self._record.last_good
+        last_good = state.last_good if state else ()
         self._references = decisions.choose_references(self._earlier, last_good, new.time)
         self._copy_and_check(new)
         if self._request.new_series:
             return self._begin_series(new)
-        if accepted is None:  # nothing says which gaps are new, and the run fails anyway
-            accepted = decisions.collect_gaps(self._checks)
+        # Without the state, nothing says which gaps are new. The run then fails anyway.
+        accepted = state.accepted_gaps if state else decisions.collect_gaps(self._checks)
         return self._continue_series(new, accepted)
 
-    def _open_series(self) -> Sequence[OffsetGap] | None:
-        """Finish an interrupted change of series. Return the accepted gaps, if they are known."""
+    def _open_series(self) -> SeriesState | None:
+        """Finish an interrupted change of series. Return the state, unless it is damaged."""
         try:
             if old_series := self._folder.finish_change():
                 self._print_line(report.format_finished_change(old_series))
-            return self._folder.read_accepted_gaps()
+            return self._folder.read_state()
         except BackupError as error:
             if not self._request.new_series:
                 command = self._request.format_new_series_command()
@@ -190,13 +190,14 @@ class _Run:
 
     def _continue_series(self, new: Member, accepted: Sequence[OffsetGap]) -> Grade:
         grade = decisions.grade_backup(self._checks, accepted, self._earlier)
-        self._new = new = self._folder.name_backup(new, grade)
+        gaps = decisions.collect_gaps(self._checks)
         new_gaps = decisions.collect_gaps(self._checks, accepted)
         if grade is Grade.GOOD:
-            self._write_record(last_good=new.name)
-            # A gap that is gone must not excuse a later loss at its offsets, as in a new topic.
-            if (gaps := decisions.collect_gaps(self._checks)) != list(accepted):
-                self._folder.write_accepted_gaps(gaps)
+            names = tuple(it.name for it in (new._replace(grade=grade), *self._references[:1]))
+            # Only today's gaps stay accepted. Another could excuse a loss in a recreated topic.
+            self._folder.write_state(SeriesState(accepted_gaps=tuple(gaps), last_good=names))
+        self._new = new = self._folder.name_backup(new, grade)
+        if grade is Grade.GOOD:
             self._print(report.format_success(new, self._checks, self._references, gaps))
         else:
             self._print(report.format_failure(new, self._checks, new_gaps, self._earlier))
@@ -249,7 +250,6 @@ class _Run:
         old = [it for it in self._earlier if not it.is_foreign or it.grade is Grade.SUSPECT]
         self._folder.begin_series(new, old, gaps)
         self._new = new = new._replace(grade=grade)
-        self._write_record(last_good=new.name)
         self._print(report.format_new_series(new, gaps, len(old), old_series))
         return grade
 

@@ -39,15 +39,13 @@ class RunResult(StrEnum):
 class RunRecord(msgspec.Struct, frozen=True):
     """The content of the record. While a run is ``running``, ``result`` is that of the one before.
 
-    ``started`` is in Unix seconds. ``last_good`` names the good backup that was made last, which
-    does not have the latest date if the clock has jumped.
+    ``started`` is in Unix seconds.
     """
 
     version: int = 1
     started: int = 0
     running: bool = False
     result: RunResult | None = None
-    last_good: str | None = None
 
 
 class SeriesStatus(NamedTuple):

@@ -106,24 +106,29 @@ def shop(shell, *calls):
 def follow(site, backup, *, by_verdict):
     """Return the output of the recovery."""
     data, backups = site.host.volumes.values()
+    (night,) = (command + site.options for command in backup)
     with site.broker() as shell:
         shop(shell, ["begin"], ["order", 0, 400])
-        for command in backup:
-            shell.run(command)
+        shell.run(night)
+        (last_good,) = backups.glob("2*")
         assert shop(shell, ["order", 400, 800], ["bill", 500])[1] == ORDERS[:500]
-        *_, compare = backup
-        assert "none differs" in shell.run(compare + site.options)
     intact = (data / SEGMENT).read_bytes()
     (data / SEGMENT).write_bytes(intact.replace(b"order 0100", b"order 9100"))
     with site.broker() as shell:
-        assert "has changed since" in " ".join(shell.run(compare + site.options, 4).split())
+        failure = shell.run(night, 1)
+    assert "has changed since" in failure
     (data / SEGMENT).write_bytes(intact)
     with (data / SEGMENT).open("r+b") as file:
         file.seek(4096)
         file.write(bytes(512))
     damaged = (data / SEGMENT).read_bytes()
 
-    enter, ask, *repair, reset = documented("Repair the log directory")
+    enter, ask, *repair, reset = (
+        command.replace("2030-01-30T030000Z", last_good.name)
+        for command in documented("Repair the log directory")
+    )
+    if by_verdict:
+        ask = re.search("inspect-db verdict .*", failure)[0]
     with site.host.shell(terminal=site.terminal) as shell:
         shell.run("cd /tmp")
         page = shell.run(f"inspect-db verdict {LOG_DIR}", 5)
@@ -131,7 +136,7 @@ def follow(site, backup, *, by_verdict):
             assert "/tmp is in memory, and /var/lib is not writable" in " ".join(page.split())
             assert printed(page) == []
         shell.run(enter)
-        stop, *steps, start, owners = printed(shell.run(ask + site.options, 5))
+        stop, *steps, start, owners = printed(shell.run(ask, 5))
         assert (stop, start) == ("systemctl stop cursus", "systemctl start cursus")
         if by_verdict:
             repair, reset = steps, owners
@@ -141,7 +146,7 @@ def follow(site, backup, *, by_verdict):
     with site.broker() as shell:
         shell.run(reset)
         _, billed, stored = shop(shell, ["order", 800, 801], ["bill", 801], ["read"])
-        shell.run(backup[0].replace("monday", "tuesday"))
+        shell.run(f"{night} --new-series")
     assert stored == {"orders": ORDERS, "invoices": INVOICES}
     assert billed == ORDERS[500:]
     (archive,) = backups.glob("*-archive")

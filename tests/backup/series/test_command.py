@@ -1,0 +1,114 @@
+"""``cursus backup --series`` as the shipped units run it, beside a real broker."""
+
+import os
+import re
+import shlex
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from support.broker_process import BrokerProcess
+from support.busy_days import Application
+from support.warm_commands import warm_commands
+
+from cursus.backup.series import checks
+from cursus.backup.series.decisions import Outcome
+from cursus.cli.backup import backup
+
+ROOT = Path(__file__).parents[3]
+UNIT = ROOT / "deploy" / "cursus-backup.service"
+RELEASED_UNIT = ROOT / "tests" / "released" / "0.14.0" / "cursus-backup.service"
+USERS = "operator:hush-hush:*"
+
+
+@pytest.fixture
+def shop(tmp_path):
+    application = Application(tmp_path / "data")
+    application.work(2)
+    (tmp_path / "backups").mkdir()
+    (tmp_path / "cursus.yaml").write_text(f"log_dir: {tmp_path}/data\nenable_sasl: true\n")
+    return application
+
+
+def execute(words, **variables):
+    env = os.environ | variables | {"PATH": f"{warm_commands()}:{os.environ['PATH']}"}
+    done = subprocess.run(words, env=env, capture_output=True, text=True, check=False)
+    return done.returncode, done.stdout + done.stderr
+
+
+def run_unit(unit, root, **variables):
+    (line,) = re.findall(r"^ExecStart=(.*)", unit.read_text().replace("\\\n", " "), re.MULTILINE)
+    for shipped, own in {
+        "/opt/cursus/bin": warm_commands(),
+        "/var/lib/cursus": root / "data",
+        "/var/backups/cursus": root / "backups",
+        "/etc/cursus": root,
+        "sync -f": "true",  # it would wait for the files of all other tests
+    }.items():
+        line = line.replace(shipped, str(own))
+    return execute(shlex.split(re.sub(r"([$%])\1", r"\1", line)), **variables)
+
+
+def test_the_unit_deletes_nothing_unless_it_is_told_to():
+    assert not re.search(r"^Environment=|--keep", UNIT.read_text(), re.MULTILINE)
+
+
+@pytest.mark.slow
+def test_the_released_unit_and_this_one_continue_each_other(shop, tmp_path):
+    with BrokerProcess(
+        shop.log_dir, enable_sasl=True, sasl_users=USERS, log_index_size_bytes=1 << 20
+    ):
+        for number, unit in enumerate((RELEASED_UNIT, UNIT, RELEASED_UNIT)):
+            time.sleep(bool(number))  # the released unit needs a new second for its name
+            status, output = run_unit(unit, tmp_path, KEEP_BACKUPS="1")
+            assert (status, "none differs" in output) == (0, bool(number)), output
+            assert len(list(tmp_path.glob("backups/2*"))) == 1
+
+
+@pytest.mark.slow
+def test_the_printed_verdict_has_the_settings_of_the_container_but_no_token(shop, tmp_path):
+    config = tmp_path / "cursus.yaml"
+    config.write_text(
+        "log_dir: /elsewhere\nenable_sasl: true\nlog_retention_hours: -1\n"
+        "sasl_users: [{principal: a, token: hush-hush, permissions: [admin]}]\n"
+    )
+    (folder := tmp_path / "it's  a $HOME\\n").mkdir()
+    words = ["cursus", "backup", "--log-dir", shop.log_dir, "--series", folder]
+    variables = {"CONFIG_PATH": str(config), "SASL_USERS": USERS}
+    os.utime(shop.segments("rides")[0], (1, 1))
+    assert execute(words, **variables)[0] == 0
+    shop.remove("rides", 0)
+    status, output = execute(words, **variables)
+    assert status == 1
+    assert "hush" not in output + "".join(it.read_text() for it in folder.iterdir() if it.is_file())
+    status, page = execute(["sh", "-c", re.search("inspect-db verdict .*", output)[0]])
+    assert (status, "inspect-db recover" in page) == (4, True), page
+
+
+def test_an_inspector_that_dies_gives_no_result(monkeypatch):
+    start = checks.start_child
+    monkeypatch.setattr(checks, "start_child", lambda *_: start("sys", "exit"))
+    assert checks.check_log_directory({}, ())[:2] == (
+        Outcome.NO_RESULT,
+        ("The log directory could not be checked: the inspector ended with code 0",),
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ([], "Pass either"),
+        (["-o", "a", "--series", "b"], "Pass either"),
+        (["-o", "a", "--keep", "2"], "need --series"),
+        (["-o", "a", "--new-series"], "need --series"),
+        (["--series", "b", "--keep", "0"], "--keep"),
+        (["--series", ""], "--series is empty"),
+        (["--series", "b", "--config", ""], "--config is empty"),
+    ],
+)
+def test_contradictory_options_are_refused(options, message):
+    result = CliRunner().invoke(backup, ["--log-dir", "absent", *options])
+    assert result.exit_code == 2
+    assert message in result.output

@@ -1,0 +1,220 @@
+"""Accidents between the nights of a series, and the printed advice to its end, on real files."""
+
+import copy as copying
+import textwrap
+from pathlib import Path
+
+import pytest
+from support.busy_days import Application
+from support.rides import copy
+
+from backup.series.nights import Nights, expand
+from cursus.backup.replace import replacement
+from cursus.backup.series import checks
+from cursus.cli import storage
+from inspect_db.cli.program import run
+from inspect_db.incident.series_check import compute_verdict
+
+full_size = pytest.mark.full_size
+
+
+@pytest.fixture(scope="module")
+def five_days(tmp_path_factory):
+    application = Application(tmp_path_factory.mktemp("five_days") / "data")
+    application.work(5)
+    return application
+
+
+@pytest.fixture
+def nights(tmp_path, monkeypatch):
+    monkeypatch.setattr(checks, "request_verdict", compute_verdict)  # spares a process
+    monkeypatch.chdir(tmp_path)
+    return Nights(tmp_path)
+
+
+@pytest.fixture
+def shop(five_days, nights):
+    application = copying.deepcopy(five_days)
+    application.log_dir = copy(five_days.log_dir, nights.log_dir)
+    return application
+
+
+def lose_end(shop, topic):
+    """Lose the last two records of a topic, and let a broker continue after a gap."""
+    shop.cut(topic)
+    shop.work(0)
+
+
+@pytest.mark.slow
+def test_thirty_nights_with_an_accepted_gap_and_then_a_second_loss(nights, shop, size):
+    lose_end(shop, "carts")
+    del shop.ledger["carts"][-2:]
+    assert [nights.run(), nights.run(new_series=True)] == ["suspect", "good"]
+    for _ in range(size(2, 30)):
+        for _ in range(size(4, 1)):
+            nights.age_files()
+            shop.work()
+        assert nights.run() == "good", nights.output
+        assert len(nights.lines) <= 4
+    assert shop.read("rides") == shop.ledger["rides"][-28:], "retention has kept a week"
+    assert len(shop.read("prices")) < 2 * shop.day, "compaction has removed most records"
+
+    lose_end(shop, "carts")
+    assert nights.run() == "suspect"
+    assert [it for it in nights.lines if "gap" in it] == [
+        f"- carts/0 has a gap at offsets {size('50 to 51', '138 to 139')}."
+    ]
+    nights.repair()
+    assert shop.read("carts") == shop.ledger["carts"]
+    assert [nights.run(new_series=True), nights.run()] == ["good", "good"]
+
+
+@pytest.mark.parametrize(
+    ("topic", "accident", "arguments", "offsets"),
+    [
+        pytest.param("carts", "cut", (), "offsets 18 to 19", marks=full_size),
+        ("prices", "remove", (1, ".log"), "offset 8"),
+        pytest.param("rides", "remove", (0, ".log"), "offsets 0 to 3", marks=full_size),
+        pytest.param("carts", "remove", (0,), "offsets 0 to 3", marks=full_size),
+        pytest.param("prices", "cut", (), "offsets 18 to 19", marks=full_size),
+        pytest.param("payments", "remove", (2,), "offsets 16 to 23", marks=full_size),
+        pytest.param("rides", "remove", (-1, ".log"), "offsets 16 to 19", marks=full_size),
+    ],
+)
+@pytest.mark.slow
+def test_a_gap_stays_accepted_after_a_crash_and_more_work(
+    nights, shop, topic, accident, arguments, offsets
+):
+    getattr(shop, accident)(topic, *arguments)
+    shop.work(0)
+    assert nights.run(new_series=True) == "good", nights.output
+    assert nights.lines[1:] == [f"Accepted: {topic}/0 has a gap at {offsets}."]
+    shop.work(3)
+    with shop.segments(topic)[-1].open("ab") as log:
+        log.write(b"\0\0\1")
+    assert nights.run() == "unchecked", nights.output
+    shop.work(0)
+    assert nights.run() == "good", nights.output
+
+
+@pytest.mark.parametrize(
+    ("accident", "arguments", "reason"),
+    [
+        ("cut", ("rides", -2, 1), "rides/0 has a gap at offsets 17 to 19"),
+        ("remove", ("rides", 0), "rides/0 begins later than in"),
+        ("change", (b"ride 1-1", b"ride 9-1"), "offset 1 of rides/0 has changed"),
+        ("remove", ("prices", 1), "prices/0 is missing the last value of 1 key"),
+    ],
+)
+@pytest.mark.slow
+def test_an_accepted_gap_hides_no_other_damage(nights, shop, accident, arguments, reason):
+    shop.cut("prices")
+    lose_end(shop, "rides")
+    assert nights.run(new_series=True) == "good"
+    getattr(shop, accident)(*arguments)
+    assert nights.run() == "suspect"
+    assert reason in nights.output
+
+
+def test_no_new_series_begins_with_a_partition_that_applications_cannot_use(nights, shop):
+    shop.remove("carts", 2)
+    assert (nights.run(new_series=True), nights.names()) == ("suspect", "1.suspect")
+    assert "skip from version 4 to 7" in nights.output
+    assert "unknown" not in nights.output
+
+
+@pytest.mark.slow
+def test_a_backup_with_an_accepted_gap_fails_the_other_checks_but_restores(nights, shop):
+    lose_end(shop, "carts")
+    del shop.ledger["carts"][-2:]
+    nights.run(new_series=True)
+    backup = str(nights.folder / expand("1"))
+    assert storage.main(["backup", "validate", "--log-dir", backup]) == 1
+    assert run(["verdict", str(shop.log_dir), "--strict", "--fill-from", backup]) == 4
+    shop.remove("carts", 1)
+    with replacement(str(shop.log_dir), backup, "archive") as checked:
+        checked.execute()
+    shop.work()
+    assert {topic: shop.read(topic) for topic in shop.ledger} == shop.ledger
+    assert nights.run() == "good", nights.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("new_series", [False, pytest.param(True, marks=full_size)])
+def test_a_second_loss_comes_back_from_a_suspect_backup(nights, shop, new_series):
+    nights.run()
+    shop.work()
+    lose_end(shop, "rides")
+    del shop.ledger["rides"][-2:]
+    for _ in range(3):
+        shop.work()
+        nights.run()
+    lose_end(shop, "rides")
+    nights.run()
+    assert nights.names() == "1 2.suspect 4.suspect 5.suspect", "only 4 has the records"
+    nights.run(new_series=new_series)
+    assert ("could still restore 2 records" in nights.output) == new_series
+    nights.repair()
+    assert shop.read("rides") == shop.ledger["rides"]
+
+
+@pytest.mark.slow
+def test_a_changed_payload_comes_back_from_the_last_good_backup_alone(nights, shop):
+    nights.run(30)
+    shop.change(b"ride 1-1", b"ride 9-1")
+    nights.run()
+    printed = "\n".join(nights.lines).replace(str(nights.root), "")
+    page = (Path(__file__).parents[3] / "docs" / "backup.md").read_text("utf-8")
+    assert textwrap.indent(printed, "    ") in page
+    assert nights.run() == "suspect"
+    nights.repair()
+    assert shop.read("rides") == shop.ledger["rides"]
+
+
+@full_size
+def test_a_loss_and_a_change_are_repaired_together(nights, shop):
+    nights.run()
+    shop.work()
+    nights.run(config_file="/absent.yaml")
+    lose_end(shop, "carts")
+    shop.change(b"ride 1-1", b"ride 9-1")
+    nights.run()
+    nights.run()
+    for_missing, for_changed = nights.list_commands()
+    assert (for_missing.count("--fill-from"), for_changed.count("--fill-from")) == (3, 1)
+    nights.repair(for_missing.removesuffix(f" --fill-from {nights.folder / expand('3.suspect')}"))
+    assert {topic: shop.read(topic) for topic in shop.ledger} == shop.ledger
+
+
+@full_size
+def test_the_retention_of_a_variable_reaches_a_repair_without_that_variable(nights, shop):
+    variables = {"LOG_RETENTION_HOURS": "30d", "LOG_DIR": "/elsewhere"}
+    nights.run(environment=variables)
+    for _ in range(10):
+        nights.age_files()
+    shop.remove("rides", 0)
+    assert nights.run(environment=variables) == "suspect"
+    nights.repair()
+    assert shop.read("rides") == shop.ledger["rides"]
+
+
+@pytest.mark.slow
+def test_a_damaged_last_backup_needs_a_new_series(nights, shop):
+    nights.run()
+    shop.change(b"ride 1-1", b"ride 9-1", nights.folder / expand("1"))
+    assert nights.run() == "suspect"
+    assert "differs from its checksum list" in nights.output
+    assert nights.run(new_series=True) == "good"
+    assert "another version of 1 record" in nights.output
+
+
+@pytest.mark.slow
+def test_a_deleted_topic_passes_and_is_named_but_an_emptied_directory_fails(nights, shop):
+    nights.run()
+    with shop.running() as broker:
+        broker.delete_topic("prices")
+    assert nights.run() == "good"
+    assert 'Deleted or truncated since the last good backup: "prices".' in nights.lines
+    shop.log_dir.rename("unmounted")
+    shop.work(0)
+    assert (nights.run(keep=1), nights.names()) == ("suspect", "1 2 3.suspect")

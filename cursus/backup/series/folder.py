@@ -31,6 +31,7 @@ from cursus.host.access import Account
 from cursus.host.attributes import Attributes
 from cursus.replay.offset_gaps import OffsetGap
 from cursus.storage.disk.durable import Durable, discard
+from cursus.storage.errors import reason
 
 BEING_DELETED: Final = "being-deleted"
 STATE_NAME: Final = "series.json"
@@ -161,6 +162,9 @@ class SeriesFolder:
             self.name_backup(first, Grade.GOOD)
         target = self.locate_old_series(first)
         if state.unfinished.old:
+            # A killed run of root may have left it empty, and still without its owner.
+            with suppress(OSError):
+                self._disk.remove_directory(str(target))
             trees.make_folders(self._disk, str(self.path), [target.name], self._attributes)
             for name in state.unfinished.old:
                 if os.path.lexists(self.path / name):
@@ -170,7 +174,7 @@ class SeriesFolder:
         return target if state.unfinished.old else None
 
     def read_state(self) -> SeriesState:
-        """Read the state. Raises :class:`BackupError` if its file is damaged."""
+        """Read the state. Raises :class:`BackupError` if its file is unusable."""
         path = str(self.path / STATE_NAME)
         try:
             with self._disk.open_read(path) as file:
@@ -178,6 +182,8 @@ class SeriesFolder:
             return msgspec.json.decode(data, type=SeriesState)
         except FileNotFoundError:
             return SeriesState()
+        except OSError as error:
+            raise BackupError(f"{path} cannot be read ({reason(error)})") from None
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise BackupError(f"{path} is damaged ({error})") from None
 

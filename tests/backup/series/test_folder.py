@@ -289,6 +289,15 @@ def test_a_damaged_list_of_gaps_needs_a_new_series(nights, text):
     assert nights.run(verdict=WITH_GAP, new_series=True) == nights.run(verdict=WITH_GAP) == "good"
 
 
+def test_a_link_in_place_of_the_list_of_gaps_does_not_prevent_backups(nights):
+    (nights.folder / "series.json").symlink_to("elsewhere")
+    assert [nights.run(), nights.run(new_series=True), nights.run()] == [
+        "unchecked",
+        "good",
+        "good",
+    ]
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
 def test_root_gives_what_it_creates_to_the_account_of_the_broker(nights):
     nights.has("1")

@@ -2,6 +2,8 @@
 
 The backup also syncs every file, which ``cp`` does not. A client publishes one record after the
 other, once beside a cut and once for the same time without one.
+
+``night`` compares one run of a series with the three commands that make the same checks.
 """
 
 from __future__ import annotations
@@ -26,6 +28,13 @@ from cursus.backup.sources import open_source
 _PAYLOAD: Final = 4000
 #: ``cp`` fails if the broker renames a checkpoint meanwhile, but it copies everything else.
 _BY_HAND: Final = 'cp -a "$1" "$2"; find "$2" -type f -exec sha256sum {} + > /dev/null'
+_NIGHT: Final = "cursus backup --log-dir logs --series series --keep 1"
+_STEPS_OF_A_NIGHT: Final = """
+cursus backup --log-dir logs -o copy
+inspect-db verdict logs --strict --fill-from series/2*Z
+cursus-storage backup validate --log-dir copy
+rm -rf copy
+"""
 #: Runs ``cursus``, and prints its peak memory in KiB. ``ru_maxrss`` would include the parent's.
 _MEASURED: Final = """
 from cursus.cli.main import run
@@ -41,7 +50,8 @@ def benchmarks() -> list[Benchmark]:
         Goal("memory_times_tenth", at_most=1.2),
         Goal("cut_delay_ms", at_most=100),
     )
-    return [Benchmark("backup", backup, goals)]
+    night_goals = (Goal("cpu_times_steps", at_most=1.1), Goal("tenth_cpu_times_steps", at_most=1.1))
+    return [Benchmark("backup", backup, goals), Benchmark("night", night, night_goals)]
 
 
 def backup(scale: Scale) -> Figures:
@@ -68,6 +78,31 @@ def backup(scale: Scale) -> Figures:
         "longest_publish_beside_cut_ms": 1000 * statistics.median(cut for cut, _ in longest),
         "cut_delay_ms": 1000 * statistics.median(cut - calm for cut, calm in longest),
     }
+
+
+def night(scale: Scale) -> Figures:
+    """Measure the CPU time of a good night with ten million records, and with a tenth of them."""
+    records = 1000 if scale.quick else 10_000_000
+    figures: dict[str, float] = {}
+    for prefix, count in (("tenth_", records // 10), ("", records)):
+        with scale.place() as place:
+            make(place / "logs", Shape(count, 4, payload=100))
+            (place / "series").mkdir()
+            measure = partial(_measure_cpu_seconds, place)
+            measure(_NIGHT)
+            runs = [(measure(_NIGHT), measure(_STEPS_OF_A_NIGHT)) for _ in range(scale.runs)]
+        figures[f"{prefix}cpu_s"] = statistics.median(ours for ours, _ in runs)
+        figures[f"{prefix}cpu_times_steps"] = statistics.median(it[0] / it[1] for it in runs)
+    return figures
+
+
+def _measure_cpu_seconds(place: Path, script: str) -> float:
+    env = os.environ | {"PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
+    before = os.times()
+    subprocess.run(["sh", "-ec", script], cwd=place, env=env, check=True, stdout=subprocess.DEVNULL)
+    after = os.times()
+    user_seconds = after.children_user - before.children_user
+    return user_seconds + after.children_system - before.children_system
 
 
 def _by_hand(log_dir: Path, copy: Path) -> float:

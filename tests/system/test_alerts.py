@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shutil
-import subprocess
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
 from server.process_help import fetch, get, run_process
 from server.running import Client
+from support.alert_rules import (
+    ALERTS,
+    expect,
+    expect_labels,
+    join_pages,
+    needs_promtool,
+    run_promtool,
+)
 from support.broker_process import BrokerProcess
 from support.lost_data import build_orders, cut, segment, set_checkpoint
 
@@ -21,10 +24,6 @@ from cursus.client import sync
 from cursus.server.monitoring.metrics import METRICS
 from cursus.server.process import Process
 
-ALERTS = Path(__file__).resolve().parents[2] / "deploy" / "alerts.yml"
-needs_promtool = pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="promtool is missing; Debian has it in prometheus"
-)
 #: For each metric its labels, its values on a good day, and its values on a bad day.
 SERIES = {
     "up": ('job="cursus"', "1x30", "0x30"),
@@ -50,35 +49,6 @@ SERIES = {
 }
 #: This needs hours, and has a test of its own.
 GONE = {"CursusConsumerGone"}
-
-
-def run_promtool(
-    tmp_path: Path,
-    series: Mapping[str, str],
-    interval: str = "1m",
-    step: str = "5m",
-    **checks: list[dict[str, Any]],
-) -> None:
-    """Run the rules once in each ``step`` on ``series``, which have a value each ``interval``."""
-    test = {
-        "interval": interval,
-        "input_series": [{"series": name, "values": values} for name, values in series.items()],
-        **checks,
-    }
-    file = {"rule_files": [str(ALERTS)], "evaluation_interval": step, "tests": [test]}
-    (tmp_path / "test.yml").write_text(yaml.safe_dump(file))
-    words = ["promtool", "test", "rules", str(tmp_path / "test.yml")]
-    found = subprocess.run(words, capture_output=True, text=True, check=False)
-    assert found.returncode == 0, found.stdout + found.stderr
-
-
-def expect(time: str, names: set[str], during: str = "1m") -> dict[str, Any]:
-    """The check that exactly these alerts have fired in the period before ``time``."""
-    return {
-        "expr": f'group by (alertname) (last_over_time(ALERTS{{alertstate="firing"}}[{during}]))',
-        "eval_time": time,
-        "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in names],
-    }
 
 
 def test_the_alerts_use_only_metrics_that_exist() -> None:
@@ -167,9 +137,7 @@ def scrape_after_start(log_dir: Path) -> str:
 def require_alerts(tmp_path: Path, page: str, names: set[str]) -> None:
     """Check which alerts fire if a broker serves this page for 20 minutes."""
     assert "cursus_broker_ready 1.0" in page
-    rows = re.findall(r"(?m)^(cursus_.*) (\S+)$", page)
-    # The disk of the test machine may really be almost full.
-    series = {name: f"{float(value):f}x20" for name, value in rows if "_free_bytes" not in name}
+    series = join_pages([page] * 21)
     run_promtool(tmp_path, series, promql_expr_test=[expect("20m", names, during="20m")])
 
 
@@ -232,3 +200,29 @@ def test_a_lost_marker_raises_the_alert_until_the_topic_is_truncated(
     assert 'but data is missing in topic "orders"' in caplog.text
     assert "committed_transaction_missing_in_log" in caplog.text
     assert "Do not start" not in caplog.text
+
+
+@needs_promtool
+@pytest.mark.parametrize(
+    ("topics", "size"),
+    [(["debits"], 10), (["debits"], -1), (["credits", "debits"], 10)],
+    ids=["records", "only the marker", "both topics"],
+)
+def test_the_alert_names_only_topics_that_lack_a_part_of_a_transaction(tmp_path, topics, size):
+    def transfer(port: int) -> None:
+        with sync.Client(f"127.0.0.1:{port}") as client:
+            client.create_topic("debits", 1)
+            client.create_topic("credits", 1)
+            with client.transaction("teller") as transaction:
+                transaction.put("debits", "a")
+                transaction.put("credits", "a")
+
+    log_dir = tmp_path / "logs"
+    run_process(log_dir, lambda process: asyncio.to_thread(transfer, process.config.broker_port))
+    for topic in topics:
+        (log,) = (log_dir / topic).glob("*.log")
+        log.write_bytes(log.read_bytes()[:size])
+    page = scrape_after_start(log_dir)
+    assert "committed_transaction_missing_in_log" in page
+    check = expect_labels("0m", "CursusDataMissing", "topic", topics)
+    run_promtool(tmp_path, join_pages([page]), promql_expr_test=[check])

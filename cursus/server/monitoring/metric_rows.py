@@ -22,11 +22,14 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache, partial
 from typing import Any, Final
 
 from cursus.broker.partition.partition import Key
 from cursus.broker.storage import Storage
 from cursus.formats import timestamps
+from cursus.formats.topic_pattern import is_pattern, topic_matches
+from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.server.context.services import Services
 
@@ -128,34 +131,48 @@ async def collect_rows(storage: Storage, services: Services | None) -> Rows:
                 rows.blocked.append((labels, 1))
         if yielder.should_pause:
             await yielder.pause()
+    match_topics = cache(partial(_match_topics, list(topics.definitions)))
     for group in storage.groups.states.values():
-        _add_offset_rows(rows, storage, group)
+        subscribed = match_topics(group.topic) if is_pattern(group.topic) else [group.topic]
+        for topic in dict.fromkeys([*subscribed, *group.offsets]):
+            _add_offset_rows(rows, storage, group, topic)
+            if yielder.should_pause:
+                await yielder.pause()
         # The group may have been deleted during a pause.
         if services is not None and storage.groups.get(group.name) is group:
-            _add_group_rows(rows, services, group)
+            _add_group_rows(rows, services, group, subscribed)
         if yielder.should_pause:
             await yielder.pause()
     return rows
 
 
-def _add_offset_rows(rows: Rows, storage: Storage, group: GroupState) -> None:
-    """Add a row with the committed offset and the lag for each partition of a group."""
+def _match_topics(topics: Sequence[str], pattern: str) -> list[str]:
+    """Return the topics that a group on this pattern reads."""
+    # There can be thousands of patterns and of topics, and ``in`` is much faster than a match.
+    literal = max(pattern.replace("?", "*").split("*"), key=len)
+    return [
+        topic
+        for topic in topics
+        if literal in topic and topic != INTERNAL_TOPIC and topic_matches(pattern, topic)
+    ]
+
+
+def _add_offset_rows(rows: Rows, storage: Storage, group: GroupState, topic: str) -> None:
+    """Add a row with a group's committed offset and lag for each partition of a topic."""
     name = _escape_label(group.name)
-    topics = storage.topics
-    for topic, offsets in {group.topic: {}, **group.offsets}.items():
-        definition = topics.definitions.get(topic)
-        topic_label = _escape_label(topic)
-        partition_count = definition.partitions if definition is not None else 0
-        if topic == group.topic:  # here, a partition without a commit has a lag too
-            offsets = dict.fromkeys(range(partition_count), 0) | offsets
-        for partition, offset in offsets.items():
-            labels = f'{{group="{name}",partition="{partition}",topic="{topic_label}"}} '
-            if partition < partition_count:
-                rows.offsets.append(
-                    (labels, offset, *_measure_lag(storage, (topic, partition), offset))
-                )
-            else:
-                rows.offsets_without_partition.append((labels, offset))
+    topic_label = _escape_label(topic)
+    definition = storage.topics.definitions.get(topic)
+    partition_count = definition.partitions if definition is not None else 0
+    # A partition without a commit has a lag too.
+    offsets = dict.fromkeys(range(partition_count), 0) | group.offsets.get(topic, {})
+    for partition, offset in offsets.items():
+        labels = f'{{group="{name}",partition="{partition}",topic="{topic_label}"}} '
+        if partition < partition_count:
+            rows.offsets.append(
+                (labels, offset, *_measure_lag(storage, (topic, partition), offset))
+            )
+        else:
+            rows.offsets_without_partition.append((labels, offset))
 
 
 def _measure_lag(storage: Storage, key: Key, offset: int) -> tuple[int, int, int]:
@@ -167,17 +184,22 @@ def _measure_lag(storage: Storage, key: Key, offset: int) -> tuple[int, int, int
     return lag, lag - markers, int(start != offset)
 
 
-def _add_group_rows(rows: Rows, services: Services, group: GroupState) -> None:
+def _add_group_rows(
+    rows: Rows, services: Services, group: GroupState, subscribed: Sequence[str]
+) -> None:
     """Add the rows about a group's members and state, and note if its topic is missing."""
     members = services.members.members_of(group)
-    definition = services.storage.topics.definitions.get(group.topic)
-    if definition is None and "*" not in group.topic and "?" not in group.topic:
+    definitions = services.storage.topics.definitions
+    if group.topic not in definitions and not is_pattern(group.topic):
         rows.groups_without_topic.append((group.topic, group.name))
     name = _escape_label(group.name)
     topic = _escape_label(group.topic)
     member_count = len(members.by_id)
     assigned_partitions = members.partitions if member_count else 0
-    unread_partitions = max(definition.partitions - group.partition_count, 0) if definition else 0
+    unread_partitions = 0
+    for definition in map(definitions.get, subscribed):
+        if definition is not None and definition.partitions > group.partition_count:
+            unread_partitions += definition.partitions - group.partition_count
     # The labels, and then the values in the order of ``_GROUP_GAUGES``.
     rows.groups.append(
         (

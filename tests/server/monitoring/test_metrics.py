@@ -206,3 +206,36 @@ def test_the_record_lag_leaves_out_markers(tmp_path: Path) -> None:
 
     run_process(tmp_path / "logs", first)
     run_process(tmp_path / "logs", check_metrics)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "lags", "unread_partitions"),
+    [
+        ("bills-*", {"bills-eu/0": 1, "bills-us/0": 3, "bills-us/1": 0}, 1),
+        ("*-e?", {"bills-eu/0": 1, "old-bills-eu/0": 3}, 0),
+        ("*", {"bills-eu/0": 1, "bills-us/0": 3, "bills-us/1": 0, "old-bills-eu/0": 3}, 1),
+    ],
+)
+def test_a_group_on_a_pattern_has_a_lag_without_commits(tmp_path, pattern, lags, unread_partitions):
+    def send_requests(port: int) -> None:
+        with Client(port) as client:
+            client.ask("REGISTER_GROUP", topic=pattern, group="watch", partition_count=1)
+            for topic, partitions in {"bills-eu": 1, "bills-us": 2, "old-bills-eu": 1}.items():
+                client.ask("CREATE", topic=topic, partitions=partitions)
+                for _ in range(3):
+                    client.ask("PUBLISH", topic=topic, partition=0, producerId="p", message="x")
+
+    async def check_metrics(process: Process) -> None:
+        await asyncio.to_thread(send_requests, process.config.broker_port)
+        storage = process.readiness.services.storage
+        await storage.commit_offsets("watch", "bills-eu", {0: 2}).durable()
+        _, samples = await scrape(process)
+        assert lags == {
+            "{topic}/{partition}".format(**dict(labels)): value
+            for (name, labels), value in samples.items()
+            if name == "cursus_consumer_group_record_lag" and ("group", "watch") in labels
+        }
+        unread = get_group_metric(samples, "unread_partitions", "watch", topic=pattern)
+        assert unread == unread_partitions
+
+    run_process(tmp_path / "logs", check_metrics)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import os
 import select
-import signal
 import stat
 import sys
 import threading
@@ -21,6 +20,7 @@ from functools import cache
 from typing import Final
 
 from cursus.console.terminal import format_quantity
+from cursus.server.background import start_background_thread
 
 #: Bytes that may wait for the reader.
 _MAX_BACKLOG_BYTES: Final = 1 << 20
@@ -71,12 +71,7 @@ class _Writer:
         #: The first item is being written.
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = self._dropped_lines = 0
-        # The thread inherits the mask. It must not take a signal that the main thread has blocked.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        try:
-            threading.Thread(target=self._write_forever, name="log", daemon=True).start()
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        start_background_thread(self._write_forever, "log")
 
     def add(self, lines: bytes) -> None:
         with self._changed:

@@ -30,6 +30,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 from starlette.types import ASGIApp
@@ -44,6 +45,7 @@ from cursus.replay.verdict_text import format_report
 from cursus.server import gc_tuning, logs
 from cursus.server.backup_endpoint import BackupEndpoint
 from cursus.server.monitoring import health, metrics
+from cursus.server.monitoring.backups import BackupWatcher
 from cursus.server.monitoring.http import HttpServer
 from cursus.server.monitoring.readiness import Phase, Readiness
 from cursus.server.network import listener
@@ -101,6 +103,7 @@ class Process:
         self._client_server: SocketServer | None = None
         #: Passes a consistent set of the directory's files to ``cursus backup``.
         self._backup_endpoint: BackupEndpoint | None = None
+        self._backup_watcher: BackupWatcher | None = None
 
     @property
     def ports(self) -> tuple[int, int, int] | None:
@@ -121,6 +124,7 @@ class Process:
         loop.add_signal_handler(signal.SIGHUP, lambda: self._reloader.reload(self._get_clients()))
         self._log_configuration()
         self._warn_about_directory_access()
+        self._certificate.warn_if_expired()
         self.config = fit_to_descriptor_limit(self.config)
         # ``cursus serve`` blocks SIGHUP, which would end the process while no handler exists.
         previous_mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
@@ -232,10 +236,16 @@ class Process:
 
     async def _serve_metrics(self, runtime: Runtime) -> None:
         if self.config.enable_exporter:
-            app = metrics.create_app(self.readiness, runtime, self._get_clients)
+            if self.config.backup_series_dir:
+                self._backup_watcher = BackupWatcher(Path(self.config.backup_series_dir))
+            app = metrics.create_app(
+                self.readiness, runtime, self._get_clients, self._certificate, self._backup_watcher
+            )
             self._metrics_server = await self._start_http_server(
                 app, self.config.exporter_port, "metrics exporter"
             )
+            if self._backup_watcher is not None:
+                self._backup_watcher.ensure_started()
 
     async def _start_http_server(self, app: Any, port: int, server_name: str) -> HttpServer:
         """Start an HTTP server. Raises :class:`FatalError`."""
@@ -290,6 +300,8 @@ class Process:
         log.info("stopped")
 
     async def _close_components(self) -> None:
+        if self._backup_watcher is not None:
+            self._backup_watcher.stop()
         if self._backup_endpoint is not None:
             await self._backup_endpoint.close()
         if self._client_server is not None:

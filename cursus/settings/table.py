@@ -429,6 +429,14 @@ class Config:
         variable="ADVERTISED_HOST",
     )
 
+    # -- monitoring
+    backup_series_dir: str = _setting(
+        "",
+        "Folder of `cursus backup --series`. The broker only reads it, for the metrics and alerts "
+        "about backups. If empty, there are none.",
+        variable="BACKUP_SERIES_DIR",
+    )
+
     @property
     def listens_everywhere(self) -> bool:
         """True if the ports are open on every interface."""

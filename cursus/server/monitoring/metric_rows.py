@@ -20,9 +20,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any, Final
 
 from cursus.broker.partition.partition import Key
@@ -131,7 +131,7 @@ async def collect_rows(storage: Storage, services: Services | None) -> Rows:
                 rows.blocked.append((labels, 1))
         if yielder.should_pause:
             await yielder.pause()
-    match_topics = cache(partial(_match_topics, list(topics.definitions)))
+    match_topics = _create_matcher(tuple(topics.definitions))
     for group in storage.groups.states.values():
         subscribed = match_topics(group.topic) if is_pattern(group.topic) else [group.topic]
         for topic in dict.fromkeys([*subscribed, *group.offsets]):
@@ -144,6 +144,12 @@ async def collect_rows(storage: Storage, services: Services | None) -> Rows:
         if yielder.should_pause:
             await yielder.pause()
     return rows
+
+
+@lru_cache(maxsize=1)
+def _create_matcher(topics: tuple[str, ...]) -> Callable[[str], list[str]]:
+    """Return :func:`_match_topics` with a cache, which lasts until a topic is added or deleted."""
+    return cache(partial(_match_topics, topics))
 
 
 def _match_topics(topics: Sequence[str], pattern: str) -> list[str]:

@@ -30,14 +30,17 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
+from cursus.backup.series.status import RunResult
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep, Work
 from cursus.server.context.counters import BUCKETS, Counters, DurationHistogram
+from cursus.server.monitoring.backups import BackupWatcher
 from cursus.server.monitoring.disk_usage import DiskUsage, Usage
 from cursus.server.monitoring.metric_rows import collect_rows
 from cursus.server.monitoring.readiness import Phase, Readiness
 from cursus.server.network.connections import Clients
+from cursus.server.network.tls import Certificate
 from cursus.wire.frame import Command
 
 #: Every metric of the broker with its meaning.
@@ -74,7 +77,8 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_consumer_group_generation": "Generation of a group. Each rebalance increases it.",
     "cursus_consumer_group_assigned_partitions": "Partitions that are assigned to a member.",
     "cursus_consumer_group_unread_partitions": "Partitions that were added to the topic after the "
-    "group was registered. The group does not read them.",
+    "group was registered. The group does not read them. For a pattern, the partitions of all "
+    "matching topics beyond the group's partition count.",
     "cursus_consumer_group_observation_failures": "Scrapes that did not find the topic of a group.",
     "cursus_consumer_group_coordinator_up": "Always 1, because this broker coordinates all groups.",
     "cursus_consumer_group_last_activity_timestamp_seconds": "Unix time of the last registration, "
@@ -112,6 +116,15 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_storage_filesystem_total_bytes": "Size of the disk with the log directory.",
     "cursus_storage_filesystem_free_bytes": "Free bytes of the disk with the log directory.",
     "cursus_storage_filesystem_headroom_ready": "1 while there is enough free space for writes.",
+    "cursus_backup_folder_readable": "0 while backup_series_dir cannot be read, or has not "
+    "responded for a minute. The other metrics about backups then keep their values. Without that "
+    "setting, none of them has a series.",
+    "cursus_backup_last_run": "1 for the result of the last backup run that has ended: good, "
+    "suspect, unchecked, failed or killed. All are 0 before the first run.",
+    "cursus_backup_last_good_timestamp_seconds": "Unix time of the last good backup, or 0 if there "
+    "is none or the folder does not exist.",
+    "cursus_tls_certificate_expiry_timestamp_seconds": "Unix time at which the certificate in use "
+    "expires, or another one of its chain if that is earlier. There is no series without TLS.",
     "cursus_distribution_enabled": "Always 0, because this broker is not part of a cluster.",
     "cursus_broker_client_connections": "Connections since startup.",
     "cursus_broker_client_connections_active": "Connections that are open.",
@@ -157,9 +170,11 @@ def _counter(name: str, labels: Iterable[str] = ()) -> CounterMetricFamily:
     return CounterMetricFamily(name, METRICS[name], labels=list(labels))
 
 
-def _single_gauge(name: str, value: float) -> GaugeMetricFamily:
+def _single_gauge(name: str, value: float | None) -> GaugeMetricFamily:
+    """Return a gauge without labels. It has no series if the value is ``None``."""
     family = _gauge(name)
-    family.add_metric([], value)
+    if value is not None:
+        family.add_metric([], value)
     return family
 
 
@@ -271,6 +286,18 @@ def _upkeep_metrics(upkeep: Upkeep) -> Iterator[Metric]:
         if work == "compaction" and outcome not in {"rewritten", "failed"}:
             runs.add_metric(["skipped", outcome], count)
     yield runs
+
+
+def _backup_metrics(watcher: BackupWatcher | None) -> Iterator[Metric]:
+    """Yield what was last read from the folder of backups, without touching the folder."""
+    yield _single_gauge("cursus_backup_folder_readable", watcher.is_readable if watcher else None)
+    last_run = _gauge("cursus_backup_last_run", ["result"])
+    last_good = _gauge("cursus_backup_last_good_timestamp_seconds")
+    if watcher is not None and (status := watcher.status) is not None:
+        for result in RunResult:
+            last_run.add_metric([result.value], result is status.result)
+        last_good.add_metric([], status.last_good_time or 0)
+    yield from (last_run, last_good)
 
 
 def _transaction_metrics(storage: Storage) -> Iterator[Metric]:
@@ -395,11 +422,18 @@ class _MetricsPage:
     """The metrics of a broker, and what one scrape keeps for the next one."""
 
     def __init__(
-        self, readiness: Readiness, runtime: Runtime, clients: Callable[[], Clients | None]
+        self,
+        readiness: Readiness,
+        runtime: Runtime,
+        clients: Callable[[], Clients | None],
+        certificate: Certificate | None,
+        backups: BackupWatcher | None,
     ) -> None:
         self._readiness = readiness
         self._runtime = runtime
         self._get_clients = clients
+        self._certificate = certificate
+        self._backups = backups
         self._usage = DiskUsage(runtime.storage) if runtime.storage is not None else None
         self._process = ProcessCollector(registry=None)
         self._scrapes_without_topic: dict[tuple[str, str], int] = {}
@@ -415,6 +449,11 @@ class _MetricsPage:
             rows = await collect_rows(storage, self._readiness.services)
             families.append(self._count_observation_failures(rows.groups_without_topic))
         families += collect(self._readiness, self._runtime, self._get_clients())
+        if self._backups is not None:
+            self._backups.ensure_started()
+        families += _backup_metrics(self._backups)
+        expiry = self._certificate.expires_at if self._certificate is not None else None
+        families.append(_single_gauge("cursus_tls_certificate_expiry_timestamp_seconds", expiry))
 
         async def pieces() -> AsyncIterator[bytes]:
             if rows is not None:
@@ -440,7 +479,12 @@ class _MetricsPage:
 
 
 def create_app(
-    readiness: Readiness, runtime: Runtime, clients: Callable[[], Clients | None]
+    readiness: Readiness,
+    runtime: Runtime,
+    clients: Callable[[], Clients | None],
+    certificate: Certificate | None = None,
+    backups: BackupWatcher | None = None,
 ) -> Starlette:
     """Create the application with the metrics page. Every other path returns 404."""
-    return Starlette(routes=[Route("/metrics", _MetricsPage(readiness, runtime, clients).respond)])
+    page = _MetricsPage(readiness, runtime, clients, certificate, backups)
+    return Starlette(routes=[Route("/metrics", page.respond)])

@@ -15,8 +15,10 @@ import getpass
 import logging
 import os
 import select
+import ssl
+import time
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from cursus.settings.certificate import load_tls_context
 from cursus.settings.table import Config, ConfigError
@@ -26,6 +28,8 @@ log = logging.getLogger("cursus.server.tls")
 #: Seconds to wait for a pass phrase from a pipe, which may never send one.
 _PIPE_SECONDS: Final = 2.0
 _STDIN: Final = 0
+#: Enough for TLS 1.2, and for TLS 1.3 with a second hello.
+_HANDSHAKE_ROUNDS: Final = 3
 
 
 def require_regular_files(*paths: str) -> None:
@@ -35,12 +39,50 @@ def require_regular_files(*paths: str) -> None:
             raise ConfigError(f"{path} is not a regular file, so it is read only at startup")
 
 
+def _read_expiry(context: ssl.SSLContext) -> int | None:
+    """Return the Unix time at which the first certificate of the served chain expires, if known.
+
+    A context does not show its certificates, and their file may be a pipe or already replaced. So
+    this function gets them as a client does, with a handshake in memory.
+    """
+    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client_context.check_hostname = False
+    client_context.verify_mode = ssl.CERT_NONE
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client: Any = client_context.wrap_bio(to_client, to_server)
+    server = context.wrap_bio(to_server, to_client, server_side=True)
+    try:
+        for side in (client, server) * _HANDSHAKE_ROUNDS:
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+        # The public method needs Python 3.13, and does not decode the certificates.
+        chain = client._sslobj.get_unverified_chain() or ()
+        return min(ssl.cert_time_to_seconds(item.get_info()["notAfter"]) for item in chain)
+    except (ssl.SSLError, ValueError, AttributeError):
+        return None  # a metric must not prevent a start
+
+
 class Certificate:
     """The TLS context for new connections, or ``None`` without TLS."""
 
     def __init__(self, config: Config) -> None:
         self._pass_phrase = b""
         self.context = load_tls_context(config, self._read_pass_phrase) if config.use_tls else None
+        #: The Unix time at which the first certificate of the chain in use expires.
+        self.expires_at = _read_expiry(self.context) if self.context is not None else None
+
+    def warn_if_expired(self) -> None:
+        """Log a warning if clients will reject the certificate because of its age."""
+        if self.context is None:
+            return
+        if self.expires_at is None:
+            log.warning("the expiry of the TLS certificate cannot be read, so no alert covers it")
+        elif self.expires_at < time.time():
+            log.warning(
+                "a certificate in tls_cert_path expired on %s, so clients that verify it cannot "
+                "connect; renew it, and send the broker SIGHUP",
+                time.strftime("%Y-%m-%d at %H:%M UTC", time.gmtime(self.expires_at)),
+            )
 
     def _read_pass_phrase(self) -> bytes:
         """Read the pass phrase from the terminal or from standard input, and keep it."""
@@ -61,4 +103,6 @@ class Certificate:
         except ConfigError as error:
             log.error("the old certificate stays in use: %s", error)
         else:
+            self.expires_at = _read_expiry(self.context)
             log.info("the certificate was reloaded; new connections use it")
+        self.warn_if_expired()

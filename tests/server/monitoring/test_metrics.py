@@ -217,16 +217,18 @@ def test_the_record_lag_leaves_out_markers(tmp_path: Path) -> None:
     ],
 )
 def test_a_group_on_a_pattern_has_a_lag_without_commits(tmp_path, pattern, lags, unread_partitions):
-    def send_requests(port: int) -> None:
+    def send_requests(port: int, metrics_port: int) -> None:
         with Client(port) as client:
             client.ask("REGISTER_GROUP", topic=pattern, group="watch", partition_count=1)
+            fetch(metrics_port, "/metrics")  # the next scrape must notice the new topics
             for topic, partitions in {"bills-eu": 1, "bills-us": 2, "old-bills-eu": 1}.items():
                 client.ask("CREATE", topic=topic, partitions=partitions)
                 for _ in range(3):
                     client.ask("PUBLISH", topic=topic, partition=0, producerId="p", message="x")
 
     async def check_metrics(process: Process) -> None:
-        await asyncio.to_thread(send_requests, process.config.broker_port)
+        config = process.config
+        await asyncio.to_thread(send_requests, config.broker_port, config.exporter_port)
         storage = process.readiness.services.storage
         await storage.commit_offsets("watch", "bills-eu", {0: 2}).durable()
         _, samples = await scrape(process)

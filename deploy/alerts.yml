@@ -154,37 +154,61 @@ groups:
           description: >-
             Partitions were added after the group was registered. Run cursus group describe.
 
+      # The partitions in which a group has had unread records and no commit for 10 minutes. The
+      # next two alerts build on this. A range, unlike `for`, outlasts a restart or a missed scrape.
+      #
+      # A partition may wait for its turn while the group catches up in another one of the topic:
+      # one where the group commits, the lag falls, and the backlog is more than 10 minutes of work.
+      - record: cursus:stalled_record_lag
+        expr: >-
+          min_over_time(cursus_consumer_group_record_lag[10m]) > 0
+          and changes(cursus_consumer_group_committed_offset[10m]) == 0
+          unless ignoring (partition) (
+            min_over_time(cursus_consumer_group_record_lag[10m]) > 0
+            and delta(cursus_consumer_group_lag[10m]) < 0
+            and (delta(cursus_consumer_group_committed_offset[10m]) > 0)
+              < max_over_time(cursus_consumer_group_lag[10m])
+          )
+
+      # A member that crashes between two scrapes is never counted, but it raises the generation.
       - alert: CursusConsumerStuck
         expr: >-
-          cursus_consumer_group_record_lag > 0
-          and changes(cursus_consumer_group_committed_offset[10m]) == 0
-          and on (instance, group) cursus_consumer_group_members > 0
+          cursus:stalled_record_lag
+          and ignoring (topic, partition) (
+            max_over_time(cursus_consumer_group_members[10m]) > 0
+            or increase(cursus_consumer_group_generation[10m]) > 0
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: >-
-            Group {{ $labels.group }} has members and unread records, but commits nothing.
+            Group {{ $labels.group }} has unread records, but its consumers commit nothing.
           description: >-
-            Check the consumer of topic {{ $labels.topic }}, partition {{ $labels.partition }}.
+            Check whether the consumer of topic {{ $labels.topic }}, partition
+            {{ $labels.partition }} hangs or keeps crashing.
 
+      # This takes every long stall that CursusConsumerStuck does not report, whatever the members.
+      # An hourly job is stalled for at most 50 minutes. To exempt groups, list them between the
+      # empty quotes, as in "nightly-report|old-.*".
       # The broker registers default-group itself, so that group counts only after a commit.
-      # To exempt a job that runs less often than hourly, add {group!="NAME"} to the members.
       - alert: CursusConsumerGone
         expr: >-
-          sum without (partition) (delta(cursus_consumer_group_record_lag[6h])) > 0
-          and sum without (partition) (changes(cursus_consumer_group_committed_offset[30m])) == 0
-          and on (instance, group) cursus_consumer_group_members == 0
+          sum without (partition) (
+            cursus:stalled_record_lag{group!~""}
+            and count_over_time(cursus:stalled_record_lag[1h:1m]) > 55
+          )
+          unless on (job, instance, group, topic)
+            ALERTS{alertname="CursusConsumerStuck", alertstate="firing"}
           unless sum without (partition)
-          (cursus_consumer_group_committed_offset{group="default-group"}) == 0
-        for: 30m
+            (last_over_time(cursus_consumer_group_committed_offset{group="default-group"}[10m])) == 0
         labels: {severity: warning}
         annotations:
           summary: >-
-            Group {{ $labels.group }} has no members, and its lag in {{ $labels.topic }} grows.
+            Group {{ $labels.group }} has left records of {{ $labels.topic }} unread for an hour.
           description: >-
             Start the consumers again, before retention deletes records that they have not read.
-            Run `cursus group describe GROUP` to see the lag. If nobody needs the group, silence
-            this alert for it.
+            Run `cursus group describe GROUP` to see the lag. For a batch job or an abandoned group,
+            see docs/running-a-broker.md#exempt-a-batch-job-or-an-abandoned-group.
 
       - alert: CursusTransactionStuck
         expr: >-
@@ -197,3 +221,57 @@ groups:
           description: >-
             It can block read-committed consumers. Look for a disk error in the log of the broker.
             Raise this threshold if transaction_timeout_ms is longer.
+
+      # The alerts about backups need the broker's setting backup_series_dir.
+      - alert: CursusBackupFailed
+        expr: >-
+          last_over_time(cursus_backup_last_run{result!="good"}[10m]) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The last backup run has made no good backup. Its result is {{ $labels.result }}.
+          description: >-
+            Read the output of that run. If the result is suspect, a check has found damaged or
+            missing data, so keep the older backups. See
+            docs/backup.md#checking-the-log-directory-every-night.
+
+      # The time is 0 without any good backup. The two days then count from the first scrape.
+      - alert: CursusBackupOverdue
+        expr: >-
+          time() - last_over_time(cursus_backup_last_good_timestamp_seconds[10m]) > 2 * 86400
+          and (
+            last_over_time(cursus_backup_last_good_timestamp_seconds[10m]) != 0
+            or last_over_time(cursus_backup_last_good_timestamp_seconds[7d] offset 2d)
+          )
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            There is no good backup from the last two days.
+          description: >-
+            Check that the nightly backup runs, that its volume is mounted, and that
+            backup_series_dir names its folder. See
+            docs/backup.md#checking-the-log-directory-every-night.
+
+      - alert: CursusBackupFolderUnreadable
+        expr: >-
+          last_over_time(cursus_backup_folder_readable[10m]) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The broker cannot read the folder of backups, so a failed backup would raise no alert.
+          description: >-
+            Check the mount and the permissions of backup_series_dir. The log of the broker has the
+            error, unless the folder hangs.
+
+      - alert: CursusCertificateExpires
+        expr: >-
+          last_over_time(cursus_tls_certificate_expiry_timestamp_seconds[10m]) - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            A TLS certificate of the broker expires within two weeks, or has expired.
+          description: >-
+            Renew the certificate and its chain in tls_cert_path, and send the broker SIGHUP. If
+            this alert stays, look for a failed reload in the log of the broker.

@@ -9,12 +9,14 @@ the schema, queries from their headers, and the Python API from its docstrings.
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
 from pathlib import Path
 
 import click
+import yaml
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
@@ -229,31 +231,46 @@ def commands_page() -> str:
     return "\n".join(lines)
 
 
-ALERTS = """\
-## Alerts about missing and unread data
+def _list_alerts() -> Iterator[str]:
+    yield "## Alerts\n"
+    yield (
+        "These are the [alert rules](../deploy/README.md#alerts) of `deploy/alerts.yml`. An alert\n"
+        "with a delay fires when the condition of its rule has held for that long.\n"
+    )
+    yield "| Alert | Meaning | What to do |\n|---|---|---|"
+    (group,) = yaml.safe_load((ROOT / "deploy" / "alerts.yml").read_text("utf-8"))["groups"]
+    for rule in group["rules"]:
+        if "alert" in rule:
+            delay = f", delay {rule['for']}" if "for" in rule else ""
+            title = f"`{rule['alert']}` <br>{rule['labels']['severity']}{delay}"
+            texts = (rule["annotations"][key] for key in ("summary", "description"))
+            yield f"| {title} | {' | '.join(map(_format_annotation, texts))} |"
 
-Four of the [alert rules](../deploy/README.md#alerts) tell you that a ready broker lacks data, or
-that records do not reach a group. The [runbook](runbook.md) has the recovery steps.
 
-| Alert | Begins | Ends |
-|---|---|---|
-| `CursusDataMissing` | When the broker has started although its check found a loss, or a possible \
-loss. There is one alert for each topic. | When the broker stops. The alert returns if the next \
-start finds the loss again. |
-| `CursusPartitionBlocked` | When a lost transaction marker has stopped read-committed consumers \
-for a minute. | After a recovery, or when the topic is truncated or deleted. If retention removes \
-the records of the transaction, the consumers stay blocked until you restart the broker. |
-| `CursusConsumerGone` | When a group has had no members for 30 minutes and its lag has grown, if \
-it had members during more than 18 of the last 48 hours. | When a member joins, when the lag has \
-not grown for 6 hours, or at most 30 hours after the last member left. |
-| `CursusGroupAbandoned` | When a group has no members, its last commit is eight days old, and \
-its lag has grown in that time. | When a member joins, the group commits, or its lag has not grown \
-for eight days. |
+def _format_annotation(text: str) -> str:
+    """Show the labels in a template of Prometheus as placeholders, and link the pages it names."""
+    text = re.sub(r"\{\{ with (\S+) }}(.*?)\{\{ \. }}", r"\2{{ \1 }}", text)
+    text = text.replace("{{ else }}", " or ").replace("{{ end }}", "")
+    text = re.sub(r"\{\{ \$labels\.(\w+) }}", lambda match: match[1].upper(), text)
+    return re.sub(
+        r"docs/([\w-]+\.md#([\w-]+))",
+        lambda match: f"[{match[2].replace('-', ' ').capitalize()}]({match[1]})",
+        text,
+    )
+
+
+ALERT_DETAILS = """\
+### Alerts about missing and unread data
+
+`CursusDataMissing` fires for each topic in which the startup check found a loss, or a possible
+loss. It ends when the broker stops, and returns if the next start finds the loss again. The
+[runbook](runbook.md) has the recovery steps.
 
 **The end of `CursusDataMissing` does not mean that the data is back.** A start can change the files
 that showed the loss, for example by creating a missing transaction journal. So save the warning
 that the broker logs at startup. A gap in a log is reported at every start, until a recovery or
-retention removes the gap. If you accept the loss, silence the alert for that topic.
+retention removes the gap. Retention never does so in an event topic, or in one that is only
+compacted. If you accept the loss, silence the alert for that topic.
 
 A crash or a power cut does not raise `CursusDataMissing`, unless it leaves
 [zeros that look like damage](durability.md#after-a-power-cut) in a file of aggregate snapshots.
@@ -262,8 +279,13 @@ files as a crash or as retention: records above the last high-watermark checkpoi
 segments together with their indexes. To find such a loss, pass a backup to `inspect-db verdict`
 with `--fill-from`.
 
-A batch job that commits at least once a week, and has members for less than 9 hours a day, raises
-no alert about its group. Neither does an unused `default-group`.
+`CursusPartitionBlocked` ends after a recovery, or when the topic is truncated or deleted. If
+retention removes the records of the transaction, the consumers stay blocked until you restart the
+broker.
+
+[The alerts about consumers](running-a-broker.md#alerts-about-consumers) use `record_lag`. That
+metric also counts lost offsets, and aborted records that another broker has written to the log. If
+a log ends with these, a group that has read everything can raise an alert until the next record.
 """
 
 
@@ -321,7 +343,9 @@ def broker_page() -> str:
         "| Metric | Meaning |\n|---|---|",
         *(f"| `{name}` | {meaning} |" for name, meaning in METRICS.items()),
         "",
-        ALERTS,
+        *_list_alerts(),
+        "",
+        ALERT_DETAILS,
     ]
     return "\n".join(lines)
 

@@ -43,11 +43,17 @@ SERIES = {
     "cursus_consumer_group_offset_out_of_range": ('group="g",partition="0"', "0x30", "1x30"),
     "cursus_consumer_group_committed_offset": ('group="g",partition="0"', "1+1x30", "5x30"),
     "cursus_consumer_group_record_lag": ('group="g",partition="0"', "9x30", "9x30"),
+    "cursus_consumer_group_lag": ('group="g",partition="0"', "9x30", "9x30"),
+    "cursus_consumer_group_generation": ('group="g"', "1x30", "1x30"),
     "cursus_consumer_group_members": ('group="g"', "1x30", "1x30"),
     "cursus_consumer_group_unread_partitions": ('group="g"', "0x30", "2x30"),
     "cursus_transaction_oldest_active_seconds": ("", "20x30", "0+60x30"),
+    "cursus_backup_last_run": ('result="failed"', "0x30", "1x30"),
+    "cursus_backup_last_good_timestamp_seconds": ("", "-90000x30", "-180000x30"),
+    "cursus_backup_folder_readable": ("", "1x30", "0x30"),
+    "cursus_tls_certificate_expiry_timestamp_seconds": ("", "2000000x30", "1000000x30"),
 }
-#: This needs hours, and has a test of its own.
+#: This needs an hour, and is tested in test_consumer_alerts.py.
 GONE = {"CursusConsumerGone"}
 
 
@@ -83,42 +89,6 @@ def test_one_alert_names_the_topic_and_the_command(tmp_path: Path, topic: str, p
     }
     check = {"alertname": "CursusDataMissing", "eval_time": "0m", "exp_alerts": [alert]}
     run_promtool(tmp_path, series, alert_rule_test=[check])
-
-
-# -- groups without members: a value every 5 minutes, so 12 in an hour ---------------------------
-
-
-def batch_job(runs: int, busy: int, idle: int) -> tuple[str, str, str]:
-    """The members, committed offset and lag of a job that works, pauses, and begins again."""
-    starts = (1 + run * busy for run in range(runs))
-    committed = " ".join(f"{at}+1x{busy - 1} {at + busy}x{idle - 1}" for at in starts)
-    return f"1x{busy - 1} 0x{idle - 1} " * runs, committed, f"0x{busy - 1} 1+1x{idle - 1} " * runs
-
-
-@needs_promtool
-@pytest.mark.parametrize(
-    ("group", "values", "quiet_until", "fires_at"),
-    [
-        ("g", ("1x23 0x50", "1+1x23 24x50", "0x23 1+1x50"), "2h50m", "3h"),
-        ("g", ("0x74", "0x74", "1+1x74"), "30m", "40m"),
-        ("default-group", ("0x74", "5x74", "1+1x74"), "30m", "40m"),
-        ("default-group", ("0x74", "0x74", "1+1x74"), "6h", None),
-        ("g", ("1x23 0x50", "1+1x23 24x50", "0x74"), "6h", None),
-        ("g", batch_job(runs=7, busy=1, idle=11), "6h", None),
-    ],
-    ids=["service ends", "never came", "used default", "unused default", "idle", "hourly job"],
-)
-def test_a_group_without_members(tmp_path, group, values, quiet_until, fires_at):
-    members, committed, lag = (text.strip() for text in values)
-    # The group is on a pattern, so its series do not all have the same topic.
-    partition = f'group="{group}",topic="orders",partition="0"'
-    series = {
-        f'cursus_consumer_group_members{{group="{group}",topic="order*"}}': members,
-        f"cursus_consumer_group_committed_offset{{{partition}}}": committed,
-        f"cursus_consumer_group_record_lag{{{partition}}}": lag,
-    }
-    checks = [expect(quiet_until, set(), during="7h"), *([expect(fires_at, GONE)] * bool(fires_at))]
-    run_promtool(tmp_path, series, "5m", promql_expr_test=checks)
 
 
 # -- real brokers ---------------------------------------------------------------------------------

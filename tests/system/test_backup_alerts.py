@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 from pathlib import Path
@@ -23,6 +24,7 @@ from support.alert_rules import (
     run_promtool,
 )
 from support.broker_process import BrokerProcess
+from support.lost_data import build_orders, segment
 
 from cursus import layout
 from cursus.backup.series.status import RECORD_NAME, RunRecord, RunResult, lock_folder
@@ -104,6 +106,25 @@ def test_a_bad_run_alerts_until_the_next_good_one(tmp_path, folder, record, resu
         expect_labels("1m", FAILED, "result", [result]),
     ]
     require_alerts(tmp_path, [before, bad, MISSED, after], checks)
+
+
+def test_the_alert_follows_real_runs_of_the_command(tmp_path, monkeypatch):
+    monkeypatch.setattr(backups, "READ_INTERVAL_SECONDS", 0.1)
+    log_dir, series = build_orders(tmp_path / "logs"), tmp_path / "series"
+    series.mkdir()
+    program = Path(sys.executable).with_name("cursus")
+    words = [program, "backup", "--log-dir", log_dir, "--series", series]
+
+    def run_two_nights(scrape):
+        assert subprocess.call(words) == 0
+        scrape('cursus_backup_last_run{result="good"} 1.0')
+        log = segment(log_dir, 3)
+        log.write_bytes(log.read_bytes().replace(b"xxxx", b"xxxy", 1))
+        assert subprocess.call(words) == 1
+        scrape('cursus_backup_last_run{result="suspect"} 1.0')
+
+    pages = collect_pages(tmp_path, series, run_two_nights)
+    require_alerts(tmp_path, pages, expect_timeline({1: FAILED}, 2))
 
 
 def test_a_run_that_never_ends_alerts_two_days_after_the_last_good_backup(tmp_path, folder):

@@ -66,7 +66,7 @@ class BackupWatcher:
         try:
             self.status = read_status(self._folder, time.time())
         except FileNotFoundError:
-            # On a new server, the first backup creates the folder.
+            # A new server may not have it yet. Later, the alert about overdue backups fires.
             self.status = _NO_BACKUPS
             self._log_problem(logging.INFO, "does not exist, so the metrics show no backup")
         except (OSError, ValueError) as error:  # the latter for a path with a NUL

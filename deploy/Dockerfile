@@ -16,6 +16,7 @@ RUN useradd --system --uid 10001 --home-dir /nonexistent --shell /usr/sbin/nolog
 COPY --from=build /opt/cursus /opt/cursus
 ENV PATH=/opt/cursus/bin:$PATH \
     LOG_DIR=/var/lib/cursus \
+    BACKUP_SERIES_DIR=/var/backups/cursus \
     PYTHONDONTWRITEBYTECODE=1
 USER 10001
 VOLUME /var/lib/cursus

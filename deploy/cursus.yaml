@@ -4,12 +4,15 @@
 # The broker stores all data here. Do not share the directory with another program.
 log_dir: /var/lib/cursus
 
+# The folder of the nightly backups. The broker only reads it, so that alerts can cover them.
+backup_series_dir: /var/backups/cursus
+
 # Without this setting, all three ports are open on every interface.
 # host: 127.0.0.1
 
 broker_port: 9000        # clients
 health_check_port: 9080  # /live and /ready
-exporter_port: 9100      # /metrics
+exporter_port: 9100      # /metrics; the node exporter has the same default
 
 # The host name that clients use to reach the broker. Set it if clients run on other machines.
 # advertised_client_host: broker.example.com

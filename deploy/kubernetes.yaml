@@ -65,6 +65,9 @@ spec:
             # The original's clients connect to this name. Without it, the broker names localhost.
             - name: ADVERTISED_CLIENT_HOST
               value: cursus-0.cursus.$(POD_NAMESPACE).svc
+            # The broker only reads this folder, so that alerts can cover the nightly backups.
+            - name: BACKUP_SERIES_DIR
+              value: /var/backups/cursus
           # A pod without requests is the first to be evicted. Files in /tmp count as memory.
           resources:
             requests: {cpu: 500m, memory: 1Gi}

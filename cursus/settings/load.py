@@ -31,7 +31,7 @@ from cursus.settings.values import error_context, from_node, from_text, parse_bo
 
 REDACTED: Final = "[REDACTED]"
 REJECTED: Final = "a broker does not start with this configuration"
-_PATHS: Final = ("log_dir", "tls_cert_path", "tls_key_path")
+_PATHS: Final = ("log_dir", "tls_cert_path", "tls_key_path", "backup_series_dir")
 _LAST_PORT: Final = 65535
 _VARIABLES: Final = {setting.variable: setting for setting in SETTINGS.values() if setting.variable}
 _CLUSTER_VARIABLES: Final = ("ENABLE_DISTRIBUTION", "ENABLED_DISTRIBUTION")

@@ -56,10 +56,17 @@ def load_with_own_tokens(sample: str, file: Path) -> Config:
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd-analyze here")
 def test_the_units_are_accepted(tmp_path: Path) -> None:
-    names = ("cursus.service", "cursus-backup.service", "cursus-backup.timer")
+    names = (
+        "cursus.service",
+        "cursus-backup.service",
+        "cursus-backup.timer",
+        "docker-backup.service",
+    )
     for name in names:
         unit = (ROOT / "deploy" / name).read_text("utf-8")
-        (tmp_path / name).write_text(unit.replace("=/opt/cursus/bin/cursus", "=/bin/true"))
+        (tmp_path / name).write_text(
+            re.sub("=/opt/cursus/bin/cursus|=/usr/bin/docker", "=/bin/true", unit)
+        )
     command = ["systemd-analyze", "verify", *(str(tmp_path / name) for name in names)]
     found = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (found.returncode, found.stderr) == (0, "")
@@ -99,12 +106,43 @@ def test_the_repair_pod_has_the_account_and_the_volumes_of_the_broker() -> None:
 def test_the_pod_advertises_its_name_in_the_service() -> None:
     *_, service, stateful = yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_bytes())
     (container,) = stateful["spec"]["template"]["spec"]["containers"]
-    namespace, host = container["env"]
+    namespace, host, _ = container["env"]
     assert namespace["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.namespace"}}
     value = host["value"].replace(f"$({namespace['name']})", "shop")
     loaded = load(environment={namespace["name"]: "shop", host["name"]: value})
     name = f"{stateful['metadata']['name']}-0.{service['metadata']['name']}.shop.svc"
     assert (loaded.config.advertised_address, list(loaded.warnings)) == ((name, 9000), [])
+
+
+def read_shipped(name: str) -> str:
+    return (ROOT / "deploy" / name).read_text("utf-8")
+
+
+def test_the_timers_of_containers_run_the_commands_of_the_page() -> None:
+    account, role, binding, job = yaml.safe_load_all(read_shipped("kubernetes-backup.yaml"))
+    pod = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    docker = read_shipped("docker-backup.service").partition("ExecStart=/usr/bin/")[2].strip()
+    for command in (docker, " ".join(container["command"] + container["args"])):
+        assert command.endswith("--series /var/backups/cursus --keep 2")
+        assert f"\n    {command}\n" in read_shipped("README.md")
+    assert job["spec"]["concurrencyPolicy"] == "Forbid"
+    assert [it["resourceNames"] for it in role["rules"]] == [["cursus-0"], ["cursus-0"]]
+    assert (
+        pod["serviceAccountName"] == binding["subjects"][0]["name"] == account["metadata"]["name"]
+    )
+    assert binding["roleRef"]["name"] == role["metadata"]["name"]
+
+
+def test_the_broker_watches_the_backups_on_every_platform() -> None:
+    *_, stateful = yaml.safe_load_all(read_shipped("kubernetes.yaml"))
+    in_pod = stateful["spec"]["template"]["spec"]["containers"][0]["env"]
+    for loaded in (
+        load(file=str(ROOT / "deploy" / "cursus.yaml")),
+        load(environment=dict(re.findall(r"([A-Z_]+)=(\S+)", read_shipped("Dockerfile")))),
+        load(environment={it["name"]: it.get("value", "") for it in in_pod}),
+    ):
+        assert loaded.config.backup_series_dir == "/var/backups/cursus"
 
 
 def test_the_newest_entry_of_the_changelog_is_this_version() -> None:

@@ -173,9 +173,9 @@ def add_gap_warning(steps: Sequence[Step], topics: Sequence[str]) -> list[Step]:
         steps = [*steps, START_APPLICATIONS]
     return _add_before_start(
         steps,
-        f"Decide whether to keep the gap in {format_names(topics)}. While it remains, new backups "
-        "fail their validation, and nightly ones need `--new-series` once. "
-        f"Retention never removes it from event or compacted topics. {RECOVERY_REMOVES_GAP}",
+        f"Decide whether to keep the gap in {format_names(topics)}. Until retention removes it, "
+        "if ever, new backups fail their validation, and nightly ones need `--new-series` once. "
+        f"{RECOVERY_REMOVES_GAP}",
     )
 
 

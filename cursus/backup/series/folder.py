@@ -23,6 +23,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from cursus import layout
 from cursus.backup import trees
 from cursus.backup.copy_files import BackupError
 from cursus.backup.series.names import Grade, Member, format_time, parse_name
@@ -192,7 +193,7 @@ class SeriesFolder:
 
     def _write(self, name: str, content: bytes) -> None:
         """Replace a file atomically. It has its owner before it gets its name."""
-        temporary = str(self.path / f".{name}.tmp")
+        temporary = str(self.path / layout.temporary_file_name(name))
         discard(self._disk, temporary)
         with self._disk.create(temporary) as file:
             self._attributes.set_mode(temporary, _FILE_MODE)

@@ -176,7 +176,7 @@ def test_a_backup_from_the_future_neither_stays_nor_hides_the_age_of_the_others(
 def test_a_run_neither_deletes_nor_trusts_what_is_not_its_own(nights):
     nights.has("1 2 3.keep 32 monday")
     (nights.folder / expand("2") / layout.LOG_DIR_LOCK).touch()
-    for name in (expand("4"), "being-deleted", "last-run.json", ".last-run.json.tmp"):
+    for name in (expand("4"), "being-deleted", "last-run.json", "last-run.json.tmp"):
         (nights.folder / name).symlink_to("monday")
     (nights.folder / expand("5")).touch()
     (nights.folder / expand("6")).mkdir()

@@ -154,11 +154,13 @@ class SeriesFolder:
         self.finish_change()
 
     def finish_change(self) -> Path | None:
-        """Finish :meth:`begin_series` if necessary, and then return where the old backups are."""
+        """Finish :meth:`begin_series` if necessary, and then return where the old backups are.
+
+        Call :meth:`write_record` first. Its sync makes the decision of a killed run durable.
+        """
         state = self.read_state()
         if not state.unfinished or not (first := parse_name(state.unfinished.first)):
             return None
-        self._sync()  # a killed run may not have made its decision durable
         if os.path.lexists(self.path / first.name):
             self.name_backup(first, Grade.GOOD)
         target = self.locate_old_series(first)

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 from support.broker_process import BrokerProcess
 from support.busy_days import Application
+from support.rides import verdict_document
 from support.warm_commands import warm_commands
 
 from cursus.backup.series import checks
@@ -112,3 +113,16 @@ def test_contradictory_options_are_refused(options, message):
     result = CliRunner().invoke(backup, ["--log-dir", "absent", *options])
     assert result.exit_code == 2
     assert message in result.output
+
+
+def test_the_sandbox_of_the_released_unit_is_not_reported_beside_a_broker(shop, monkeypatch):
+    def list_offers():
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "statvfs", lambda _: read_only)
+            return [it["kind"] for it in verdict_document(shop.log_dir)["offers"]]
+
+    *sizes, flags, name_max = os.statvfs(shop.log_dir)
+    read_only = os.statvfs_result((*sizes, flags | os.ST_RDONLY, name_max))
+    assert list_offers() == ["permissions"]
+    with shop.running():
+        assert list_offers() == []

@@ -14,7 +14,6 @@ All methods can raise ``OSError``.
 from __future__ import annotations
 
 import errno
-import json
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -116,12 +115,13 @@ class SeriesFolder:
 
     def write_settings(self, settings: Mapping[str, Any]) -> Path:
         """Save the broker's settings as a configuration file, and return its path."""
-        lines = [
-            "# The broker's settings without its users, for the commands that `cursus backup`",
-            "# has printed. No broker reads this file.",
-            *(f"{key}: {json.dumps(value)}" for key, value in sorted(settings.items())),
-        ]
-        self._write(SETTINGS_NAME, "".join(f"{line}\n" for line in lines).encode())
+        import yaml  # a good night does not need it
+
+        comment = (
+            "# The broker's settings without its users, for the commands that `cursus backup`\n"
+            "# has printed. No broker reads this file.\n"
+        )
+        self._write(SETTINGS_NAME, (comment + yaml.safe_dump(dict(settings))).encode())
         return self.path / SETTINGS_NAME
 
     # -- the state, and a new series -----------------------------------------------------

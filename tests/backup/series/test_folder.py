@@ -18,10 +18,13 @@ from cursus import layout
 from cursus.backup.copy_files import BackupError
 from cursus.backup.series import checks, run
 from cursus.backup.series.decisions import Check, Outcome, Restorable
+from cursus.backup.series.folder import SeriesFolder
 from cursus.backup.series.status import read_status
 from cursus.backup.sources import BrokerNotReadyError
 from cursus.backup.staging import Backup
 from cursus.replay.offset_gaps import OffsetGap
+from cursus.settings.load import load
+from cursus.settings.table import DEFAULTS, SETTINGS
 from cursus.storage.disk.durable import Durable, write_new
 
 PASSED, NO_RESULT, DAMAGE = map(Check, Outcome)
@@ -296,6 +299,17 @@ def test_a_link_in_place_of_the_list_of_gaps_does_not_prevent_backups(nights):
         "good",
         "good",
     ]
+
+
+def test_every_saved_setting_is_read_back(tmp_path):
+    settings = {key: getattr(DEFAULTS, key) for key in SETTINGS}
+    del settings["sasl_users"], settings["static_consumer_groups"]
+    settings |= {"log_dir": '/d: 😀 "x"\\', "log_min_cleanable_dirty_ratio": 1e-5}
+    loaded = load(file=str(SeriesFolder(tmp_path, Durable(), None).write_settings(settings)))
+    assert ({key: getattr(loaded.config, key) for key in settings}, loaded.warnings) == (
+        settings,
+        (),
+    )
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")

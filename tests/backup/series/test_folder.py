@@ -5,6 +5,7 @@ import os
 import random
 import shutil
 from contextlib import suppress
+from dataclasses import asdict
 from itertools import count
 from pathlib import Path
 
@@ -24,7 +25,6 @@ from cursus.backup.sources import BrokerNotReadyError
 from cursus.backup.staging import Backup
 from cursus.replay.offset_gaps import OffsetGap
 from cursus.settings.load import load
-from cursus.settings.table import DEFAULTS, SETTINGS
 from cursus.storage.disk.durable import Durable, write_new
 
 PASSED, NO_RESULT, DAMAGE = map(Check, Outcome)
@@ -302,7 +302,7 @@ def test_a_link_in_place_of_the_list_of_gaps_does_not_prevent_backups(nights):
 
 
 def test_every_saved_setting_is_read_back(tmp_path):
-    settings = {key: getattr(DEFAULTS, key) for key in SETTINGS}
+    settings = asdict(load().config)
     del settings["sasl_users"], settings["static_consumer_groups"]
     settings |= {"log_dir": '/d: 😀 "x"\\', "log_min_cleanable_dirty_ratio": 1e-5}
     loaded = load(file=str(SeriesFolder(tmp_path, Durable(), None).write_settings(settings)))

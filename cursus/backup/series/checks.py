@@ -88,7 +88,7 @@ def count_restorable(settings: Mapping[str, Any], backups: Sequence[Path]) -> Re
         changed=_count_changes(document),
         has_more=document["behind_backup"]
         or any(not it["restored"] for it in document["lost_keys"]),
-        has_removed=any(item["copy"] for item in offers),
+        has_removed=any(item["copy"] or item["kind"] == "unused_backup" for item in offers),
     )
 
 
@@ -147,7 +147,12 @@ def _list_reasons(document: Document) -> Iterator[str]:
         if not item["restored"]:
             yield f"{item['topic']}/{item['partition']} lacks values that {item['copy']} has"
     for item in document["offers"] if document["behind_backup"] else ():
-        if item["copy"]:
+        if item["kind"] == "other_history":
+            yield (
+                f"{item['copy']} has other records at the same offsets. If you have recovered the "
+                "log directory since, only --new-series is left to do"
+            )
+        elif item["copy"]:
             topic = f' of "{item["topic"]}"' if item["topic"] else ""
             yield f"{item['copy']} has data{topic} that the log directory may lack"
         elif item["kind"] == "unknown":

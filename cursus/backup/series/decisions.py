@@ -45,7 +45,7 @@ class Restorable(NamedTuple):
     changed: int = 0
     #: Whether they have more, which a recovery does not use and nothing explains.
     has_more: bool = False
-    #: Whether they have data that may be gone on purpose, such as a deleted topic.
+    #: Whether they have data that may be gone on purpose, or are from before a recovery.
     has_removed: bool = False
 
 

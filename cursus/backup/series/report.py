@@ -30,11 +30,11 @@ class Commands(NamedTuple):
     def select(self, *, lacks_records: bool, has_changes: bool) -> Iterator[str]:
         """Yield the commands that apply."""
         if lacks_records and has_changes and self.for_missing != self.for_changed:
-            yield f"For the missing records, run: {self.for_missing}"
-            yield f"For the changed records, run: {self.for_changed}"
+            yield f"Check the log directory with: {self.for_missing}"
+            yield f"To see which version of a changed record is right, run: {self.for_changed}"
             yield (
-                "Read both results before you recover. To repair both at once, follow the first, "
-                "but omit the backups that were made after the change."
+                "Follow only the first command, because the second can give up missing records. If "
+                "the first keeps a changed record, it also says how to take the backup's version."
             )
         else:
             command = self.for_changed if has_changes else self.for_missing
@@ -119,8 +119,9 @@ def format_restorable(found: Restorable | None, commands: Commands) -> Iterator[
         )
     if found.has_more or found.has_removed:
         yield (
-            "The old backups have data that a recovery would not use, for example from before an "
-            "earlier recovery, or of a deleted topic."
+            "The old backups may have records that the log directory lacks, for example of a "
+            "deleted topic, or ones that a recovery has reported as lost. Keep them until you have "
+            "checked your data."
         )
     lacks_records = bool(found.records or found.has_more)
     yield from commands.select(lacks_records=lacks_records, has_changes=bool(found.changed))

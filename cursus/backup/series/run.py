@@ -116,6 +116,7 @@ class _Run:
         self._earlier: list[Member] = []
         self._references: list[Member] = []
         self._checks: list[Check] = []
+        self._has_spared_backup = False
         #: The broker's settings, unless they are invalid.
         self._settings: dict[str, Any] | None = None
 
@@ -206,7 +207,7 @@ class _Run:
         finally:
             # The advice comes last, because its commands name the backups that remain.
             if grade is Grade.SUSPECT:
-                self._advise_on_damage(has_new_gaps=bool(new_gaps))
+                self._advise_on_damage(lacks_records=bool(new_gaps) or self._has_spared_backup)
         return grade
 
     def _delete_surplus(self, new: Member) -> None:
@@ -218,17 +219,18 @@ class _Run:
         from_new = self._count_restorable([new]) if compares else None
         for old in surplus:
             if compares and decisions.restores_more(self._count_restorable([old]), from_new):
+                self._has_spared_backup = True
                 self._print_line(f"Kept {old.name}, which may have data that was lost since.")
             else:
                 self._earlier.remove(old)
                 self._folder.delete_backup(old)
                 self._print_line(f"Deleted {old.name}.")
 
-    def _advise_on_damage(self, *, has_new_gaps: bool) -> None:
+    def _advise_on_damage(self, *, lacks_records: bool) -> None:
         sources = decisions.choose_sources(self._earlier, self._references)
         has_changes = any(check.changed for check in self._checks)
         commands = self._format_commands(self._folder.path, sources)
-        lacks_records = has_new_gaps or any(check.lacks_records for check in self._checks)
+        lacks_records |= any(check.lacks_records for check in self._checks)
         self._print(commands.select(lacks_records=lacks_records, has_changes=has_changes))
         self._print(report.format_way_to_new_series(self._request))
 
@@ -239,7 +241,7 @@ class _Run:
             self._new = new = self._folder.name_backup(new, grade)
             self._print(report.format_refused_series(new, self._checks))
             if grade is Grade.SUSPECT:
-                self._advise_on_damage(has_new_gaps=False)
+                self._advise_on_damage(lacks_records=False)
             return grade
         old_series = self._folder.locate_old_series(new)
         if sources := [item for item in self._earlier if not item.is_foreign]:

@@ -25,6 +25,11 @@ def shorten(text):
     return re.sub(r"2030-01-0?(\d+)T030000Z", r"\1", text)
 
 
+def run_printed(command):
+    words = ["sh", "-c", f"{warm_commands()}/{command}"]
+    return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=False).stdout
+
+
 class Nights:
     """``options`` are passed to ``run_series``."""
 
@@ -49,10 +54,9 @@ class Nights:
     def list_commands(self):
         return re.findall(r": (inspect-db verdict .*)", "\n".join(self.lines))
 
-    def repair(self, command=None):
+    def repair(self):
         """Run the first printed verdict, and its steps up to the start of the broker."""
-        line = f"{warm_commands()}/{command or self.list_commands()[0]} --json"
-        printed = subprocess.run(["sh", "-c", line], stdout=subprocess.PIPE, check=False).stdout
+        printed = run_printed(f"{self.list_commands()[0]} --json")
         follow({"way_out": [it for it in json.loads(printed)["way_out"] if not it["owner"]]})
 
     def age_files(self):

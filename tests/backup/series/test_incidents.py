@@ -1,14 +1,16 @@
 """Accidents between the nights of a series, and the printed advice to its end, on real files."""
 
 import copy as copying
+import re
 import textwrap
 from pathlib import Path
 
 import pytest
+from support.broker_process import BrokerProcess
 from support.busy_days import Application
 from support.rides import copy
 
-from backup.series.nights import Nights, expand
+from backup.series.nights import Nights, expand, run_printed
 from cursus.backup.replace import replacement
 from cursus.backup.series import checks
 from cursus.cli import storage
@@ -66,7 +68,11 @@ def test_thirty_nights_with_an_accepted_gap_and_then_a_second_loss(nights, shop,
     ]
     nights.repair()
     assert shop.read("carts") == shop.ledger["carts"]
-    assert [nights.run(new_series=True), nights.run()] == ["good", "good"]
+    assert nights.run() == "suspect"
+    assert "only --new-series is left to do" in nights.output
+    assert nights.run(new_series=True) == "good"
+    assert "Keep them until you have checked your data" in nights.output
+    assert nights.run() == "good"
 
 
 @pytest.mark.parametrize(
@@ -172,17 +178,23 @@ def test_a_changed_payload_comes_back_from_the_last_good_backup_alone(nights, sh
 
 
 @full_size
-def test_a_loss_and_a_change_are_repaired_together(nights, shop):
+def test_a_change_and_a_later_loss_are_repaired_together(nights, shop):
     nights.run()
-    shop.work()
-    nights.run(config_file="/absent.yaml")
-    lose_end(shop, "carts")
     shop.change(b"ride 1-1", b"ride 9-1")
+    shop.work()
     nights.run()
+    lose_end(shop, "carts")
     nights.run()
-    for_missing, for_changed = nights.list_commands()
-    assert (for_missing.count("--fill-from"), for_changed.count("--fill-from")) == (3, 1)
-    nights.repair(for_missing.removesuffix(f" --fill-from {nights.folder / expand('3.suspect')}"))
+    first, second = map(run_printed, nights.list_commands())
+    assert "A recovery takes the backup's record" in " ".join(second.split())
+    run_printed(re.search("inspect-db salvage .*", first)[0])
+    saved = Path("saved/rides-0.jsonl")
+    lines = saved.read_text().splitlines(keepends=True)
+    (lines[1],) = Path("saved/differing/rides-0.jsonl").read_text().splitlines(keepends=True)
+    saved.write_text("".join(lines))
+    shop.log_dir = nights.root / "new"
+    with BrokerProcess(shop.log_dir) as broker:
+        run_printed(f"cursus restore saved --edited --execute --broker {broker.address}")
     assert {topic: shop.read(topic) for topic in shop.ledger} == shop.ledger
 
 

@@ -12,6 +12,7 @@ from support.tellers import list_frames, run_teller
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
+from cursus.broker.machine import this_machine
 from cursus.broker.startup_repairs import StartupRepairer
 from cursus.formats.metadata.journal_compaction import JournalCopy
 from cursus.formats.record import Record
@@ -125,12 +126,46 @@ def start_on_unsynced_copy(logs, monkeypatch):
     return watch
 
 
-def test_the_parts_of_a_commit_are_durable_before_the_journal_ends_it(logs, monkeypatch):
+def interrupt_commit(logs):
     journal = (logs / layout.JOURNAL).read_bytes()
     end = 0
     while b'"committing"' not in journal[:end]:
         end += 8 + int.from_bytes(journal[end : end + 4])  # a length, the JSON and a checksum
     os.truncate(logs / layout.JOURNAL, end)
+
+
+class OwnFile:
+    """A program's own file, with only the methods that Cursus 0.14.0 needed."""
+
+    def __init__(self, file):
+        self._file = file
+
+    def __getattr__(self, name):
+        if name in {"path", "size", "durable", "append", "overwrite", "truncate", "fsync", "close"}:
+            return getattr(self._file, name)
+        raise AttributeError(name)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_exception):
+        self.close()
+
+
+class OwnFileSystem(Durable):
+    def open(self, path):
+        return OwnFile(super().open(path))
+
+
+def test_a_start_finishes_a_commit_on_the_file_system_of_a_program(logs):
+    interrupt_commit(logs)
+    with BlockingRuntime.start(logs, machine=this_machine(OwnFileSystem())) as runtime:
+        assert runtime.ready
+    assert b'"committed"' in (logs / layout.JOURNAL).read_bytes()
+
+
+def test_the_parts_of_a_commit_are_durable_before_the_journal_ends_it(logs, monkeypatch):
+    interrupt_commit(logs)
     watch = start_on_unsynced_copy(logs, monkeypatch)
     for part in (layout.JOURNAL, DEBITS, INTERNAL_LOGS):
         assert watch.unsynced_before("write", layout.JOURNAL, part) == set()

@@ -37,7 +37,13 @@ from typing import Any, Final, Literal, Self
 
 from cursus import layout
 from cursus.layout import FileClass, FileKind
-from cursus.storage.disk.durable import FileStatus, FileSystem, ReadableFile, WritableFile
+from cursus.storage.disk.durable import (
+    FileStatus,
+    FileSystem,
+    ReadableFile,
+    WritableFile,
+    keep_appended,
+)
 from cursus.storage.disk.executor import DoneCallback, Executor, Job
 from cursus.storage.disk.failed_syncs import SyncFailedError, UnsafePaths
 from cursus.storage.errors import reason
@@ -463,7 +469,7 @@ class _WatchedFile:
         self._file.fsync()
 
     def keep_appended(self) -> None:
-        self._file.keep_appended()
+        keep_appended(self._file)
 
     def close(self) -> None:
         self._file.close()

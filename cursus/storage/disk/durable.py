@@ -144,8 +144,6 @@ class WritableFile(Protocol):
 
     def fsync(self) -> None: ...
 
-    def keep_appended(self) -> None: ...
-
     def close(self) -> None: ...
 
     def __enter__(self) -> Self: ...
@@ -201,6 +199,16 @@ def write_new(files: FileSystem, path: str, content: bytes) -> None:
     with files.create(path) as file:
         file.append(content)
         file.fsync()
+
+
+def keep_appended(file: WritableFile) -> None:
+    """Call :meth:`AppendFile.keep_appended`, if the file has that method.
+
+    It is not a part of :class:`WritableFile`, because programs pass their own file systems, and
+    only a file that removes bytes after a failed fsync needs it.
+    """
+    if keep := getattr(file, "keep_appended", None):
+        keep()
 
 
 def discard(files: FileSystem, path: str) -> None:

@@ -18,7 +18,7 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test quick test-slow test-full next-datasette coverage mutants test-deps lint docs site campaigns fuzz incidents crash simulate programs soak survive bench dependencies clean
+.PHONY: setup demo browse test quick test-slow test-full test-server test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns fuzz incidents crash simulate programs soak survive bench dependencies clean
 
 # Two runs of pip must not change one environment at the same time.
 .NOTPARALLEL:
@@ -69,6 +69,24 @@ test-slow: next-datasette
 # Ruff, mypy and all tests, with every case of those of which the other targets run a sample.
 test-full: next-datasette lint
 	@$(PYTEST) --full-size $(TESTS)
+
+# Boots Debian in qemu, follows deploy/README.md under systemd, and checks 200 power cuts each on ext4
+# and XFS; about 25 minutes of one core. It needs root on Debian 12 (x86-64), but no KVM.
+# PARTS="systemd xfs" runs only these parts, and STATES=1000 takes more states.
+test-server: setup test-kubernetes
+	@{ command -v qemu-system-x86_64 && command -v mmdebstrap && command -v mkfs.ext4 && \
+		command -v mkfs.xfs; } >/dev/null || { apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
+		apt-get -qq install -y --no-install-recommends qemu-system-x86 mmdebstrap e2fsprogs xfsprogs; }
+	@cd tests && exec "$(abspath $(BIN))/python" -m campaigns.server \
+		$(if $(STATES),--states $(STATES)) $(PARTS)
+
+# Compares the Kubernetes files with the API's schemas. These are large, so they have their own environment.
+test-kubernetes: $(VENV)/kubernetes/.ready
+	@$(VENV)/kubernetes/bin/kubernetes-validate --strict deploy/kubernetes*.yaml
+
+$(VENV)/kubernetes/.ready: constraints.txt | $(VENV)/kubernetes/bin/pip
+	@$(VENV)/kubernetes/bin/python tools/install.py 'the schemas of Kubernetes' kubernetes-validate
+	@touch $@
 
 # A pre-release of Datasette shows the pages too. If it cannot be installed, its test is skipped.
 next-datasette: setup

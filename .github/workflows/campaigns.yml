@@ -1,5 +1,5 @@
 # A sample of every long campaign, with a new seed each week. The end of the log has the seed, and
-# the command that repeats each failure.
+# the command that repeats each failure. A second job runs the broker in a virtual machine.
 name: Campaigns
 
 on:
@@ -30,3 +30,24 @@ jobs:
       - run: make campaigns
         env:
           SEED: ${{ inputs.seed }}
+
+  server:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    # The guest is built from this container's package sources. Copies of its disk need loop devices.
+    container:
+      image: python:3.11-bookworm
+      options: --init --privileged --volume /dev:/dev
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: make test-server
+      # No seed repeats a real disk state.
+      - if: failure()
+        run: tar --sparse --exclude=debian -czf server.tar.gz -C build server
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-and-failed-states
+          path: server.tar.gz

@@ -1,0 +1,7 @@
+"""``make test-server``: the shipped files under real systemd, and power cuts on real file systems.
+
+``image`` builds a Debian system, and ``guest`` boots it in qemu. There, ``load`` writes to a broker
+and prints a ``ledger`` of what was acknowledged. ``operation`` follows the ``guide`` from the
+installation to a repair. ``sampling`` copies the disk of the busy guest, and ``states`` starts a
+broker on each copy. Start reading in ``__main__``.
+"""

@@ -1,0 +1,109 @@
+"""Test the shipped files under real systemd, and power cuts on real file systems. Needs root."""
+
+import argparse
+import os
+import shutil
+import signal
+import sys
+import time
+import traceback
+from collections import Counter
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from campaigns.commands import format_command
+from campaigns.server.guest import boot_guest
+from campaigns.server.image import BUILD, build_root_disk, run_on_host
+from campaigns.server.operation import STAGES
+from campaigns.server.sampling import MAKE_FILE_SYSTEM, count_activity, read_ledger, take_states
+from campaigns.server.states import check_state
+
+PARTS = ("systemd", *MAKE_FILE_SYSTEM)
+_KEPT_FAILURES = 5
+_STARTED = time.monotonic()
+
+
+def show_progress(text: str) -> None:
+    minutes, seconds = divmod(int(time.monotonic() - _STARTED), 60)
+    print(f"[{minutes:02}:{seconds:02}] {text}", flush=True)
+
+
+def run_stages(work: Path, root_disk: Path) -> None:
+    show_progress("systemd: boot the guest")
+    with boot_guest(work, root_disk) as guest:
+        for stage in STAGES:
+            show_progress(f"systemd: {stage.__name__.replace('_', ' ')}")
+            stage(guest)
+
+
+def run_power_cuts(work: Path, root_disk: Path, file_system: str, count: int) -> None:
+    show_progress(f"{file_system}: boot the guest, and take {count} different states")
+    states = take_states(work, root_disk, file_system, count)
+    activity = count_activity(states)
+    _show_counts(f"{file_system}: between the first state and the last", activity)
+    outcomes: Counter[str] = Counter()
+    for state in states:
+        try:
+            outcomes[check_state(state / "log_dir", read_ledger(state))] += 1
+        except Exception as error:  # also an error of the client, if the broker cannot serve
+            outcomes["FAILED"] += 1
+            print(f"FAILED {state.name}: {error!r}", flush=True)
+            if outcomes["FAILED"] <= _KEPT_FAILURES:
+                kept = BUILD / file_system / state.name
+                run_on_host("cp", "-a", state, kept)
+                print(f"  {format_command(f'campaigns.server --state {kept}')}")
+    _show_counts(f"{file_system}: a broker on each of {len(states)} states", outcomes)
+    assert not outcomes["FAILED"], "some states have failed"
+    assert all(activity.values()), "the states lack a kind of activity; take more of them"
+
+
+def _show_counts(title: str, counts: Counter[str]) -> None:
+    lines = (f"{count:13,} {name}" for name, count in sorted(counts.items()))
+    show_progress("\n".join([title, *lines]))
+
+
+def run_part(part: str, root_disk: Path, states: int) -> bool:
+    """Run one part in a guest of its own, and keep its logs. Return True if it passes."""
+    results = BUILD / part
+    shutil.rmtree(results, ignore_errors=True)
+    results.mkdir()
+    with TemporaryDirectory(prefix="cursus-guest-") as work:
+        try:
+            if part == "systemd":
+                run_stages(Path(work), root_disk)
+            else:
+                run_power_cuts(Path(work), root_disk, part, states)
+        except Exception:
+            traceback.print_exc()
+            return False
+        finally:
+            for log in Path(work).glob("*.log"):
+                shutil.copy(log, results)
+    return True
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("python -m campaigns.server", description=__doc__)
+    parser.add_argument("parts", nargs="*", default=PARTS, help=f"some of {', '.join(PARTS)}")
+    parser.add_argument("--states", type=int, default=200, help="their number for each file system")
+    parser.add_argument("--state", type=Path, help="only check this kept state, without a guest")
+    options = parser.parse_args()
+    if options.state:
+        print(check_state(options.state / "log_dir", read_ledger(options.state)))
+        return 0
+    if unknown := set(options.parts) - set(PARTS):
+        parser.error(f"there is no part {min(unknown)}; choose from {', '.join(PARTS)}")
+    if os.geteuid():
+        parser.error("run this as root, because it needs chroot and mount")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that qemu ends too
+    with TemporaryDirectory(prefix="cursus-image-") as work:
+        show_progress("build the guest")
+        root_disk = build_root_disk(Path(work))
+        passed = {part: run_part(part, root_disk, options.states) for part in options.parts}
+    for part, has_passed in passed.items():
+        show_progress(f"{part}: passed" if has_passed else f"{part}: FAILED; see {BUILD / part}")
+    return 0 if all(passed.values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

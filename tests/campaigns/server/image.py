@@ -1,0 +1,77 @@
+"""Build the guest's root disk: a minimal Debian with the wheel of this checkout.
+
+An emulated processor is tens of times slower, so the wheel is installed in a chroot on the host.
+"""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from support.wheel import ROOT, built_wheel
+
+from campaigns.server import guide
+
+BUILD = ROOT / "build/server"
+#: This tree is kept between runs.
+DEBIAN = BUILD / "debian"
+_RELEASE, _PYTHON = "bookworm", "3.11"
+#: Without procps, so that a unit that needs /bin/kill fails.
+_PACKAGES = "linux-image-cloud-amd64,systemd-sysv,dbus,udev,python3-venv,curl"
+
+
+def run_on_host(*words: object) -> None:
+    """Run a program, and show its output only if it fails."""
+    done = subprocess.run(list(map(str, words)), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"{words[0]} has failed:\n{done.stdout}{done.stderr}"
+
+
+def build_root_disk(work: Path) -> Path:
+    _build_debian()
+    tree, disk = work / "tree", work / "root.img"
+    run_on_host("cp", "-a", DEBIAN, tree)
+    _install_cursus(tree)
+    shutil.copytree(ROOT / "deploy", tree / "root/deploy")
+    shutil.copytree(Path(__file__).parent, tree / "root/campaigns/server")
+    _run_in_tree(
+        tree,
+        "systemctl enable /root/campaigns/server/agent.service",
+        "rm /etc/systemd/system/timers.target.wants/*",
+        "echo guest > /etc/hostname",
+        "echo 127.0.0.1 localhost guest > /etc/hosts",
+        ": > /etc/resolv.conf",
+    )
+    run_on_host("mkfs.ext4", "-d", tree, disk, "8G")
+    shutil.rmtree(tree)
+    return disk
+
+
+def _build_debian() -> None:
+    """Install Debian from the host's package sources, unless an earlier run has done that."""
+    stamp, contents = BUILD / "debian.txt", f"{_RELEASE} {_PACKAGES}\n"
+    if DEBIAN.exists() and stamp.exists() and stamp.read_text() == contents:
+        return
+    BUILD.mkdir(parents=True, exist_ok=True)
+    stamp.unlink(missing_ok=True)
+    run_on_host("rm", "-rf", "--one-file-system", DEBIAN)
+    sources = [*Path("/etc/apt").glob("sources.list"), *Path("/etc/apt").glob("*/debian.sources")]
+    sources = [path for path in sources if _RELEASE in path.read_text()]
+    assert sources, f"this host has no package sources for Debian {_RELEASE}"
+    options = ["--variant=minbase", f"--include={_PACKAGES}"]
+    # With mounts of its own, an interrupted run leaves no /proc or /sys in the tree.
+    run_on_host("unshare", "--mount", "mmdebstrap", *options, _RELEASE, DEBIAN, *sources)
+    stamp.write_text(contents)
+
+
+def _install_cursus(tree: Path) -> None:
+    wheel = built_wheel(tree / "root")
+    download = [sys.executable, "-m", "pip", "download", "--dest", tree / "root/wheels"]
+    options = [f"--python-version={_PYTHON}", "--only-binary=:all:"]
+    run_on_host(*download, *options, "--constraint", ROOT / "constraints.txt", wheel)
+    offline = "export PIP_NO_INDEX=1 PIP_FIND_LINKS=/root/wheels"
+    _run_in_tree(tree, "cd /root", offline, *guide.find_block("systemd", "pip install"))
+
+
+def _run_in_tree(tree: Path, *commands: str) -> None:
+    environment = ["env", "-i", "PATH=/usr/sbin:/usr/bin", "LANG=C.UTF-8"]
+    run_on_host(*environment, "chroot", tree, "sh", "-ec", "\n".join(commands))

@@ -1,0 +1,129 @@
+"""Operate a broker under real systemd, with the commands of deploy/README.md.
+
+The stages build on each other, in the order of :data:`STAGES`.
+"""
+
+import json
+import re
+import shlex
+
+from server.running import wait_for
+
+from campaigns.server import guide
+from campaigns.server.guest import BROKER, LOG_DIR, PYTHON, Guest
+from campaigns.server.states import list_loss_codes
+from cursus import layout
+
+_BACKUPS = "/var/backups/cursus"
+_REPAIR = "Repair the log directory"
+_FAILURES = "Learn of a failed backup"
+_CHECK_LEDGER = f"{PYTHON} -m campaigns.server.ledger {BROKER} < acknowledged.txt"
+
+
+def start_the_broker(guest: Guest) -> None:
+    guest.install_units()
+    guest.run("systemctl is-active cursus-backup.timer")
+    # This is the file that `systemctl edit` writes.
+    setting = re.sub(r"\d+", "1", guide.find_span("Nightly backups", "KEEP_BACKUPS="))
+    override = "/etc/systemd/system/cursus-backup.service.d/override.conf"
+    guest.append_text(override, f"[Service]\n{setting}")
+    guest.run("systemctl daemon-reload")
+
+
+def reload_the_configuration(guest: Guest) -> None:
+    show_pid = "systemctl show --property MainPID cursus"
+    before = guest.run("test ! -e /bin/kill", show_pid)
+    guest.run("sed -i 's/^log_format: text/log_format: json/' /etc/cursus/cursus.yaml")
+    guest.run(guide.find_span("systemd", "systemctl reload"))
+    wait_for(lambda: re.search(r'(?m)^\{".*reloaded', guest.run("journalctl -u cursus -o cat -n9")))
+    assert guest.run(show_pid) == before, "the reload has restarted the broker"
+
+
+def pass_two_nights(guest: Guest) -> None:
+    for number in (1, 2):
+        _run_load(guest, number)
+        _pass_night(guest)
+
+
+def fail_after_a_changed_byte(guest: Guest) -> None:
+    (good,) = _list_backups(guest)
+    _run_load(guest, 3)  # the repair must keep these records, which no good backup has
+    segment = f"{LOG_DIR}/orders/{layout.segment_log(0, 0)}"
+    guest.run(f"printf y | dd of={segment} bs=1 seek=500 conv=notrunc status=none")
+    assert "orders/0 has a changed value at offset 0" in guest.run(_CHECK_LEDGER, allowed=(1,))
+    guest.run(*guide.find_block("Nightly backups", "systemctl start"), allowed=(1,))
+    guest.run(guide.find_span(_FAILURES, "is-failed"))
+    kept, new = _list_backups(guest)
+    assert (kept, new.partition(".")[2]) == (good, "suspect"), f"the backups are {kept} and {new}"
+    _require_result(guest, "suspect")
+
+
+def repair_the_log_directory(guest: Guest) -> None:
+    journal = guest.run(*guide.find_block(_FAILURES, "journalctl"))
+    (verdict,) = re.findall(r"inspect-db verdict /.*", journal)
+    stop, shell = guide.find_block("systemd", "runuser")
+    enter_volume = guide.find_block(_REPAIR, "inspect-db verdict")[0]
+
+    def run_in_shell(command: str, code: int = 0) -> str:
+        script = shlex.quote(f"{enter_volume} && {command}")
+        return guest.run(f"echo {script} | CURSUS_BROKER={BROKER} {shell}", allowed=(code,))
+
+    guest.run(stop)
+    steps = run_in_shell(verdict, code=4).partition("Recovery steps")[2]
+    for command in re.findall(r"(?m)^ {9}(\S.*)", steps):
+        if command.startswith("systemctl"):
+            guest.run(command)
+        else:
+            run_in_shell(command)
+        if command == guide.find_span(_REPAIR, "systemctl start"):
+            guest.wait_for_broker()
+    guest.run(_CHECK_LEDGER)
+    assert not list_loss_codes(guest.read_metrics()), "the broker reports a loss"
+
+
+def begin_a_new_series(guest: Guest) -> None:
+    old = _list_backups(guest)
+    guest.run(*guide.find_block("Begin a new series", "--new-series"))
+    assert _list_backups(guest, f"{_BACKUPS}/series-*") == old, "the old backups are not set aside"
+    _require_result(guest, "good")
+
+
+def pass_another_night(guest: Guest) -> None:
+    """The unit must be able to read and delete the backup that root has made."""
+    _run_load(guest, 4)
+    _pass_night(guest)
+    guest.run(_CHECK_LEDGER)
+
+
+STAGES = (
+    start_the_broker,
+    reload_the_configuration,
+    pass_two_nights,
+    fail_after_a_changed_byte,
+    repair_the_log_directory,
+    begin_a_new_series,
+    pass_another_night,
+)
+
+
+def _run_load(guest: Guest, number: int) -> None:
+    guest.run(f"{PYTHON} -m campaigns.server.load {BROKER} {number} 16 >> acknowledged.txt")
+
+
+def _pass_night(guest: Guest) -> None:
+    before = _list_backups(guest)
+    guest.run(*guide.find_block("Nightly backups", "systemctl start"))
+    after = _list_backups(guest)
+    assert len(after) == 1, f"KEEP_BACKUPS=1 has left {after}"
+    assert after != before, "the night has made no backup"
+    assert after[0].endswith("Z"), f"the night has made {after}"
+    _require_result(guest, "good")
+
+
+def _list_backups(guest: Guest, folder: str = _BACKUPS) -> list[str]:
+    return re.findall(r"(?m)^[\d-]+T\d+Z.*", guest.run(f"ls {folder}"))
+
+
+def _require_result(guest: Guest, result: str) -> None:
+    record = json.loads(guest.run(f"cat {_BACKUPS}/last-run.json"))
+    assert record["result"] == result, f"the last run is recorded as {record}"

@@ -1,0 +1,111 @@
+"""Take the states that power cuts would leave on the data disk of a busy guest.
+
+A copy of a frozen guest's disk lacks all that is only in the guest's page cache, as after a power
+cut. The guest then continues, which is a hundred times cheaper than a reboot.
+
+A *state* is a folder with ``log_dir``, and with the ledger of that moment in ``acknowledged.txt``.
+"""
+
+import hashlib
+import random
+import time
+from collections import Counter
+from pathlib import Path
+
+from server.running import wait_for
+
+from campaigns.server.guest import (
+    BROKER,
+    DATA_DEVICE,
+    LEDGER_PORT,
+    LOG_DIR,
+    PYTHON,
+    TIMEOUT_SECONDS,
+    Guest,
+    boot_guest,
+)
+from campaigns.server.image import run_on_host
+from campaigns.server.ledger import KINDS, Ledger, parse_ledger
+from campaigns.server.load import MAX_STEPS
+
+#: A small journal and few inodes make a copy of ext4 cheap. All else has its default.
+MAKE_FILE_SYSTEM = {"ext4": "mkfs.ext4 -J size=4 -N 4096", "xfs": "mkfs.xfs"}
+#: The ledger sets the pace, so that the states span several compactions on a slow host too.
+_LINES_PER_STATE = 15
+_LEDGER = "acknowledged.txt"
+
+
+def take_states(work: Path, root_disk: Path, file_system: str, count: int) -> list[Path]:
+    """Return ``count`` states below ``work``, of which no two have the same files."""
+    disk = work / "data.img"
+    run_on_host("truncate", "--size=2G", disk)  # the shipped configuration keeps 1 GiB free
+    run_on_host(*MAKE_FILE_SYSTEM[file_system].split(), disk)
+    states: dict[bytes, Path] = {}
+    with boot_guest(work, root_disk, disk) as guest:
+        guest.run(f"mount --mkdir -t {file_system} {DATA_DEVICE} {LOG_DIR}")
+        guest.install_units()
+        _start_load(guest)
+        for number in range(3 * count):
+            _wait_for_lines(guest, 1 + number * _LINES_PER_STATE)
+            time.sleep(random.uniform(0, 0.3))
+            state = work / f"{file_system}-{number}"
+            _take_state(guest, disk, state)
+            states.setdefault(_hash_files(state / "log_dir"), state)
+            if len(states) == count:
+                break
+        guest.run("systemctl is-active load")
+        assert len(states) == count, f"only {len(states)} states differ"
+    return list(states.values())
+
+
+def read_ledger(state: Path) -> Ledger:
+    return parse_ledger((state / _LEDGER).read_text())
+
+
+def count_activity(states: list[Path]) -> Counter[str]:
+    """Count what has happened between the first state and the last, from ledgers and files."""
+
+    def list_names(pattern: str, among: list[Path]) -> set[Path]:
+        return {path.relative_to(it) for it in among for path in it.glob(f"log_dir/{pattern}")}
+
+    def count_absent(pattern: str, state: Path) -> int:
+        return len(list_names(pattern, states) - list_names(pattern, [state]))
+
+    first, last = read_ledger(states[0]), read_ledger(states[-1])
+    counts = Counter({f"acknowledged: {it}": len(last[it]) - len(first[it]) for it in KINDS})
+    counts["segments rolled"] = count_absent("*/*.log", states[0])
+    counts["segments compacted"] = count_absent("state/*.compacted-*[0-9]", states[0])
+    counts["segments expired"] = count_absent("short/*.log", states[-1])
+    compacting = [it for it in states if list_names("state/*.compacting", [it])]
+    counts["states inside a compaction"] = len(compacting)
+    return counts
+
+
+def _start_load(guest: Guest) -> None:
+    load = f"{PYTHON} -m campaigns.server.load {BROKER} 1 {MAX_STEPS} > {LEDGER_PORT}"
+    guest.run(f"systemd-run --unit load --same-dir sh -c '{load}'")
+
+
+def _wait_for_lines(guest: Guest, count: int) -> None:
+    wait_for(lambda: guest.read_ledger().count("\n") >= count, TIMEOUT_SECONDS)
+
+
+def _take_state(guest: Guest, disk: Path, state: Path) -> None:
+    copy, mount = disk.with_name("copy.img"), disk.with_name("mount")
+    state.mkdir()
+    with guest.freeze():
+        run_on_host("cp", "--sparse=always", disk, copy)
+        (state / _LEDGER).write_text(guest.read_ledger())
+    # The host's kernel replays the journal. The mount ends with its namespace, even after a kill.
+    script = 'mount --mkdir -o loop "$1" "$2"; cp -a --no-preserve=ownership "$2" "$3"; umount "$2"'
+    run_on_host("unshare", "--mount", "sh", "-ec", script, "sh", copy, mount, state / "log_dir")
+    copy.unlink()
+
+
+def _hash_files(log_dir: Path) -> bytes:
+    digest = hashlib.sha256()
+    for path in sorted(log_dir.rglob("*")):
+        digest.update(bytes(path.relative_to(log_dir)))
+        if path.is_file() and ".index" not in path.name:  # an index has 10 MB, mostly a hole
+            digest.update(path.read_bytes())
+    return digest.digest()

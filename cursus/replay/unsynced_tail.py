@@ -1,7 +1,7 @@
 """Decide whether a damaged end of a file is an append that a power cut has interrupted.
 
-Upstream Cursus refuses to start on two things that a power cut can leave: zeros after the last
-frame of a log or of the journal (``formats.zero_tail``), and an unfinished record at the end of
+Upstream Cursus refuses to start on two things that a power cut can leave: zeros at the
+end of a log or of the journal (``formats.zero_tail``), and an unfinished record at the end of
 ``__consumer_offsets``. A broker acknowledges only what it has synced. So this broker removes such
 an *unsynced tail* like any torn tail, unless another file shows that those bytes were durable.
 
@@ -19,12 +19,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Final
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.findings import FormatError, Lost, finding
 from cursus.formats.metadata import checkpoints
-from cursus.formats.zero_tail import is_unwritten_append
+from cursus.formats.zero_tail import find_unwritten_blocks, is_unwritten_append
 from cursus.replay.checks import lost_end
 from cursus.replay.interfaces import Evidence, SegmentScan
 from cursus.replay.losses import is_unsynced_tail, mark_unsynced_tail
@@ -33,6 +34,8 @@ from cursus.replay.scan import SegmentReport, scan_segment
 from cursus.replay.survey.partition_files import SegmentFiles, SurveyedPartition
 from cursus.replay.survey.survey import Survey
 from cursus.replay.suspects import StoragePart, collect_suspects, find_suspects, have_common_part
+
+_TORN_COMMIT: Final = "internal_metadata_tail_truncated"
 
 
 def assume_torn(evidence: Evidence, files: SegmentFiles, report: SegmentReport) -> SegmentReport:
@@ -44,7 +47,12 @@ def assume_torn(evidence: Evidence, files: SegmentFiles, report: SegmentReport) 
     try:
         with evidence.open(ref.path) as source:
             is_zeros = is_unwritten_append(source.pread, position, ref.size)
-        is_candidate = is_zeros or damage.code == "internal_metadata_tail_truncated"
+            blocks = find_unwritten_blocks(source.pread, position, ref.size)
+        is_candidate = is_zeros or damage.code == _TORN_COMMIT
+        if blocks and _is_torn_at(_scan_until(evidence, files, blocks).scan, position):
+            is_candidate = True
+            text = f"the last record is incomplete: the file has only zeros from byte {blocks} on"
+            damage = replace(damage, message=text)
         if not (is_candidate and _reaches_checkpoint(evidence, scan)):
             return report
     except (OSError, FormatError):
@@ -63,9 +71,18 @@ def assume_torn(evidence: Evidence, files: SegmentFiles, report: SegmentReport) 
     )
     torn = mark_unsynced_tail(torn, damage.code, is_zeros=is_zeros)
     # The index entries that point into the tail must be removed with it.
-    without_tail = replace(files, ref=replace(ref, size=position))
-    index = scan_segment(evidence, without_tail).index if files.index else report.index
+    index = _scan_until(evidence, files, position).index if files.index else report.index
     return SegmentReport(replace(scan, end="torn", findings=(torn,)), index)
+
+
+def _scan_until(evidence: Evidence, files: SegmentFiles, size: int) -> SegmentReport:
+    """Scan a segment as if it had this size."""
+    return scan_segment(evidence, replace(files, ref=replace(files.ref, size=size)))
+
+
+def _is_torn_at(scan: SegmentScan, position: int) -> bool:
+    is_torn = scan.end == "torn" or [item.code for item in scan.findings] == [_TORN_COMMIT]
+    return is_torn and scan.end_position == position
 
 
 def _reaches_checkpoint(evidence: Evidence, scan: SegmentScan) -> bool:

@@ -45,7 +45,7 @@ from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import OLDER_MAX_RECORD_BYTES, Record
 from cursus.formats.segment import compaction_marker, offset_index, older_records
-from cursus.formats.zero_tail import is_unwritten_append
+from cursus.formats.zero_tail import find_unwritten_blocks, is_unwritten_append
 from cursus.layout import DECODED_KINDS, FileKind
 from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
 from cursus.replay.checks.transactions import report_scan_problem
@@ -246,14 +246,15 @@ def _dump_segment(source: EvidenceFile, path: Path, name: layout.ParsedName, emi
             emit(Row(item.position, item.length, "record", values, batch.reachable))
 
     for item in scan_segment(source, ref, visit).findings:
-        emit(_explain_possible_tail(source, item) if ref.active else item)
+        emit(_explain_possible_tail(source, item, is_log=True) if ref.active else item)
 
 
-def _explain_possible_tail(source: EvidenceFile, item: Finding) -> Finding:
+def _explain_possible_tail(source: EvidenceFile, item: Finding, *, is_log: bool = False) -> Finding:
     """Refer to the verdict if only other files can show whether this is damage or a torn tail."""
     if item.effect != "refuses" or item.position is None:
         return item
-    is_zeros = is_unwritten_append(source.pread, item.position, source.size)
+    tail = (source.pread, item.position, source.size)
+    is_zeros = is_unwritten_append(*tail) or (is_log and find_unwritten_blocks(*tail))
     if not (is_zeros or item.code == "internal_metadata_tail_truncated"):
         return item
     return replace(

@@ -254,6 +254,61 @@ def test_a_zeroed_sector_is_never_cut_even_if_no_file_proves_its_records(logs, f
     assert start(logs) == "record_length_invalid"
 
 
+def leave_unwritten_blocks(logs, sizes, zeros_from=4096, checkpoint=3, key=b"k"):
+    """Append records to the 300 bytes of audit. Each has 89 bytes besides its key and payload."""
+    index = (logs / AUDIT).with_suffix(".index")
+    entries = index.read_bytes()
+    with run_teller(logs) as teller:
+        teller.storage.publish("audit", 0, [Record(key=key, payload=b"x" * n) for n in sizes])
+    index.write_bytes(entries)  # a broker adds entries only after the sync
+    zero_from(logs / AUDIT, zeros_from)
+    set_checkpoint(logs, AUDIT, checkpoint)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "zeros_from", "kept_bytes"),
+    [([7803], 4096, 300), ([20_000], 8192, 300), ([910] * 10, 4096, 3300)],
+)
+def test_a_record_that_ends_in_unwritten_blocks_is_removed(
+    logs, sizes, zeros_from, kept_bytes, capsys
+):
+    leave_unwritten_blocks(logs, sizes, zeros_from)
+    found = verdict_document(logs)
+    assert (found["verdict"], kinds(found)) == ("starts_with_repairs", ["crash"])
+    assert not found["data_may_be_missing"]
+    run(["dump", str(logs / AUDIT)])
+    assert "A power cut can leave this" in " ".join("".join(capsys.readouterr()).split())
+    assert start(logs) == []
+    assert (logs / AUDIT).stat().st_size == kept_bytes
+
+
+@pytest.mark.parametrize(
+    ("size", "zeros_from", "checkpoint"),
+    [
+        pytest.param(7802, 4096, 3, id="one zeroed block explains them"),
+        pytest.param(20_000, 3584, 3, id="they begin inside a block"),
+        pytest.param(20_000, 4096, 4, id="the checkpoint proves the record"),
+    ],
+)
+def test_other_zeros_in_the_last_record_prevent_a_start(logs, size, zeros_from, checkpoint):
+    leave_unwritten_blocks(logs, [size], zeros_from, checkpoint)
+    assert start(logs) == "record_trailing_bytes"
+
+
+def test_unwritten_blocks_do_not_excuse_damage_before_them(logs):
+    leave_unwritten_blocks(logs, [100, 20_000])
+    with open(logs / AUDIT, "r+b") as file:
+        file.seek(304)
+        file.write(b"?")
+    assert start(logs) == "unsupported_record_format"
+
+
+def test_a_valid_record_that_ends_in_zeros_stays_because_it_may_be_acknowledged(logs):
+    leave_unwritten_blocks(logs, [20_000], key=b"")
+    assert start(logs) == []
+    assert (logs / AUDIT).stat().st_size == 20_389
+
+
 def test_an_orphan_beside_a_tail_needs_no_recovery(logs):
     append_zeros(logs / AUDIT)
     (logs / "new").mkdir()

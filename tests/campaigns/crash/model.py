@@ -11,6 +11,8 @@ The model, event by event of :class:`campaigns.crash.memory.Event`:
 * **Zeros.** The length of a file can arrive before its bytes. So the first write
   that is not kept can leave zeros: up to the end of its block, as on ext4, or
   for its whole length, also with the later writes kept behind it.
+* **Unwritten blocks.** On ext4, an append can also have its length and its first
+  block, while its later blocks read as zeros.
 * **A failed fsync.** The kernel may have dropped what it could not write, and calls it
   clean: a crash keeps it or not, as before, but no later fsync makes it durable. What
   comes behind it then stands behind zeros.
@@ -26,9 +28,9 @@ The model, event by event of :class:`campaigns.crash.memory.Event`:
 Limits, and why they are there:
 
 * Bytes that were durable never change.
-* Zeros begin where a write begins. With ext4's ``data=writeback``, they can also
-  begin at a block inside a write. A record has no checksum and stays valid with
-  a zeroed end, so no engine survives that (docs/durability.md).
+* Unwritten blocks are left out where a record or a snapshot stays valid with them.
+  Neither has a checksum, so the engine serves the zeros (docs/durability.md).
+  The other states with unwritten blocks keep all else that is pending.
 * Renames between directories are not modelled: the engine has none.
 * Modes and times of files are kept or lost with the bytes around them; those
   of directories are not modelled.
@@ -41,9 +43,11 @@ import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, reduce
+from itertools import chain
 from typing import Final
 
 from campaigns.crash.memory import ROOT_INODE, Directory, Event, Leaf, Tree
+from campaigns.crash.tails import hides_zeros
 
 #: Pending operations of one file of which every prefix is tried.
 LONG: Final = 8
@@ -238,6 +242,18 @@ class Disk:
         rng.shuffle(choices)
         yield from map(self._tree, choices)
 
+    def list_unwritten_blocks(self) -> Iterator[Tree]:
+        """For each file that has grown into a further block, the tree with zeros from there on."""
+        for file in self.files.values():
+            whole = file.kept[-1]
+            block = (len(file.durable.data) // BLOCK + 1) * BLOCK
+            if any(whole.data[block:]):
+                leaf = replace(whole, data=whole.data[:block].ljust(len(whole.data), b"\0"))
+                tree = self.tree_without(None)
+                for path, found in tree.items():
+                    if found is whole and not hides_zeros(path, leaf.data):
+                        yield {**tree, path: leaf}
+
     def list_losable(self) -> list[Event]:
         """The first pending operation of each file, and each pending operation on a name."""
         firsts = [file.pending[0] for file in self.files.values() if file.pending]
@@ -397,7 +413,8 @@ def crash_states(
                     state.moments.append(moment)
                 continue
         recent = []
-        for tree in disk.states(rng, tears=tears, mixtures=mixtures):
+        trees = disk.states(rng, tears=tears, mixtures=mixtures)
+        for tree in chain(trees, disk.list_unwritten_blocks()):
             key = list_contents(tree)
             state = found.get(key)
             if state is None:

@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 from campaigns.crash.memory import Leaf, Tree
 from cursus.broker.startup_report import find_losses
-from cursus.findings import Finding
+from cursus.findings import Finding, FormatError
+from cursus.formats.record import decode
 from cursus.layout import INTERNAL_TOPIC, JOURNAL
 from cursus.replay.plan import Plan
 
@@ -26,6 +27,35 @@ class RefusedTail(NamedTuple):
     path: str
     position: int
     reason: str
+
+
+class ZeroedRecord(NamedTuple):
+    """From ``block`` on, which is inside the frame at ``position``, a log has only zeros."""
+
+    position: int
+    block: int
+    end: int
+    is_valid: bool
+
+
+def find_zeroed_record(data: bytes) -> ZeroedRecord | None:
+    written = len(data.rstrip(b"\0"))
+    block = written + -written % 4096
+    position, _ = _walk_frames(data[:block], overhead=4)
+    end = position + 4 + int.from_bytes(data[position : position + 4])
+    if not position < written <= block < end <= len(data):
+        return None
+    try:
+        decode(data[position + 4 : end])
+    except FormatError:
+        return ZeroedRecord(position, block, end, is_valid=False)
+    return ZeroedRecord(position, block, end, is_valid=True)
+
+
+def hides_zeros(path: str, data: bytes) -> bool:
+    """Can the unwritten blocks at the end of this file pass for a part of a value?"""
+    zeroed = _SEGMENT.fullmatch(path) and find_zeroed_record(data)
+    return zeroed.is_valid if zeroed else path.endswith("_snapshots.dat")
 
 
 def list_refused_tails(tree: Tree, plan: Plan) -> Iterator[RefusedTail]:
@@ -43,7 +73,11 @@ def list_refused_tails(tree: Tree, plan: Plan) -> Iterator[RefusedTail]:
         is_zeros = data[end : end + 4] == bytes(4)
         is_torn_commit = end < len(data) and name["topic"] == INTERNAL_TOPIC
         checkpoint = tree.get(f"{partition}.hwm") or Leaf(b"")
-        if is_zeros and (reason := _explain_zeros(data, end)):
+        reason = _explain_zeros(data, end) if is_zeros else None
+        if (zeroed := find_zeroed_record(data)) and not zeroed.is_valid:
+            end, records = _walk_frames(data[: zeroed.block], overhead=4)
+            is_zeros, reason = True, _explain_zeroed_record(data, zeroed)
+        if reason:
             yield RefusedTail(path, end, reason)
         elif (is_zeros or is_torn_commit) and not checkpoint.data.strip().isdigit():
             tail = "zeros" if is_zeros else "a torn commit"
@@ -93,6 +127,15 @@ def _walk_frames(data: bytes, overhead: int) -> tuple[int, int]:
         end += overhead + length
         count += 1
     return end, count
+
+
+def _explain_zeroed_record(data: bytes, zeroed: ZeroedRecord) -> str | None:
+    """Return why the zeros in an invalid record could be damage, or ``None``."""
+    if len(data) - zeroed.block <= 4096:
+        return "one block of zeros inside a record"
+    if zeroed.block < zeroed.position + 4:
+        return "zeros inside a length field"
+    return None if any(data[zeroed.block - 512 :]) else "zeros that fill their sector"
 
 
 def _explain_zeros(data: bytes, start: int) -> str | None:

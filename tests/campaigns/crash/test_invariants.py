@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from campaigns.crash.harness import Examination, Report
+from campaigns.crash.model import State
 from campaigns.crash.random_workloads import random_workload
 from campaigns.crash.recording import record
 from campaigns.crash.sample import CI_SAMPLER, STARTUP_SAMPLER, Sampler, list_moments_before_syncs
@@ -51,6 +52,18 @@ def test_no_state_of_a_random_workload_breaks_an_invariant(
     report = Examination(recording, nested=2).examine(states)
     require_no_violation(report)
     assert report.states - report.nested >= size(20, 100)
+
+
+def test_unwritten_blocks_are_cut_unless_there_is_only_one(require_no_violation) -> None:
+    recording = record(WORKLOADS["blocks"]())
+    disk, states = recording.disk(), []
+    for moment, event in enumerate(recording.trace, 1):
+        disk.take(event)
+        if event.kind == "write":
+            states += [State(tree, [moment]) for tree in disk.list_unwritten_blocks()]
+    report = Examination(recording, nested=0).examine(states)
+    require_no_violation(report)
+    assert (len(states), report.refusals) == (3, {"one block of zeros inside a record": 1})
 
 
 KILLED_IN_CI = {"produce", "topics", "truncation", "transactions"}

@@ -54,6 +54,14 @@ def test_zeros_end_with_the_block_or_with_the_write() -> None:
     assert {state.count("\0") for state in left(script)} == {0, 96, 200}
 
 
+def test_the_later_blocks_of_an_append_may_be_zeros() -> None:
+    system = MemoryFileSystem()
+    synced(system, "a", b"1" * 4000)
+    system.open(f"{ROOT}/a").append(b"2" * 200)
+    found = {text(state.tree) for state in crash_states(system.trace, seed=0)}
+    assert "a=" + "1" * 4000 + "2" * 96 + "\0" * 104 in found
+
+
 def test_a_second_append_follows_the_first_or_its_zeros() -> None:
     def script(system: MemoryFileSystem) -> None:
         synced(system, "a", b"")

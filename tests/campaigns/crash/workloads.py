@@ -555,6 +555,19 @@ def snapshot_rewrites() -> Workload:
     )
 
 
+def blocks() -> Workload:
+    """Appends that span several blocks of the disk."""
+    return Workload(
+        "blocks",
+        (
+            publish("orders", 0, "b" * 9000, key="three blocks"),
+            publish("orders", 0, "c" * 5000, key="two blocks"),
+            publish("orders", 0, *(letter * 3000 for letter in "def"), key="a batch"),
+        ),
+        before=(ORDERS, publish("orders", 0, "a"), Checkpoint()),
+    )
+
+
 #: Every workload by its name.
 WORKLOADS: Final = {
     make().name: make
@@ -578,5 +591,6 @@ WORKLOADS: Final = {
         silent_producers,
         released_producers,
         snapshot_rewrites,
+        blocks,
     )
 }

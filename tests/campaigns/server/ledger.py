@@ -9,6 +9,7 @@ nothing from the tests.
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import closing
 
 from cursus.client import Record
 from cursus.client.sync import Client, Consumer, EventStore
@@ -33,8 +34,11 @@ def parse_ledger(text: str) -> Ledger:
     return ledger
 
 
-def check_ledger(address: str, ledger: Ledger) -> None:
-    """Raise ``AssertionError`` unless the broker serves all that was acknowledged."""
+def check_ledger(address: str, ledger: Ledger, *, has_zeroed_value: bool = False) -> None:
+    """Raise ``AssertionError`` unless the broker serves all that was acknowledged.
+
+    The other records must be intact too. ``has_zeroed_value`` exempts those of the topic short.
+    """
     with Client(address) as client:
         orders = [(it.partition, it.offset, n) for it, n in _read_records(client, "orders")]
         lost = set(ledger["order"]) - set(orders)
@@ -42,7 +46,9 @@ def check_ledger(address: str, ledger: Ledger) -> None:
         assert len({n for *_, n in orders}) == len(orders), "an order exists twice"
         _check_commits(client, ledger, orders)
         _check_transfers(client, ledger)
-        _check_cleaned_topics(client, ledger)
+        _check_last_values(client, ledger)
+        if ledger["short"]:
+            _check_expiring_records(client, ledger, has_zeroed_value)
         _check_events(client, ledger)
         if ledger["bill"]:
             _check_bills(client, ledger, orders)
@@ -87,13 +93,21 @@ def _check_bills(client: Client, ledger: Ledger, orders: list[tuple]) -> None:
     assert sorted(bills) == sorted(billed), f"{len(billed)} billed orders have {len(bills)} bills"
 
 
-def _check_cleaned_topics(client: Client, ledger: Ledger) -> None:
+def _check_last_values(client: Client, ledger: Ledger) -> None:
     state = {int(record.key): number for record, number in _read_records(client, "state")}
     for key, number in dict(ledger["state"]).items():
         assert state.get(key, -1) >= number, f"the key {key} has lost the value {number}"
-    if sent := [n for (n,) in ledger["short"]]:
-        kept = [number for number in _read_numbers(client, "short") if number <= sent[-1]]
-        assert kept == sent[-len(kept) :], "short lacks other records than its oldest"
+
+
+def _check_expiring_records(client: Client, ledger: Ledger, has_zeroed_value: bool) -> None:
+    sent, kept = [n for (n,) in ledger["short"]], []
+    with closing(_read_records(client, "short")) as records:
+        for _, number in records:
+            if number <= sent[-1]:
+                kept.append(number)
+            if number == sent[-1] and has_zeroed_value:
+                break
+    assert kept == sent[-len(kept) :], "short lacks other records than its oldest"
 
 
 def _check_events(client: Client, ledger: Ledger) -> None:

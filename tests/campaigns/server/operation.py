@@ -21,21 +21,23 @@ _CHECK_LEDGER = f"{PYTHON} -m campaigns.server.ledger {BROKER} < acknowledged.tx
 
 
 def start_the_broker(guest: Guest) -> None:
-    guest.install_units()
-    guest.run("systemctl is-active cursus-backup.timer")
     # This is the file that `systemctl edit` writes.
     setting = re.sub(r"\d+", "1", guide.find_span("Nightly backups", "KEEP_BACKUPS="))
     override = "/etc/systemd/system/cursus-backup.service.d/override.conf"
     guest.append_text(override, f"[Service]\n{setting}")
-    guest.run("systemctl daemon-reload")
+    guest.install_units()
+    guest.run("systemctl is-active cursus-backup.timer")
 
 
 def reload_the_configuration(guest: Guest) -> None:
     show_pid = "systemctl show --property MainPID cursus"
     before = guest.run("test ! -e /bin/kill", show_pid)
     guest.run("sed -i 's/^log_format: text/log_format: json/' /etc/cursus/cursus.yaml")
-    guest.run(guide.find_span("systemd", "systemctl reload"))
-    wait_for(lambda: re.search(r'(?m)^\{".*reloaded', guest.run("journalctl -u cursus -o cat -n9")))
+    reload, show_log = guide.find_span("systemd", "systemctl reload"), "journalctl -u cursus -n 9"
+    guest.run(reload)
+    wait_for(lambda: "was reloaded" in guest.run(show_log))
+    guest.run(reload)  # the broker logs this one in the new format
+    wait_for(lambda: re.search(r'\{".*was reloaded', guest.run(show_log)))
     assert guest.run(show_pid) == before, "the reload has restarted the broker"
 
 
@@ -127,3 +129,15 @@ def _list_backups(guest: Guest, folder: str = _BACKUPS) -> list[str]:
 def _require_result(guest: Guest, result: str) -> None:
     record = json.loads(guest.run(f"cat {_BACKUPS}/last-run.json"))
     assert record["result"] == result, f"the last run is recorded as {record}"
+    # The broker reads that record at intervals, from inside its sandbox.
+    expected = [
+        rf'cursus_backup_last_run\{{result="{result}"\}} 1',
+        "cursus_backup_last_good_timestamp_seconds [1-9]",
+        "cursus_backup_folder_readable 1",
+    ]
+
+    def is_exported() -> bool:
+        metrics = guest.read_metrics()
+        return all(re.search(pattern, metrics) for pattern in expected)
+
+    wait_for(is_exported, 180)

@@ -3,14 +3,19 @@
 The broker must start by itself and report no loss. The exceptions are the tails for which
 docs/spec/README.md, decisions 13 and 34, permit a refusal, and ``crash.tails`` recognises them from
 their bytes. The load changes no topic, so the other refusals of decision 34 are failures here.
+
+One known fault is counted and does not fail: an unacknowledged record without a key can be served
+with zeros in its value (docs/durability.md). Only the topic short has such records.
 """
 
+import fnmatch
 import json
 import os
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.request import ProxyHandler, build_opener
@@ -19,13 +24,21 @@ from server.running import free_port
 from support.warm_commands import warm_commands
 
 from campaigns.crash.memory import Leaf, Tree
-from campaigns.crash.tails import RefusedTail, list_false_alarms, list_refused_tails
+from campaigns.crash.tails import (
+    RefusedTail,
+    find_zeroed_record,
+    list_false_alarms,
+    list_refused_tails,
+)
 from campaigns.incidents.service import systemctl
 from campaigns.server.image import run_on_host
 from campaigns.server.ledger import Ledger, check_ledger
 from cursus.broker.machine import this_machine
 from cursus.replay import startup
-from cursus.replay.losses import is_unwritten_tail
+from cursus.replay.losses import is_unsynced_tail
+
+#: Compares the broker at an address with the ledger.
+_CheckData = Callable[[str], None]
 
 
 def check_state(log_dir: Path, ledger: Ledger) -> str:
@@ -33,18 +46,22 @@ def check_state(log_dir: Path, ledger: Ledger) -> str:
     tree = _read_tree(log_dir)
     with this_machine().evidence(str(log_dir)) as evidence:
         plan = startup.plan(evidence)
+    is_zeroed = any(_has_zeroed_value(tree[it].data) for it in fnmatch.filter(tree, "short/*.log"))
+    check_data = partial(check_ledger, ledger=ledger, has_zeroed_value=is_zeroed)
     if tails := list(list_refused_tails(tree, plan)):
-        _check_refusal(log_dir, ledger, tails)
+        _check_refusal(log_dir, tails, check_data)
         return f"refused as permitted, and recovered: {tails[0].reason}"
     with _copy_to_server(log_dir) as server:
         server.run("systemctl start cursus")
-        check_ledger(server.address, ledger)
+        check_data(server.address)
         losses = server.list_losses()
     if losses == {"snapshot_zeroed"} and not list_false_alarms(plan, tree):
         return "started, with the permitted warning of zeros in snapshots"
     assert not losses, f"the broker reports a loss: {losses}"
-    if any(map(is_unwritten_tail, plan.findings)):
-        return "started, and removed zeros"
+    if is_zeroed:
+        return "started, but serves an unacknowledged value with zeros (a known fault)"
+    if any(map(is_unsynced_tail, plan.findings)):
+        return "started, and removed zeros or a torn commit"
     if plan.verdict == "starts_with_repairs":
         return "started, and removed a torn tail"
     return "started"
@@ -54,7 +71,13 @@ def list_loss_codes(metrics: str) -> set[str]:
     return set(re.findall(r'(?m)^cursus_startup_loss_findings\S*code="(\w+)"', metrics))
 
 
-def _check_refusal(log_dir: Path, ledger: Ledger, tails: list[RefusedTail]) -> None:
+def _has_zeroed_value(segment: bytes) -> bool:
+    """The load's values have no zeros, and 40 bytes of empty fields follow them."""
+    record = find_zeroed_record(segment)
+    return record is not None and record.is_valid and record.block < record.end - 40
+
+
+def _check_refusal(log_dir: Path, tails: list[RefusedTail], check_data: _CheckData) -> None:
     with _copy_to_server(log_dir) as server:
         server.run("systemctl start cursus", expected=1)
         server.run("systemctl stop cursus")
@@ -62,13 +85,13 @@ def _check_refusal(log_dir: Path, ledger: Ledger, tails: list[RefusedTail]) -> N
         for step in json.loads(verdict)["way_out"]:
             if step["command"]:
                 server.run(step["command"])
-        server.require_all_data(ledger)
+        server.require_all_data(check_data)
     # A permitted refusal must not hide another one.
     with _copy_to_server(log_dir) as server:
         for tail in tails:
             os.truncate(server.work / "logs" / tail.path, tail.position)
         server.run("systemctl start cursus")
-        server.require_all_data(ledger)
+        server.require_all_data(check_data)
 
 
 def _read_tree(log_dir: Path) -> Tree:
@@ -107,8 +130,8 @@ class _Server:
         with build_opener(ProxyHandler({})).open(self._metrics_url, timeout=60) as response:
             return list_loss_codes(response.read().decode())
 
-    def require_all_data(self, ledger: Ledger) -> None:
-        check_ledger(self.address, ledger)
+    def require_all_data(self, check_data: _CheckData) -> None:
+        check_data(self.address)
         losses = self.list_losses()
         assert not losses, f"the broker reports a loss: {losses}"
 

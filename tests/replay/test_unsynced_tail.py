@@ -254,12 +254,12 @@ def test_a_zeroed_sector_is_never_cut_even_if_no_file_proves_its_records(logs, f
     assert start(logs) == "record_length_invalid"
 
 
-def leave_unwritten_blocks(logs, sizes, zeros_from=4096, checkpoint=3, key=b"k"):
+def leave_unwritten_blocks(logs, sizes, zeros_from=4096, checkpoint=3):
     """Append records to the 300 bytes of audit. Each has 89 bytes besides its key and payload."""
     index = (logs / AUDIT).with_suffix(".index")
     entries = index.read_bytes()
     with run_teller(logs) as teller:
-        teller.storage.publish("audit", 0, [Record(key=key, payload=b"x" * n) for n in sizes])
+        teller.storage.publish("audit", 0, [Record(key=b"k", payload=b"x" * n) for n in sizes])
     index.write_bytes(entries)  # a broker adds entries only after the sync
     zero_from(logs / AUDIT, zeros_from)
     set_checkpoint(logs, AUDIT, checkpoint)
@@ -304,9 +304,18 @@ def test_unwritten_blocks_do_not_excuse_damage_before_them(logs):
 
 
 def test_a_valid_record_that_ends_in_zeros_stays_because_it_may_be_acknowledged(logs):
-    leave_unwritten_blocks(logs, [20_000], key=b"")
+    record = Record(payload=b"x" * 20_000, producer_id=b"till", sequence=1)
+    with run_teller(logs) as teller:
+        teller.storage.create_topic("once", {"partitions": 1, "idempotent": True})
+        teller.storage.publish("once", 0, [record])
+    path = logs / "once" / layout.segment_log(0, 0)
+    zero_from(path, 4096)
+    set_checkpoint(logs, str(path), 0)
+    (logs / "once/partition_0.producers").unlink()
     assert start(logs) == []
-    assert (logs / AUDIT).stat().st_size == 20_389
+    with run_teller(logs) as teller:
+        teller.storage.publish("once", 0, [record])  # a retry counts as a duplicate
+    assert path.read_bytes()[4096:] == bytes(15_996)
 
 
 def test_an_orphan_beside_a_tail_needs_no_recovery(logs):

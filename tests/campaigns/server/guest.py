@@ -26,14 +26,6 @@ LOG_DIR = "/var/lib/cursus"
 DATA_DEVICE = "/dev/vdb"
 LEDGER_PORT = "/dev/ttyS2"
 PYTHON = "/opt/cursus/bin/python"
-#: Added to the shipped configuration, so that minutes of load have rolls, retention and compaction.
-_SETTINGS = """
-host: 127.0.0.1
-log_segment_bytes: 262144
-log_retention_check_interval_ms: 3000
-log_compaction_check_interval_ms: 2000
-log_min_cleanable_dirty_ratio: 0.1
-"""
 TIMEOUT_SECONDS = 900
 
 
@@ -64,9 +56,9 @@ class Guest:
     def append_text(self, path: str, text: str) -> None:
         self.run(f"mkdir -p {Path(path).parent}", f"echo {shlex.quote(text)} >> {path}")
 
-    def install_units(self) -> None:
+    def install_units(self, more_settings: str = "") -> None:
         """Install and start the shipped files as the guide says."""
-        self.append_text("deploy/cursus.yaml", _SETTINGS)
+        self.append_text("deploy/cursus.yaml", f"host: 127.0.0.1\n{more_settings}")
         self.run("cd deploy", *guide.find_block("systemd", "systemctl enable"))
         self.wait_for_broker()
 

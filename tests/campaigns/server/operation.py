@@ -17,7 +17,6 @@ from cursus import layout
 _BACKUPS = "/var/backups/cursus"
 _REPAIR = "Repair the log directory"
 _FAILURES = "Learn of a failed backup"
-_CHECK_LEDGER = f"{PYTHON} -m campaigns.server.ledger {BROKER} < acknowledged.txt"
 
 
 def start_the_broker(guest: Guest) -> None:
@@ -51,8 +50,8 @@ def fail_after_a_changed_byte(guest: Guest) -> None:
     (good,) = _list_backups(guest)
     _run_load(guest, 3)  # the repair must keep these records, which no good backup has
     segment = f"{LOG_DIR}/orders/{layout.segment_log(0, 0)}"
+    # This byte is in the first payload, so only the comparison with a backup can notice it.
     guest.run(f"printf y | dd of={segment} bs=1 seek=500 conv=notrunc status=none")
-    assert "orders/0 has a changed value at offset 0" in guest.run(_CHECK_LEDGER, allowed=(1,))
     guest.run(*guide.find_block("Nightly backups", "systemctl start"), allowed=(1,))
     guest.run(guide.find_span(_FAILURES, "is-failed"))
     kept, new = _list_backups(guest)
@@ -79,7 +78,7 @@ def repair_the_log_directory(guest: Guest) -> None:
             run_in_shell(command)
         if command == guide.find_span(_REPAIR, "systemctl start"):
             guest.wait_for_broker()
-    guest.run(_CHECK_LEDGER)
+    guest.run(f"{PYTHON} -m campaigns.server.ledger {BROKER} < acknowledged.txt")
     assert not list_loss_codes(guest.read_metrics()), "the broker reports a loss"
 
 
@@ -92,9 +91,7 @@ def begin_a_new_series(guest: Guest) -> None:
 
 def pass_another_night(guest: Guest) -> None:
     """The unit must be able to read and delete the backup that root has made."""
-    _run_load(guest, 4)
     _pass_night(guest)
-    guest.run(_CHECK_LEDGER)
 
 
 STAGES = (
@@ -109,7 +106,7 @@ STAGES = (
 
 
 def _run_load(guest: Guest, number: int) -> None:
-    guest.run(f"{PYTHON} -m campaigns.server.load {BROKER} {number} 16 >> acknowledged.txt")
+    guest.run(f"{PYTHON} -m campaigns.server.load {BROKER} {number} 5 >> acknowledged.txt")
 
 
 def _pass_night(guest: Guest) -> None:

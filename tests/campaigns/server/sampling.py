@@ -32,6 +32,13 @@ from campaigns.server.load import MAX_STEPS
 MAKE_FILE_SYSTEM = {"ext4": "mkfs.ext4 -J size=4 -N 4096", "xfs": "mkfs.xfs"}
 #: The ledger sets the pace, so that the states span several compactions on a slow host too.
 _LINES_PER_STATE = 15
+#: Added to the shipped configuration, so that minutes of load have rolls, retention and compaction.
+_SETTINGS = """
+log_segment_bytes: 262144
+log_retention_check_interval_ms: 3000
+log_compaction_check_interval_ms: 2000
+log_min_cleanable_dirty_ratio: 0.1
+"""
 _LEDGER = "acknowledged.txt"
 
 
@@ -43,7 +50,7 @@ def take_states(work: Path, root_disk: Path, file_system: str, count: int) -> li
     states: dict[bytes, Path] = {}
     with boot_guest(work, root_disk, disk) as guest:
         guest.run(f"mount --mkdir -t {file_system} {DATA_DEVICE} {LOG_DIR}")
-        guest.install_units()
+        guest.install_units(_SETTINGS)
         _start_load(guest)
         for number in range(3 * count):
             _wait_for_lines(guest, 1 + number * _LINES_PER_STATE)

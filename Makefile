@@ -71,7 +71,7 @@ test-full: next-datasette lint
 	@$(PYTEST) --full-size $(TESTS)
 
 # Boots Debian in qemu, follows deploy/README.md under systemd, and checks 200 power cuts each on ext4
-# and XFS; about 25 minutes of one core. It needs root on Debian 12 (x86-64), but no KVM.
+# and XFS; about 30 minutes of one core. It needs root on Debian 12 (x86-64), but no KVM.
 # PARTS="systemd xfs" runs only these parts, and STATES=1000 takes more states.
 test-server: setup test-kubernetes
 	@{ command -v qemu-system-x86_64 && command -v mmdebstrap && command -v mkfs.ext4 && \

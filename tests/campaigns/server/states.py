@@ -2,7 +2,7 @@
 
 The broker must start by itself and report no loss. The exceptions are the tails for which
 docs/spec/README.md, decisions 13 and 34, permit a refusal, and ``crash.tails`` recognises them from
-their bytes. The load changes no topic, so the other refusals of decision 34 are failures here.
+their bytes. The load changes no topic, so every other refusal is a failure here.
 
 One known fault is counted and does not fail: an unacknowledged record without a key can be served
 with zeros in its value (docs/durability.md). Only the topic short has such records.

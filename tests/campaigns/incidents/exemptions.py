@@ -95,5 +95,6 @@ class InBank(Exemption):
     ZEROED_STATE = "a wrong snapshot is served, because zeros have hit only its opaque payload"
     ZEROED_DOUBTFUL = "a doubtful record is not in the ledger, because zeros have replaced its end"
     SUPERSEDED_VALUE = "a complete result lacks an old value in the table, but has its latest one"
+    LIKE_EMPTIED = "a complete result lacks a segment that compaction could have removed"
     COMPACTED_TABLE = "a record of the compacted table is not served after a restart"
     SEVERAL_LIVES = "an incident does not count for the quota, because a topic had an earlier life"

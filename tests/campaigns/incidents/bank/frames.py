@@ -34,6 +34,23 @@ def find_lost_heads(before: dict[Path, bytes]) -> set[Entry]:
     return set(IntactFrames(heads, heads).offsets)
 
 
+def find_lost_after_compacted(before: dict[Path, bytes]) -> set[Entry]:
+    """Return the records of closed segments that followed a compacted one, and have left no file.
+
+    The removal of an emptied segment leaves the same (docs/spec/README.md, decision 97).
+    """
+    lost = {}
+    for path in before.keys() - filter(Path.exists, before):
+        partition, _, _ = path.name.partition("segment_")
+        logs = sorted(path.parent.glob(f"{partition}segment_*.log"))
+        earlier = [it for it in logs if it < path]
+        if earlier and earlier != logs and not any(path.parent.glob(f"{path.stem}.*")):
+            marker = Path(f"{earlier[-1]}.compacted-{earlier[-1].stat().st_size}")
+            if marker.exists():
+                lost[path] = before[path]
+    return set(IntactFrames(lost, lost).offsets)
+
+
 def find_absent_frames(other_logs, logs) -> dict[tuple[str, int], list[int]]:
     """Return the sizes of the frames in ``other_logs`` that each partition of ``logs`` lacks.
 

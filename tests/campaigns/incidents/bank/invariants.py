@@ -133,6 +133,7 @@ def a_complete_result_has_every_record(truth, delivered, report):
         latest = {entry.key: entry for entry in table}
         superseded = {entry for entry in table if latest[entry.key] not in lost}
         lost = InBank.SUPERSEDED_VALUE.subtract(lost, superseded)
+        lost = InBank.LIKE_EMPTIED.subtract(lost, truth.like_emptied - truth.in_backup - shown)
         if lost := InBank.HIDDEN_BUT_COMPLETE.subtract(lost, hidden):
             yield f"the result is complete, but lacks {label(lost)}"
 

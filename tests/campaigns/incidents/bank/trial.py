@@ -17,7 +17,12 @@ from campaigns.incidents.application import Entry
 from campaigns.incidents.bank import file_invariants, invariants
 from campaigns.incidents.bank.application import Bank
 from campaigns.incidents.bank.damage import Damage, copy_directory
-from campaigns.incidents.bank.frames import IntactFrames, find_lost_heads, read_logs
+from campaigns.incidents.bank.frames import (
+    IntactFrames,
+    find_lost_after_compacted,
+    find_lost_heads,
+    read_logs,
+)
 from campaigns.incidents.bank.truth import Truth
 from campaigns.incidents.days import Days
 from campaigns.incidents.exemptions import InBank
@@ -155,8 +160,16 @@ class Trial:
         bank.ledger.extend_order(before.records)
         self._discount_backups(damage.without_hole.__contains__)
         in_backup = self._choose_backup()
+        # After the restart, which removes a marker that was left of such a segment.
+        like_emptied = find_lost_after_compacted(healthy)
         truth = Truth(
-            deepcopy(bank.ledger), before, intact, in_backup, lost_heads, damage.without_hole
+            deepcopy(bank.ledger),
+            before,
+            intact,
+            in_backup,
+            lost_heads,
+            damage.without_hole,
+            like_emptied,
         )
         self.faults |= damage.kinds
         self.zeroed_states |= damage.zeroed_states

@@ -23,6 +23,8 @@ class Truth:
     #: The lost records that have left no hole, because their offsets were reused or because an
     #: older directory of their topic was put back.
     without_hole: set[Entry]
+    #: The lost records of a segment that compaction could have emptied and removed.
+    like_emptied: set[Entry]
 
     @property
     def untraceable(self) -> set[Entry]:

@@ -64,7 +64,7 @@ VALUES = {
     "log_retention_hours": ([-1, "30d", 1], 0),
     "log_cleanup_policy": (["compact", "Delete, compact"], "compacted"),
     "enabled_distribution": ([False, "no"], True),
-    "enable_sasl": (["off"], "yes"),
+    "enable_sasl": (["off"], "maybe"),
     "exporter_port": ([None], "x"),
     "tls": ([{"cert_path": None}], {"enable": "on", "cert_path": "none", "key_path": "none"}),
     "static_consumer_groups": (
@@ -114,6 +114,15 @@ def test_the_inspector_reports_a_file_that_the_broker_rejects(tmp_path, text):
     (tmp_path / "c.yaml").write_text(text)
     with pytest.raises(Failure, match="a broker does not start with this configuration"):
         run_verdict(tmp_path, "--config", tmp_path / "c.yaml")
+
+
+def test_the_verdict_allows_for_users_in_a_variable_but_a_broker_needs_them(tmp_path, capsys):
+    file = tmp_path / "c.yaml"
+    file.write_text("enable_sasl: true")
+    verdict.command.make_context("verdict", ["--config", str(file), "."])
+    assert "a broker on it needs SASL_USERS" in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="at least one user"):
+        start_broker(tmp_path / "logs", file)
 
 
 def test_other_commands_use_the_valid_settings_of_a_rejected_file(tmp_path, capsys):

@@ -24,7 +24,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.startup_report import count_losses
 from cursus.cli import storage as storage_cli
 from cursus.formats.record import Record
-from cursus.formats.zero_tail import is_unwritten_append
+from cursus.formats.zero_tail import find_unwritten_blocks, is_unwritten_append
 from cursus.layout import JOURNAL
 from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report
@@ -359,3 +359,10 @@ def test_zeros_in_the_snapshots_of_a_log_with_a_gap_may_hide_a_withdrawal(logs):
     start(logs)
     append_zeros(logs / SNAPSHOTS, 42)
     assert "snapshot_zeroed" in start(logs)
+
+
+def test_a_tail_of_many_gigabytes_is_damage_without_being_read():
+    def read(_length, _position):
+        pytest.fail("the tail was read")
+
+    assert find_unwritten_blocks(read, 100, 1 << 35) is None

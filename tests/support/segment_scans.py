@@ -24,6 +24,7 @@ from cursus.replay.checks.consumer_state import Snapshots
 from cursus.replay.checks.transaction_index_builder import list_journal_epochs
 from cursus.replay.checks.transaction_records import DataRecords, Marker
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
+from cursus.replay.rows.completed_transactions import Settled
 from cursus.replay.startup import plan
 from support.sources import ByteSourceBase
 
@@ -93,6 +94,9 @@ def to_comparable(value: Any) -> Any:
         return value.tolist()
     if isinstance(value, Snapshots):  # where a run ends depends on the batches
         return to_comparable(sorted(value.rows(), key=lambda row: (row.path, row.position)))
+    if isinstance(value, Settled):  # its table of IDs can have some that no row uses
+        indexes, *others = value.columns()
+        return [[value.ids[index] for index in indexes], *to_comparable(others)]
     if isinstance(value, Marker | DataRecords):  # each scan numbers its batches in its own way
         value = replace(value, batch_number=0)
     if is_dataclass(value) and not isinstance(value, type):

@@ -51,7 +51,8 @@ def split_keeping_commands(text: str) -> list[str]:
 
 def quote(word: str) -> str:
     """Quote a word for a shell, so that it also survives a terminal and the clipboard."""
-    if _needs_no_escapes(quoted := shlex.quote(word)):
+    # A backtick would end a command that a message encloses in backticks.
+    if "`" not in word and _needs_no_escapes(quoted := shlex.quote(word)):
         return quoted
     without_backslashes = word.replace("\\", "")
     if _IN_DOUBLE_QUOTES.fullmatch(word) and _needs_no_escapes(f'"{without_backslashes}"'):

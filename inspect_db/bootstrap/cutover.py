@@ -1,8 +1,7 @@
 """The paths and steps of a cutover: replacing a log directory with a recovered one.
 
 Both ``inspect-db verdict`` and ``inspect-db recover`` print these steps, so they agree in text and
-numbering. The step that restores the consumer offsets has ``owner`` set, because the team that runs
-the consumers must agree to it.
+numbering.
 
 A *salvage* saves the readable records of the old directory, from which the new one is built.
 """
@@ -28,17 +27,17 @@ from inspect_db.bootstrap.steps import (
     quote,
     warn_of_address,
 )
-from inspect_db.check.assessment import Step, split_sentences
+from inspect_db.check.steps import PlannedStep
 
-# Nothing in a log directory says how its broker is run.
-STOP: Final = Step("Stop the applications and the broker, for example:", "systemctl stop cursus")
-START: Final = Step("Start the broker, for example:", "systemctl start cursus")
-START_APPLICATIONS: Final = Step("Start the applications.")
-BUILT: Final = Step("Already done.")
-NEW_BACKUP: Final = Step("Take a new backup, because older ones cannot repair this directory.")
+STOP: Final = PlannedStep("stop", "Stop the applications and the broker.", "systemctl stop cursus")
+START: Final = PlannedStep("start", "Start the broker.", "systemctl start cursus")
+START_APPLICATIONS: Final = PlannedStep("applications", "Start the applications.")
+_BUILT: Final = PlannedStep("build", "Already done.")
+_NEW_BACKUP: Final = PlannedStep(
+    "backup", "Take a new backup, because older ones cannot repair this directory."
+)
 RESTORE_OFFSETS: Final = "Restore the consumer offsets before you start any consumer."
-ASK_CONSUMER_TEAM: Final = "Check with the team that runs them first: offsets cannot be moved back."
-_ASK_BEFORE_ACTION: Final = (
+ASK_CONSUMER_TEAM: Final = (
     "Check with the team that runs the consumers, because offsets cannot be moved back."
 )
 _REMOVE_TOPIC: Final = (
@@ -46,7 +45,7 @@ _REMOVE_TOPIC: Final = (
     "Its groups then reprocess the whole topic"
 )
 #: Older offsets would revive a deleted group, or make a new group with its name skip records.
-_IF_DELETED: Final = " If you have since deleted a group, first remove it from the file."
+_IF_DELETED: Final = "If you have since deleted a group, first remove it from the file."
 #: Lines of JSON with binary values need a third more than the log, and so does a new log for the
 #: short records of older releases.
 _SIZE_FACTOR: Final = 1.35
@@ -184,6 +183,8 @@ class RestorableOffsets:
     fallback: DatedPositions | None = None
     #: The topics with a log that ends before a committed offset.
     short_topics: Sequence[str] = ()
+    #: Names the groups whose offsets are past records that come from a backup.
+    passed_records_warning: str = ""
 
     @property
     def file_name(self) -> str:
@@ -203,15 +204,16 @@ def list_steps(
     settings: Mapping[str, Any],
     offsets: RestorableOffsets,
     *,
-    build: Step = BUILT,
+    build: PlannedStep = _BUILT,
     older_release: bool = False,
     config: str | None = None,
-) -> list[Step]:
+) -> list[PlannedStep]:
     """The steps of a recovery. The verdict and ``recover`` differ only in the step ``build``.
 
     ``settings`` are from the broker's configuration file ``config``.
     """
-    replace = Step(
+    replace = PlannedStep(
+        "install",
         "Install the recovered directory, and archive the old one.",
         replace_command(log_dir, paths.new_dir, paths.archive, config),
     )
@@ -221,7 +223,12 @@ def list_steps(
         origin = _describe_origin(offsets)
         offset_steps.append(
             build_offsets_step(
-                file, settings, describe_skipping(spared_records), origin, offsets.short_topics
+                file,
+                settings,
+                describe_skipping(spared_records),
+                origin,
+                offsets.short_topics,
+                [offsets.passed_records_warning],
             )
         )
     return [
@@ -233,16 +240,18 @@ def list_steps(
 
 
 def list_steps_after_replace(
-    offset_steps: Iterable[Step], *, older_release: bool = False
-) -> list[Step]:
+    offset_steps: Iterable[PlannedStep], *, older_release: bool = False
+) -> list[PlannedStep]:
     """Return the steps that follow ``cursus replace``, including ``offset_steps``."""
     # The systemd unit may still name the older program.
-    start_current = Step("Start the current broker, not the older one, for example:", START.command)
+    start_current = PlannedStep(
+        "start", "Start the current broker, not the older one.", START.command
+    )
     return [
         start_current if older_release else START,
         *offset_steps,
         START_APPLICATIONS,
-        NEW_BACKUP,
+        _NEW_BACKUP,
     ]
 
 
@@ -252,55 +261,31 @@ def build_offsets_step(
     if_skipped: str,
     origin: str = "",
     short_topics: Sequence[str] = (),
-) -> Step:
+    other_warnings: Iterable[str] = (),
+) -> PlannedStep:
     """Return the step that restores the consumer offsets in ``file``.
 
     ``origin`` is a sentence about the source of the offsets, if some of them are not exact.
     ``short_topics`` have a log that ends before a committed offset.
     """
-    notes = f" {origin}{_IF_DELETED}" if origin else ""
+    warnings = [origin, _IF_DELETED] if origin else []
     if short_topics:
-        notes += f" {positions.format_new_records_warning(short_topics, _REMOVE_TOPIC)}."
-    return Step(
-        f"{RESTORE_OFFSETS} {ASK_CONSUMER_TEAM}{notes}" + advise_on_connection(settings),
-        reset_command(file, settings),
-        owner=True,
-        without=if_skipped,
-    )
+        warnings.append(f"{positions.format_new_records_warning(short_topics, _REMOVE_TOPIC)}.")
+    warnings += filter(None, other_warnings)
+    return plan_offsets_step(reset_command(file, settings), settings, if_skipped, warnings)
 
 
-def put_in_order(text: str) -> str:
-    """Return the text of a step for a person: what must be done before its action comes first.
+def plan_offsets_step(
+    command: str, settings: Mapping[str, Any], if_skipped: str, warnings: Sequence[str]
+) -> PlannedStep:
+    """Return the step in which ``command`` restores consumer offsets.
 
-    The stored text always begins with the action, by which scripts recognise a step.
+    Without ``warnings``, the offsets are exact, so the consumers' team has nothing to decide.
     """
-    action, *notes = split_sentences(text)
-    if action == START_APPLICATIONS.text and notes:
-        return " ".join([*notes, as_next_action(action)])
-    if ASK_CONSUMER_TEAM in notes:
-        notes.remove(ASK_CONSUMER_TEAM)
-        return " ".join([_ASK_BEFORE_ACTION, as_next_action(action), *notes])
-    return text
-
-
-def as_next_action(text: str) -> str:
-    """Turn "Start it." into "Then start it."."""
-    return f"Then {text[:1].lower()}{text[1:]}"
-
-
-def drop_needless_question(text: str) -> str:
-    """Do not send the reader to the consumers' team if the offsets are exact.
-
-    They are if the step has no warning, but at most advice on how to connect to the broker.
-    """
-    action, *notes = split_sentences(text)
-    if action != RESTORE_OFFSETS or ASK_CONSUMER_TEAM not in notes:
-        return text
-    notes.remove(ASK_CONSUMER_TEAM)
-    all_advice = advise_on_connection({}) + advise_on_connection(
-        {"use_tls": True, "enable_sasl": True}
-    )
-    return " ".join([action, *notes]) if all(note in all_advice for note in notes) else text
+    step = PlannedStep("offsets", RESTORE_OFFSETS, command, if_skipped=if_skipped)
+    if warnings:
+        step = step.with_notes("before", ASK_CONSUMER_TEAM).with_notes("after", *warnings)
+    return step.with_notes("connection", advise_on_connection(settings))
 
 
 def describe_skipping(records: int) -> str:
@@ -335,5 +320,5 @@ def reset_command(file: str, settings: Mapping[str, Any]) -> str:
 
 
 def advise_on_connection(settings: Mapping[str, Any]) -> str:
-    """Say which connection options the user must check or add, with a leading space."""
-    return warn_of_address(settings) + advise_on_client_access(settings)
+    """Say which connection options the user must check or add, if any."""
+    return (warn_of_address(settings) + advise_on_client_access(settings)).lstrip()

@@ -8,8 +8,7 @@ and the *impact* counts the affected records.
 
 from __future__ import annotations
 
-import re
-from typing import Final, Literal
+from typing import Literal
 
 import msgspec
 
@@ -38,7 +37,6 @@ Measure = Literal[
     "missing_versions",  # lost events of an aggregate, one key of an event-sourced topic
 ]
 Precision = Literal["exact", "at_least", "at_most", "unknown"]
-_SENTENCE_BREAK: Final = re.compile(r"(?<=\S\.) (?=\S)")
 
 
 class Incident(msgspec.Struct, frozen=True):
@@ -67,11 +65,16 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     records: int | None
     precision: Precision
 
+    @property
+    def is_about_a_topic(self) -> bool:
+        """Does this figure say that a certain topic has lost records, or gets them back?"""
+        return bool(self.topic) and self.group is None
+
 
 class Step(msgspec.Struct, frozen=True):
-    """One recovery step. ``command`` is one line for a POSIX shell.
+    """One recovery step, as it is stored. ``command`` is one line for a POSIX shell.
 
-    The first sentence of ``text`` is the action; conditions and warnings follow.
+    ``text`` is for people. The module ``steps`` writes and shows it.
 
     ``restores_offsets`` marks the step that restores the consumer offsets, because the team that
     owns the consumers must agree to it. ``if_skipped`` says what happens without that step. If the
@@ -123,18 +126,3 @@ class Assessment(msgspec.Struct, frozen=True):
     def recovery_steps(self) -> tuple[Step, ...]:
         """The field ``way_out``, which keeps its name for released programs."""
         return self.way_out
-
-
-def split_sentences(text: str) -> list[str]:
-    """Split the text of a step into its action and the conditions and warnings that follow.
-
-    A quoted name or a command in backticks stays on one line, even if it contains a full stop.
-    """
-    sentences: list[str] = []
-    for piece in _SENTENCE_BREAK.split(text):
-        inside_quotes = sentences and any(sentences[-1].count(mark) % 2 for mark in '"`')
-        if inside_quotes:
-            sentences[-1] += f" {piece}"
-        else:
-            sentences.append(piece)
-    return sentences

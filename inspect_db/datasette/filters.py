@@ -20,7 +20,8 @@ from cursus.console.display import safe_line, safe_text
 from cursus.console.terminal import format_quantity
 from cursus.findings import Lost
 from cursus.replay import verdict_text
-from inspect_db.bootstrap.cutover import put_in_order
+from inspect_db.check.assessment import Step
+from inspect_db.check.steps import lay_out
 from inspect_db.datasette.cells import format_file_time
 from inspect_db.datasette.urls import PageUrls, escape_form_name
 from inspect_db.sql.catalogue import named_queries
@@ -336,7 +337,7 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "prose": render_prose,
     "link_queries": link_queries,
     "advice": render_advice,
-    "in_order": put_in_order,
+    "step_layout": lambda row: lay_out(Step(**row)),
     "command": render_command,
     "payload": render_payload,
     # What a form shows is escaped already, and must not be escaped a second time.

@@ -19,7 +19,8 @@ from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Evidence
-from inspect_db.check.assessment import Impact, Incident, Step
+from inspect_db.check.assessment import Impact, Incident
+from inspect_db.check.steps import PlannedStep
 
 #: Matches before the extension of a file name, or at the end of a name without one.
 _BEFORE_ENDING: Final = r"(?=\.[^.]*$|$)"
@@ -127,32 +128,33 @@ def compute_impact(conflicts: Sequence[Conflict]) -> Iterator[Impact]:
             )
 
 
-def build_step(conflicts: Sequence[Conflict], log_dir: str, target_dir: str | None) -> Step:
+def build_step(conflicts: Sequence[Conflict], log_dir: str, target_dir: str | None) -> PlannedStep:
     """Return the step that moves the copies to the new directory ``target_dir``.
 
     If ``target_dir`` is ``None``, the step has no command.
     """
     longer = [item for item in conflicts if item.relation == "longer"]
-    text = "Exclude the directory from the sync tool, and move the conflict copies out of it."
+    action = "Exclude the directory from the sync tool, and move the conflict copies out of it."
+    notes = []
     if longer:
-        text += (
-            f" The longer copy replaces the original for {format_quantity(len(longer), 'file')}."
+        notes.append(
+            f"The longer copy replaces the original for {format_quantity(len(longer), 'file')}."
         )
     if differing := [item.path for item in conflicts if item.relation == "differs"]:
         more = f" and {len(differing) - 1:,} more" if len(differing) > 1 else ""
-        text += (
-            f" Keep the copies, because some contents of {differing[0]}{more} are missing from the "
+        notes.append(
+            f"Keep the copies, because some contents of {differing[0]}{more} are missing from the "
             "directory. `inspect-db dump` shows the contents."
         )
     if target_dir is None:
-        return Step(text)
+        return PlannedStep("repair", action).with_notes("after", *notes)
     folders: dict[str, list[str]] = defaultdict(list)
     for path in list_files_to_move(conflicts):
         folders[quote(os.path.join(target_dir, os.path.dirname(path)))].append(quote(path))
     commands = [f"mkdir -p {' '.join(folders)}", f"cd {quote(log_dir)}"]
     commands += [f"mv -bt {folder} -- {' '.join(paths)}" for folder, paths in folders.items()]
     commands += [f"mv -T -- {quote(item.path)} {quote(item.original)}" for item in longer]
-    return Step(text, f"({' && '.join(commands)})")
+    return PlannedStep("repair", action, f"({' && '.join(commands)})").with_notes("after", *notes)
 
 
 def _classify(path: str) -> layout.ParsedName:

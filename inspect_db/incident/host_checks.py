@@ -31,7 +31,8 @@ from cursus.host.room import DiskSpace, format_mib
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
-from inspect_db.check.assessment import Assessment, Incident, Offer, Step
+from inspect_db.check.assessment import Assessment, Incident, Offer
+from inspect_db.check.steps import PlannedStep, to_rows
 
 #: The kinds of the optional steps that this module creates.
 KINDS: Final = frozenset({"permissions", "space", "unfinished_replace"})
@@ -130,16 +131,17 @@ def explain_denial(
     )
     as_root = " as root" if repair.command.startswith("chown") else ""
     steps = (
-        Step(
-            f"Correct the permissions. If {account.name} is the broker's account, run{as_root}:",
-            repair.command,
+        PlannedStep("repair", "Correct the permissions.", repair.command).with_notes(
+            "lead_in", f"If {account.name} is the broker's account, run{as_root}:"
         ),
-        Step("Run `inspect-db verdict` again, because it could not check these files."),
+        PlannedStep(
+            "rerun", "Run `inspect-db verdict` again, because it could not check these files."
+        ),
     )
     return Assessment(
         (Incident("permissions", text),),
         assessment.impact,
-        steps,
+        to_rows(steps),
         assessment.incomplete_transactions,
     )
 

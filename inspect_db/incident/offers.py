@@ -34,12 +34,13 @@ from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap import cutover
 from inspect_db.check.assessment import Impact, Offer
+from inspect_db.check.steps import PlannedStep, compose_text
 from inspect_db.incident import offset_mapping, output_folder, replacement
 from inspect_db.incident.damage import Damage
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import count_loss
 from inspect_db.incident.replacement import RERUN_FOR_COMMAND
-from inspect_db.incident.way_out import CommandContext
+from inspect_db.incident.way_out import RECOVERY_DRAWBACKS, CommandContext
 from inspect_db.salvage import Backup, DirectorySalvage
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.from_copies import sort_newest_first
@@ -149,14 +150,22 @@ def _offer_unproven_positions(
         salvage_dir = context.choose_recovery_paths(directory.evidence).salvage
     except output_folder.NoOutputDirectory:
         return  # the recovery steps say what is needed, and the next verdict makes this offer
+    names = format_names([group.group for group in groups])
+    spared = format_quantity(records, "redelivered record")
+    step = (
+        PlannedStep(
+            "offsets", f"Move {names} to the last readable commit, before you start any consumer."
+        )
+        .with_notes("before", cutover.ASK_CONSUMER_TEAM)
+        .with_notes(
+            "after", f"That spares consumers up to {spared}, but {positions.UNPROVEN_RISK}."
+        )
+        .with_notes("connection", cutover.advise_on_connection(context.settings))
+    )
     yield Offer(
         # Not the kind "positions": scripts may run that one, because it never skips records.
         "unproven_positions",
-        f"Move {format_names([group.group for group in groups])} "
-        "to the last readable commit, before you "
-        f"start any consumer. That spares consumers up to "
-        f"{format_quantity(records, 'redelivered record')}, but {positions.UNPROVEN_RISK}. "
-        f"{cutover.ASK_CONSUMER_TEAM}" + cutover.advise_on_connection(context.settings),
+        compose_text(step),
         cutover.reset_command(os.path.join(salvage_dir, positions.UNPROVEN_NAME), context.settings),
         records=records,
     )
@@ -217,7 +226,7 @@ def offer_to_close_gaps(directory: DirectorySalvage, context: CommandContext) ->
     return Offer(
         "kept_gap",
         "Remove the gap with a recovery, so that new backups pass their validation. "
-        f"A recovery renumbers the records, and does not bring the lost ones back. {advice}",
+        f"{RECOVERY_DRAWBACKS} {advice}",
         command,
     )
 
@@ -245,9 +254,7 @@ def _advise_recovery(
     advice = "Stop the broker, run this command, and follow its steps:"
     try:
         new_dir = context.choose_recovery_paths(directory.evidence).new_dir
-        backups = [os.path.abspath(path) for path in context.fill_from]
-        source = directory.plan.log_dir
-        command = cutover.recover_command(source, new_dir, fill_from=backups, config=context.config)
+        command = context.format_recover_command(new_dir)
     except output_folder.NoOutputDirectory as error:
         advice = f"{error} {RERUN_FOR_COMMAND}"
     return advice, command

@@ -29,7 +29,8 @@ from cursus.replay.losses import select_faults
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap import cutover
-from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Step
+from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
+from inspect_db.check.steps import PlannedStep
 from inspect_db.incident import applications, impact, output_folder
 from inspect_db.incident.losses import UNKNOWN, Count
 from inspect_db.incident.way_out import CommandContext
@@ -80,8 +81,8 @@ def has_only_journal(plan: Plan) -> bool:
 
 def assess_empty_directory(
     directory: DirectorySalvage, context: CommandContext
-) -> tuple[Backup, Assessment] | None:
-    """Return the newest backup and the assessment that installs it, if the directory is empty."""
+) -> tuple[Backup, Assessment, list[PlannedStep]] | None:
+    """For an empty directory, return the newest backup, the assessment, and the steps."""
     if not (directory.plan.holds_nothing and directory.backup_comparisons) or directory.plan.in_use:
         return None
     comparison = sort_newest_first(directory.backup_comparisons)[0]
@@ -96,21 +97,22 @@ def assess_empty_directory(
         unpack, replace_command = _build_commands(directory, backup, context, execute=True)
     except output_folder.NoOutputDirectory:
         return None  # the offer says what is needed
-    warning = f" Afterwards {risk}, unless you raise it first." if risk else ""
+    warnings = [f"Afterwards {risk}, unless you raise it first."] if risk else []
     state = "is empty"
     if has_only_journal(directory.plan):
         state = "has only a transaction journal"
-        warning += (
-            " The journal may have commits that are newer than the backup. To save their records, "
+        warnings.append(
+            "The journal may have commits that are newer than the backup. To save their records, "
             "run `inspect-db salvage` on the archive that this command creates. That also saves "
             "records which the backup has, so compare them before you send any."
         )
+    install = PlannedStep("install", "Install the backup in the log directory.", replace_command)
     steps = [
         cutover.STOP,
-        *([Step("Unpack the backup.", unpack)] if unpack else []),
-        Step(f"Install the backup in the log directory.{warning}", replace_command),
+        *([PlannedStep("install", "Unpack the backup.", unpack)] if unpack else []),
+        install.with_notes("after", *warnings),
         cutover.START,
-        Step(f"{cutover.START_APPLICATIONS.text} {applications.REBUILD_PROJECTIONS}"),
+        cutover.START_APPLICATIONS.with_notes("before", applications.REBUILD_PROJECTIONS),
     ]
     text = (
         f"Data is missing. The directory {state}, but {backup.label} has "
@@ -129,7 +131,7 @@ def assess_empty_directory(
         "read_again", Count.at_most(sum(item.records or 0 for item in leftovers))
     )
     rows += impact.make_row("never_read", UNKNOWN)
-    return backup, Assessment((Incident("missing", text),), tuple(rows), tuple(steps), NOT_EXAMINED)
+    return backup, Assessment((Incident("missing", text),), tuple(rows), (), NOT_EXAMINED), steps
 
 
 def offer_replacement(

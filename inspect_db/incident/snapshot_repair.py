@@ -16,8 +16,8 @@ from cursus.findings import Finding
 from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Partition
-from inspect_db.check.assessment import Step
 from inspect_db.check.classification import find_zeroed_snapshots
+from inspect_db.check.steps import PlannedStep
 from inspect_db.incident.damage import Damage
 from inspect_db.incident.output_folder import SpaceNeeded
 from inspect_db.incident.way_out import CommandContext
@@ -26,7 +26,7 @@ _VERSION_ZERO: Final = bytes(8)
 _PIECE_BYTES: Final = 1 << 20
 
 
-def build_steps(context: CommandContext, damage: Damage) -> Iterator[Step]:
+def build_steps(context: CommandContext, damage: Damage) -> Iterator[PlannedStep]:
     """Yield the steps that copy the damaged files out of the log directory, and empty them."""
     if not (damaged := _find_damaged_files(damage)):
         return
@@ -40,27 +40,35 @@ def build_steps(context: CommandContext, damage: Damage) -> Iterator[Step]:
         f"([ -e {copy} ] || (cp {context.quote_path(path)} {unfinished} && mv {unfinished} {copy}))"
         for path, copy in copies.items()
     )
-    yield Step(
+    yield PlannedStep(
+        "save",
         f"Copy {format_quantity(len(damaged), 'damaged snapshot file')} out of the log directory.",
         " && ".join([f"mkdir -p -m 700 {quote(target)}", f"mkdir -p {folders}", *copy_commands]),
     )
     if with_events := {path: item for path, item in damaged.items() if not item.log.log_start}:
-        yield Step(
-            "Remove the snapshots that you have copied. Applications then read the events instead. "
-            "The readable snapshots must go too, because the damage can hide that the broker has "
-            f"withdrawn one.{_warn_of_initial_states(list(with_events.values()))}",
+        yield PlannedStep(
+            "repair",
+            "Remove the snapshots that you have copied.",
             " && ".join(
                 f"([ ! -s {context.quote_path(path)} ] || "
                 f"cmp {context.quote_path(path)} {copies[path]}) && "
                 f"truncate -c -s 0 {context.quote_path(path)}"
                 for path in with_events
             ),
+        ).with_notes(
+            "after",
+            "Applications then read the events instead. The readable snapshots must go too, "
+            "because the damage can hide that the broker has withdrawn one.",
+            _warn_of_initial_states(list(with_events.values())),
         )
     for path in sorted(damaged.keys() - with_events.keys()):
-        yield Step(
-            f"Have the application's owner check the snapshots in {path}. A broker may serve a "
-            "damaged or withdrawn one, but the log has lost its first events and cannot replace "
-            "them. Empty the file only if the application can save the right states again."
+        yield PlannedStep(
+            "decide", f"Have the application's owner check the snapshots in {path}."
+        ).with_notes(
+            "after",
+            "A broker may serve a damaged or withdrawn one, but the log has lost its first events "
+            "and cannot replace them. Empty the file only if the application can save the right "
+            "states again.",
         )
 
 
@@ -91,13 +99,13 @@ def _may_hide_withdrawal(evidence: Evidence, torn: Finding) -> bool:
 
 
 def _warn_of_initial_states(partitions: Sequence[Partition]) -> str:
-    """Name the aggregates that have a snapshot of version 0, after a space."""
+    """Name the aggregates that have a snapshot of version 0, if there are any."""
     rows = (row for partition in partitions for row in partition.aggregates.snapshots)
     keys = {row.key for row in rows if row.key and row.payload_bytes and not row.version}
     if not keys:
         return ""
     names = format_names(sorted(key.decode(errors="replace") for key in keys))
     return (
-        f" No events can rebuild a snapshot of version 0, so save the state of {names} again after "
+        f"No events can rebuild a snapshot of version 0, so save the state of {names} again after "
         "the start. `inspect-db dump` shows the snapshots in a copy."
     )

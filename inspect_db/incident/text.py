@@ -15,8 +15,9 @@ from typing import Final
 
 from cursus.console.display import safe_text, shorten
 from cursus.console.name_lists import MAX_NAMES, join_first, join_with_and
-from cursus.console.terminal import Command, display_width, format_quantity, pad_to_width
-from inspect_db.check.assessment import Assessment, Impact, Offer, split_sentences
+from cursus.console.terminal import display_width, format_quantity, pad_to_width
+from inspect_db.check.assessment import Assessment, Impact, Offer, Step
+from inspect_db.check.steps import StepLayout, find_command, format_step, lay_out
 from inspect_db.check.transaction_text import describe_incomplete, summarize_incomplete
 
 MEASURES: Final[Mapping[str, str]] = {
@@ -169,10 +170,9 @@ def format_figure(item: Impact) -> str:
 
 def recovers(assessment: Assessment) -> bool:
     """Do the steps build a new directory with ``inspect-db recover``, and install it?"""
-    commands = [step.command or "" for step in assessment.recovery_steps]
     return all(
-        any(command.startswith(name) for command in commands)
-        for name in ("inspect-db recover ", "cursus replace ")
+        find_command(assessment.recovery_steps, program) is not None
+        for program in ("inspect-db recover", "cursus replace")
     )
 
 
@@ -182,8 +182,7 @@ def has_full_procedure(assessment: Assessment) -> bool:
     Only such a verdict is long, and only its reader can do without the findings.
     """
     kinds = {item.kind for item in assessment.incidents}
-    steps = assessment.recovery_steps
-    starts = any((step.command or "").startswith("systemctl start ") for step in steps)
+    starts = find_command(assessment.recovery_steps, "systemctl start") is not None
     is_serious = bool(assessment.impact) or recovers(assessment)
     return starts and is_serious and "other_release" not in kinds
 
@@ -220,13 +219,12 @@ def format_assessment(
         )
     yield from (f"  {note}" for note in notes)
     if host_fixes:
-        yield from ("", "Before you start a broker here", *_format_each_offer(host_fixes))
+        yield from ("", "Before you start a broker here", *_format_each_offer(host_fixes, {}))
     yield from before_steps
     if assessment.recovery_steps:
         yield from ("", "Recovery steps")
     for number, step in enumerate(assessment.recovery_steps, 1):
-        text = f"{step.text} {step.if_skipped}" if step.if_skipped else step.text
-        yield from _format_step(f"{number}.", text, step.command)
+        yield from _format_step(f"{number}.", step)
 
 
 def _format_incidents(
@@ -311,40 +309,42 @@ def _format_no_impact(
         yield f"  {_RENUMBERED}"
 
 
-def _format_step(label: str, text: str, command: str | None) -> Iterator[str]:
-    """Yield a line for each sentence, and then the command."""
-    first, *others = split_sentences(safe_text(text))
-    indent = " " * (len(label) + 3)
-    yield f"  {label} {first}"
-    yield from (indent + sentence for sentence in others)
-    if command is not None:
-        yield Command(f"{indent}    {command}")
+def _format_step(label: str, step: Step) -> Iterator[str]:
+    sentences, command = lay_out(step)
+    layout = StepLayout(list(map(safe_text, sentences)), command)
+    return format_step(f"  {label}", layout, command_indent=4)
 
 
-def format_offers(offers: Sequence[Offer], *, everything: bool) -> Iterator[str]:
+def format_offers(
+    offers: Sequence[Offer], footnotes: Mapping[Offer, str], *, everything: bool
+) -> Iterator[str]:
     """Yield the section with the optional steps, after an empty line."""
     if offers:
         yield from ("", _OPTIONAL)
-    yield from _format_first_offers(offers, len(offers) if everything else OFFERS)
+    yield from _format_first_offers(offers, len(offers) if everything else OFFERS, footnotes)
 
 
 def format_overdue(offers: Sequence[Offer], advice: str, *, everything: bool) -> Iterator[str]:
     """Yield the section about segments that retention will soon delete, after an empty line."""
     if offers:
         yield from ("", _OVERDUE)
-        yield from _format_first_offers(offers, len(offers) if everything else ROWS)
+        yield from _format_first_offers(offers, len(offers) if everything else ROWS, {})
         yield f"  {advice}"
 
 
-def _format_first_offers(offers: Sequence[Offer], count: int) -> Iterator[str]:
-    yield from _format_each_offer(offers[:count])
+def _format_first_offers(
+    offers: Sequence[Offer], count: int, footnotes: Mapping[Offer, str]
+) -> Iterator[str]:
+    yield from _format_each_offer(offers[:count], footnotes)
     if len(offers) > count:
         yield f"  … and {len(offers) - count:,} more (--all shows them)"
 
 
-def _format_each_offer(offers: Sequence[Offer]) -> Iterator[str]:
+def _format_each_offer(offers: Sequence[Offer], footnotes: Mapping[Offer, str]) -> Iterator[str]:
     for item in offers:
-        yield from _format_step("-", item.text, item.command)
+        yield from _format_step("-", Step(item.text, item.command))
+        if item in footnotes:
+            yield f"    {safe_text(footnotes[item])}"
 
 
 def format_reminder(offers: Sequence[Offer]) -> str:

@@ -85,8 +85,6 @@ EXIT_CODES: Final[Mapping[str, int]] = {
 _REFERRAL: Final = re.compile(
     r"([Ff]ollow the) (?:way out|recovery steps) that `inspect-db verdict` prints[^.]*"
 )
-#: Matches a sentence of a finding's advice that asks for a backup.
-_ASKS_FOR_BACKUP: Final = re.compile(r"(?<=\.) [^.]*`--fill-from[^.]*\.")
 #: The optional steps that come too late once the recovery steps have started everything.
 _BEFORE_A_START: Final = frozenset({"newer_copy", "unproven_positions", "overtaken_groups"})
 #: The number of differences and of losses of keys that are shown without ``--all``.
@@ -178,7 +176,7 @@ def assess_plan(
         scrub=scrub,
         plain_topics=_find_plain_topics(plan, assessment),
     )
-    return _drop_requests_for_backups(judgement, assessment) if fill_from else judgement
+    return _drop_requests_for_backups(judgement) if fill_from else judgement
 
 
 def _find_plain_topics(plan: Plan, assessment: Assessment) -> frozenset[str]:
@@ -200,24 +198,16 @@ def _find_plain_topics(plan: Plan, assessment: Assessment) -> frozenset[str]:
     return frozenset(topics & with_records)
 
 
-def _drop_requests_for_backups(judgement: Judgement, assessment: Assessment) -> Judgement:
+def _drop_requests_for_backups(judgement: Judgement) -> Judgement:
     """Remove the advice to pass a backup, because the user has passed one."""
 
     def revise(findings: Sequence[Finding]) -> tuple[Finding, ...]:
-        return tuple(
-            replace(item, action=_ASKS_FOR_BACKUP.sub("", item.action)) for item in findings
-        )
+        return tuple(map(causes.drop_request_for_backup, findings))
 
-    # The step for a manual fix quotes the advice of its finding.
-    recovery_steps = tuple(
-        msgspec.structs.replace(step, text=_ASKS_FOR_BACKUP.sub("", step.text))
-        for step in assessment.recovery_steps
-    )
     return replace(
         judgement,
         steps=tuple(replace(step, findings=revise(step.findings)) for step in judgement.steps),
         findings=revise(judgement.findings),
-        assessment=msgspec.structs.replace(assessment, way_out=recovery_steps),
     )
 
 
@@ -456,16 +446,17 @@ def _format_assessed(
     ]
     findings = judgement.findings
     notes: Sequence[str] = ()
+    footnotes: Mapping[Offer, str] = {}
     if assessment.recovery_steps or optional_steps:
         from inspect_db.incident import brief  # a healthy directory does not need this module
 
-        assessment, optional_steps, findings, notes = brief.arrange(
+        assessment, optional_steps, findings, notes, footnotes = brief.arrange(
             judgement, assessment, optional_steps, everything=everything
         )
     explains_all = everything or any(map(causes.has_unknown_cause, assessment.incidents))
 
     before_steps = list(text.format_overdue(overdue, retention.ADVICE, everything=everything))
-    after_steps = list(text.format_offers(optional_steps, everything=everything))
+    after_steps = list(text.format_offers(optional_steps, footnotes, everything=everything))
     if any(item.kind in _BEFORE_A_START for item in optional_steps) and assessment.recovery_steps:
         before_steps, after_steps = before_steps + after_steps, []
     comparison = list(_describe_scrub(judgement.scrub, judgement.log_dir, everything=everything))

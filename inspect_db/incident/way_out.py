@@ -4,8 +4,7 @@
 There are two main procedures: keep the directory (perhaps after small repairs), or recover its
 records into a new directory and install that. Commands are for a POSIX shell with GNU tools.
 
-In a ``Step``, ``owner`` marks the one that restores the consumer offsets, and ``without`` says what
-happens if it is skipped. An *orphan* is a topic directory that the manifest does not declare.
+An *orphan* is a topic directory that the manifest does not declare.
 """
 
 from __future__ import annotations
@@ -15,10 +14,8 @@ import re
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
-
-from msgspec import structs
 
 from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.files import names_in
@@ -35,10 +32,10 @@ from cursus.user_files import read_limited
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
 from inspect_db.bootstrap.steps import find_unused_paths, format_address_options, quote
-from inspect_db.check.assessment import Step
 from inspect_db.check.renames import UNPACK_COMMANDS, Rename
+from inspect_db.check.steps import PlannedStep, add_notes
 from inspect_db.check.transaction_text import ask_to_complete
-from inspect_db.incident import output_folder
+from inspect_db.incident import causes, output_folder
 from inspect_db.incident.output_folder import SpaceNeeded
 from inspect_db.salvage.backups.passed_records import warn_from_report
 from inspect_db.salvage.orphans import Orphan
@@ -91,164 +88,110 @@ class CommandContext:
             self.choose_new_path("recovered", output_folder.estimate_recovery(evidence))
         )
 
+    def format_recover_command(self, new_dir: str) -> str:
+        """Return the command that recovers the log directory with the user's options."""
+        return cutover.recover_command(
+            self.log_dir, new_dir, fill_from=self.backup_paths, config=self.config
+        )
 
-RERUN_VERDICT: Final = Step("Run `inspect-db verdict` again, with the same options.")
+    def quote_advice(self, item: Finding) -> str:
+        """Return the advice of a finding, as the verdict prints it."""
+        return (causes.drop_request_for_backup(item) if self.fill_from else item).action
+
+
+RERUN_VERDICT: Final = PlannedStep(
+    "rerun", "Run `inspect-db verdict` again, with the same options."
+)
 #: A file with offsets from earlier commits, for groups whose exact offsets are lost.
 _DATED_POSITIONS_FILE: Final = re.compile(r"positions-([0-9-]+|undated)\.json")
 _FROM_START: Final = "If you skip this step, consumers read their topics from the beginning."
 #: For an in-progress marker that cannot be read. Nothing else has the path of the new directory.
-_RESTORE_OFFSETS_IF_RECOVERED: Final = Step(
-    f"{cutover.RESTORE_OFFSETS} This is necessary only if `inspect-db recover` built the new "
-    "directory, because it then has no committed offsets. The command is in NEW_DIR-report.txt.",
-    owner=True,
-    without=_FROM_START,
+_RESTORE_OFFSETS_IF_RECOVERED: Final = PlannedStep(
+    "offsets", cutover.RESTORE_OFFSETS, if_skipped=_FROM_START
+).with_notes(
+    "after",
+    "This is necessary only if `inspect-db recover` built the new directory, because it then has "
+    "no committed offsets. The command is in NEW_DIR-report.txt.",
 )
-SUGGEST_BACKUP: Final = Step(
-    "Look for a backup, which may contain the missing data. If you have one, run "
-    "`inspect-db verdict` again with `--fill-from BACKUP` before you continue."
+SUGGEST_BACKUP: Final = PlannedStep(
+    "search", "Look for a backup, which may contain the missing data."
+).with_notes(
+    "after",
+    "If you have one, run `inspect-db verdict` again with `--fill-from BACKUP` before you "
+    "continue.",
 )
-OUTDATED_MANIFEST: Final = (
-    "The manifest is older than the logs, so the ACLs and retention of any topic may be outdated."
+RECOVERY_DRAWBACKS: Final = (
+    "A recovery renumbers the records, and does not bring the lost ones back."
 )
-RECOVERY_REMOVES_GAP: Final = "A recovery removes the gap."
-PREPARE_APPLICATIONS: Final = "Prepare the applications before they continue."
-#: These sentences enclose the hints about backups in the first step of a recovery.
-BEFORE_HINTS: Final = "Stop the applications and the broker."
-AFTER_HINTS: Final = "To stop the broker, for example:"
 #: Exit code 3 of ``inspect-db salvage`` means that it has saved what it could.
 _ACCEPT_INCOMPLETE: Final = "|| [ $? -eq 3 ]"
 
 
-def _is_recovery(steps: Sequence[Step]) -> bool:
-    """Do the steps build a new directory? Only those end with taking a new backup."""
-    return cutover.NEW_BACKUP in steps
-
-
-def add_to_offsets_step(steps: Iterable[Step], warning: str) -> Iterator[Step]:
-    """Append a warning to the step that restores the consumer offsets."""
-    for step in steps:
-        yield structs.replace(step, text=step.text + warning) if step.restores_offsets else step
-
-
-def _append_text(steps: Sequence[Step], index: int, text: str) -> list[Step]:
-    result = list(steps)
-    result[index] = structs.replace(steps[index], text=f"{steps[index].text} {text}")
-    return result
-
-
-def _add_before_start(steps: Sequence[Step], text: str) -> list[Step]:
-    """Insert a step before the broker starts, because clients may then connect at once."""
-    index = next((n for n, it in enumerate(steps) if it in {START, START_APPLICATIONS}), len(steps))
-    return [*steps[:index], Step(text), *steps[index:]]
-
-
-def add_manifest_warning(steps: Sequence[Step], *, rebuilds: bool) -> list[Step]:
-    """Warn that topics get the settings of an outdated manifest."""
-    if not rebuilds:
-        return _add_before_start(
-            steps,
-            f"Check the settings of all topics. {OUTDATED_MANIFEST} A broker applies them at once, "
-            "so take a backup and keep clients away before you start it. Then correct them with "
-            "`cursus topic alter`.",
-        )
-    build_step = 1 if _is_recovery(steps) else 0  # an archive has no broker to stop
-    return _append_text(steps, build_step, f"{OUTDATED_MANIFEST} `recover` says how to set them.")
-
-
-def add_application_notes(steps: Sequence[Step], notes: Sequence[str]) -> list[Step]:
-    """Add the sentences of ``applications``. The steps of a recovery keep their numbers."""
-    if not notes:
-        return list(steps)
-    text = " ".join(notes)
-    if _is_recovery(steps):
-        return _append_text(steps, steps.index(START_APPLICATIONS), text)
-    return _add_before_start(steps, f"{PREPARE_APPLICATIONS} {text}")
-
-
-def add_gap_warning(steps: Sequence[Step], topics: Sequence[str]) -> list[Step]:
-    """Warn that the steps leave gaps in the logs of ``topics``, if there are any."""
-    if not topics:
-        return list(steps)
-    if START in steps and START_APPLICATIONS not in steps:
-        steps = [*steps, START_APPLICATIONS]
-    return _add_before_start(
-        steps,
-        f"Decide whether to keep the gap in {format_names(topics)}. Until retention removes it, "
-        "if ever, new backups fail their validation, and nightly ones need `--new-series` once. "
-        f"{RECOVERY_REMOVES_GAP}",
-    )
-
-
-def add_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]:
-    """Put hints about backups in front of the steps, but after the one that stops the broker.
-
-    In a recovery, the hints are added to the text of the first step instead, so that the steps have
-    the same numbers as those that ``recover`` prints.
-    """
-    if not _is_recovery(steps):
-        index = steps.index(STOP) + 1 if STOP in steps else 0
-        return (*steps[:index], *hints, *steps[index:])
-    if not hints:
-        return tuple(steps)
-    first = steps[0]
-    notes = " ".join(hint.text for hint in hints)
-    text = f"{first.text} {notes}"
-    if first == STOP:
-        text = f"{BEFORE_HINTS} {notes} {AFTER_HINTS}"
-    return (structs.replace(first, text=text), *steps[1:])
-
-
-def add_after_stop(step: Step, steps: Sequence[Step]) -> list[Step]:
-    """Put ``step``, which needs a stopped broker, in front of ``steps``.
-
-    In a recovery, it is merged into the first step, so that the steps have the same numbers as
-    those that ``recover`` prints. A recovery is advised only for a directory that no broker is
-    using, so the command that stops the broker can be part of the text.
-    """
-    stop = next((item for item in steps if item.command == STOP.command), STOP)
-    rest = [item for item in steps if item != stop]
-    if not _is_recovery(rest):
-        return add_start_steps([stop, step, *rest])
-    stop_text = stop.text.removesuffix(":")
-    text = f"{stop_text} with `{stop.command}`. {step.text}"
-    return [structs.replace(step, text=text), *rest]
-
-
-def build_step_for_archive(*, rebuilds: bool) -> Step:
+def build_step_for_archive(*, rebuilds: bool) -> PlannedStep:
     """Return the only step for an archive, which lacks the paths that commands would need."""
     if rebuilds:
-        return Step(
+        return PlannedStep(
+            "build",
             "Build a recovered directory from this archive with "
-            "`inspect-db recover ARCHIVE -o NEW_DIR`. That command prints the steps that install "
-            "the directory and restore the consumer offsets.",
-            without="Without the offsets, consumers read their topics from the beginning.",
+            "`inspect-db recover ARCHIVE -o NEW_DIR`.",
+            if_skipped="Without the offsets, consumers read their topics from the beginning.",
+        ).with_notes(
+            "after",
+            "That command prints the steps that install the directory and restore the consumer "
+            "offsets.",
         )
-    return Step(
-        "Keep the directory; it does not need to be rebuilt. To get the commands, run "
-        "`inspect-db verdict` on the broker's own log directory, or on the unpacked archive."
+    return PlannedStep("decide", "Keep the directory; it does not need to be rebuilt.").with_notes(
+        "after",
+        "To get the commands, run `inspect-db verdict` on the broker's own log directory, or on "
+        "the unpacked archive.",
     )
 
 
-def build_manual_fix_step(item: Finding) -> Step:
+def build_manual_fix_step(context: CommandContext, item: Finding) -> PlannedStep:
     """Return the step for a finding that needs a manual fix."""
     where = item.path or "the log directory"
     if "not_regular" in item.code or item.code.endswith("not_directory"):
-        return Step(
-            f"Move {where} out of the log directory. The reason: {item.message}. If you have the "
-            "correct file from the same point in time, put it in its place."
+        return PlannedStep("repair", f"Move {where} out of the log directory.").with_notes(
+            "after",
+            f"The reason: {item.message}.",
+            "If you have the correct file from the same point in time, put it in its place.",
         )
-    return Step(f"Solve the problem with {where}. {item.action}")
+    step = PlannedStep("repair", f"Solve the problem with {where}.")
+    return step.with_notes("after", context.quote_advice(item))
 
 
-def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> Step:
+def build_gap_step(
+    context: CommandContext, evidence: Evidence, topics: Sequence[str]
+) -> PlannedStep:
+    """Return the step that offers a recovery instead of keeping the gaps in ``topics``."""
+    step = PlannedStep("decide", f"Decide whether to keep the gap in {format_names(topics)}.")
+    step = step.with_notes(
+        "after",
+        "Until retention removes it, if ever, new backups fail their validation, and nightly ones "
+        "need `--new-series` once.",
+    )
+    try:
+        command = context.format_recover_command(context.choose_recovery_paths(evidence).new_dir)
+    except output_folder.NoOutputDirectory:  # an optional step says what is needed
+        return step.with_notes("after", "A recovery removes the gap.")
+    step = replace(step, command=command, is_manual=True).with_notes("after", RECOVERY_DRAWBACKS)
+    return step.with_notes(
+        "lead_in",
+        "To remove the gap, stop the broker, run this command, and follow its steps instead of "
+        "these:",
+    )
+
+
+def build_remove_logs_step(context: CommandContext, paths: Sequence[str]) -> PlannedStep:
     """Return the step that removes the empty logs of partitions that were never declared."""
-    return Step(
+    return PlannedStep(
+        "repair",
         "Remove the empty logs of the partitions that the broker had not finished adding.",
         f"find {' '.join(map(context.quote_path, paths))} -maxdepth 0 -type f -empty -delete",
     )
 
 
-def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> Step:
+def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> PlannedStep:
     """Return the step that reverts renames. Files with swapped names are moved aside first."""
     swapped_names = {item.current_path for item in renames} & {item.original for item in renames}
     temp_suffix = ".renaming" if swapped_names else ""
@@ -263,14 +206,14 @@ def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> Ste
             preparations.append(f"mv -T {context.quote_path(path)} {staged_path}")
         if path + temp_suffix != item.original:
             moves.append(f"mv -T {staged_path} {context.quote_path(item.original)}")
-    return Step(
-        "Undo the rename. The startup check then passes.", " && ".join(preparations + moves)
+    return PlannedStep("repair", "Undo the rename.", " && ".join(preparations + moves)).with_notes(
+        "after", "The startup check then passes."
     )
 
 
 def build_save_transactions_step(
     context: CommandContext, output: str, topic: str | None, copies: int, *, are_named: bool
-) -> Step:
+) -> PlannedStep:
     """Return the step that salvages one topic or all to ``output``, before a broker starts.
 
     The journal has ``copies`` of lost records. ``are_named`` means that the salvage names
@@ -278,43 +221,49 @@ def build_save_transactions_step(
     """
     writes_file = f"writes {os.path.join(output, incomplete_transactions.FILE_NAME)}"
     if copies:
-        text = (
-            f"Save the transaction journal's copies of {format_quantity(copies, 'lost record')}. "
+        action = (
+            f"Save the transaction journal's copies of {format_quantity(copies, 'lost record')}."
+        )
+        note = (
             "A running broker soon removes them. Their place in the log is unknown, so the command "
             f"puts them into its directory doubtful/,{f' and {writes_file}' if are_named else ''}"
         )
     else:
-        text = f"Save the records of the incomplete transactions. The command {writes_file}"
+        action = "Save the records of the incomplete transactions."
+        note = f"The command {writes_file}"
     only_topic = f" --topic {quote(topic)}" if topic else ""
     # With other backups or settings, the salvage would name other transactions than the verdict.
     options = cutover.format_input_options(context.backup_paths, context.config)
-    return Step(
-        f"{text} for the application's team.",
+    return PlannedStep(
+        "save",
+        action,
         f"inspect-db salvage {quote(context.log_dir)}{only_topic} -o {quote(output)}{options} "
         + _ACCEPT_INCOMPLETE,
-    )
+    ).with_notes("after", f"{note} for the application's team.")
 
 
 def build_orphan_steps(
     context: CommandContext, topic: str, records: int, size: int
-) -> Iterator[Step]:
+) -> Iterator[PlannedStep]:
     """Yield the steps that save the records of an orphan and move its ``size`` bytes away."""
     output, _, move_command = _plan_archiving(context, topic, records, size)
     if records:
-        yield Step(
-            f'Save the {format_quantity(records, "record")} of "{topic}". '
-            "If nobody has deleted this "
-            "topic, run `cursus restore` on the saved directory after you start the broker. "
-            "That brings the topic back.",
+        yield PlannedStep(
+            "save",
+            f'Save the {format_quantity(records, "record")} of "{topic}".',
             f"inspect-db salvage {quote(context.log_dir)} --topic {quote(topic)} -o {output} "
             + _ACCEPT_INCOMPLETE,
+        ).with_notes(
+            "after",
+            "If nobody has deleted this topic, run `cursus restore` on the saved directory after "
+            "you start the broker. That brings the topic back.",
         )
-    yield Step(f'Move "{topic}" out of the log directory.', move_command)
+    yield PlannedStep("repair", f'Move "{topic}" out of the log directory.', move_command)
 
 
 def build_delete_groups_steps(
     context: CommandContext, topic: str, groups: Iterable[GroupState]
-) -> Iterator[Step]:
+) -> Iterator[PlannedStep]:
     """Yield the step that deletes the groups of an archived orphan, so that its name can be reused.
 
     The command has no ``--yes``, so it deletes nothing if it reaches a broker that has the topic.
@@ -329,23 +278,28 @@ def build_delete_groups_steps(
         f"it has the groups {format_names(names)}."
     )
     if patterns := sorted(group.name for group in readers if group.topic != topic):
-        yield Step(
-            f'Decide whether you need the topic "{topic}" again. {reason} If you need it, run '
-            f"`{command}` to delete them. That can also delete "
-            f"the offsets of {format_names(patterns)} "
-            "in other topics. To keep the topic and all offsets, use `inspect-db recover` instead "
-            "of these steps."
+        yield PlannedStep(
+            "decide", f'Decide whether you need the topic "{topic}" again.'
+        ).with_notes(
+            "after",
+            reason,
+            f"If you need it, run `{command}` to delete them.",
+            f"That can also delete the offsets of {format_names(patterns)} in other topics.",
+            "To keep the topic and all offsets, use `inspect-db recover` instead of these steps.",
         )
     else:
-        yield Step(
-            f'Delete the groups of "{topic}". {reason} If you restore the topic, `cursus restore` '
-            "registers them again, and prints the command that restores their offsets."
-            + cutover.advise_on_connection(context.settings),
-            command,
+        step = PlannedStep("repair", f'Delete the groups of "{topic}".', command).with_notes(
+            "after",
+            reason,
+            "If you restore the topic, `cursus restore` registers them again, and prints the "
+            "command that restores their offsets.",
         )
+        yield step.with_notes("connection", cutover.advise_on_connection(context.settings))
 
 
-def build_topic_copy_steps(context: CommandContext, orphan: Orphan, size: int) -> Iterator[Step]:
+def build_topic_copy_steps(
+    context: CommandContext, orphan: Orphan, size: int
+) -> Iterator[PlannedStep]:
     """Yield the steps that move a stray copy of a topic away, and then save its records.
 
     The order is the reverse of :func:`build_orphan_steps`, because ``salvage`` trusts the topic
@@ -357,14 +311,15 @@ def build_topic_copy_steps(context: CommandContext, orphan: Orphan, size: int) -
     advice = "It is only a copy, so you may then delete it."
     if orphan.deletion_advice != "only a copy":
         advice = "Do not delete it."
-    yield Step(f'Move "{orphan.folder}" out of the log directory. {advice}', move_command)
+    move = PlannedStep("repair", f'Move "{orphan.folder}" out of the log directory.', move_command)
+    yield move.with_notes("after", advice)
     if orphan.unshared_records:
-        yield Step(
-            f'Save its records. The topic "{orphan.topic}" is missing '
-            f"{orphan.unshared_records:,} of them, "
+        command = f"inspect-db salvage {moved} -o {output} {_ACCEPT_INCOMPLETE}"
+        yield PlannedStep("save", "Save its records.", command).with_notes(
+            "after",
+            f'The topic "{orphan.topic}" is missing {orphan.unshared_records:,} of them, '
             "but they may have been removed on purpose. After you start the broker, send only "
             "those that you need, with `cursus produce --jsonl -f FILE`.",
-            f"inspect-db salvage {moved} -o {output} {_ACCEPT_INCOMPLETE}",
         )
 
 
@@ -388,88 +343,65 @@ def _plan_archiving(
     return quote(output), quote(os.path.join(target, topic)), move_command
 
 
-def build_new_group_step(groups: Sequence[str]) -> Step:
+def build_new_group_step(groups: Sequence[str]) -> PlannedStep:
     """Return the step for groups whose offset is beyond the log end. No command can lower it."""
-    return Step(
-        f"Give the consumers of {format_names(groups)} a new group. "
+    return PlannedStep(
+        "repair", f"Give the consumers of {format_names(groups)} a new group."
+    ).with_notes(
+        "after",
         "Otherwise they skip new records, "
         "because their committed offsets are beyond the end of a log. You can also use "
         "`inspect-db recover` instead of these steps, but then groups without verified offsets "
-        "read from the beginning."
+        "read from the beginning.",
     )
 
 
 def build_offset_reset_step(
     context: CommandContext,
     moves: Mapping[str, Mapping[PartitionKey, int]],
-    unregistered: Sequence[str],
+    unregistered: Mapping[str, str],
     short_topics: Sequence[str],
     spared_records: int,
-) -> Step:
+) -> PlannedStep:
     """Return the step that commits the offsets in ``moves``.
 
-    The groups in ``unregistered`` are registered first. ``short_topics`` have a log that ends
-    before the verified offset of a group. ``spared_records`` is the most records that groups would
-    reprocess without this step.
+    The groups in ``unregistered`` are first registered with their topics. ``short_topics`` have a
+    log that ends before the verified offset of a group. ``spared_records`` is the most records that
+    groups would reprocess without this step.
     """
     broker = context.broker_option
     commands = []
     for group, offsets in moves.items():
-        if group in unregistered:
-            topic, _ = next(iter(offsets))
+        if topic := unregistered.get(group):
             commands.append(f"cursus group register{broker} -- {quote(group)} {quote(topic)}")
         commands += [
             f"cursus offset reset{broker} --topic={quote(topic)} --partition {partition} "
             f"--to {offset} --execute -- {quote(group)}"
             for (topic, partition), offset in sorted(offsets.items())
         ]
-    text = (
-        f"{cutover.RESTORE_OFFSETS} {cutover.ASK_CONSUMER_TEAM} "
+    warnings = [
         f"The command moves {format_names(moves)} "
         "forward to the offsets that the files or a backup confirm."
-    )
+    ]
     if short_topics:
         remedy = "leave out the topic's resets, and accept that consumers reprocess records"
-        text += f" {positions.format_new_records_warning(short_topics, remedy)}."
-    return Step(
-        text + cutover.advise_on_connection(context.settings),
-        " && ".join(commands),
-        owner=True,
-        without=cutover.describe_skipping(spared_records),
+        warnings.append(f"{positions.format_new_records_warning(short_topics, remedy)}.")
+    return cutover.plan_offsets_step(
+        " && ".join(commands), context.settings, cutover.describe_skipping(spared_records), warnings
     )
 
 
-def add_start_steps(initial_steps: Iterable[Step]) -> list[Step]:
-    """Add the steps that start the broker and the applications, if earlier steps stop them.
-
-    The broker starts before the offsets are restored, and the applications after that. Nothing is
-    started if the steps ask for another verdict first.
-    """
-    steps = list(initial_steps)
-    if RERUN_VERDICT in steps:
-        return steps
-    if STOP in steps and not any(step.command == START.command for step in steps):
-        after_start = (
-            index
-            for index, step in enumerate(steps)
-            if step.restores_offsets or step == START_APPLICATIONS
-        )
-        steps.insert(next(after_start, len(steps)), START)
-    applications_wait = STOP in steps or any(step.restores_offsets for step in steps)
-    if applications_wait and START_APPLICATIONS not in steps:
-        steps.append(START_APPLICATIONS)
-    return steps
-
-
-def build_obstacle_steps(danger: str) -> Iterator[Step]:
+def build_obstacle_steps(danger: str) -> Iterator[PlannedStep]:
     """Yield the steps for a directory that ``cursus replace`` would reject."""
-    yield Step(f"Make the directory safe to replace. It cannot be replaced yet: {danger}.")
+    yield PlannedStep("repair", "Make the directory safe to replace.").with_notes(
+        "after", f"It cannot be replaced yet: {danger}."
+    )
     yield RERUN_VERDICT
 
 
-def build_no_space_steps(error: output_folder.NoOutputDirectory) -> tuple[Step, ...]:
+def build_no_space_steps(error: output_folder.NoOutputDirectory) -> tuple[PlannedStep, ...]:
     """Return the steps for the case that no directory can take the new files."""
-    return Step(str(error)), RERUN_VERDICT
+    return PlannedStep("repair", str(error)), RERUN_VERDICT
 
 
 def build_recovery_steps(
@@ -481,53 +413,50 @@ def build_recovery_steps(
     offsets: cutover.RestorableOffsets,
     *,
     older_release: bool,
-) -> Iterator[Step]:
+) -> Iterator[PlannedStep]:
     """Yield the steps that build a recovered directory and install it.
 
     ``backup_warnings`` are about settings that come from backups.
     """
-    text = "Build a recovered directory."
-    text += "".join(
-        f" {warning}." for warning in access_risks.format_risk_warnings(lost_compaction)
-    )
+    notes = [f"{warning}." for warning in access_risks.format_risk_warnings(lost_compaction)]
     if topics_without_settings:
-        text += (
-            f" The settings of {format_names(topics_without_settings)} are unknown. "
+        notes.append(
+            f"The settings of {format_names(topics_without_settings)} are unknown. "
             "The default settings give everyone access, and let retention delete old records, "
             "even if a topic was compacted."
         )
     if topics_without_settings or lost_compaction:
-        text += (
-            f" To protect a topic, correct {paths.settings_file} after this step, run the command "
+        notes.append(
+            f"To protect a topic, correct {paths.settings_file} after this step, run the command "
             "that `recover` prints, and continue with its steps."
         )
-    text += "".join(f" Check the result: {warning}." for warning in backup_warnings)
-    command = cutover.recover_command(
-        context.log_dir, paths.new_dir, fill_from=context.backup_paths, config=context.config
-    )
+    notes += (f"Check the result: {warning}." for warning in backup_warnings)
+    command = context.format_recover_command(paths.new_dir)
+    build = PlannedStep("build", "Build a recovered directory.", command)
     yield from cutover.list_steps(
         context.log_dir,
         paths,
         context.settings,
         offsets,
-        build=Step(text, command),
+        build=build.with_notes("after", *notes),
         older_release=older_release,
         config=context.config,
     )
 
 
-def build_start_empty_steps(context: CommandContext, size: int) -> Iterator[Step]:
+def build_start_empty_steps(context: CommandContext, size: int) -> Iterator[PlannedStep]:
     """Yield the steps that empty a directory of ``size`` bytes that has no topic to save."""
     target = quote(context.choose_new_path("archive", SpaceNeeded(moved=size)))
     yield STOP
-    yield Step(
-        "Archive the directory, and empty it. It contains no application topics.",
+    yield PlannedStep(
+        "install",
+        "Archive the directory, and empty it.",
         f"cursus replace --log-dir {quote(context.log_dir)} --archive {target} --execute",
-    )
+    ).with_notes("after", "It contains no application topics.")
     yield from (START, START_APPLICATIONS)
 
 
-def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Iterator[Step]:
+def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Iterator[PlannedStep]:
     """Yield the steps that finish an interrupted ``cursus replace``, and those that follow it.
 
     That command moves the old files to ``archive``, and installs those of ``source``. It keeps its
@@ -537,7 +466,9 @@ def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Itera
     command = guard.detail.get("command")
     source = guard.detail.get("source")
     if context.is_from_archive or command is None:
-        yield Step("Rerun the interrupted `cursus replace` with the same arguments.")
+        yield PlannedStep(
+            "install", "Rerun the interrupted `cursus replace` with the same arguments."
+        )
         if not context.is_from_archive and guard.detail.get("role") == "log_dir":
             yield from (START, _RESTORE_OFFSETS_IF_RECOVERED, START_APPLICATIONS)
         return
@@ -545,7 +476,9 @@ def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Itera
     record = ReplaceRecord(
         "log_dir", context.log_dir, archive, None if source is None else str(source)
     )
-    finish = Step("Finish the replacement.", record.format_command(context.log_dir, context.config))
+    finish = PlannedStep(
+        "install", "Finish the replacement.", record.format_command(context.log_dir, context.config)
+    )
     paths = cutover.RecoveryPaths(str(source))
     # A report beside ``source`` shows that ``inspect-db recover`` built it. The steps then keep the
     # numbers of that report, and include restoring the consumer offsets.
@@ -554,12 +487,14 @@ def build_finish_replace_steps(context: CommandContext, guard: Finding) -> Itera
     else:
         steps = (
             STOP,
-            Step("Continue with step 3, because the recovered directory is already built."),
+            PlannedStep(
+                "build", "Continue with step 3, because the recovered directory is already built."
+            ),
             finish,
             *cutover.list_steps_after_replace(_list_offset_steps(context, paths)),
         )
         note = f"First read this step in {paths.text_report}, which may have further warnings."
-        yield from add_application_notes(steps, [note, *_advise_on_transactions(paths)])
+        yield from add_notes(steps, "applications", "before", note, *_advise_on_transactions(paths))
 
 
 def _advise_on_transactions(paths: cutover.RecoveryPaths) -> Iterator[str]:
@@ -568,7 +503,9 @@ def _advise_on_transactions(paths: cutover.RecoveryPaths) -> Iterator[str]:
         yield ask_to_complete(paths.salvage)
 
 
-def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) -> Iterator[Step]:
+def _list_offset_steps(
+    context: CommandContext, paths: cutover.RecoveryPaths
+) -> Iterator[PlannedStep]:
     """Yield a step for each file of consumer offsets that a finished recovery has written.
 
     A recovery writes the exact offsets to ``paths.positions``. For groups whose last commits are
@@ -595,16 +532,19 @@ def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) ->
         if state == "absent" or (has_exact_offsets and _has_only_zero_offsets(file)):
             continue
         origin = "" if has_exact_offsets else "Some offsets come from earlier commits."
-        step = cutover.build_offsets_step(file, context.settings, _FROM_START, origin, short_topics)
-        notes = ""
+        warnings = [warning]
         if state == "inaccessible" or not os.access(file, os.R_OK):
-            notes = " This account cannot read the file, so use the one that ran the recovery."
+            warnings.append(
+                "This account cannot read the file, so use the one that ran the recovery."
+            )
         if state == "inaccessible":
-            notes += (
-                f" If the file does not exist, or {paths.text_report} lists another file, "
+            warnings.append(
+                f"If the file does not exist, or {paths.text_report} lists another file, "
                 "follow that report."
             )
-        yield structs.replace(step, text=step.text + warning + notes)
+        yield cutover.build_offsets_step(
+            file, context.settings, _FROM_START, origin, short_topics, warnings
+        )
 
 
 def _has_only_zero_offsets(file: str) -> bool:

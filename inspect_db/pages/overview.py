@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from cursus.replay.verdict_text import DOUBTFUL, HEADLINES
 from inspect_db.check.assessment import Assessment
 from inspect_db.check.judgement import read_assessment, read_headline, read_release
 from inspect_db.compat.advice import has_outdated_steps
@@ -42,6 +43,7 @@ from inspect_db.sql.stuck_groups import UNUSED_DEFAULT_GROUP
 
 #: Number of rows in each short list of the first page.
 _TOP_ROWS: Final = 5
+_STARTS_DESPITE_LOSS: Final = (HEADLINES["starts_with_damage"], DOUBTFUL)
 
 
 def build_overview(connection: SqlConnection) -> JsonObject:
@@ -79,6 +81,7 @@ def build_overview(connection: SqlConnection) -> JsonObject:
         "clean": not is_partial
         and word.startswith("STARTS CLEAN")
         and _needs_only_a_start(assessment),
+        "starts_despite_loss": (word, sentence) in _STARTS_DESPITE_LOSS,
         "release": read_release(connection).notice or None,
         **incidents.describe_assessment(connection, assessment),
         **_read_list_or_nulls("damaged_logs", lambda: incidents.list_damaged_logs(connection)),

@@ -41,17 +41,17 @@ from inspect_db import sources
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.definitions import derive_expectations
 from inspect_db.check import classification
-from inspect_db.check.assessment import Step
 from inspect_db.check.scrub_result import describe_repairs
+from inspect_db.check.steps import PlannedStep, add_notes, to_rows
 from inspect_db.failure import Failure
-from inspect_db.incident import applications, way_out
+from inspect_db.incident import applications
 from inspect_db.recovery import finalise, result
 from inspect_db.recovery.missing import add_doubt_of_verdict, list_missing
 from inspect_db.recovery.private_broker import PrivateBroker
 from inspect_db.recovery.request import RecoveryRequest, estimate_size, require_outside
 from inspect_db.recovery.restore_step import restore_salvage, to_expected_topics
 from inspect_db.recovery.result import RecoveryReport
-from inspect_db.recovery.summary import EXAMPLE_LABEL, format_screen
+from inspect_db.recovery.summary import format_screen
 from inspect_db.recovery.work_dir import (
     StagingDirectory,
     name_taken_error,
@@ -173,7 +173,8 @@ def _build(
         rerun_command=settings.draft_file and _format_rerun_command(request, settings.draft_file),
         missing=losses,
         notes=tuple(dict.fromkeys(notes)),
-        steps=tuple(steps),
+        steps=to_rows(steps),
+        aggregates_go_back=applications.REUSED_VERSIONS in application_notes,
         request_digest=digest,
         source_state=source_state,
         backup_settings_notes=salvage_report.backup_settings_notes,
@@ -440,17 +441,16 @@ def _list_steps(
     logins: Mapping[str, tuple[str, ...]],
     application_notes: list[str],
     in_use: bool,
-) -> Iterator[Step]:
-    """Yield the steps that the operator must take to install the new directory."""
+) -> list[PlannedStep]:
+    """Return the steps that the operator must take to install the new directory."""
     if source.kind == "topic":
-        yield Step("Do not replace a log directory with this one. It has only one topic.")
-        return
+        step = PlannedStep("decide", "Do not replace a log directory with this one.")
+        return [step.with_notes("after", "It has only one topic.")]
     if in_use:
-        text = (
-            "Run the recovery again. A broker was using the source, so this was only a rehearsal."
-        )
-        yield from (cutover.STOP, Step(text, _format_rerun_command(request, request.expect)))
-        return
+        command = _format_rerun_command(request, request.expect)
+        rerun = PlannedStep("rerun", "Run the recovery again.", command)
+        reason = "A broker was using the source, so this was only a rehearsal."
+        return [cutover.STOP, rerun.with_notes("after", reason)]
     steps = cutover.list_steps(
         "BROKERS_LOG_DIR" if source.archive else source.name,
         request.paths,
@@ -459,20 +459,13 @@ def _list_steps(
         config=request.config,
         older_release=bool(salvage_report.older_release),
     )
-    # Warn of groups whose offsets are past records that came from a backup.
-    offset_warnings = warn_from_report(salvage_report)
     if logins:  # only a finished recovery knows them
-        described_logins = safe_text(access_risks.describe_logins(logins))
-        offset_warnings += f" These topics need a login: {described_logins}."
-    for step in way_out.add_application_notes(steps, list(map(safe_text, application_notes))):
-        text = step.text + offset_warnings if step.restores_offsets else step.text
-        # For an archive, the broker's directory is unknown, so no script can replace it. Make every
-        # command an example, or a script would apply the new offsets to the old log.
-        if source.archive and step.command:
-            text = text.replace(", for example:", ".") + EXAMPLE_LABEL + step.command
-            yield structs.replace(step, text=text, command=None)
-        else:
-            yield structs.replace(step, text=text)
+        note = f"These topics need a login: {safe_text(access_risks.describe_logins(logins))}."
+        steps = add_notes(steps, "offsets", "connection", note)
+    steps = add_notes(steps, "applications", "before", *map(safe_text, application_notes))
+    # For an archive, the broker's directory is unknown, so no script can replace it. Make every
+    # command an example, or a script would apply the new offsets to the old log.
+    return [step.as_example() for step in steps] if source.archive else steps
 
 
 def _summarize_offsets(
@@ -483,7 +476,11 @@ def _summarize_offsets(
     exact = sum(item.offset for item in restore_plan.positions or ())
     earlier = sum(item.offset for item in restore_plan.fallback_positions)
     return cutover.RestorableOffsets(
-        exact, earlier, salvage_report.fallback_positions, salvage_report.topics_committed_past_end
+        exact,
+        earlier,
+        salvage_report.fallback_positions,
+        salvage_report.topics_committed_past_end,
+        warn_from_report(salvage_report),
     )
 
 

@@ -17,17 +17,12 @@ from typing import Final, NamedTuple
 from cursus.console.display import safe_text
 from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.formats.metadata import access_risks
-from inspect_db.bootstrap.cutover import (
-    BUILT,
-    STOP,
-    RecoveryPaths,
-    drop_needless_question,
-    put_in_order,
-)
-from inspect_db.check.assessment import Step, split_sentences
+from inspect_db.bootstrap.cutover import RecoveryPaths
+from inspect_db.check.assessment import Step
+from inspect_db.check.steps import find_command, format_step, lay_out
 from inspect_db.check.transaction_text import describe_incomplete
-from inspect_db.incident.applications import KEEP_LATER_EVENTS, REUSED_VERSIONS
-from inspect_db.incident.way_out import OUTDATED_MANIFEST
+from inspect_db.incident.applications import KEEP_LATER_EVENTS
+from inspect_db.incident.step_order import OUTDATED_MANIFEST
 from inspect_db.recovery.result import Missing, RecoveryReport
 
 _MOST_DETAILS: Final = 3
@@ -37,8 +32,6 @@ _RECORD_KINDS: Final = frozenset({"lost", "possibly_lost", "doubtful", "left_out
 #: Groups have lost their exact offsets (``positions``), or whole ``groups`` may be lost.
 _OFFSET_KINDS: Final = frozenset({"positions", "groups"})
 _METADATA_KINDS: Final = _OFFSET_KINDS | {"settings"}
-#: In the text of a step, this precedes a command that a person must adapt.
-EXAMPLE_LABEL: Final = " For example: "
 
 
 class _Layout(NamedTuple):
@@ -134,8 +127,7 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
     more = f" with {format_quantity(hidden_count, noun)}" if hidden_count else ""
     report = shorten_path(RecoveryPaths(result.new_dir).report)
     yield f"Report{more}: {report}. Salvaged records: {shorten_path(result.salvage_dir)}."
-    aggregates_go_back = any(REUSED_VERSIONS in step.text for step in result.steps)
-    if aggregates_go_back and any(item.kind == "left_out" for item in result.missing):
+    if result.aggregates_go_back and any(item.kind == "left_out" for item in result.missing):
         yield KEEP_LATER_EVENTS
     yield from _format_steps(result.steps)
 
@@ -168,18 +160,11 @@ def _list_details(item: Missing, limit: int) -> Iterator[str]:
 
 
 def _format_steps(steps: Sequence[Step]) -> Iterator[str]:
-    """Yield a line for each sentence of a step, and then its command."""
-    # The first two steps, to stop the broker and to build the directory, are already done. But only
-    # the operator knows whether the broker is still stopped.
-    steps_done = 2 if tuple(steps[:2]) == (STOP, BUILT) else 0
-    if steps_done:
-        yield "Make sure that the broker and applications are stopped. Continue with step 3."
-    for number, step in enumerate(steps[steps_done:], steps_done + 1):
-        text, example_label, example = step.text.partition(EXAMPLE_LABEL)
-        first, *others = split_sentences(put_in_order(drop_needless_question(text)))
-        yield f"{number}. {first}"
-        yield from (
-            f"   {line}" for line in (*others, step.if_skipped, example_label.strip()) if line
-        )
-        if command := step.command or example:
-            yield Command(f"   {command}")
+    """Yield the steps that remain."""
+    # Those before the installation, to stop the broker and to build the directory, are done. But
+    # only the operator knows whether the broker is still stopped.
+    if done := find_command(steps, "cursus replace") or 0:
+        reminder = "Make sure that the broker and applications are stopped."
+        yield f"{reminder} Continue with step {done + 1}."
+    for number, step in enumerate(steps[done:], done + 1):
+        yield from format_step(f"{number}.", lay_out(step))

@@ -21,7 +21,7 @@ from cursus.replay.finding_limits import format_names
 def warn_of_passed_records(
     groups: Iterable[SavedGroup], list_filled: Callable[[PartitionKey], Iterable[FilledRange]]
 ) -> str:
-    """Return the warning with a leading space, or ``""`` if no group has passed such a record."""
+    """Return the warning, or ``""`` if no group has passed such a record."""
     passed: dict[str, list[str]] = {}
     for group in groups:
         for key, offset in sorted(group.offsets_by_partition().items()):
@@ -33,7 +33,7 @@ def warn_of_passed_records(
         sorted(passed), {name: f" (in {format_names(passed[name])})" for name in passed}
     )
     return (
-        f" Groups have already passed records that the recovery restores: {safe_text(names)}. "
+        f"Groups have already passed records that the recovery restores: {safe_text(names)}. "
         "If a group read there after the damage, it missed them or got a damaged version. "
         "To let it reread the partition, first set its `offset` in the file to 0."
     )

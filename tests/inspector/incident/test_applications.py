@@ -15,10 +15,10 @@ from cursus.client.sync import Client, Consumer, EventStore
 from cursus.formats.record import Record
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.testing import Broker
-from inspect_db.check.assessment import split_sentences
+from inspect_db.check.steps import split_sentences
 from inspect_db.cli.program import run
 from inspect_db.incident.applications import REBUILD_PROJECTIONS
-from inspect_db.incident.way_out import OUTDATED_MANIFEST
+from inspect_db.incident.step_order import OUTDATED_MANIFEST
 from inspect_db.recovery import result
 from inspect_db.recovery.finalise import find_problem
 
@@ -28,8 +28,9 @@ REUSED = "New events reuse those versions, so rebuild projections that store ver
 
 
 def list_notes(steps):
-    texts = (it["text"] for it in steps if re.match("(Start|Prepare) the app", it["text"]))
-    return [note for text in texts for note in split_sentences(text)[1:]]
+    action = re.compile("(start|prepare) the applications", re.IGNORECASE)
+    texts = (it["text"] for it in steps if action.search(it["text"]))
+    return [note for text in texts for note in split_sentences(text) if not action.search(note)]
 
 
 def join_texts(steps):

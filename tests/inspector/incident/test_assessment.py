@@ -208,7 +208,7 @@ def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
         ("notify", "never_read"): ("exact", 4),
         ("billing", "never_read"): ("exact", 2),
     }
-    assert "--fill-from" in document["way_out"][0]["text"]
+    assert "--fill-from" in document["way_out"][1]["text"]
     assert [(step["command"] or "").split()[:2] for step in document["way_out"]] == [
         ["systemctl", "stop"],
         ["inspect-db", "recover"],
@@ -220,7 +220,7 @@ def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
     ]
     assert [step["owner"] for step in document["way_out"]][-4:] == [False, True, False, False]
     assert "before you start any consumer" in document["way_out"][-3]["text"]
-    assert document["way_out"][-2]["text"].startswith("Start the applications.")
+    assert document["way_out"][-2]["text"].endswith("Then start the applications.")
 
 
 def test_a_backup_fills_what_it_has(logs, history):

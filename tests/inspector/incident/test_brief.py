@@ -128,9 +128,9 @@ def test_an_ordinary_verdict_has_at_most_30_lines_of_text(logs, history, show, d
 @pytest.mark.parametrize(
     ("damage", "needless"),
     [
-        (zero_payments, ["Check with the team", "txn_record_unresolved", "These figures count"]),
+        (zero_payments, ["txn_record_unresolved", "These figures count"]),
         (lose_segment, ["If transactions wrote"]),
-        (restore_journal, ["rebuild projections", "any group", "any aggregate"]),
+        (restore_journal, ["any group", "any aggregate"]),
         (zero_offsets, ["other groups, if any"]),
         (lose_marker, ["Startup steps"]),
     ],
@@ -139,6 +139,15 @@ def test_only_all_prints_what_does_not_apply(logs, history, show, damage, needle
     damage(logs, history)
     brief, whole = show(), show("--all")
     assert [text for text in needless if text in brief or text not in whole] == []
+
+
+@pytest.mark.parametrize(
+    ("damage", "needless"),
+    [(zero_payments, "Check with the team"), (restore_journal, "rebuild projections")],
+)
+def test_no_step_has_advice_that_does_not_apply(logs, history, show, damage, needless):
+    damage(logs, history)
+    assert needless not in show("--json")
 
 
 def test_the_first_lines_say_where_consumers_are_blocked(logs, history, show):

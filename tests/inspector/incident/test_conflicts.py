@@ -75,7 +75,7 @@ def test_other_damage_is_still_recovered(logs):
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
     first, _, third, *_ = document["way_out"]  # `recover` also gives the replacement the number 3
     assert third["command"].startswith("cursus replace")
-    assert "for example with `systemctl stop cursus`. Exclude the directory" in first["text"]
+    assert "for example with `systemctl stop cursus`. Then exclude the directory" in first["text"]
     follow({"way_out": [first]})
     assert kinds(verdict_document(logs)) == ["damaged_bytes"]
 

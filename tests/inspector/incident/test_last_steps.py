@@ -11,6 +11,7 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.steps import Target, list_manual_steps
+from inspect_db.check.steps import to_rows
 from inspect_db.cli.program import run
 
 
@@ -69,7 +70,7 @@ def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, his
     [
         ({}, "Add --broker HOST:PORT, or this goes to your default broker, often localhost:9000."),
         ({"log_retention_hours": 1}, "Check the port in --broker: --config has no broker_port."),
-        ({"broker_port": 9400}, "offsets cannot be moved back."),
+        ({"broker_port": 9400}, "before you start any consumer."),
     ],
 )
 def test_the_step_says_if_the_address_is_a_guess(settings, ending):
@@ -79,7 +80,7 @@ def test_the_step_says_if_the_address_is_a_guess(settings, ending):
         settings,
         cutover.RestorableOffsets(spared_by_exact=1),
     )
-    (step,) = (step for step in steps if step.restores_offsets)
+    (step,) = (step for step in to_rows(steps) if step.restores_offsets)
     assert step.text.endswith(ending)
 
 

@@ -1,0 +1,95 @@
+"""Put further steps and notes into a procedure, at the place where the operator needs them.
+
+``verdict`` and ``recover`` both print the steps of a *cutover*, which builds a recovered directory
+and installs it. Their numbers must agree, so a cutover gets notes instead of further steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
+from inspect_db.check.steps import PlannedStep, add_notes, compose_text, find_step, has_step
+
+OUTDATED_MANIFEST: Final = (
+    "The manifest is older than the logs, so the ACLs and retention of any topic may be outdated."
+)
+
+
+def _is_cutover(steps: Sequence[PlannedStep]) -> bool:
+    return has_step(steps, "build") and has_step(steps, "install")
+
+
+def _add_before_start(steps: Sequence[PlannedStep], step: PlannedStep) -> list[PlannedStep]:
+    """Insert a step before the broker starts, because clients may then connect at once."""
+    index = find_step(steps, "start", "applications")
+    return [*steps[:index], step, *steps[index:]]
+
+
+def add_start_steps(initial_steps: Iterable[PlannedStep]) -> list[PlannedStep]:
+    """Add the steps that start the broker and the applications, if earlier steps stop them.
+
+    The broker starts before the offsets are restored, and the applications after that. Nothing is
+    started if the steps ask for another verdict first.
+    """
+    steps = list(initial_steps)
+    if has_step(steps, "rerun"):
+        return steps
+    if has_step(steps, "stop") and not has_step(steps, "start"):
+        steps.insert(find_step(steps, "offsets", "applications"), START)
+    if has_step(steps, "stop", "offsets") and not has_step(steps, "applications"):
+        steps.append(START_APPLICATIONS)
+    return steps
+
+
+def add_manifest_warning(steps: Sequence[PlannedStep]) -> list[PlannedStep]:
+    """Warn that topics get the settings of an outdated manifest."""
+    if has_step(steps, "build"):
+        return add_notes(
+            steps, "build", "after", OUTDATED_MANIFEST, "`recover` says how to set them."
+        )
+    check = PlannedStep("repair", "Check the settings of all topics.").with_notes(
+        "after",
+        OUTDATED_MANIFEST,
+        "A broker applies them at once, so take a backup and keep clients away before you start "
+        "it. Then correct them with `cursus topic alter`.",
+    )
+    return _add_before_start(steps, check)
+
+
+def add_application_notes(steps: Sequence[PlannedStep], notes: Sequence[str]) -> list[PlannedStep]:
+    """Add what must be done before the applications continue."""
+    if not notes:
+        return list(steps)
+    if _is_cutover(steps):
+        return add_notes(steps, "applications", "before", *notes)
+    prepare = PlannedStep("prepare", "Prepare the applications before they continue.")
+    return _add_before_start(steps, prepare.with_notes("after", *notes))
+
+
+def add_gap_decision(steps: Sequence[PlannedStep], decision: PlannedStep) -> list[PlannedStep]:
+    """Let the operator decide on a gap before anything starts."""
+    if has_step(steps, "start") and not has_step(steps, "applications"):
+        steps = [*steps, START_APPLICATIONS]
+    return _add_before_start(steps, decision)
+
+
+def add_searches(
+    steps: Sequence[PlannedStep], searches: Sequence[PlannedStep]
+) -> list[PlannedStep]:
+    """Put the searches for missing data in front of the steps, but stop the broker first."""
+    if _is_cutover(steps):
+        return add_notes(steps, "build", "before", *map(compose_text, searches))
+    index = find_step(steps, "stop") + 1 if has_step(steps, "stop") else 0
+    return [*steps[:index], *searches, *steps[index:]]
+
+
+def add_after_stop(step: PlannedStep, steps: Sequence[PlannedStep]) -> list[PlannedStep]:
+    """Put ``step``, which needs a stopped broker, in front of ``steps``."""
+    rest = [item for item in steps if item.kind != "stop"]
+    if not _is_cutover(rest):
+        return add_start_steps([STOP, step, *rest])
+    # A cutover is advised only if no broker is using the directory, so no script needs the command.
+    stop = f"Stop the applications and the broker, for example with `{STOP.command}`."
+    return [step.with_notes("before", stop), *rest]

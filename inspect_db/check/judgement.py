@@ -77,9 +77,6 @@ class Judgement:
     behind_copy: bool = False
     #: The result of comparing every record with the backups.
     scrub: Scrub = field(default_factory=Scrub, hash=False)
-    #: The topics that have records, and in which no file shows a transaction. It is empty unless
-    #: the assessment has a doubt about transactions, and in a database.
-    plain_topics: frozenset[str] = frozenset()
 
     @classmethod
     def of(cls, plan: Plan) -> Judgement:

@@ -9,7 +9,7 @@ Each rule leaves out whole rows, and says why the reader does not need them.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec import structs
@@ -50,7 +50,6 @@ def arrange(
         return page
     page = _fold_similar_offers(page)
     if text.has_full_procedure(assessment):
-        page = _drop_doubt_about_plain_topics(page, judgement.plain_topics)
         page = _drop_explained_findings(_drop_signs_of_crash(page))
     return page
 
@@ -66,18 +65,6 @@ def _point_to_placeholders(assessment: Assessment) -> Iterator[str]:
 
 
 # -- what does not apply -----------------------------------------------------------------
-
-
-def _drop_doubt_about_plain_topics(page: Page, plain_topics: Collection[str]) -> Page:
-    """Do not mention transactions for a topic in which no file shows one."""
-    entries = tuple(
-        item
-        for item in page.assessment.incomplete_transactions
-        if item.certainty != "unknown" or item.topic not in plain_topics
-    )
-    return page._replace(
-        assessment=structs.replace(page.assessment, incomplete_transactions=entries)
-    )
 
 
 def _drop_signs_of_crash(page: Page) -> Page:

@@ -58,7 +58,6 @@ from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
-from cursus.formats.segment.control_record import PRODUCER_PREFIX
 from cursus.replay import verdict_text
 from cursus.replay.losses import may_hide_loss
 from cursus.replay.openings import Action, FileOutcome
@@ -174,28 +173,8 @@ def assess_plan(
         offers=offers,
         behind_copy=behind_backup,
         scrub=scrub,
-        plain_topics=_find_plain_topics(plan, assessment),
     )
     return _drop_requests_for_backups(judgement) if fill_from else judgement
-
-
-def _find_plain_topics(plan: Plan, assessment: Assessment) -> frozenset[str]:
-    """Of the topics that may have lost transactions, return those in which no file shows one."""
-    topics = {item.topic for item in assessment.incomplete_transactions if item.topic}
-    if not topics or not plan.journal.complete:
-        return frozenset()
-    in_journal = (key for item in plan.journal.transactions.values() for key in item.partitions())
-    topics.difference_update(topic for topic, _ in in_journal)
-    with_records = set()
-    for (topic, _), item in plan.partitions.items():
-        # A checkpoint remembers the producer of a marker even if the marker's segment is lost.
-        producers = item.producers.checkpoint.producers if item.producers.checkpoint else ()
-        had_markers = any(name.startswith(PRODUCER_PREFIX.decode()) for name in producers)
-        if had_markers or any(item.markers.values()) or not item.transactions.is_empty:
-            topics.discard(topic)
-        if item.log.record_count:
-            with_records.add(topic)
-    return frozenset(topics & with_records)
 
 
 def _drop_requests_for_backups(judgement: Judgement) -> Judgement:

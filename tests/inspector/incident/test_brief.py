@@ -1,18 +1,27 @@
 """Without ``--all``, a verdict prints what applies to its incident, in the order of the work."""
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
+from support.ride_accidents import (
+    assert_in_order,
+    compact_journal,
+    cut_payments,
+    cut_rides,
+    lose_marker,
+    lose_segment,
+    read_frames,
+    restore_journal,
+    restore_payments,
+    zero_journal,
+    zero_offsets,
+    zero_payments,
+)
 from support.rides import (
-    ACTIVE,
     CARTS,
-    PAYMENTS,
-    SECOND,
     copy,
     follow,
-    swap,
     verdict_document,
     zero,
 )
@@ -20,75 +29,10 @@ from support.rides import (
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.client.sync import Client
-from cursus.formats.metadata import journal
-from cursus.formats.record import Record, encode_frame
 from cursus.testing import Broker
-from inspect_db.check.judgement import open_and_check
 from inspect_db.cli.program import run
 
 FILE = "incomplete-transactions.ndjson"
-
-
-def compact_journal(logs):
-    """Keep only the last state of each transactional ID, and so no copy of an earlier record."""
-    with open_and_check(str(logs)) as (_, plan):
-        frames = list(map(journal.encode_frame, plan.journal.transactions.values()))
-    (logs / layout.JOURNAL).write_bytes(b"".join(frames))
-
-
-def read_frames(path):
-    data, frames = path.read_bytes(), []
-    while data:
-        length = 4 + int.from_bytes(data[:4])
-        frames.append(data[:length])
-        data = data[length:]
-    return frames
-
-
-def zero_payments(logs, history):
-    compact_journal(logs)
-    zero(logs / PAYMENTS, 23, 26)
-
-
-def lose_segment(logs, history):
-    (logs / SECOND).unlink()
-
-
-def cut_payments(logs, history):
-    compact_journal(logs)
-    (logs / PAYMENTS).write_bytes(b"".join(read_frames(logs / PAYMENTS)[:24]))
-
-
-def cut_rides(logs, history):
-    (logs / ACTIVE).write_bytes((logs / ACTIVE).read_bytes()[:300])
-
-
-def zero_journal(logs, history):
-    with (logs / layout.JOURNAL).open("r+b") as file:
-        file.seek(4096)
-        file.write(bytes(4096))
-
-
-def restore_journal(logs, history):
-    shutil.copy(history / "old" / layout.JOURNAL, logs)
-
-
-def restore_payments(logs, history):
-    compact_journal(logs)
-    swap(logs, history, "payments")
-
-
-def zero_offsets(logs, history):
-    path = max(logs.glob("__consumer_offsets/*.log"), key=lambda path: path.stat().st_size)
-    path.write_bytes(path.read_bytes()[:-600] + bytes(600))
-
-
-def lose_marker(logs, history):
-    """Another record has the offset 3, where the marker of the second payment was."""
-    compact_journal(logs)
-    frames = read_frames(logs / PAYMENTS)
-    frames[3] = encode_frame(Record(b"payments", offset=3, payload=b"new"))
-    (logs / PAYMENTS).write_bytes(b"".join(frames))
 
 
 @pytest.fixture
@@ -101,12 +45,6 @@ def show(logs, capsys):
         return capsys.readouterr().out
 
     return run_command
-
-
-def assert_in_order(text, *parts):
-    assert [part for part in parts if part not in text] == [], text
-    positions = [text.index(part) for part in parts]
-    assert positions == sorted(positions), text
 
 
 @pytest.mark.parametrize(
@@ -129,7 +67,6 @@ def test_an_ordinary_verdict_has_at_most_30_lines_of_text(logs, history, show, d
     ("damage", "needless"),
     [
         (zero_payments, ["txn_record_unresolved", "These figures count"]),
-        (lose_segment, ["If transactions wrote"]),
         (restore_journal, ["any group", "any aggregate"]),
         (zero_offsets, ["other groups, if any"]),
         (lose_marker, ["Startup steps"]),

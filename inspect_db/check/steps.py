@@ -31,8 +31,7 @@ StepKind = Literal[
     "decide",
     "start",  # the broker
     "offsets",  # restore those of the consumers
-    "prepare",  # the applications, if no step starts them
-    "applications",  # start them
+    "applications",  # prepare and start them
     "backup",
     "rerun",  # the verdict or the recovery, which then has further steps
 ]

@@ -60,7 +60,8 @@ def ask_to_complete(salvage_dir: str | None) -> str:
     """Say what the application's team must do. Without ``salvage_dir``, no step writes a file."""
     where = f" that {os.path.join(salvage_dir, FILE_NAME)} lists" if salvage_dir else ""
     return (
-        f"Complete or reverse the incomplete transactions{where}, because no worker repeats them."
+        f"Complete or reverse the incomplete transactions{where}, because no worker repeats them. "
+        "Skip those that you have already repaired, because no file shows a repair."
     )
 
 

@@ -35,9 +35,9 @@ KEEP_LATER_EVENTS: Final = (
     "The recovered directory lacks the events after a lost one. To keep them, follow "
     '"Keep the events after a lost one" in docs/salvage.md instead of installing that directory.'
 )
-_LISTED_AGAIN: Final = (
-    "Until the journal drops the lost commits or you recover the directory, the verdict lists them "
-    "again even after their repair, and new backups fail their validation."
+_BACKUPS_FAIL: Final = (
+    "Until the journal drops the lost commits or you recover the directory, new backups fail their "
+    "validation."
 )
 _SHOWN: Final = 3
 Losses = Mapping[PartitionKey, Loss]
@@ -83,9 +83,9 @@ def list_notes(
 
 
 def warn_of_lasting_findings(salvage: DirectorySalvage) -> Iterator[str]:
-    """Say that a kept directory still shows its lost commits, so that none is repaired twice."""
+    """Say that a kept directory still shows its lost commits, even after their repair."""
     if any(item.code in LACKS_A_COMMIT for item in salvage.plan.findings):
-        yield _LISTED_AGAIN
+        yield _BACKUPS_FAIL
 
 
 def list_notes_from_report(

@@ -27,6 +27,10 @@ def _add_before_start(steps: Sequence[PlannedStep], step: PlannedStep) -> list[P
     return [*steps[:index], step, *steps[index:]]
 
 
+def _add_application_start(steps: Sequence[PlannedStep]) -> list[PlannedStep]:
+    return list(steps) if has_step(steps, "applications") else [*steps, START_APPLICATIONS]
+
+
 def add_start_steps(initial_steps: Iterable[PlannedStep]) -> list[PlannedStep]:
     """Add the steps that start the broker and the applications, if earlier steps stop them.
 
@@ -38,9 +42,7 @@ def add_start_steps(initial_steps: Iterable[PlannedStep]) -> list[PlannedStep]:
         return steps
     if has_step(steps, "stop") and not has_step(steps, "start"):
         steps.insert(find_step(steps, "offsets", "applications"), START)
-    if has_step(steps, "stop", "offsets") and not has_step(steps, "applications"):
-        steps.append(START_APPLICATIONS)
-    return steps
+    return _add_application_start(steps) if has_step(steps, "stop", "offsets") else steps
 
 
 def add_manifest_warning(steps: Sequence[PlannedStep]) -> list[PlannedStep]:
@@ -59,19 +61,21 @@ def add_manifest_warning(steps: Sequence[PlannedStep]) -> list[PlannedStep]:
 
 
 def add_application_notes(steps: Sequence[PlannedStep], notes: Sequence[str]) -> list[PlannedStep]:
-    """Add what must be done before the applications continue."""
+    """Add what must be done before the applications continue. It needs a running broker."""
     if not notes:
         return list(steps)
-    if _is_cutover(steps):
-        return add_notes(steps, "applications", "before", *notes)
-    prepare = PlannedStep("prepare", "Prepare the applications before they continue.")
-    return _add_before_start(steps, prepare.with_notes("after", *notes))
+    if not has_step(steps, "start", "applications"):  # it is running, or this is an archive
+        action = "While the broker runs, prepare the applications before they continue."
+        return [*steps, PlannedStep("applications", action).with_notes("after", *notes)]
+    if not has_step(steps, "stop"):  # they would connect as soon as the broker is back
+        steps = add_notes(steps, "start", "before", "Make sure that the applications are stopped.")
+    return add_notes(_add_application_start(steps), "applications", "before", *notes)
 
 
 def add_gap_decision(steps: Sequence[PlannedStep], decision: PlannedStep) -> list[PlannedStep]:
     """Let the operator decide on a gap before anything starts."""
-    if has_step(steps, "start") and not has_step(steps, "applications"):
-        steps = [*steps, START_APPLICATIONS]
+    if has_step(steps, "start"):
+        steps = _add_application_start(steps)
     return _add_before_start(steps, decision)
 
 

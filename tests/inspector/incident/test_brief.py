@@ -126,7 +126,7 @@ def test_steps_that_keep_a_gap_stop_first_and_name_the_file(logs, history, show)
         "inspect-db salvage",
         "inspect-db recover",
         "systemctl start",
-        "Start the applications.",
+        "start the applications.",
     )
     backup = copy(history / "old", logs.parent / "backup")
     steps = json.loads(show("--json", "--fill-from", backup))["way_out"]

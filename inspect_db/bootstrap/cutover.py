@@ -34,7 +34,8 @@ START: Final = PlannedStep("start", "Start the broker.", "systemctl start cursus
 START_APPLICATIONS: Final = PlannedStep("applications", "Start the applications.")
 _BUILT: Final = PlannedStep("build", "Already done.")
 _NEW_BACKUP: Final = PlannedStep(
-    "backup", "Take a new backup, because older ones cannot repair this directory."
+    "backup",
+    "Take a new backup (`--new-series` if nightly), because older ones cannot repair this directory.",
 )
 RESTORE_OFFSETS: Final = "Restore the consumer offsets before you start any consumer."
 ASK_CONSUMER_TEAM: Final = (

@@ -28,6 +28,8 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
+from cursus.replay.losses import is_exempt_from_retention
+from cursus.replay.plan import Plan
 from cursus.user_files import read_limited
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
@@ -161,14 +163,19 @@ def build_manual_fix_step(context: CommandContext, item: Finding) -> PlannedStep
 
 
 def build_gap_step(
-    context: CommandContext, evidence: Evidence, topics: Sequence[str]
+    context: CommandContext, evidence: Evidence, plan: Plan, topics: Sequence[str]
 ) -> PlannedStep:
     """Return the step that offers a recovery instead of keeping the gaps in ``topics``."""
+    definitions = filter(None, map(plan.manifest.by_name.get, topics))
+    duration = "Until retention removes it, if ever, new backups fail"
+    if permanent := [item.name for item in definitions if is_exempt_from_retention(item)]:
+        duration = (
+            f"Retention never removes it from {format_names(permanent)}, nor from any event or "
+            "compacted topic, so new backups will always fail"
+        )
     step = PlannedStep("decide", f"Decide whether to keep the gap in {format_names(topics)}.")
     step = step.with_notes(
-        "after",
-        "Until retention removes it, if ever, new backups fail their validation, and nightly ones "
-        "need `--new-series` once.",
+        "after", f"{duration} their validation, and nightly ones need `--new-series` once."
     )
     try:
         command = context.format_recover_command(context.choose_recovery_paths(evidence).new_dir)

@@ -63,6 +63,12 @@ def quote(word: str) -> str:
     return f"\"$(printf '{escaped}')\"{trailing_newlines}"
 
 
+def quote_operands(*words: str) -> str:
+    """Quote the last words of a command. Options can follow them, unless they need a ``--``."""
+    separator = ["--"] if any(word.startswith("-") for word in words) else []
+    return " ".join([*separator, *map(quote, words)])
+
+
 def _escape_as_octal(byte: re.Match[bytes]) -> bytes:
     return b"\\%03o" % ord(byte[0])
 

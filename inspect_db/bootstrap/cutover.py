@@ -273,20 +273,23 @@ def build_offsets_step(
     if short_topics:
         warnings.append(f"{positions.format_new_records_warning(short_topics, _REMOVE_TOPIC)}.")
     warnings += filter(None, other_warnings)
-    return plan_offsets_step(reset_command(file, settings), settings, if_skipped, warnings)
+    return plan_offsets_step([reset_command(file, settings)], settings, if_skipped, warnings)
 
 
 def plan_offsets_step(
-    command: str, settings: Mapping[str, Any], if_skipped: str, warnings: Sequence[str]
+    commands: Sequence[str], settings: Mapping[str, Any], if_skipped: str, warnings: Sequence[str]
 ) -> PlannedStep:
-    """Return the step in which ``command`` restores consumer offsets.
+    """Return the step in which ``commands`` restore consumer offsets.
 
     Without ``warnings``, the offsets are exact, so the consumers' team has nothing to decide.
     """
-    step = PlannedStep("offsets", RESTORE_OFFSETS, command, if_skipped=if_skipped)
+    step = PlannedStep("offsets", RESTORE_OFFSETS, " && ".join(commands), if_skipped=if_skipped)
     if warnings:
         step = step.with_notes("before", ASK_CONSUMER_TEAM).with_notes("after", *warnings)
-    return step.with_notes("connection", advise_on_connection(settings))
+    advice = advise_on_connection(settings)
+    if advice and len(commands) > 1:  # an appended option would reach only the last one
+        advice += f" That applies to each of the {len(commands):,} commands in this line."
+    return step.with_notes("connection", advice)
 
 
 def describe_skipping(records: int) -> str:

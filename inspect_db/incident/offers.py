@@ -26,7 +26,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from cursus import layout
-from cursus.console.shell import quote
+from cursus.console.shell import quote, quote_operands
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats.recovery import positions
@@ -300,8 +300,8 @@ def _offer_leftover(
     command: str | None = None
     if item.group is not None:
         advice = "Run this command while the broker is running:"
-        arguments = f"{quote(item.group)} {quote(item.topic)}"
-        command = f"cursus group register{context.broker_option} -- {arguments}"
+        arguments = quote_operands(item.group, item.topic)
+        command = f"cursus group register{context.broker_option} {arguments}"
     else:
         try:
             command = _build_salvage_command(item, context, backup_number)

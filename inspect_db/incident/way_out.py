@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
+from cursus.console.shell import quote_operands
 from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.files import names_in
 from cursus.findings import Finding
@@ -279,7 +280,7 @@ def build_delete_groups_steps(
     names = sorted(group.name for group in readers if topic in {group.topic, *group.offsets})
     if not names:
         return
-    command = f"cursus topic delete{context.broker_option} -- {quote(topic)}"
+    command = f"cursus topic delete{context.broker_option} {quote_operands(topic)}"
     reason = (
         "The broker cannot create or restore the topic while "
         f"it has the groups {format_names(names)}."
@@ -380,10 +381,10 @@ def build_offset_reset_step(
     commands = []
     for group, offsets in moves.items():
         if topic := unregistered.get(group):
-            commands.append(f"cursus group register{broker} -- {quote(group)} {quote(topic)}")
+            commands.append(f"cursus group register{broker} {quote_operands(group, topic)}")
         commands += [
             f"cursus offset reset{broker} --topic={quote(topic)} --partition {partition} "
-            f"--to {offset} --execute -- {quote(group)}"
+            f"--to {offset} --execute {quote_operands(group)}"
             for (topic, partition), offset in sorted(offsets.items())
         ]
     warnings = [
@@ -394,7 +395,7 @@ def build_offset_reset_step(
         remedy = "leave out the topic's resets, and accept that consumers reprocess records"
         warnings.append(f"{positions.format_new_records_warning(short_topics, remedy)}.")
     return cutover.plan_offsets_step(
-        " && ".join(commands), context.settings, cutover.describe_skipping(spared_records), warnings
+        commands, context.settings, cutover.describe_skipping(spared_records), warnings
     )
 
 

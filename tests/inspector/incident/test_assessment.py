@@ -276,7 +276,7 @@ def test_older_offsets_concern_every_group(logs, history):
     assert figures(document)["notify", "read_again"] == ("at_most", 30 - 8)
     assert figures(document)["billing", "read_again"] == ("at_most", 30 - 15)
     (owner,) = (step for step in document["way_out"] if step["owner"])
-    assert "--partition 0 --to 15 --execute -- billing" in owner["command"]
+    assert "--partition 0 --to 15 --execute billing" in owner["command"]
     assert "5 more records" in owner["without"]
 
 

@@ -396,7 +396,7 @@ def test_a_group_of_which_the_directory_knows_nothing_is_offered(logs, tmp_path)
     with BlockingRuntime.start(str(logs)) as runtime:
         work(runtime.storage, 30, 32)
     commands = [it["command"] for it in verdict_document(logs, newer)["offers"]]
-    assert commands == ["cursus group register -- audit rides"]
+    assert commands == ["cursus group register audit rides"]
 
 
 def test_the_records_that_copytruncate_has_moved_are_saved(logs):

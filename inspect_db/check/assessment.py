@@ -66,6 +66,11 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     precision: Precision
 
     @property
+    def is_loss(self) -> bool:
+        """Does this figure count records that are lost, or may be?"""
+        return self.measure in {"destroyed", "possibly_missing"}
+
+    @property
     def is_about_a_topic(self) -> bool:
         """Does this figure say that a certain topic has lost records, or gets them back?"""
         return bool(self.topic) and self.group is None

@@ -31,7 +31,7 @@ from cursus.replay.plan import Plan
 from inspect_db.bootstrap import cutover
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
 from inspect_db.check.steps import PlannedStep
-from inspect_db.incident import applications, impact, output_folder
+from inspect_db.incident import applications, impact, lost_and_found, output_folder
 from inspect_db.incident.losses import UNKNOWN, Count
 from inspect_db.incident.way_out import CommandContext
 from inspect_db.salvage import Backup, DirectorySalvage
@@ -109,6 +109,7 @@ def assess_empty_directory(
     install = PlannedStep("install", "Install the backup in the log directory.", replace_command)
     steps = [
         cutover.STOP,
+        lost_and_found.SEARCH,
         *([PlannedStep("install", "Unpack the backup.", unpack)] if unpack else []),
         install.with_notes("after", *warnings),
         cutover.START,

@@ -48,7 +48,6 @@ _TOTALS: Final = {
     "possibly_missing": "may be lost",
     "recoverable": "recoverable",
 }
-_LOSSES: Final = frozenset({"destroyed", "possibly_missing"})
 _HOST_FIXES: Final = {
     "space": "free some disk space",
     "permissions": "correct the permissions or the mount",
@@ -268,7 +267,7 @@ def _select_figures(
 ) -> tuple[list[Impact], list[str]]:
     """Return the rows that tell the reader something, and sentences that replace the others."""
     shown, sentences = list(rows), []
-    if any(it.measure in _LOSSES and it.precision in {"unknown", "at_least"} for it in rows):
+    if any(it.is_loss and it.precision in {"unknown", "at_least"} for it in rows):
         # If a loss has no bound, it goes without saying that what consumers miss has none.
         shown = [it for it in shown if it.measure in _TOTALS or it.precision != "unknown"]
     if recovers(assessment):

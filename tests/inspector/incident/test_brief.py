@@ -165,7 +165,14 @@ def test_a_running_broker_is_stopped_before_the_search_for_a_backup(logs, histor
     assert verdict_document(logs)["way_out"][-1]["text"] == "Start the applications."
     with BlockingRuntime.start(str(logs)):
         texts = [step["text"] for step in verdict_document(logs)["way_out"]]
-    assert [text.split()[0] for text in texts] == ["Stop", "Look", "Decide", "Start", "Start"]
+    assert [text.split()[0] for text in texts] == [
+        "Stop",
+        "First",
+        "Look",
+        "Decide",
+        "Start",
+        "Start",
+    ]
 
 
 def test_no_advice_asks_for_a_backup_that_was_passed(logs, history, show):

@@ -4,6 +4,9 @@
 directory, environment and standard streams to a server that has already imported the commands. The
 server forks a process that runs the command in the same way as the installed script.
 A script passes on no signals. :class:`WarmProcess` is for a command that must receive them.
+
+With the variable ``WARM_BROKERS``, the server also forks the two private brokers of a recovery,
+whose imports take most of its time.
 """
 
 from __future__ import annotations
@@ -12,20 +15,22 @@ import atexit
 import gc
 import importlib
 import io
-import json
+import marshal
 import os
 import select
 import signal
 import socket
 import subprocess
 import sys
+import time
 import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Thread
+from types import SimpleNamespace
 
 #: The function ``main`` of each module is an installed script (``pyproject.toml``).
 COMMANDS = {
@@ -33,7 +38,9 @@ COMMANDS = {
     "cursus-storage": "cursus.cli.__main__",
     "inspect-db": "inspect_db.__main__",
 }
+PRIVATE_BROKER = "cursus.server.child_broker"
 IMPORTED_LATER = [
+    PRIVATE_BROKER,
     "inspect_db.cli.program",
     "inspect_db.cli.verdict",
     "inspect_db.cli.build",
@@ -64,14 +71,15 @@ IMPORTED_LATER = [
 ]
 
 SCRIPT = """#!{python} -IS
-import json, os, socket, sys
+import _socket, marshal, posix, sys  # json, os and socket would triple the time to start
 if sys.argv[1:2] == ["serve"]:  # runs until a signal ends it
-    os.execv({real!r}, sys.argv)
-link = socket.socket(socket.AF_UNIX)
+    posix.execv({real!r}, sys.argv)
+link = _socket.socket(_socket.AF_UNIX)
 link.connect({address!r})
-words = json.dumps([{module!r}, sys.argv, os.getcwd(), dict(os.environ)]).encode()
-socket.send_fds(link, [words], [0, 1, 2])
-_pid, status = map(int, link.makefile())
+words = marshal.dumps([{module!r}, sys.argv, posix.getcwd(), posix.environ])
+streams = b"".join(number.to_bytes(4, sys.byteorder) for number in range(3))
+link.sendmsg([words], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, streams)])
+_pid, status = map(int, open(link.detach(), "rb").read().split())
 sys.exit(status if status >= 0 else 128 - status)
 """
 
@@ -102,11 +110,14 @@ class WarmProcess:
     """A command with the methods of ``subprocess.Popen`` that watch and end it."""
 
     def __init__(self, words: Sequence[str], env: Mapping[str, str], streams: Sequence[int]):
+        self._start(str(warm_commands() / "socket"), COMMANDS[words[0]], words, env, streams)
+
+    def _start(self, address, module, words, env, streams):
         self.words, self.returncode = words, None
         with socket.socket(socket.AF_UNIX) as link:
-            link.connect(str(warm_commands() / "socket"))
-            order = [COMMANDS[words[0]], words, os.getcwd(), dict(env)]
-            socket.send_fds(link, [json.dumps(order).encode()], streams)
+            link.connect(address)
+            order = [module, list(words), os.getcwd(), dict(env)]
+            socket.send_fds(link, [marshal.dumps(order)], streams)
             self._lines = link.makefile("rb", buffering=0)
         self.pid = int(self._lines.readline())
 
@@ -115,7 +126,7 @@ class WarmProcess:
             return self.wait(0)
         return None
 
-    def wait(self, timeout: float) -> int:
+    def wait(self, timeout: float = 600) -> int:
         if self.returncode is None:
             ending = select.poll()
             ending.register(self._lines, select.POLLIN)
@@ -129,6 +140,19 @@ class WarmProcess:
         if self.poll() is None:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
+
+
+class _WarmBroker(WarmProcess):
+    """Stands in for the ``subprocess.Popen`` that starts the private broker of a recovery."""
+
+    def __init__(self, address, words, *, stdin, stdout, stderr, env, start_new_session):
+        assert start_new_session
+        self._start(address, PRIVATE_BROKER, words, env, [stdin, stdout, stderr])
+        while os.getsid(self.pid) != self.pid:  # the recovery may kill this group at once
+            time.sleep(0.001)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
 
 
 def serve(address: str) -> None:
@@ -165,21 +189,29 @@ def supervise(link: socket.socket) -> None:
 def run(link: socket.socket) -> None:
     """Run one command and end this process."""
     words, streams, _, _ = socket.recv_fds(link, 1 << 20, 3)
+    address = link.getsockname()
     link.close()
-    module, sys.argv, where, environment = json.loads(words)
+    module, sys.argv, where, environment = marshal.loads(words)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
     os.chdir(where)
     os.environ.clear()
-    os.environ.update(environment)
+    os.environ.update({os.fsdecode(name): os.fsdecode(it) for name, it in environment.items()})
+    if "WARM_BROKERS" in os.environ:
+        launcher = sys.modules["cursus.server.child_launcher"]
+        launcher.subprocess = SimpleNamespace(Popen=partial(_WarmBroker, address))
     sys.stdin = open(0, encoding="utf-8", closefd=False)
     terminal = os.isatty(1)
     sys.stdout = io.TextIOWrapper(open(1, "wb", closefd=False), "utf-8", line_buffering=terminal)
     sys.stderr = io.TextIOWrapper(open(2, "wb", closefd=False), "utf-8", line_buffering=True)
     status: object = 1
     try:
-        status = importlib.import_module(module).main()
+        if module == PRIVATE_BROKER:
+            os.setsid()
+            sys.modules[module].serve()
+        else:
+            status = importlib.import_module(module).main()
     except SystemExit as end:
         status = end.code
         if isinstance(status, str):

@@ -42,12 +42,13 @@ class History:
 
 
 def copy_of(root: Path) -> Files:
+    """A history takes hundreds of copies, for which ``pathlib`` is too slow."""
     files = {}
-    for path in sorted(root.rglob("*")):
-        if path.is_file():
-            with path.open("rb") as file:
-                data = file.read(512 if path.suffix == ".index" else -1)
-            files[str(path.relative_to(root))] = (data, path.stat().st_size)
+    paths = (f"{folder}/{name}" for folder, _, names in os.walk(root) for name in names)
+    for path in sorted(filter(os.path.isfile, paths), key=lambda path: path.split("/")):
+        with open(path, "rb", buffering=0) as file:
+            data = file.read(512 if path.endswith(".index") else -1)
+            files[path.removeprefix(f"{root}/")] = (data, os.fstat(file.fileno()).st_size)
     return files
 
 

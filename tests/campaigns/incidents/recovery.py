@@ -75,6 +75,7 @@ class Operator:
             self._forbid(self.logs / scenario.forbidden)
         self.environment = os.environ | {
             "PATH": f"{systemctl()}:{warm_commands()}:{os.environ['PATH']}",
+            "WARM_BROKERS": "1",
             "SERVICE_CONFIG": str(work / "cursus.json"),
             "CURSUS_BROKER": f"127.0.0.1:{self.ports['broker']}",
         }

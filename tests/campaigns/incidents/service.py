@@ -7,6 +7,7 @@ server, and forks ``cursus serve`` from it. ``start`` succeeds when ``/ready`` a
 """
 
 import atexit
+import gc
 import importlib
 import json
 import os
@@ -23,12 +24,12 @@ from tempfile import TemporaryDirectory
 from threading import Thread
 
 SCRIPT = """#!{python} -IS
-import os, socket, sys
+import _socket, posix, sys
 if sys.argv[2:] != ["cursus"] or sys.argv[1] not in ("start", "stop", "restart"):
     sys.exit("usage: systemctl start|stop|restart cursus")
-link = socket.socket(socket.AF_UNIX)
+link = _socket.socket(_socket.AF_UNIX)
 link.connect({address!r})
-link.send(f"{{sys.argv[1]}} {{os.environ['SERVICE_CONFIG']}}".encode())
+link.send(sys.argv[1].encode() + b" " + posix.environ[b"SERVICE_CONFIG"])
 sys.exit(0 if link.recv(1) == b"0" else "the broker is not ready")
 """
 
@@ -56,6 +57,7 @@ class Supervisor:
     def serve(self, address):
         for module in ("cli.main", "cli.serve", "server.process", "server.network.socket_server"):
             importlib.import_module(f"cursus.{module}")
+        gc.freeze()  # a collection in a child would copy every page
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(address)
             listener.listen()

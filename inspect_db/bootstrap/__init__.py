@@ -198,7 +198,7 @@ def _build_plan(
         ),
     ]
     expectations, access, doubts = _derive_definitions(salvage)
-    groups = salvage.positions.groups
+    groups = salvage.consumers.positions.groups
     if later_formats := ownership.later_formats(reverted_plan, owners):
         doubts.append(
             "a later release of upstream Cursus wrote the directory, so groups and settings may "
@@ -245,7 +245,7 @@ def _derive_definitions(
         salvage.evidence,
         doubts,
         known_settings=known_settings,
-        groups_from_backups=salvage.groups_from_backups,
+        groups_from_backups=salvage.consumers.from_backups,
     )
     new_policies = expectations.policies
     old_policies = policies.collect_by_source(

@@ -113,7 +113,7 @@ def _describe_reused_offsets(
     for key in keys:
         if (start := salvage.commit_history.find_reused_offset(key)) is None:
             continue
-        groups = salvage.positions.groups
+        groups = salvage.consumers.positions.groups
         if names := [it.group for it in groups if it.offsets_by_partition().get(key, 0) > start]:
             yield (
                 f"New records have taken the lost offsets of {shorten(key[0])}/{key[1]}, from old "

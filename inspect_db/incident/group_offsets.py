@@ -8,7 +8,7 @@ to 100, which spares it 20 redelivered records. ``planner`` compares both cases.
 A group's offsets can come from three sources:
 
 * *Replayed* offsets are those that a broker would load from this directory.
-* *Salvaged* offsets (``salvage.positions``) also use the records after damage, and those that are
+* *Salvaged* offsets (``salvage.consumers``) also use the records after damage, and those that are
   *backfilled* from backups. They are exact, unless the group has an ``inexact_reason``.
 * *Fallback* offsets serve the groups with a doubt. They are from an earlier commit, so they
   redeliver records but skip none.
@@ -49,14 +49,14 @@ class GroupOffsets:
             or GroupPosition.from_saved(
                 group, exact=not (group.inexact_reason or self._damage.has_mixed_ages)
             )
-            for group in self._salvage.positions.groups
+            for group in self._salvage.consumers.positions.groups
         ]
 
     def predict_if_kept(self) -> list[GroupPosition]:
         """Return where each group continues in this directory, after the ``offset_resets``."""
         positions = dict(self.replayed_positions)
         if self.is_replay_behind():
-            for group in self._salvage.positions.groups:
+            for group in self._salvage.consumers.positions.groups:
                 # A group that the broker does not load begins again.
                 from_start = GroupPosition(group.group, group.topic, offsets={}, exact=False)
                 positions.setdefault(group.group, from_start)
@@ -86,7 +86,7 @@ class GroupOffsets:
         exact_offsets = self._replayed_offsets
         if self.is_replay_behind():
             exact_offsets = _index_offsets(
-                it for it in self._salvage.positions.groups if not it.inexact_reason
+                it for it in self._salvage.consumers.positions.groups if not it.inexact_reason
             )
         positions = {}
         for group in definitions.list_replayed_groups(self._plan):
@@ -127,7 +127,7 @@ class GroupOffsets:
         A broker may have given the lost offsets to new records, which the reset would skip.
         """
         all_offsets = (*self._proven_offsets.values(), *self._replayed_offsets.values())
-        short_topics = self._salvage.find_topics_ending_before(all_offsets)
+        short_topics = self._salvage.consumers.find_topics_ending_before(all_offsets)
         reset_topics = {topic for offsets in self.offset_resets.values() for topic, _ in offsets}
         return [topic for topic in short_topics if topic in reset_topics]
 
@@ -154,7 +154,7 @@ class GroupOffsets:
 
     @cached_property
     def _fallback_positions(self) -> dict[str, GroupPosition]:
-        fallback = self._salvage.fallback_offsets.safe
+        fallback = self._salvage.consumers.fallback_offsets.safe
         groups = fallback.groups if fallback else ()
         return {group.group: GroupPosition.from_saved(group, exact=False) for group in groups}
 
@@ -171,7 +171,7 @@ class GroupOffsets:
         """The salvaged offsets, if records of backups make them all exact, or else ``None``."""
         if not any(log.filled_ranges for log in self.backfilled_logs):
             return None
-        positions = self._salvage.positions
+        positions = self._salvage.consumers.positions
         if positions.missing_groups_reason or any(
             group.inexact_reason for group in positions.groups
         ):
@@ -181,7 +181,9 @@ class GroupOffsets:
     @cached_property
     def _recovered_offsets(self) -> OffsetsByGroup:
         """The fallback offsets, and the exact ones of the groups that a broker would not load."""
-        exact_groups = (it for it in self._salvage.positions.groups if not it.inexact_reason)
+        exact_groups = (
+            it for it in self._salvage.consumers.positions.groups if not it.inexact_reason
+        )
         offsets = _index_offsets(
             it for it in exact_groups if it.group not in self.replayed_positions
         )
@@ -200,7 +202,7 @@ class GroupOffsets:
                         offsets[key] = offset
         # If a log was rolled back and written again, its records above the limit are new. An old
         # commit above the limit would skip them.
-        for key, limit in self._salvage.positions.limits.items():
+        for key, limit in self._salvage.consumers.positions.limits.items():
             for offsets in proven.values():
                 if key in offsets:
                     offsets[key] = min(offsets[key], limit.offset)

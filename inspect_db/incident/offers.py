@@ -46,6 +46,7 @@ from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.from_copies import sort_newest_first
 from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.backups.superseded import describe_superseded
+from inspect_db.salvage.leftover_search import count_shared_head, list_leftovers
 
 _SEND: Final = "`cursus produce --jsonl -f FILE`"
 _LOSS_MEASURES: Final = frozenset({"destroyed", "left_out", "possibly_missing"})
@@ -95,9 +96,9 @@ def list_offers(
         installed_directory = DirectorySalvage(
             installed.evidence, installed.plan, others, settings=context.settings
         )
-        all_leftovers = installed_directory.list_leftovers(after_filling=False)
+        all_leftovers = list_leftovers(installed_directory, after_filling=False)
     else:
-        all_leftovers = directory.list_leftovers(after_filling=rebuilds)
+        all_leftovers = list_leftovers(directory, after_filling=rebuilds)
     if rebuilds and not context.is_from_archive:
         # This offer is useless once consumers run, so it comes first, in case the list is cut off.
         yield from _offer_unproven_positions(directory, context)
@@ -136,7 +137,7 @@ def _offer_unproven_positions(
     After damage to ``__consumer_offsets``, a group's last readable commit may be from before a
     truncation of its topic. Using it saves redeliveries, but could skip records.
     """
-    if not (groups := directory.fallback_offsets.unproven):
+    if not (groups := directory.consumers.fallback_offsets.unproven):
         return
     group_positions = [GroupPosition.from_saved(item, exact=False) for item in groups]
     losses = {
@@ -181,12 +182,12 @@ def _count_recoverable(
     recoverable = {
         item.topic: item.records or 0 for item in leftovers if item.kind == "more_records"
     }
-    for item in directory.list_leftovers(after_filling=True) if recoverable else ():
+    for item in list_leftovers(directory, after_filling=True) if recoverable else ():
         if item.backup is backup and item.kind == "more_records":
             recoverable[item.topic] -= item.records or 0
     # Two histories that have continued differently still share their beginning.
     others = (item.topic for item in leftovers if item.kind == "other_history")
-    recoverable |= {topic: directory.count_shared_head(backup, topic) for topic in others}
+    recoverable |= {topic: count_shared_head(directory, backup, topic) for topic in others}
     return {topic: count for topic, count in recoverable.items() if count}
 
 

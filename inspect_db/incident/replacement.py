@@ -39,6 +39,7 @@ from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.expiry import find_expiry
 from inspect_db.salvage.backups.from_copies import sort_newest_first
 from inspect_db.salvage.backups.leftovers import Leftover
+from inspect_db.salvage.leftover_search import list_leftovers
 from inspect_db.sources.file_types import detect_file_type
 
 RERUN_FOR_COMMAND: Final = "Then run `inspect-db verdict` again to get the command."
@@ -88,7 +89,7 @@ def assess_empty_directory(
     comparison = sort_newest_first(directory.backup_comparisons)[0]
     backup = comparison.backup
     leftovers = [
-        item for item in directory.list_leftovers(after_filling=False) if item.backup is backup
+        item for item in list_leftovers(directory, after_filling=False) if item.backup is backup
     ]
     if not (leftovers and can_replace(comparison, context)) or _has_stale_checksums(backup):
         return None

@@ -60,7 +60,7 @@ from inspect_db.recovery.work_dir import (
 )
 from inspect_db.salvage.backfill import is_about_expiry
 from inspect_db.salvage.backups.passed_records import warn_from_report
-from inspect_db.salvage.directory import salvage_and_keep_open
+from inspect_db.salvage.run import salvage_and_keep_open
 
 
 def recover(request: RecoveryRequest) -> RecoveryReport:

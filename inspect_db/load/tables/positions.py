@@ -59,7 +59,7 @@ def verify_group_offsets(
         )
     with suppress(Failure, OSError):  # a file has changed, which has a finding of its own
         highest_epochs = result.highest_epochs
-        for salvaged in DirectorySalvage(evidence, plan).positions.groups:
+        for salvaged in DirectorySalvage(evidence, plan).consumers.positions.groups:
             name, epoch = salvaged.group, highest_epochs.get(salvaged.group, 0)
             if salvaged.inexact_reason:
                 unverified_reasons[name] = salvaged.inexact_reason

@@ -21,7 +21,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
 from inspect_db.cli.program import run
 from inspect_db.recovery.missing import add_doubt_of_verdict
-from inspect_db.salvage.directory import salvage_and_keep_open, salvage_with_report
+from inspect_db.salvage.run import salvage_and_keep_open, salvage_with_report
 
 NOTHING, UNKNOWN = None, ("unknown", None)
 

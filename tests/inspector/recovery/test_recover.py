@@ -440,7 +440,7 @@ program.main()
 """
 SENDING = ("cursus.restore.records", "send", 2)
 MOMENTS = [
-    ("inspect_db.salvage.directory", "finish", 1),
+    ("inspect_db.salvage.run", "finish", 1),
     ("asyncio.selector_events:BaseSelectorEventLoop", "sock_sendall", 1),
     ("asyncio.selector_events:BaseSelectorEventLoop", "sock_recv", 2),
     ("inspect_db.recovery.private_broker:PrivateBroker", "stop", 1),

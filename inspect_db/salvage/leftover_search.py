@@ -1,0 +1,152 @@
+"""Find the *leftovers*: the topics, records, settings and groups that only a backup has.
+
+A leftover counts as a loss unless it was removed on purpose, by a deletion, a truncation or
+retention. ``backups.leftovers`` describes each one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.losses import select_faults
+from inspect_db.salvage import definitions
+from inspect_db.salvage.backfill import may_have_more_records
+from inspect_db.salvage.backups import leftovers
+from inspect_db.salvage.backups.comparison import Comparison
+from inspect_db.salvage.backups.copies import Backup
+from inspect_db.salvage.backups.expiry import find_expiry
+from inspect_db.salvage.backups.leftovers import Leftover
+from inspect_db.salvage.directory import DirectorySalvage
+
+
+def list_leftovers(
+    directory: DirectorySalvage, *, after_filling: bool, read_logs: bool = True
+) -> list[Leftover]:
+    """List what the backups have and the directory does not.
+
+    ``after_filling`` omits what a salvage takes from the backups. Without ``read_logs``, topics
+    that are the same log in both are omitted.
+    """
+
+    def count_unused(comparison: Comparison, key: PartitionKey) -> int:
+        backup = comparison.backup
+        if not read_logs:
+            return 0
+        if key not in directory.backup_use:
+            if _covers_backup(directory, backup, key):
+                return 0
+            directory.read_log(key)
+        taken, left = directory.backup_use[key]
+        return left.get(backup.name, 0) + (0 if after_filling else taken[backup.name])
+
+    # First the topics and records, then the settings, and then the groups.
+    topics = {topic for topic, _ in directory.partitions_to_save}
+    items = [
+        item
+        for comparison in directory.backup_comparisons
+        for topic in comparison.backup_partitions
+        if directory.only_topic in {None, topic}
+        and not _has_backup_expired(directory, comparison, topic)
+        for item in leftovers.describe_topic(
+            comparison,
+            topic,
+            partial(count_unused, comparison) if topic in topics else None,
+            directory.backup_comparisons,
+            may_have_expired=_may_have_expired(directory, comparison, topic),
+        )
+    ]
+    if not directory.has_manifest:  # so nothing shows that a topic was deleted
+        items = [
+            replace(it, was_removed_on_purpose=it.was_removed_on_purpose and it.kind != "absent")
+            for it in items
+        ]
+    if not after_filling:
+        items += [
+            leftovers.describe_settings(it.backup, name)
+            for name, it in directory.backup_definitions.items()
+        ]
+    if directory.backup_comparisons and not (after_filling and directory.consumers.from_backups):
+        # A broker does not load a group whose registration is lost, but a salvage has it.
+        own_groups = (
+            directory.consumers.own_positions.groups
+            if after_filling
+            else definitions.list_replayed_groups(directory.plan)
+        )
+        items += [
+            leftovers.describe_group(*item)
+            for item in directory.consumers.find_only_in_backups(own_groups)
+        ]
+    return items
+
+
+def count_shared_head(directory: DirectorySalvage, backup: Backup, topic: str) -> int:
+    """Count the records that a diverged backup adds before the start of our logs.
+
+    Two histories agree up to their divergence, so such a backup can still supply a lost
+    beginning.
+    """
+    comparison = next(item for item in directory.backup_comparisons if item.backup is backup)
+    if comparison.find_relation(topic) != "diverged":
+        return 0
+    partitions = directory.plan.partitions
+    keys = (
+        key
+        for key in comparison.backup_partitions[topic]
+        if key in partitions and partitions[key].log.log_start
+    )
+    parts = (part for key in keys for part in directory.read_log(key).filled_ranges)
+    return sum(part.records for part in parts if part.origin == backup.name)
+
+
+def _covers_backup(directory: DirectorySalvage, backup: Backup, key: PartitionKey) -> bool:
+    """Does the undamaged log cover all unexpired offsets of the backup?"""
+    partition = directory.plan.partitions.get(key)
+    if partition is None or not partition.log.segments or select_faults(partition.log.findings):
+        return False
+    backup_log = backup.plan.partitions[key].log
+    expiry = directory.find_expiry(backup, key)
+    return not may_have_more_records(
+        backup_log, expiry, partition.log.log_start, partition.log.log_end
+    )
+
+
+def _may_have_expired(directory: DirectorySalvage, comparison: Comparison, topic: str) -> bool:
+    """May retention have removed records of this topic that the backup has?"""
+    backup = comparison.backup
+    for key in comparison.backup_partitions[topic]:
+        partition = directory.plan.partitions.get(key)
+        if partition is None or not partition.log.segments:
+            # No segment shows where the log began, so the retention limits must decide.
+            definition = directory.settings_of_topics.get(topic)
+            expiry = find_expiry(backup, key, definition, directory.settings, start=None, size=0)
+            if expiry.unexpired_from > backup.plan.partitions[key].log.log_start:
+                return True
+    return comparison.backup_begins_earlier(topic)
+
+
+def _has_backup_expired(directory: DirectorySalvage, comparison: Comparison, topic: str) -> bool:
+    """Do the logs share no record only because retention or compaction has removed them all?"""
+    return (
+        comparison.find_relation(topic) == "unproven"
+        and comparison.is_backup_an_ancestor
+        and comparison.has_expired_past_backup(topic)
+        and all(
+            _covers_backup(directory, comparison.backup, key)
+            for key in comparison.backup_partitions[topic]
+        )
+    )
+
+
+def is_behind_a_backup(directory: DirectorySalvage, *, after_filling: bool) -> bool:
+    """Does a backup have data whose absence no deletion, truncation or expiry explains?"""
+    backups_ahead = {
+        comparison.backup.name
+        for comparison in directory.backup_comparisons
+        if not comparison.is_backup_an_ancestor
+    }
+    items = list_leftovers(directory, after_filling=after_filling)
+    return any(
+        not item.was_removed_on_purpose or item.backup.name in backups_ahead for item in items
+    )

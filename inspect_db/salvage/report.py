@@ -1,0 +1,200 @@
+"""Build ``salvage.json`` from the saved partitions, and from what the whole directory shows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from cursus import layout
+from cursus.console.shell import quote
+from cursus.formats.recovery.incomplete_transactions import IncompleteTransaction
+from cursus.formats.recovery.salvage_report import (
+    LastCommit,
+    Report,
+    Salvaged,
+    SavedGroup,
+    SavedTopic,
+)
+from cursus.formats.topic_pattern import is_subscribed_to
+from cursus.replay.finding_limits import format_names
+from inspect_db.check.classification import classify_findings, find_stale_topics
+from inspect_db.check.scrub_result import describe_choice
+from inspect_db.salvage import definitions, later_release
+from inspect_db.salvage.backups.leftovers import Leftover
+from inspect_db.salvage.backups.superseded import describe_superseded
+from inspect_db.salvage.directory import NO_MANIFEST, NOT_SERVED, DirectorySalvage
+from inspect_db.salvage.leftover_search import list_leftovers
+from inspect_db.salvage.log_end import has_lost_end
+
+#: Maximum number of leftovers of backups that each partition lists as problems.
+_MAX_LEFTOVERS: Final = 5
+
+
+class _SavedGroups(NamedTuple):
+    """The groups of a report. With a ``doubt``, only the ``exact`` ones have their offsets."""
+
+    groups: tuple[SavedGroup, ...]
+    exact: tuple[str, ...]
+    doubt: str | None
+    notes: tuple[str, ...]
+
+    @property
+    def lack_offsets(self) -> bool:
+        """Is there, or may there be, a group without exact offsets?"""
+        return bool(self.doubt) and (not self.exact or len(self.exact) < len(self.groups))
+
+
+def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) -> Report:
+    """The report about the saved partitions."""
+    plan, only_topic = directory.plan, directory.only_topic
+    topics = sorted({item.topic for item in partitions})
+    commits = [it for it in definitions.list_last_commits(plan) if only_topic in {None, it.topic}]
+    notes = _list_notes(directory, partitions, commits)
+    only_in_backups = list_leftovers(directory, after_filling=True, read_logs=False)
+    notes += [str(item) for item in only_in_backups if item.was_removed_on_purpose]
+    partitions = _add_leftover_problems(partitions, only_in_backups)
+    commit_differences = tuple(
+        it for it in directory.scrub.differences if it.topic == layout.INTERNAL_TOPIC
+    )
+    notes += [
+        f"{layout.INTERNAL_TOPIC}: {describe_choice(item, None)}" for item in commit_differences
+    ]
+    groups = _select_groups(directory)
+    notes += groups.notes
+    if commits and groups.lack_offsets:
+        notes.append("salvage.json has the last readable commits of the groups, for reference")
+    if directory.superseded_backups:
+        notes.append(describe_superseded(directory.superseded_backups))
+    backups_replace_manifest = not (directory.has_manifest or directory.topics_without_settings)
+    return Report(
+        complete=all(item.complete for item in partitions),
+        only_topic=only_topic,
+        later_release=plan.release.formats if plan.release.age == "later" else (),
+        notes=tuple(notes),
+        topics=tuple(_describe_topic(directory, name) for name in topics),
+        offsets_replayed=not groups.doubt,
+        groups=groups.groups,
+        partitions=tuple(partitions),
+        older_release=plan.release.date or None,
+        never_stored=plan.release.never_stored,
+        old_format_limits=directory.unknowable_facts,
+        last_commits=tuple(commits),
+        exact_groups=groups.exact if groups.doubt else (),
+        groups_missing=directory.consumers.positions.missing_groups_reason,
+        fallback_positions=directory.consumers.fallback_offsets.safe,
+        unproven_positions=directory.consumers.fallback_offsets.unproven,
+        topics_committed_past_end=directory.consumers.topics_committed_past_end,
+        group_differences=commit_differences,
+        backup_settings_notes=tuple(directory.warn_of_backup_settings()),
+        group_notes=groups.notes,
+        manifest_notes=(NO_MANIFEST,) if backups_replace_manifest else (),
+        incomplete_transactions=_list_incomplete_transactions(directory, partitions),
+    )
+
+
+def _select_groups(directory: DirectorySalvage) -> _SavedGroups:
+    """Say which groups have exact offsets, and whether whole groups may be missing."""
+    replay_doubt = (
+        definitions.find_doubt_about_offsets(directory.plan)
+        or directory.consumers.doubt_about_commits
+    )
+    groups = tuple(
+        item
+        for item in directory.consumers.positions.groups
+        if not directory.only_topic or is_subscribed_to(item.topic, directory.only_topic)
+    )
+    doubts = (item.inexact_reason for item in groups if item.inexact_reason)
+    doubt = replay_doubt or next(doubts, None)
+    exact = tuple(item.group for item in groups if not item.inexact_reason)
+    notes = []
+    if replay_doubt and not exact:
+        notes.append(
+            f"committed offsets are not saved for a restore, and groups may be missing: {doubt}"
+        )
+    elif directory.consumers.positions.missing_groups_reason:
+        notes.append(
+            f"groups may be missing: {directory.consumers.positions.missing_groups_reason}"
+        )
+    return _SavedGroups(groups, exact, doubt, tuple(notes))
+
+
+def _list_incomplete_transactions(
+    directory: DirectorySalvage, partitions: Sequence[Salvaged]
+) -> tuple[IncompleteTransaction, ...]:
+    """List those of the saved partitions. A loss without a place may have hit any other."""
+    saved = {(it.topic, it.partition): it for it in partitions}
+    with_loss = {key: it for key, it in saved.items() if it.shows_loss(directory.harmless_problems)}
+    stale_topics = find_stale_topics(classify_findings(directory.plan), directory.plan)
+    short_logs = {key for key in saved if key[0] in stale_topics}
+    # As in the verdict, a restored end is proven only if its partition has no sign of a loss.
+    short_logs.update(
+        key for key, it in with_loss.items() if it.filled and has_lost_end(directory.read_log(key))
+    )
+    if not (with_loss or short_logs):
+        return ()
+    damaged = short_logs | {
+        key
+        for key, item in with_loss.items()
+        if item.lost or item.unread_bytes or item.doubtful or item.possibly_committed
+    }
+    return directory.commit_history.list_incomplete(
+        {*with_loss, *short_logs},
+        damaged=damaged,
+        short_logs=short_logs,
+        may_lack_others=not damaged.issuperset(with_loss),
+    )
+
+
+def _describe_topic(directory: DirectorySalvage, name: str) -> SavedTopic:
+    later_format_topics = (
+        directory.plan.manifest.later.topics if directory.plan.manifest.later else {}
+    )
+    extra_settings = later_format_topics[name].additions() if name in later_format_topics else {}
+    return SavedTopic(name, directory.settings_of_topics.get(name), extra_settings)
+
+
+def _list_notes(
+    directory: DirectorySalvage, partitions: Sequence[Salvaged], commits: Sequence[LastCommit]
+) -> list[str]:
+    """What a reader must know about the topics, although it is no loss."""
+    plan = directory.plan
+    topics = sorted({item.topic for item in partitions})
+    notes = [
+        f"{name}: {NOT_SERVED[storage.state]}"
+        for name in topics
+        if (storage := plan.topics.topics.get(name)) and storage.state in NOT_SERVED
+    ]
+    for orphan in directory.redundant_folders:
+        note = f"{orphan.folder} is a copy of {orphan.topic}, so it is not saved as a topic"
+        more = f". {orphan.reason} To save it, use `--topic {quote(orphan.folder)}`"
+        notes.append(note + more if orphan.has_unshared_data else note)
+    expired = {item.topic for item in partitions for gap in item.gaps if gap.reason == "expired"}
+    if expired:
+        notes.append(
+            f"the first offsets of {format_names(sorted(expired))} "
+            "count as expired, which is normal "
+            "with retention. Segments that were deleted by hand would look the same"
+        )
+    if plan.release.age != "older":
+        notes += [item.message for item in plan.findings if item.code == "group_topic_missing"]
+    elif absent := sorted({item.topic for item in commits}.difference(topics)):
+        notes.append(
+            f"groups have committed offsets for {format_names(absent)}, but no log is left. "
+            "Somebody has deleted these topics, or their directories are lost"
+        )
+    notes += later_release.describe_reservations(plan)
+    notes += directory.warn_of_backup_settings()
+    return notes
+
+
+def _add_leftover_problems(
+    partitions: Sequence[Salvaged], only_in_backups: Iterable[Leftover]
+) -> list[Salvaged]:
+    """No partition is known to be whole if the directory is not the latest state."""
+    losses = [str(item) for item in only_in_backups if not item.was_removed_on_purpose]
+    return [
+        structs.replace(item, problems=(*item.problems, *losses[:_MAX_LEFTOVERS]))
+        for item in partitions
+    ]

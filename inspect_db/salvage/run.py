@@ -1,0 +1,131 @@
+"""Salvage a whole log directory: save each partition, and then write ``salvage.json``.
+
+A *salvage* exports every readable record as JSON lines, from which a new broker can be filled.
+:func:`salvage_with_report` takes these steps:
+
+* Open the directory and its backups. ``evidence`` reads the files, and ``plan`` holds the topics,
+  logs, groups and faults that the broker's startup check finds in them.
+* For each partition, locate the readable records and *fill* the gaps from backups. Replace the
+  records that the *scrub*, a comparison of every record with the backups, shows to be damaged. Fill
+  what remains from the transaction journal (``commits``). Then write the lines.
+* Work out the *positions*, the committed offsets of each group. A group whose offsets are not
+  provably exact gets an ``inexact_reason``.
+* Write the report. It also lists the *leftovers*, which only a backup has. A leftover counts as a
+  loss unless it was removed on purpose, by a deletion, a truncation or retention.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from msgspec import structs
+
+from cursus.console.suggestions import suggest_name
+from cursus.evidence.fs.identity import is_inside
+from cursus.formats.recovery import salvage_report
+from cursus.formats.recovery.salvage_report import (
+    Report,
+    Salvaged,
+)
+from inspect_db import sources
+from inspect_db.check.judgement import open_and_check
+from inspect_db.check.renames import with_renames_reverted
+from inspect_db.failure import Failure
+from inspect_db.salvage import policies
+from inspect_db.salvage.backups.copies import open_backups, reject_interrupted_replace
+from inspect_db.salvage.directory import DirectorySalvage
+from inspect_db.salvage.leftover_search import list_leftovers
+from inspect_db.salvage.output import abandon, create_directory, finish
+from inspect_db.salvage.report import build_report
+from inspect_db.salvage.workers import Progress
+
+
+def salvage(
+    log_dir: str, output: str, topic: str | None = None, *, fill_from: Sequence[str] = ()
+) -> list[Salvaged]:
+    """Save the records of ``topic``, or of all application topics. Raises :class:`Failure`.
+
+    ``output`` is the path of a new or empty directory outside the log directory. ``fill_from`` are
+    the paths of backups from which lost records are taken.
+    """
+    return list(salvage_with_report(log_dir, output, topic, fill_from=fill_from).partitions)
+
+
+def salvage_with_report(
+    log_dir: str | sources.Source,
+    output: str,
+    topic: str | None = None,
+    *,
+    fill_from: Sequence[str] = (),
+    progress: Progress | None = None,
+    settings: Mapping[str, Any] | None = None,
+) -> Report:
+    """Like :func:`salvage`, but return the whole content of ``salvage.json``.
+
+    ``settings`` are from the broker's configuration file, and tell what retention has removed.
+    """
+    with salvage_and_keep_open(
+        log_dir, output, topic, fill_from=fill_from, progress=progress, settings=settings
+    ) as (report, _):
+        return report
+
+
+@contextmanager
+def salvage_and_keep_open(
+    log_dir: str | sources.Source,
+    output: str,
+    topic: str | None = None,
+    *,
+    fill_from: Sequence[str] = (),
+    progress: Progress | None = None,
+    settings: Mapping[str, Any] | None = None,
+) -> Iterator[tuple[Report, DirectorySalvage]]:
+    """Write a salvage, and let the caller examine the directory without checking it again."""
+    with (
+        sources.open_source(log_dir) as source,
+        open_and_check(source.require_files()) as checked,
+        with_renames_reverted(*checked) as (evidence, plan, renames),
+        open_backups(fill_from, evidence, plan) as backups,
+    ):
+        reject_interrupted_replace(source.name, plan)
+        directory = DirectorySalvage(evidence, plan, backups, topic, settings).check_journal()
+        if not directory.partitions_to_save:
+            name = log_dir if isinstance(log_dir, str) else source.name
+            raise Failure(_explain_empty_salvage(directory, name, topic))
+        for backup in backups:
+            if is_inside(output, backup.name):
+                raise Failure(f"{output} is inside a backup, and nothing may be written there")
+        target = create_directory(output, source.enclosing_log_dir or source.name)
+        try:
+            report = build_report(
+                directory, directory.save_all(target, progress or (lambda *_: None))
+            )
+            directory.save_incomplete_transactions(target, report.incomplete_transactions)
+            policies_by_source = policies.collect_by_source(
+                evidence, plan, directory.backup_comparisons
+            )
+            report = policies.add_access_risks(report, policies_by_source)
+        except BaseException:
+            abandon(target)
+            raise
+        notes = [f"{item.current_path} was read as {item.original}" for item in renames]
+        notes += report.notes
+        if source.is_uncompressed_tar:
+            notes.append(sources.PLAIN_TAR)
+        report = structs.replace(report, notes=tuple(notes))
+        finish(target, salvage_report.encode(report))
+        yield report, directory
+
+
+def _explain_empty_salvage(directory: DirectorySalvage, log_dir: str, topic: str | None) -> str:
+    message = f"found no records of {topic or 'any application topic'} in {log_dir}"
+    if cause := directory.plan.first_cause:
+        message += f"; {cause.path}: {cause.message}"
+    if only_in_backups := list_leftovers(directory, after_filling=True):
+        message += (
+            f"; but {only_in_backups[0]}. `inspect-db verdict` with the same --fill-from prints "
+            "the command that gets it"
+        )
+    return message + suggest_name(topic or "", {name for name, _ in directory.plan.partitions})

@@ -21,7 +21,7 @@ Evidence                                               Outcome               Cer
 Records without a marker (``outcomes``)
   another partition or the journal proves the commit   delivered             see below
   nothing proves it, or something shows an abort       not delivered         possible
-A part that only the journal has (``witness``)
+A part that only the journal has (``witness``, ``credibility``)
   the journal shares no record with the logs           ignored               unknown
   the journal has continued differently                ignored               unknown
   the part is from an earlier life of the topic        ignored

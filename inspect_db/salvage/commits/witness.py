@@ -1,204 +1,68 @@
-"""Decide how far the journal can be believed about the parts that a log lacks.
+"""Apply the rules of ``credibility`` to the parts that logs lack, and to the journal as a whole.
 
-A frame has a transactional ID, an epoch and the name of a topic, and all three can be used again.
-So a part is *proven* only if these questions have a positive answer:
-
-1. Does the journal have a common history with the logs? If not, it gives no part at all,
-   unless those logs are wholly gone, so that its copies are the only ones.
-2. Is this commit in that history? A journal can also continue with commits that were abandoned,
-   when the directory went back to a backup.
-3. Is it from the present life of the topic?
-4. Is retention ruled out?
-
-A part that fails one of the last three is kept as a doubtful one, unless the files explain it.
+If the journal has no common history with the logs, it gives no part at all, unless those logs are
+wholly gone, so that its copies are the only ones. ``journal_facts`` reads the clues from the files.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from functools import cached_property
-from typing import Final, NamedTuple
+from collections.abc import Sequence
 
-import numpy as np
-
-from cursus.formats.metadata.checkpoints import ProducerEntry
-from cursus.formats.record import Record
-from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
-from cursus.formats.segment.control_record import marker_producer_id
-from cursus.formats.segment.text_column import Int64s
-from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.checks.topic_lives import Name, TopicLives
-from cursus.replay.checks.transactions import NEVER
-from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
-from cursus.replay.rows.completed_transactions import EPOCH_BITS
-from inspect_db.salvage.backups.shared_records import Side, get_content, read_chunks
-from inspect_db.salvage.commits.lost_ranges import OPEN_END, LostRanges
-from inspect_db.salvage.commits.missing_parts import MissingPart, find_missing_parts
-from inspect_db.salvage.commits.room import Room
-from inspect_db.salvage.commits.runs import EPOCH_LIMIT, is_among
+from inspect_db.salvage.commits.credibility import weigh_clues
+from inspect_db.salvage.commits.journal_facts import JournalFacts
+from inspect_db.salvage.commits.lost_ranges import LostRanges
+from inspect_db.salvage.commits.missing_parts import MissingPart
 from inspect_db.salvage.commits.survey import Survey
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import Commit, Journal
-
-#: The number of lost records that are searched among the restored ones of a log.
-_SAMPLE: Final = 16
-
-
-class _Life(NamedTuple):
-    """The commits of a topic's present life."""
-
-    #: Those that the topic's own files prove.
-    by_files: set[Name]
-    #: These, and those that follow if the journal's last frame is the last that was written. An
-    #: older journal can look the same.
-    by_journal: set[Name]
-    was_truncated: bool
-
-
-class _Clues(NamedTuple):
-    """What the files show about one missing part."""
-
-    #: Does any log or checkpoint have something of its commit?
-    has_trace: bool
-    fits_a_gap: bool
-    #: Did its commit also write to a partition of this topic that has lost nothing?
-    has_intact_sibling: bool
-    may_have_expired: bool
-    is_in_life_by_files: bool
-    is_in_life_by_journal: bool
-    life: _Life
 
 
 class JournalWitness:
     """The journal of a surveyed directory. ``is_older`` means that a finding says so."""
 
     def __init__(self, plan: Plan, journal: Journal, survey: Survey, *, is_older: bool) -> None:
-        self._plan, self._journal, self._survey = plan, journal, survey
-        self._is_older = is_older
-        self._lives: dict[str, _Life] = {}
+        self._survey = survey
+        self._facts = JournalFacts(plan, journal, survey, is_older=is_older)
 
     def list_missing_parts(self, log: Log, lost: LostRanges) -> list[MissingPart]:
         """Return the proven and the doubtful parts that a log lacks."""
-        if self._is_all_that_is_left:
-            return self._find_parts(log, lost)
-        if not self.has_common_history:
+        if self._facts.is_all_that_is_left:
+            return self._facts.find_parts(log, lost)
+        if not self._facts.has_common_history:
             return []
         return [
-            part._replace(is_proven=self._is_proven(part, clues))
-            for part, clues in self._collect_clues(log, lost)
-            if not self._is_from_earlier_life(clues) and not self._was_abandoned(clues)
+            part._replace(is_proven=credibility == "proven")
+            for part, clues in self._facts.collect_clues(log, lost)
+            if (credibility := weigh_clues(clues)) in {"proven", "doubtful"}
         ]
 
     def explain_rejection(self, faulty_logs: Sequence[Log]) -> str | None:
         """Say why nothing in the journal may be used, not even its states and consumer offsets."""
         if self._survey.comparison.is_foreign:
             return "it is from another history: its records differ from those in the logs"
-        if self._is_all_that_is_left or self._survey.comparison.is_contradicted:
+        if self._facts.is_all_that_is_left or self._survey.comparison.is_contradicted:
             return None
         unexplained = [
             (log, part, clues)
             for log in faulty_logs
-            for part, clues in self._collect_clues(log, LostRanges(log))
-            if not (clues.may_have_expired or self._is_from_earlier_life(clues))
+            for part, clues in self._facts.collect_clues(log, LostRanges(log))
+            if not clues.may_have_expired and weigh_clues(clues) != "earlier_life"
         ]
-        if unexplained and not self.has_common_history:
+        if unexplained and not self._facts.has_common_history:
             return "it may be from another history: the logs have none of its records"
-        if any(it.is_in_life_by_files and self._was_abandoned(it) for _, _, it in unexplained):
+        if any(
+            it.is_in_life_by_files and weigh_clues(it) == "abandoned" for _, _, it in unexplained
+        ):
             return "it is from another history: it continues with other commits than the logs"
         traceless = [
             (log, part)
             for log, part, clues in unexplained
             if clues.is_in_life_by_journal and not clues.has_trace
         ]
-        if self._has_recovered_commit(traceless):
+        if self._facts.has_recovered_commit(traceless):
             return "it is from before a recovery, which has already restored its records"
         return None
-
-    def _find_parts(self, log: Log, lost: LostRanges) -> list[MissingPart]:
-        parts = find_missing_parts(log.key, self._survey.runs[log.key], self._survey.commits, lost)
-        # A running broker has finished more commits since its logs were read.
-        return [it for it in parts if it.stop != OPEN_END] if self._plan.in_use else parts
-
-    def _collect_clues(self, log: Log, lost: LostRanges) -> Iterator[tuple[MissingPart, _Clues]]:
-        if not (parts := self._find_parts(log, lost)):
-            return
-        shown = LostRanges(log)  # a lost end that only the journal suggests cannot confirm it
-        rooms = {it: Room(log, it) for it in shown.ranges}
-        surviving = self._survey.find_runs([part.transaction for part in parts])
-        with_runs = {run.transaction for _, run in surviving}
-        life = self._find_life(log.key[0])
-        for part in parts:
-            name = part.commit.state.id, part.commit.state.epoch
-            ranges = shown.select(part.start, part.stop)
-            is_located = part.locate(shown, is_serial=self._survey.is_serial) is not None
-            clues = _Clues(
-                has_trace=part.transaction in with_runs or self._is_checkpointed(part.commit),
-                fits_a_gap=any(rooms[it].can_hold(part.records) for it in ranges),
-                has_intact_sibling=any(
-                    key[0] == log.key[0] and key != log.key and self._has_lost_nothing(key)
-                    for key in part.commit.records
-                ),
-                may_have_expired=part.start < shown.expired_below and not is_located,
-                is_in_life_by_files=name in life.by_files,
-                is_in_life_by_journal=name in life.by_journal,
-                life=life,
-            )
-            yield part, clues
-
-    def _is_proven(self, part: MissingPart, clues: _Clues) -> bool:
-        continues_logs = not self._is_behind and (
-            clues.fits_a_gap or self._knows_last_commit_of_id(part)
-        )
-        precedes_branch = part.commit.finished_at < self._earliest_branch
-        is_in_history = clues.has_trace or precedes_branch or continues_logs
-        # A journal from before a truncation looks like the latest one, until an ID is used again.
-        is_in_life = clues.is_in_life_by_files or (
-            clues.is_in_life_by_journal and not clues.life.was_truncated
-        )
-        return is_in_history and is_in_life and not clues.may_have_expired
-
-    def _is_from_earlier_life(self, clues: _Clues) -> bool:
-        """Without a proof of its life, a part counts only if damage can have taken that proof."""
-        has_had_no_commit_since_truncation = clues.life.was_truncated and not clues.life.by_files
-        return not clues.is_in_life_by_journal and (
-            not clues.fits_a_gap or clues.has_intact_sibling or has_had_no_commit_since_truncation
-        )
-
-    def _has_lost_nothing(self, key: PartitionKey) -> bool:
-        if (partition := self._plan.partitions.get(key)) is None:
-            return False
-        log = partition.log
-        ends_at_checkpoint = (partition.hwm.written or 0) == log.log_end
-        return (
-            bool(log.segments)
-            and log.has_full_history
-            and ends_at_checkpoint
-            and not select_faults(log.findings)
-        )
-
-    def _was_abandoned(self, clues: _Clues) -> bool:
-        """Have the logs continued without this commit, and the journal without theirs?"""
-        return not (clues.has_trace or clues.fits_a_gap) and self._is_behind
-
-    # -- the history -----------------------------------------------------------------------
-
-    @cached_property
-    def has_common_history(self) -> bool:
-        """Do the logs or their checkpoints have a commit of the journal, and contradict none?"""
-        comparison = self._survey.comparison
-        return not comparison.is_contradicted and (
-            comparison.has_equal_record
-            or any(map(self._is_checkpointed, self._survey.commits.values()))
-        )
-
-    @cached_property
-    def _is_all_that_is_left(self) -> bool:
-        """Have all logs of the journal's commits lost everything that could prove or refute it?"""
-        keys = {key for commit in self._survey.commits.values() for key in commit.records}
-        logs = (self._plan.partitions[key].log for key in keys & self._plan.partitions.keys())
-        is_empty = not any(scan.segment.size for log in logs for scan in log.segments)
-        return is_empty and not self.has_common_history
 
     @property
     def known_commits(self) -> dict[int, Commit]:
@@ -206,139 +70,4 @@ class JournalWitness:
         survey = self._survey
         # The intact logs are not compared if the journal agrees with the damaged ones.
         is_unchallenged = not (survey.is_fully_compared or survey.comparison.is_contradicted)
-        return survey.commits if self.has_common_history or is_unchallenged else {}
-
-    def _is_checkpointed(self, commit: Commit) -> bool:
-        """Does a producer checkpoint end with the last record and the marker of this commit?"""
-        state = commit.state
-        for key, records in commit.records.items():
-            producers = self._get_checkpoint(key)
-            last, marker = (
-                producers.get(state.producer),
-                producers.get(marker_producer_id(state.id)),
-            )
-            expected = (state.epoch, max(records), state.epoch)
-            if last and marker and (last.epoch, last.sequence, marker.epoch) == expected:
-                return True
-        return False
-
-    def _get_checkpoint(self, key: PartitionKey) -> dict[str, ProducerEntry]:
-        partition = self._plan.partitions.get(key)
-        checkpoint = partition.producers.checkpoint if partition else None
-        return checkpoint.producers if checkpoint else {}
-
-    @cached_property
-    def _shared_commits(self) -> list[Commit]:
-        """The journal's commits of which the logs have a part."""
-        commits = self._survey.commits
-        runs = self._survey.find_runs(list(commits))
-        return [commits[number] for number in {run.transaction for _, run in runs}]
-
-    def _has_recovered_commit(self, traceless: Sequence[tuple[Log, MissingPart]]) -> bool:
-        """Does a log have one of these parts as the plain records that a recovery writes?
-
-        If a broker has run on a journal from before that recovery, the journal shares its later
-        commits with the logs. So only the ones before the first shared commit can show its origin.
-        """
-        first_shared_at = min((it.decided_at for it in self._shared_commits), default=NEVER)
-        early: dict[Log, list[Record]] = {}
-        for log, part in traceless:
-            if part.commit.finished_at < first_shared_at:
-                early.setdefault(log, []).extend(part.application_records)
-        return any(_has_restored_copy(log, records[:_SAMPLE]) for log, records in early.items())
-
-    @cached_property
-    def _earliest_branch(self) -> int:
-        """The time from which the journal's commits may be those of an abandoned branch."""
-        shared, frames = self._shared_commits, self._plan.journal.frames
-        decisions = {(it.transactional_id, it.epoch) for it in frames if it.state == "committing"}
-        # Compaction removes such frames. While one is there, so are all later commits, and the logs
-        # of another branch would have contradicted them.
-        if not self._is_behind and any((it.state.id, it.state.epoch) in decisions for it in shared):
-            return NEVER
-        return max((commit.decided_at for commit in shared), default=0)
-
-    def _knows_last_commit_of_id(self, part: MissingPart) -> bool:
-        """If not, that commit may be one that the journal's own history has never had."""
-        last_in_logs = int(self._last_numbers[part.transaction >> EPOCH_BITS])
-        return last_in_logs < 0 or last_in_logs in self._survey.commits
-
-    @cached_property
-    def _last_numbers(self) -> Int64s:
-        """The last transaction of each ID in all logs, or -1."""
-        last = np.full(len(self._survey.numbers.ids), -1, np.int64)
-        for runs in self._survey.runs.values():
-            np.maximum.at(last, runs["transaction"] >> EPOCH_BITS, runs["transaction"])
-        return last
-
-    @cached_property
-    def _is_behind(self) -> bool:
-        """Do the logs have commits that were written after the journal's last frame?
-
-        No finding shows this if each ID is used once. But IDs expire in the order of their use, so
-        a journal that has one commit also knows the IDs of all later ones.
-        """
-        survey = self._survey
-        commits = np.array(sorted(survey.commits), np.int64)
-        is_known_id = np.array(
-            [
-                it.decode("utf-8", "surrogateescape") in self._journal.latest
-                for it in survey.numbers.ids
-            ]
-        )
-        for runs in survey.runs.values():
-            is_after_a_commit = np.logical_or.accumulate(is_among(runs["transaction"], commits))
-            if not is_known_id[runs["transaction"][is_after_a_commit] >> EPOCH_BITS].all():
-                return True
-        return self._is_older
-
-    # -- the lives of topics ---------------------------------------------------------------
-
-    def _find_life(self, topic: str) -> _Life:
-        if topic not in self._lives:
-            storage = self._plan.topics.topics.get(topic)
-            definition = storage.definition if storage else None
-            epochs = (definition and definition.lifecycle_epoch, storage and storage.marker_epoch)
-            was_truncated = any(epoch and epoch > 1 for epoch in epochs)
-            first_epochs = self._find_first_epochs(topic)
-            by_files, by_journal = (
-                self._topic_lives.select_present(
-                    topic, first_epochs, was_truncated=was_truncated, is_latest=is_latest
-                )
-                for is_latest in (False, not self._is_behind)
-            )
-            self._lives[topic] = _Life(by_files, by_journal, was_truncated)
-        return self._lives[topic]
-
-    @cached_property
-    def _topic_lives(self) -> TopicLives:
-        states = (*self._journal.read_superseded_states(), *self._journal.latest.values())
-        return TopicLives(self._plan.journal, states)
-
-    def _find_first_epochs(self, topic: str) -> dict[str, int]:
-        """Return the lowest epoch of the journal's IDs in the logs and checkpoints of a topic."""
-        survey = self._survey
-        first = np.full(len(survey.numbers.ids), EPOCH_LIMIT, np.int64)
-        keys = [key for key in survey.runs if key[0] == topic]
-        for numbers in (survey.runs[key]["transaction"] for key in keys):
-            np.minimum.at(first, numbers >> EPOCH_BITS, numbers % EPOCH_LIMIT)
-        checkpoints = list(map(self._get_checkpoint, keys))
-        epochs = {}
-        for number, commit in survey.commits.items():
-            name = commit.state.id
-            markers = (it.get(marker_producer_id(name)) for it in checkpoints)
-            epochs[name] = min(
-                [int(first[number >> EPOCH_BITS]), *(it.epoch for it in markers if it)]
-            )
-        return epochs
-
-
-def _has_restored_copy(log: Log, records: Sequence[Record]) -> bool:
-    """Has a recovery written any of these records to the log?"""
-    partition = log.plan.partitions.get(log.key)
-    if not (records and partition and RESTORE_PRODUCER in partition.producers.effective):
-        return False
-    side, contents = Side(log.evidence, partition), set(map(get_content, records))
-    chunks = read_chunks(side, side.list_segments().values())
-    found = (record for chunk in chunks for record in chunk.select_by_content(contents))
-    return any(record.producer_id == RESTORE_PRODUCER.encode() for record in found)
+        return survey.commits if self._facts.has_common_history or is_unchallenged else {}

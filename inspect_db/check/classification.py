@@ -13,7 +13,8 @@ of the storage (a topic, a partition, the manifest or the journal) that may be a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from cursus import layout
@@ -270,3 +271,19 @@ def find_stale_topics(by_kind: FindingsByKind, plan: Plan) -> set[str]:
         if item.code not in OLDER_PART and item.code != "undeclared_persisted_topic"
     )
     return collect_names(collect_suspects(findings, plan))
+
+
+def drop_findings_about(plan: Plan, folders: Collection[str]) -> Plan:
+    """Remove the findings about stray copies of topics, which would hide those of live logs.
+
+    The records of such a copy have findings, although nothing has happened to it.
+    """
+    if not folders:
+        return plan
+    findings = (
+        item
+        for item in plan.findings
+        if item.effect == "unknown"
+        or collect_names(find_involved_parts([item], plan)).isdisjoint(folders)
+    )
+    return replace(plan, findings=tuple(findings))

@@ -95,7 +95,7 @@ def list_notes_from_report(
     if report.losses or any(it.gaps or it.markers or it.undecided for it in report.partitions):
         yield REBUILD_PROJECTIONS
     losses = {
-        key: count_loss(salvage, key, commits={}, stale=False)
+        key: count_loss(salvage, key, commits={}, stale=key[0] in salvage.staleness.topics)
         for key in ((item.topic, item.partition) for item in report.losses)
         if _has_aggregates(salvage, key) or _is_compacted(salvage, key)
     }

@@ -5,18 +5,13 @@ readable records. So :class:`Damage` first narrows down the partitions. It start
 ``plan.findings``, the observations of the broker's startup check. Those that show a problem are
 *faults*, and the topics, partitions or files that may have caused one are its *suspects*.
 
-An intact log can have lost records too. If a group has committed offset 100 in a log that ends
-cleanly at 60, the log is probably *stale*: older than the other files. If one topic is stale,
-somebody has probably restored it from a backup, so all its partitions are affected. If several are,
-or the files were copied from a running broker, any log may be stale without a sign.
-
 An *orphan* is a topic directory that the manifest does not declare. Its records are not counted
 here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Final
 
@@ -33,42 +28,23 @@ from cursus.replay.suspects import (
     have_common_part,
 )
 from inspect_db.check import classification
-from inspect_db.incident import (
-    causes,
-    journal_commits,
-)
 from inspect_db.incident.losses import Loss, count_loss
-from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage import DirectorySalvage, commit_counts
 from inspect_db.salvage.orphans import Orphan
 
 OFFSET_OUT_OF_RANGE: Final = "committed_offset_out_of_range"
-#: Findings that suggest files of different ages, if a broker was running. A log may have been
-#: copied before its checkpoint. And without the journal, an interrupted commit stays in only some
-#: of its logs.
-_SIGNS_OF_A_LIVE_COPY: Final = frozenset(
-    {*classification.AHEAD_OF_LOG_CODES, "journal_missing_with_markers"}
-)
 
 
 class Damage:
     """The faults and losses of one directory.
 
-    ``has_mixed_ages`` means that its files come from different points in time. ``short_logs`` are
-    intact, but end too early. ``topic_copies`` are the orphans that are copies of another topic.
+    ``topic_copies`` are the orphans that are copies of another topic.
     """
 
-    def __init__(
-        self,
-        salvage: DirectorySalvage,
-        *,
-        has_mixed_ages: bool,
-        short_logs: Collection[PartitionKey],
-        topic_copies: Sequence[Orphan],
-    ) -> None:
+    def __init__(self, salvage: DirectorySalvage, topic_copies: Sequence[Orphan]) -> None:
         self.salvage = salvage
-        self._short_logs = short_logs
         self.topic_copies = {item.folder: item for item in topic_copies}
-        self.plan = plan = causes.drop_findings_about(salvage.plan, self.topic_copies)
+        self.plan = plan = classification.drop_findings_about(salvage.plan, self.topic_copies)
         self.orphan_topics = [
             name for name in plan.topics.undeclared if name not in self.topic_copies
         ]
@@ -78,11 +54,6 @@ class Damage:
         # An unsynced tail had no acknowledged commit.
         suspects = self.name_suspects(it for it in self.faults if not is_unsynced_tail(it))
         self.is_offsets_topic_suspect = layout.INTERNAL_TOPIC in suspects
-        self._codes = {item.code for item in plan.findings}
-        may_be_live_copy = bool(self._codes & _SIGNS_OF_A_LIVE_COPY) and classification.was_running(
-            plan
-        )
-        self.has_mixed_ages = has_mixed_ages or may_be_live_copy
         #: The empty logs of partitions that a crashed broker had created, but not yet declared.
         self.undeclared_logs = [
             item.path
@@ -122,40 +93,9 @@ class Damage:
         return faults
 
     @cached_property
-    def may_any_log_be_stale(self) -> bool:
-        """Can even a log without a finding be stale? Then no loss has an upper bound."""
-        if not (self.has_mixed_ages or self._short_logs):
-            return False
-        # An old journal would not mention the records that a log has lost.
-        is_journal_stale = "transactional_id_epoch_behind_log" in self._codes
-        if is_journal_stale or classification.was_running(self.plan):
-            return True
-        stale_topics = set(self._stale_topics)
-        # ``__consumer_offsets`` can be a second stale topic. But if it is from before a truncation,
-        # that alone makes the truncated topic look too short, so the two count as one.
-        declared = self.plan.manifest.by_name
-        truncated = {name for name, topic in declared.items() if topic.lifecycle_epoch > 1}
-        suspects = self.name_suspects(self.findings_by_kind.get("different_times", ()))
-        if stale_topics - truncated and layout.INTERNAL_TOPIC in suspects:
-            stale_topics.add(layout.INTERNAL_TOPIC)
-        # If several topics are stale, the cause was not the restore of a single one.
-        return len(stale_topics) > 1
-
-    @cached_property
-    def possibly_stale_topics(self) -> set[str]:
-        """The topics in which any partition may have lost its end without a sign."""
-        topics = {
-            *self._stale_topics,
-            *self._find_topics_without_last_partitions(),
-            *self._find_topics_without_epoch_marker(),
-        }
-        saved = {topic for topic, _ in self.salvage.partitions_to_save}
-        return {topic for topic in topics & saved if not self.is_orphan(topic)}
-
-    @cached_property
     def losses(self) -> dict[PartitionKey, Loss]:
         """The loss of each partition that a fault may affect."""
-        stale_topics = self.possibly_stale_topics
+        stale_topics = self.salvage.staleness.topics
         scrub = self.salvage.scrub  # compares each record with the backups
         # A ``StoragePart`` is a whole topic, or one of its partitions.
         affected = find_involved_parts(self.faults, self.plan) | set(map(StoragePart, stale_topics))
@@ -174,29 +114,8 @@ class Damage:
         return losses
 
     @cached_property
-    def _journal_commits(self) -> journal_commits.Commits:
-        return journal_commits.count_committed_records(self.salvage.journal)
-
-    @cached_property
-    def _stale_topics(self) -> set[str]:
-        """The topics that are older than other files."""
-        by_findings = classification.find_stale_topics(self.findings_by_kind, self.plan)
-        return by_findings | {topic for topic, _ in self._short_logs}
-
-    def _find_topics_without_last_partitions(self) -> Iterator[str]:
-        """Yield the topics that may be stale, from before their last partitions were added."""
-        declared = self.plan.manifest.by_name
-        findings = (it for it in self.faults if it.code == "declared_topic_partition_missing")
-        for topic in self.name_suspects(findings) & declared.keys():
-            present = {it.partition for it in self.salvage.evidence.children(topic)} - {None}
-            count = len(present)
-            if 0 < count < declared[topic].partitions and present == set(range(count)):
-                yield topic
-
-    def _find_topics_without_epoch_marker(self) -> Iterator[str]:
-        """Yield the topics that may be stale: they lack the marker file of the last truncation."""
-        topics = self.plan.topics.topics.values()
-        return (it.name for it in topics if it.directory and it.state == "reset_pending")
+    def _journal_commits(self) -> commit_counts.Commits:
+        return commit_counts.count_committed_records(self.salvage.journal)
 
     def _find_unchecked_partitions(self) -> Iterator[StoragePart]:
         """Yield the logs that are absent or begin above offset 0, if the manifest is unreadable.

@@ -47,7 +47,7 @@ class GroupOffsets:
         return [
             self._fallback_positions.get(group.group)
             or GroupPosition.from_saved(
-                group, exact=not (group.inexact_reason or self._damage.has_mixed_ages)
+                group, exact=not (group.inexact_reason or self._salvage.staleness.has_mixed_ages)
             )
             for group in self._salvage.consumers.positions.groups
         ]
@@ -91,7 +91,7 @@ class GroupOffsets:
         positions = {}
         for group in definitions.list_replayed_groups(self._plan):
             is_confirmed = exact_offsets.get(group.group) == group.offsets_by_partition()
-            is_exact = is_confirmed and not self._damage.has_mixed_ages
+            is_exact = is_confirmed and not self._salvage.staleness.has_mixed_ages
             positions[group.group] = GroupPosition.from_saved(group, exact=is_exact)
         return positions
 

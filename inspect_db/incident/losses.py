@@ -29,9 +29,8 @@ from cursus.formats.recovery.salvage_report import FilledRange, Salvaged
 from cursus.formats.segment import control_record
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import never_loses_log_start
-from cursus.replay.plan import Partition
-from inspect_db.incident.journal_commits import Commits
 from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.commit_counts import Commits, count_unwritten
 from inspect_db.salvage.frames import LENGTH_BYTES
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.log_end import explain_unproven_end, find_own_end
@@ -394,21 +393,3 @@ def _count_beyond_end(log: Log, loss: Loss, salvaged: Salvaged) -> Count:
     )
     # Damage before the last record does not explain why the log ends too early.
     return UNKNOWN if is_checkpoint_ahead or loss.end > find_own_end(log) else Count()
-
-
-def count_unwritten(partition: Partition, commits: Commits) -> int:
-    """Count the records of commits that the journal has, but that are too new for this log.
-
-    These are the commits that follow the log's last commit of the same transactional ID.
-    """
-    if partition.log.damaged or not partition.log.has_full_history:
-        return 0
-    last_epochs = {
-        os.fsdecode(name): it for name, it in partition.transactions.highest_epochs().items()
-    }
-    partition_commits = commits.get((partition.log.topic, partition.log.partition), {})
-    return sum(
-        count
-        for (name, epoch), count in partition_commits.items()
-        if epoch > last_epochs.get(name, epoch)
-    )

@@ -11,8 +11,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
-from msgspec import structs
-
 from cursus import restore
 from cursus.console.terminal import format_quantity, format_range
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
@@ -20,23 +18,13 @@ from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK
 from cursus.formats.recovery.salvage_report import Difference, Report, Salvaged, SavedGroup
 from cursus.replay.finding_limits import format_names
 from inspect_db.check.scrub_result import describe_choice
-from inspect_db.incident.assess import explain_stale_logs
 from inspect_db.recovery.result import Missing, RecoveredTopic
-from inspect_db.salvage import DirectorySalvage
 from inspect_db.salvage.problems import list_loss_signs
 
 _UNVERIFIED_GROUPS: Final = (
     "The list of consumer groups could not be verified. A group that is not in the report will "
     "read from the beginning"
 )
-
-
-def add_doubt_of_verdict(report: Report, directory: DirectorySalvage) -> Report:
-    """Add the problem that logs may be older copies, which no single partition shows."""
-    if (doubt := explain_stale_logs(directory)) is None:
-        return report
-    partitions = (structs.replace(it, problems=(*it.problems, doubt)) for it in report.partitions)
-    return structs.replace(report, complete=False, partitions=tuple(partitions))
 
 
 def list_missing(

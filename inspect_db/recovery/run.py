@@ -46,7 +46,7 @@ from inspect_db.check.steps import PlannedStep, add_notes, to_rows
 from inspect_db.failure import Failure
 from inspect_db.incident import applications
 from inspect_db.recovery import finalise, result
-from inspect_db.recovery.missing import add_doubt_of_verdict, list_missing
+from inspect_db.recovery.missing import list_missing
 from inspect_db.recovery.private_broker import PrivateBroker
 from inspect_db.recovery.request import RecoveryRequest, estimate_size, require_outside
 from inspect_db.recovery.restore_step import restore_salvage, to_expected_topics
@@ -202,7 +202,6 @@ def _salvage(
         is_manifest_outdated = classification.is_manifest_outdated(
             classification.classify_findings(directory.plan)
         )
-        salvage_report = add_doubt_of_verdict(salvage_report, directory)
     return salvage_report, application_notes, is_manifest_outdated
 
 

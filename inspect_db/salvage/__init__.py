@@ -8,8 +8,8 @@ the directory shows a loss. Nothing is written to the log directory.
 Start with ``run``, and then ``directory``. For each partition, ``log`` finds the records and gaps,
 ``backfill`` fills gaps from backups, ``overtaken`` takes back what conflicts with newer records,
 ``backups.scrub`` compares the records with the backups, and ``partition`` writes the lines.
-``log_end`` decides whether more may be lost than the gaps show, and ``groups`` which consumer
-offsets are provably exact. ``report`` sums it up.
+``log_end`` and ``staleness`` decide whether more may be lost than the gaps show, and ``groups``
+which consumer offsets are provably exact. ``report`` sums it up.
 
 Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, section 13.
 """

@@ -19,7 +19,6 @@ from cursus.formats.recovery.salvage_report import (
 )
 from cursus.formats.topic_pattern import is_subscribed_to
 from cursus.replay.finding_limits import format_names
-from inspect_db.check.classification import classify_findings, find_stale_topics
 from inspect_db.check.scrub_result import describe_choice
 from inspect_db.salvage import definitions, later_release
 from inspect_db.salvage.backups.leftovers import Leftover
@@ -27,6 +26,7 @@ from inspect_db.salvage.backups.superseded import describe_superseded
 from inspect_db.salvage.directory import NO_MANIFEST, NOT_SERVED, DirectorySalvage
 from inspect_db.salvage.leftover_search import list_leftovers
 from inspect_db.salvage.log_end import has_lost_end
+from inspect_db.salvage.staleness import Staleness
 
 #: Maximum number of leftovers of backups that each partition lists as problems.
 _MAX_LEFTOVERS: Final = 5
@@ -55,6 +55,7 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
     only_in_backups = list_leftovers(directory, after_filling=True, read_logs=False)
     notes += [str(item) for item in only_in_backups if item.was_removed_on_purpose]
     partitions = _add_leftover_problems(partitions, only_in_backups)
+    partitions = [_add_staleness(item, directory.staleness) for item in partitions]
     commit_differences = tuple(
         it for it in directory.scrub.differences if it.topic == layout.INTERNAL_TOPIC
     )
@@ -126,8 +127,7 @@ def _list_incomplete_transactions(
     """List those of the saved partitions. A loss without a place may have hit any other."""
     saved = {(it.topic, it.partition): it for it in partitions}
     with_loss = {key: it for key, it in saved.items() if it.shows_loss(directory.harmless_problems)}
-    stale_topics = find_stale_topics(classify_findings(directory.plan), directory.plan)
-    short_logs = {key for key in saved if key[0] in stale_topics}
+    short_logs = {key for key in saved if key[0] in directory.staleness.topics}
     # As in the verdict, a restored end is proven only if its partition has no sign of a loss.
     short_logs.update(
         key for key, it in with_loss.items() if it.filled and has_lost_end(directory.read_log(key))
@@ -143,7 +143,7 @@ def _list_incomplete_transactions(
         {*with_loss, *short_logs},
         damaged=damaged,
         short_logs=short_logs,
-        may_lack_others=not damaged.issuperset(with_loss),
+        may_lack_others=directory.staleness.affects_any_log or not damaged.issuperset(with_loss),
     )
 
 
@@ -187,6 +187,11 @@ def _list_notes(
     notes += later_release.describe_reservations(plan)
     notes += directory.warn_of_backup_settings()
     return notes
+
+
+def _add_staleness(item: Salvaged, staleness: Staleness) -> Salvaged:
+    doubt = staleness.explain_doubt(item.topic)
+    return structs.replace(item, problems=(*item.problems, doubt)) if doubt else item
 
 
 def _add_leftover_problems(

@@ -20,8 +20,7 @@ from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
 from inspect_db.cli.program import run
-from inspect_db.recovery.missing import add_doubt_of_verdict
-from inspect_db.salvage.run import salvage_and_keep_open, salvage_with_report
+from inspect_db.salvage.run import salvage_with_report
 
 NOTHING, UNKNOWN = None, ("unknown", None)
 
@@ -111,12 +110,29 @@ def test_the_verdict_says_that_a_recovery_will_warn_of_an_unfinished_record(logs
     ]
 
 
-def test_a_recovery_doubts_all_logs_if_the_files_were_copied_from_a_running_broker(logs, history):
+def test_a_salvage_doubts_all_logs_if_the_files_were_copied_from_a_running_broker(logs, history):
     swap(logs, history, layout.INTERNAL_TOPIC)
     (logs / "carts/partition_0.hwm").write_text("9\n")
     assert figures(verdict_document(logs))[None, "possibly_missing"] == UNKNOWN
-    with salvage_and_keep_open(str(logs), "saved") as (report, directory):
-        assert (report.complete, add_doubt_of_verdict(report, directory).complete) == (True, False)
+    report = salvage_with_report(str(logs), "saved", "rides")
+    assert not report.complete
+    assert [item.certainty for item in report.incomplete_transactions] == ["unknown"]
+
+
+@pytest.mark.parametrize(("topics", "code"), [(["rides"], 0), (["rides", "carts"], 3)])
+def test_a_topic_without_signs_is_doubted_if_several_others_are_older_copies(logs, topics, code):
+    backup = copy(logs, Path("monday"))
+    publish(logs, 3)
+    with BlockingRuntime.start(str(logs)) as runtime:
+        event = Record(key=b"c", payload=b"e", event_type=b"E", aggregate_version=1)
+        runtime.storage.append_event("carts", 0, event)
+        runtime.storage.register_group("view", "carts", 1)
+        runtime.storage.commit_offsets("view", "carts", {0: 11})
+        runtime.storage.commit_offsets("notify", "rides", {0: 33})
+    for topic in topics:
+        copy(backup / topic, logs / topic)
+    assert ((None, "possibly_missing") in figures(verdict_document(logs))) == bool(code)
+    assert run(["salvage", str(logs), "--topic", "payments", "-o", "saved"]) == code
 
 
 @pytest.mark.slow

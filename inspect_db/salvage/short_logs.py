@@ -20,16 +20,17 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import StoragePart, collect_names, collect_suspects, have_common_part
 from inspect_db.check import classification
-from inspect_db.check.assessment import Incident
-from inspect_db.incident import causes, journal_commits
-from inspect_db.incident.losses import count_unwritten
-from inspect_db.salvage import DirectorySalvage
+from inspect_db.salvage.commit_counts import count_committed_records, count_unwritten
+from inspect_db.salvage.groups import GroupSalvage
+from inspect_db.salvage.transactions import Journal
 
 #: Yields each short log, with the text that says what shows it.
 _Signs = Iterator[tuple[PartitionKey, str]]
 
 
-def find_short_logs(salvage: DirectorySalvage, plan: Plan) -> dict[PartitionKey, str]:
+def find_short_logs(
+    plan: Plan, journal: Journal, consumers: GroupSalvage
+) -> dict[PartitionKey, str]:
     """Map each short log to a text such as ``ends at offset 60, but group …``.
 
     Logs that the startup check already suspects are left out.
@@ -41,18 +42,12 @@ def find_short_logs(salvage: DirectorySalvage, plan: Plan) -> dict[PartitionKey,
     signs = _compare_with_journal_offsets(plan)
     if classification.was_running(plan):
         # Otherwise a lost deletion of the group is the simpler explanation of its offset.
-        signs = chain(_compare_with_groups(salvage), _compare_with_journal_records(salvage), signs)
+        signs = chain(
+            _compare_with_groups(plan, consumers),
+            _compare_with_journal_records(plan, journal),
+            signs,
+        )
     return {key: text for key, text in signs if not have_common_part([StoragePart(*key)], faulty)}
-
-
-def describe_short_logs(plan: Plan, short_logs: Mapping[PartitionKey, str]) -> Iterator[Incident]:
-    """Yield an incident for the first short log, if the files are from a running broker.
-
-    Otherwise a truncation of the topic could be the cause.
-    """
-    if short_logs and plan.release.age == "current" and classification.was_running(plan):
-        (topic, partition), sign = next(iter(short_logs.items()))
-        yield causes.make_incident("different_times", f"{topic}/{partition} {sign}")
 
 
 def _compare_with_journal_offsets(plan: Plan) -> _Signs:
@@ -61,10 +56,10 @@ def _compare_with_journal_offsets(plan: Plan) -> _Signs:
             yield from _compare_offsets(plan, name, commits.offsets)
 
 
-def _compare_with_groups(salvage: DirectorySalvage) -> _Signs:
+def _compare_with_groups(plan: Plan, consumers: GroupSalvage) -> _Signs:
     """Compare the logs with the offsets that are readable after the damage."""
-    for group in (group_epoch.group for group_epoch in salvage.consumers.positions.last_epochs):
-        yield from _compare_offsets(salvage.plan, group.group, group.offsets_by_partition())
+    for group in (group_epoch.group for group_epoch in consumers.positions.last_epochs):
+        yield from _compare_offsets(plan, group.group, group.offsets_by_partition())
 
 
 def _compare_offsets(plan: Plan, group: str, offsets: Mapping[PartitionKey, int]) -> _Signs:
@@ -73,9 +68,9 @@ def _compare_offsets(plan: Plan, group: str, offsets: Mapping[PartitionKey, int]
         yield key, f"{text}. A truncation or deletion of the topic would look the same"
 
 
-def _compare_with_journal_records(salvage: DirectorySalvage) -> _Signs:
+def _compare_with_journal_records(plan: Plan, journal: Journal) -> _Signs:
     """Yield the logs that lack records of any finished transaction in the journal."""
-    commits = journal_commits.count_committed_records(salvage.journal)
-    for key, partition in salvage.plan.partitions.items():
+    commits = count_committed_records(journal)
+    for key, partition in plan.partitions.items():
         if key in commits and (count := count_unwritten(partition, commits)):
             yield key, f"lacks {format_quantity(count, 'record')} of finished commits"

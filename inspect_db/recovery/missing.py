@@ -69,12 +69,16 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
             "have lower offsets"
         )
         yield Missing("lost", count, text, tuple(ranges))
+    if gone := [item for item in partitions if item.lost_log_end]:
+        ends = (f"{_name_partition(it)} had reached old offset {it.lost_log_end}" for it in gone)
+        text = f"The records of {format_quantity(len(gone), 'lost partition')} are missing"
+        yield Missing("lost_logs", len(gone), text, tuple(ends))
     # Besides exact gaps, there can be signs of a loss whose size is unknown.
     # Some problems only say that an old release recorded too little, or that the manifest is lost.
     harmless = {*report.old_format_limits, *report.manifest_notes}
     all_signs = (text for item in partitions for text in list_loss_signs(item, harmless))
     if signs := tuple(dict.fromkeys(all_signs)):
-        text = f"{'More records' if gaps else 'Records'} may be missing"
+        text = f"{'More records' if gaps or gone else 'Records'} may be missing"
         if count := sum(item.possibly_committed for item in partitions):
             text += f", such as {count:,} whose transaction is undecided (saved in undecided/)"
         yield Missing("possibly_lost", count=None, text=text, details=signs)

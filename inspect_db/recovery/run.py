@@ -175,6 +175,7 @@ def _build(
         notes=tuple(dict.fromkeys(notes)),
         steps=to_rows(steps),
         aggregates_go_back=applications.REUSED_VERSIONS in application_notes,
+        caveats=salvage_report.caveats,
         request_digest=digest,
         source_state=source_state,
         backup_settings_notes=salvage_report.backup_settings_notes,
@@ -408,6 +409,7 @@ def _list_notes(salvage_report: Report, restore_plan: restore.Plan) -> Iterator[
     reported = {
         *salvage_report.backup_settings_notes,
         *salvage_report.group_notes,
+        *salvage_report.caveats,
         *restore_plan.missing_data_notes,
     }
     yield from (text for text in reversed(salvage_report.notes) if text not in reported)

@@ -28,10 +28,14 @@ from inspect_db.recovery.result import Missing, RecoveryReport
 _MOST_DETAILS: Final = 3
 #: The kinds of loss that concern records. ``doubtful`` ones may be corrupt, ``left_out`` ones were
 #: saved but not restored, and ``differing`` ones have another version in a backup.
-_RECORD_KINDS: Final = frozenset({"lost", "possibly_lost", "doubtful", "left_out", "differing"})
+_RECORD_KINDS: Final = frozenset(
+    {"lost", "lost_logs", "possibly_lost", "doubtful", "left_out", "differing"}
+)
 #: Groups have lost their exact offsets (``positions``), or whole ``groups`` may be lost.
 _OFFSET_KINDS: Final = frozenset({"positions", "groups"})
 _METADATA_KINDS: Final = _OFFSET_KINDS | {"settings"}
+#: The other kinds are doubts: a group without proven offsets may never have had any.
+_CERTAIN_KINDS: Final = frozenset({"lost", "lost_logs", "doubtful", "left_out", "settings"})
 
 
 class _Layout(NamedTuple):
@@ -62,6 +66,8 @@ def _repeat_result(result: RecoveryReport) -> Iterator[str]:
     totals = (f" {item.text}." for item in result.missing if item.kind in _RECORD_KINDS)
     more_above = result.settings_file or result.warnings or result.backup_settings_notes
     warning = " Read the warnings at the top." if more_above else ""
+    if result.caveats:
+        warning += " Read the note about records from just before a kill."
     yield f"{_choose_headline(result)}.{''.join(totals)}{warning}"
 
 
@@ -87,8 +93,7 @@ def _choose_headline(result: RecoveryReport) -> str:
         return "RECOVERED, BUT RECORDS MAY BE WRONG"
     if all(item.kind in _OFFSET_KINDS for item in result.missing):
         return "RECOVERED, BUT CHECK THE CONSUMER OFFSETS"
-    # A loss without a count is only suspected.
-    if any(item.count is not None for item in result.missing):
+    if any(item.kind in _CERTAIN_KINDS for item in result.missing):
         return "RECOVERED, BUT SOMETHING IS MISSING"
     return "RECOVERED, BUT SOMETHING MAY BE MISSING"
 
@@ -110,6 +115,7 @@ def _format_lines(result: RecoveryReport, layout: _Layout) -> Iterator[str]:
     yield from (f"WARNING: {safe_text(text)}." for text in result.warnings)
     yield f"{_choose_headline(result)}: {safe_text(result.new_dir)}"
     yield from _describe_contents(result)
+    yield from (f"Note: {safe_text(text)}." for text in result.caveats)
     for number, item in enumerate(result.missing):
         yield f"{safe_text(item.text)}."
         if number < detailed_kinds:

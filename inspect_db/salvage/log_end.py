@@ -1,7 +1,7 @@
 """Decide whether a log may have lost more records than its files show.
 
 When a log loses its end, only its high-watermark checkpoint says how long it was. A broker writes
-that checkpoint up to 250 ms after the records, and once more when it stops. Suppose that a log is
+that checkpoint some time after the records, and once more when it stops. Suppose that a log is
 truncated at offset 40, its checkpoint says 95, and a backup supplies 40 to 94::
 
     the broker had stopped cleanly   the log ended at 95, so nothing is lost
@@ -18,10 +18,12 @@ Source: docs/spec/README.md, decision 98.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from cursus import layout
 from cursus.catalogue import INCIDENTS, Trait, codes_with
+from cursus.formats.recovery.salvage_report import Salvaged
 from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
 from inspect_db.salvage.log import Log
@@ -44,6 +46,36 @@ def explain_unproven_end(log: Log) -> str | None:
     elif names := _list_producers_ahead_after_gaps(log):
         return f"the last records of the producers {format_names(names)} are lost, but in no gap"
     return None
+
+
+def warn_of_unproven_gaps(
+    plan: Plan, partitions: Iterable[Salvaged], backups: Sequence[Plan]
+) -> Iterator[str]:
+    """Yield a note if a backup ends exactly where a gap that it has filled ends.
+
+    It is no problem, because every restart on a truncated log looks the same, even without a kill.
+    """
+    names = [
+        f"{it.topic}/{it.partition}" for it in partitions if _has_unproven_gap(plan, it, backups)
+    ]
+    if names:
+        yield (
+            f"a backup ends exactly where the gap in {format_names(names)} ends. If the broker was "
+            "killed before that loss, the records of its last moments can be missing without a "
+            "trace, so ask the producers what they sent then"
+        )
+
+
+def _has_unproven_gap(plan: Plan, item: Salvaged, backups: Sequence[Plan]) -> bool:
+    key = item.topic, item.partition
+    if not item.filled or key not in plan.partitions:
+        return False
+    bases = {scan.segment.base for scan in plan.partitions[key].log.segments}
+    gap_ends = bases.intersection(part.last + 1 for part in item.filled)
+    logs = [backup.partitions[key].log for backup in backups if key in backup.partitions]
+    # A closed segment shows that the broker has gone from there to the next one.
+    closed_ends = {scan.expected_next for log in logs for scan in log.segments[:-1]}
+    return any(log.log_end in gap_ends - closed_ends for log in logs)
 
 
 def find_own_end(log: Log) -> int:

@@ -25,7 +25,7 @@ from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.backups.superseded import describe_superseded
 from inspect_db.salvage.directory import NO_MANIFEST, NOT_SERVED, DirectorySalvage
 from inspect_db.salvage.leftover_search import list_leftovers
-from inspect_db.salvage.log_end import has_lost_end
+from inspect_db.salvage.log_end import has_lost_end, warn_of_unproven_gaps
 from inspect_db.salvage.staleness import Staleness
 
 #: Maximum number of leftovers of backups that each partition lists as problems.
@@ -68,6 +68,10 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
         notes.append("salvage.json has the last readable commits of the groups, for reference")
     if directory.superseded_backups:
         notes.append(describe_superseded(directory.superseded_backups))
+    backup_plans = [item.backup.plan for item in directory.backup_comparisons]
+    whole = (item for item in partitions if not item.shows_loss(directory.harmless_problems))
+    caveats = tuple(warn_of_unproven_gaps(plan, whole, backup_plans))
+    notes += caveats
     backups_replace_manifest = not (directory.has_manifest or directory.topics_without_settings)
     return Report(
         complete=all(item.complete for item in partitions),
@@ -89,6 +93,7 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
         topics_committed_past_end=directory.consumers.topics_committed_past_end,
         group_differences=commit_differences,
         backup_settings_notes=tuple(directory.warn_of_backup_settings()),
+        caveats=caveats,
         group_notes=groups.notes,
         manifest_notes=(NO_MANIFEST,) if backups_replace_manifest else (),
         incomplete_transactions=_list_incomplete_transactions(directory, partitions),

@@ -162,6 +162,8 @@ class Salvaged(msgspec.Struct, frozen=True):
     lost_keys: tuple[LostKeys, ...] = ()
     replaced_file: str | None = None
     differing_file: str | None = None
+    #: If all segments are gone: the end that a group or an index shows, beyond the saved records.
+    lost_log_end: int | None = None
 
     @property
     def unresolved_differences(self) -> tuple[Difference, ...]:
@@ -172,6 +174,11 @@ class Salvaged(msgspec.Struct, frozen=True):
     def lost(self) -> tuple[Gap, ...]:
         """The gaps that neither retention nor compaction explains."""
         return tuple(gap for gap in self.gaps if gap.is_loss)
+
+    @property
+    def has_certain_loss(self) -> bool:
+        """Do the files show offsets that the log has had, and that the salvage lacks?"""
+        return bool(self.lost or self.lost_log_end)
 
     @property
     def complete(self) -> bool:
@@ -292,6 +299,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     backup_settings_notes: tuple[str, ...] = msgspec.field(default=(), name="borrowed")
     #: Those ``notes`` that say that groups or their offsets may be missing.
     group_notes: tuple[str, ...] = msgspec.field(default=(), name="about_groups")
+    #: Those ``notes`` that say what can be missing although no file shows it.
+    caveats: tuple[str, ...] = ()
     #: Those ``problems`` that only say that the manifest is lost, if backups have all settings.
     manifest_notes: tuple[str, ...] = msgspec.field(default=(), name="about_manifest")
     #: The topics that may admit more clients than before, if a restore gets no other settings.

@@ -141,3 +141,36 @@ def test_recover_exits_with_3_if_the_files_were_copied_from_a_running_broker(log
     (logs / "carts/partition_0.hwm").write_text("9\n")
     assert run(["recover", str(logs), "-o", "new", "--json"]) == 3
     assert '"possibly_lost"' in capsys.readouterr().out
+
+
+CAVEAT = "If the broker was killed before that loss"
+
+
+@pytest.mark.parametrize(("later_records", "has_caveat"), [(0, True), (2, False)])
+def test_a_backup_that_ends_with_a_gap_does_not_show_what_followed(logs, later_records, has_caveat):
+    """If it also has the next segment, it shows where the lost one ended."""
+    publish(logs, later_records, roll=bool(later_records))
+    backup = copy(logs, Path("backup").resolve())
+    cut(logs / ACTIVE)
+    publish(logs, 3)
+    report = salvage_with_report(str(logs), "saved", fill_from=[str(backup)])
+    assert (report.complete, CAVEAT in " ".join(report.notes)) == (True, has_caveat)
+
+
+@pytest.mark.slow
+def test_a_complete_recovery_names_what_a_kill_can_have_hidden(logs, backup, capsys):
+    cut(logs / ACTIVE)
+    publish(logs, 3)
+    assert run(["recover", str(logs), "-o", "new", "--fill-from", str(backup)]) == 0
+    text = " ".join(capsys.readouterr().out.split())
+    assert text.startswith("RECOVERED COMPLETELY")
+    assert text.count(CAVEAT) == 1
+
+
+@pytest.mark.parametrize("command", ["salvage", pytest.param("recover", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("lost", "verb"), [("rides", "IS"), (layout.JOURNAL, "MAY BE")])
+def test_the_headline_follows_the_evidence(logs, capsys, command, lost, verb):
+    """Groups have committed offsets in the rides. Without the journal, every record is there."""
+    (logs / lost).rename("elsewhere")
+    assert run([command, str(logs), "-o", "new"]) == 3
+    assert f"BUT SOMETHING {verb} MISSING" in "".join(capsys.readouterr())

@@ -32,8 +32,12 @@ class WireError(ValueError):
     bytes. For the errors of a connection, it is relative to the first byte of the connection.
     """
 
-    def __init__(self, code: str, message: str, position: int = 0) -> None:
+    #: For ``bad_magic``, the bytes with which the frame starts.
+    magic = b""
+
+    def __init__(self, code: str, message: str, position: int = 0, *, magic: bytes = b"") -> None:
         super().__init__(code, message, position)
+        self.magic = magic
         self.code = code
         self.message = message
         self.position = position
@@ -43,7 +47,7 @@ class WireError(ValueError):
 
     def shift_position(self, distance: int) -> WireError:
         """Return the same error with a position that is ``distance`` bytes higher."""
-        return WireError(self.code, self.message, self.position + distance)
+        return WireError(self.code, self.message, self.position + distance, magic=self.magic)
 
     @property
     def reason(self) -> FailureReason:

@@ -231,7 +231,7 @@ def _decode_and_check_header(
     ) = _HEADER.unpack_from(data)
     if magic != MAGIC:
         raise WireError(
-            "bad_magic", f"the frame starts with {magic.hex(' ')}, not with CRS2", position=0
+            "bad_magic", f"the frame starts with {magic.hex(' ')}, not with CRS2", magic=magic
         )
     if version != VERSION:
         raise WireError("unsupported_version", f"protocol version {version}", VERSION_POSITION)

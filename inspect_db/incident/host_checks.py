@@ -18,7 +18,7 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from cursus import layout
 from cursus.console.name_lists import format_names
@@ -54,17 +54,24 @@ _LEAST_BYTES: Final = 1 << 16
 _LEAST_FILES: Final = 16
 #: The command lists up to this many files. For more, it is recursive.
 _MAX_LISTED_FILES: Final = 3
-_FULL, _NEARLY_FULL = "The disk is full", "The disk is nearly full"
-_HEADLINES: Final = {
-    _FULL: "THE DISK IS FULL: a broker cannot write, and may fail to start.",
-    _NEARLY_FULL: "THE DISK IS NEARLY FULL: a broker refuses writes.",
-}
+
+
+class _FullDisk(Offer, frozen=True):
+    """The advice on a full disk. The class has the severity, so that the JSON gets no field."""
+
+    fact: ClassVar = "The disk is full"
+    headline: ClassVar = "THE DISK IS FULL: a broker cannot write, and may fail to start."
+
+
+class _NearlyFullDisk(_FullDisk, frozen=True):
+    fact: ClassVar = "The disk is nearly full"
+    headline: ClassVar = "THE DISK IS NEARLY FULL: a broker refuses writes."
 
 
 class _Shortage(NamedTuple):
     """A lack of disk space or inodes, and the option with which ``df`` shows it."""
 
-    severity: str  # a key of ``_HEADLINES``
+    offer_type: type[_FullDisk]
     detail: str
     df_option: str = "-h"
 
@@ -93,9 +100,8 @@ def check_host(
 def announce_shortage(host_offers: Sequence[Offer]) -> Iterator[str]:
     """Yield the warning about a full disk, which is printed above the verdict on the files."""
     for item in host_offers:
-        if item.kind == "space":
-            severity, _, _ = item.text.partition(":")
-            yield _HEADLINES[severity]
+        if isinstance(item, _FullDisk):
+            yield item.headline
             yield (
                 "Free some space as shown below, but do not delete the broker's files. After that:"
             )
@@ -187,11 +193,13 @@ def _offer_unfinished_replace(
 def _find_shortage(disk: os.statvfs_result, space: DiskSpace, reserve: int) -> _Shortage | None:
     """Return what the disk lacks. A broker refuses writes below ``reserve`` free bytes."""
     if not space.has_space_for(_LEAST_BYTES):
-        return _Shortage(_FULL, f"it has {format_quantity(space.free, 'byte')} free")
+        return _Shortage(_FullDisk, f"it has {format_quantity(space.free, 'byte')} free")
     if disk.f_files and disk.f_favail < _LEAST_FILES:  # some file systems count no files
-        return _Shortage(_FULL, "it has no inodes for new files", df_option="-i")
+        return _Shortage(_FullDisk, "it has no inodes for new files", df_option="-i")
     if not space.has_space_for(reserve):
-        return _Shortage(_NEARLY_FULL, f"it has {space.free:,} bytes free, and needs {reserve:,}")
+        return _Shortage(
+            _NearlyFullDisk, f"it has {space.free:,} bytes free, and needs {reserve:,}"
+        )
     return None
 
 
@@ -206,15 +214,15 @@ def _offer_free_space(
     """Advise on a full disk."""
     from inspect_db.incident import output_folder  # a healthy directory does not need it
 
-    fact = f"{shortage.severity}: {shortage.detail}."
+    fact = f"{shortage.offer_type.fact}: {shortage.detail}."
     df_command = f"df {shortage.df_option} {quote(root)}"
     size = output_folder.sum_file_sizes(evidence)
     # The broker's data is less than half of the used space, so other files can make room.
     if 2 * size < space.total - space.free:
         advice = "Free space first, or enlarge the disk. Do not delete any file of the broker."
-        return Offer("space", f"{fact} {advice}", df_command)
+        return shortage.offer_type("space", f"{fact} {advice}", df_command)
     text = f"{fact} The broker's own data takes {format_mib(size)} of {format_mib(space.total)}."
-    if shortage.severity == _NEARLY_FULL and (
+    if shortage.offer_type is _NearlyFullDisk and (
         topic := _find_largest_expiring_topic(evidence, plan)
     ):
         text += (
@@ -231,8 +239,8 @@ def _offer_free_space(
             target = os.path.join(folder, f"{os.path.basename(root)}-moved")
             if not os.path.lexists(target):
                 command = f"cursus backup --log-dir {quote(root)} -o {quote(target)}"
-                return Offer("space", f"{text}:", command)
-    return Offer("space", f"{text}. Make the copy with `cursus backup`.", df_command)
+                return shortage.offer_type("space", f"{text}:", command)
+    return shortage.offer_type("space", f"{text}. Make the copy with `cursus backup`.", df_command)
 
 
 def _find_largest_expiring_topic(evidence: Evidence, plan: Plan) -> str | None:

@@ -87,6 +87,6 @@ def _extract_payload(frame: bytes) -> bytes:
     """Return as much of the payload as the frame, which can be incomplete, contains."""
     # The magic follows the length prefix, and ends in a version digit. Old formats have none.
     for field in fields_of(frame, unversioned=frame[4:7] != codec.MAGIC[:3]):
-        if field.name in {"payload", "payload, cut off"}:
+        if field.name == "payload":
             return frame[field.start : field.end]
     return b""

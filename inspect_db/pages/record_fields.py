@@ -35,6 +35,8 @@ class Field:
     start: int
     end: int
     value: int | bytes | None
+    #: The frame ends inside this field.
+    is_cut: bool = False
 
 
 def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
@@ -65,7 +67,7 @@ def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
         # Each field begins with a number of ``width`` bytes: its value, or the length of its bytes.
         width, is_length_prefix, signed = FIELD_ENCODINGS[name]
         if position + width > end:
-            yield from _remaining_bytes(f"{name}, cut off", position, end, frame)
+            yield from _remaining_bytes(name, position, end, frame, is_cut=True)
             return
         number = int.from_bytes(frame[position : position + width], "big", signed=signed)
         yield Field(
@@ -73,7 +75,7 @@ def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
         )
         position += width
         if is_length_prefix and position + number > end:
-            yield from _remaining_bytes(f"{name}, cut off", position, end, frame)
+            yield from _remaining_bytes(name, position, end, frame, is_cut=True)
             return
         if is_length_prefix and number:
             yield Field(name, position, position + number, frame[position : position + number])
@@ -92,6 +94,8 @@ def _has_envelope(frame: bytes) -> bool:
     )
 
 
-def _remaining_bytes(name: str, position: int, end: int, frame: bytes) -> Iterator[Field]:
+def _remaining_bytes(
+    name: str, position: int, end: int, frame: bytes, *, is_cut: bool = False
+) -> Iterator[Field]:
     if position < end:
-        yield Field(name, position, end, frame[position:])
+        yield Field(name, position, end, frame[position:], is_cut)

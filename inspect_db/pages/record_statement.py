@@ -155,8 +155,7 @@ def _select_content(log: TopicLog) -> tuple[str, bool]:
 
 def _match_text(text: SqlName) -> str:
     """The condition of the query ``payload_search``, which also finds what JSON has escaped."""
-    query = named_queries()["payload_search"].sql
-    condition = query.partition("\nwhere ")[2].rpartition("\norder by ")[0]
+    condition = named_queries()["payload_search"].fragment
     condition = _avoid_escapes(indent(condition, "    "))
     return f"(\n{condition.replace(':text', _quote(text))}\n  )"
 

@@ -361,7 +361,7 @@ def _describe_field(item: Field, frame: bytes) -> JsonObject:
         value = value[:_FIELD_BYTES].decode("utf-8", "surrogateescape")
     raw = frame[item.start : min(item.end, item.start + _FIELD_BYTES)]
     return {
-        "name": item.name,
+        "name": f"{item.name}, cut off" if item.is_cut else item.name,
         "start": item.start,
         "end": item.end,
         "raw": raw.hex(),

@@ -20,7 +20,7 @@ from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all
 from inspect_db.pages.groups import MAX_PARTITIONS
 from inspect_db.sql import checks, limit_notes
 from inspect_db.sql.catalogue import named_queries
-from inspect_db.values import SqlName, from_name, to_sql_name
+from inspect_db.values import SqlName, to_sql_name
 
 #: A user who may not view these tables gets the page without the history.
 TABLES: Final = (
@@ -30,8 +30,19 @@ TABLES: Final = (
 _EVENT_KEYS: Final = ("at", "event", "certainty", "not_before", "not_after", "why")
 #: Causes in ``offset_losses`` that mean that somebody deleted the group or its topic's records.
 _DELIBERATE: Final = ("group_deleted", "topic_truncated", "topic_recreated")
-#: The words of ``topic_history`` for a group that ended without its topic.
-_ONLY_GROUP_DELETED: Final = "only the group was deleted"
+#: Follows the common table expressions of ``topic_history``, and says why each epoch ended.
+_CAUSES: Final = """
+select e.epoch,
+    case
+        when r.sign is not null then 'topic_' || r.event
+        when r.batch is not null then 'last_group_ended'
+        else 'group_deleted'
+    end as cause
+from endings as e
+left join tombstones as t using (group_name, epoch)
+left join restarts as r using (batch)
+where e.group_name = :group and e.ended is not null
+"""
 #: The page of a group reads the histories of at most this many topics.
 _MAX_TOPICS: Final = 3
 
@@ -69,31 +80,15 @@ def find_loss_causes(
     by_epoch: dict[tuple[str, int], str] = {}
     if topics and not checks.why_unanswerable(connection, query):
         for topic in list(topics)[:_MAX_TOPICS]:
-            history = fetch_all(connection, query.sql, {"topic": to_sql_name(topic)})
-            for epoch, cause in _explain_ended_epochs(history, from_name(group)).items():
-                by_epoch[topic, epoch] = cause
+            values = {"topic": to_sql_name(topic), "group": group}
+            for row in fetch_all(connection, query.fragment + _CAUSES, values):
+                by_epoch[topic, row["epoch"]] = row["cause"]
     return [
         by_epoch.get((item["topic"], item["epoch_before"]), str(item["cause"]))
         if item["cause"] in _DELIBERATE
         else item["cause"]
         for item in losses
     ]
-
-
-def _explain_ended_epochs(history: list[JsonObject], group: str) -> dict[int, str]:
-    """Return why each epoch of a group ended, such as ``{1: "topic_truncated"}``."""
-    events_by_time = {row["at"]: row["event"] for row in history if row["group_name"] is None}
-    causes = {}
-    for row in history:
-        if row["group_name"] != group or not row["at"]:
-            continue
-        if row["ended_with"] and (event := events_by_time.get(row["ended_with"])):
-            causes[row["epoch"]] = f"topic_{event}"
-        elif _ONLY_GROUP_DELETED in row["why"]:
-            causes[row["epoch"]] = "group_deleted"
-        else:
-            causes[row["epoch"]] = "last_group_ended"
-    return causes
 
 
 def _parse_offsets(text: str) -> JsonObject:

@@ -10,7 +10,7 @@
 -- if commits are missing: An offset at this time can be too low or missing
 -- parameter moment: A time, for example 2026-09-08T08:00:00Z. (required) [time]
 -- parameter group: Name of the group; all groups if omitted.
-with begun as materialized (
+/*<*/with begun as materialized (
     select group_name, topic, epoch, max(last_revision) as at_most
     from snapshot_runs
     where first_committed_at <= :moment and (:group is null or group_name = :group)
@@ -26,7 +26,7 @@ lives as materialized (
     )
     group by group_name
     having max(epoch) is not max(iif(ended, epoch, null))
-)
+)/*>*/
 select distinct b.group_name, b.topic, o.partition, s.epoch, o.committed_offset, s.committed_at
 from begun as b
 cross join snapshots as s using (group_name, topic, epoch)

@@ -17,7 +17,7 @@ select
     path,
     position
 from records
-where instr(cast(payload as blob), cast(:text as blob)) > 0
+where /*<*/instr(cast(payload as blob), cast(:text as blob)) > 0
    or typeof(payload) = 'text' and typeof(:text) = 'text' and instr(payload, '\') and (
     -- The whole payload is read as one JSON string, which resolves its escapes in place.
     select iif(json_valid(string), instr(json_extract(string, '$'), :text), 0)
@@ -30,5 +30,5 @@ where instr(cast(payload as blob), cast(:text as blob)) > 0
             '\\', '\u005c'), '\"', '"'), '"', '\"'), '\u0000', '\ufffd'),
             char(9), '\t'), char(10), '\n'), char(13), '\r') || '"' as string
     )
-   )
+   )/*>*/
 order by topic, partition, record_offset

@@ -12,7 +12,7 @@
 --   again.
 -- if commits are missing: Events can be missing, and a group may have committed higher offsets
 -- parameter topic: Name of the topic. (required)
-with definition as materialized (
+/*<*/with definition as materialized (
     select
         t.epoch - 1 as truncations,
         t.counter,
@@ -322,7 +322,7 @@ history (place, batch, at, event, certainty, group_name, epoch, stood_at, came_b
     select began, 0, null, 'group_ended', 'unknown', group_name, null, null, began, null, null, began,
         'The group had an earlier epoch that is no longer on disk. Its topic and its end are unknown.'
     from forgotten
-)
+)/*>*/
 select at, event, certainty, group_name, epoch, stood_at, came_back, ended_with, not_before,
     not_after, why
 from (

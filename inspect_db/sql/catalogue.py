@@ -22,7 +22,8 @@ data that a build can omit: ``records`` or ``payloads``. An older schema can nee
 ``records``, if it did not store the result, or their ``metadata``, which it never has. ``if commits
 are missing`` ends the note that the result gets after compaction (see ``table_limits``).
 ``answer`` names the columns that a narrow terminal must not omit. The statement can use the macros
-of :mod:`inspect_db.schema`.
+of :mod:`inspect_db.schema`. If our code builds on a part of the statement, ``/*<*/`` and ``/*>*/``
+enclose that *fragment*. Users do not see these marks.
 
 The ``occasion`` is the subject under which a query is listed.
 """
@@ -102,10 +103,11 @@ class NamedQuery:
     older_needs: tuple[tuple[int, str], ...] = ()
     if_commits_are_missing: str | None = None
     answer: tuple[str, ...] = ()
+    fragment: str = ""
 
     def json(self) -> dict[str, Any]:
         """The query in the form of ``queries --json``."""
-        internal = {"older_needs", "if_commits_are_missing", "answer"}
+        internal = {"older_needs", "if_commits_are_missing", "answer", "fragment"}
         return {key: value for key, value in asdict(self).items() if key not in internal}
 
     @property
@@ -265,6 +267,8 @@ def _parse_query(
         else:
             break
         header_lines += 1
+    before, _, rest = "\n".join(lines[header_lines:]).partition("/*<*/")
+    fragment, _, after = rest.partition("/*>*/")
     return NamedQuery(
         name=query_name,
         title=fields["title"],
@@ -273,7 +277,8 @@ def _parse_query(
         how_to_read=fields["how to read"],
         needs=tuple(needs),
         parameters=tuple(parameters),
-        sql="\n".join(lines[header_lines:]).strip(),
+        sql=(before + fragment + after).strip(),
+        fragment=fragment,
         older_needs=tuple(older_needs),
         if_commits_are_missing=fields.get("if commits are missing"),
         answer=tuple(fields.get("answer", "").split()),

@@ -207,7 +207,7 @@ def _notes_on_unassigned(connection: SqlConnection, values: Values) -> tuple[str
 def _notes_on_uncommitted(connection: SqlConnection, values: Values) -> tuple[str, ...]:
     """The note on the groups and partitions that had no commit at the time of ``offsets_at``."""
     # Replace the final select of the query, and keep its common table expressions.
-    sql = named_queries()["offsets_at"].sql.partition("\nselect ")[0] + _UNCOMMITTED
+    sql = named_queries()["offsets_at"].fragment + _UNCOMMITTED
     cursor = connection.execute(sql, {"group": values.get("group"), "moment": values["moment"]})
     by_group: dict[str, list[str]] = {}
     absent_groups = []

@@ -33,7 +33,7 @@ from cursus.catalogue import FINDINGS
 from cursus.findings import Finding
 from cursus.formats.metadata import aggregate_files
 from cursus.layout import FileKind
-from cursus.replay.checks.checkpoints import HwmCheckpoint
+from cursus.replay.checks.checkpoints import HwmCheckpoint, reports_torn_tail
 from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.checks.producers import ProducerState
 from cursus.replay.checks.segments import CheckedLog
@@ -138,7 +138,7 @@ class GapAdvice:
         if item.code == "committed_offset_out_of_range":
             if log.next_offset < int(str(item.detail["offset"])) <= end:
                 return replace(item, action=f"{continues} So the group skips no new record.")
-        elif item.action == FINDINGS["hwm_checkpoint_ahead_of_log"].action:
+        elif item.code == "hwm_checkpoint_ahead_of_log" or reports_torn_tail(item, log):
             advice = f"{continues} {FINDINGS['segment_offsets_gap'].action}"
             return replace(item, action=advice, detail={**item.detail, "continues_at": end})
         return item

@@ -25,11 +25,11 @@ TIMEOUT_CHECK_SECONDS: Final = 0.25
 #: Fragments of error messages that show that a client uses another protocol, and an explanation for
 #: each fragment. If an error message contains a fragment, the log line ends with its explanation.
 _OTHER_PROTOCOLS: Final = {
-    "starts with 47 45 54 20": " (an HTTP request; /live and /ready have a port of their own)",
-    "starts with 50 4f 53 54": " (an HTTP request; /live and /ready have a port of their own)",
-    "starts with 16 03": " (a TLS handshake, but use_tls is off)",
+    b"GET ": " (an HTTP request; /live and /ready have a port of their own)",
+    b"POST": " (an HTTP request; /live and /ready have a port of their own)",
+    b"\x16\x03": " (a TLS handshake, but use_tls is off)",
     # A frame of Wire v1 begins with its length.
-    "frame starts with 00": (
+    b"\x00": (
         " (probably an old client that speaks Wire v1, such as cursus-client 0.1.1;"
         " see docs/coming-from-cursus-client.md)"
     ),
@@ -78,8 +78,8 @@ def _host_of(peer: str) -> str:
 
 def _guess_other_protocol(error: WireError) -> str:
     """Return the hint for the log if the client seems to speak another protocol, or else ``""``."""
-    for fragment, hint in _OTHER_PROTOCOLS.items():
-        if fragment in error.message:
+    for first_bytes, hint in _OTHER_PROTOCOLS.items():
+        if error.magic.startswith(first_bytes):
             return hint
     return ""
 

@@ -464,7 +464,7 @@ def test_a_damaged_length_shows_where_it_goes_wrong() -> None:
     bad = bytearray(data)
     bad[8:10] = b"\xff\xff"
     last = list(fields_of(bytes(bad)))[-1]
-    assert (last.name, last.start, last.end) == ("topic, cut off", 10, len(data))
+    assert (last.name, last.is_cut, last.start, last.end) == ("topic", True, 10, len(data))
 
 
 GOLDEN = help_.ROOT / "golden" / "segments"

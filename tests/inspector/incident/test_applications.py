@@ -24,6 +24,7 @@ from inspect_db.recovery.finalise import find_problem
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 ACCOUNTS = f"accounts/{layout.segment_log(0, 0)}"
+SKIP_REPAIRED = "Skip those that you have already repaired, because no file shows a repair."
 REUSED = "New events reuse those versions, so rebuild projections that store versions."
 
 
@@ -128,7 +129,7 @@ def test_a_kept_log_that_has_lost_its_end_reuses_offsets_but_has_no_gap(logs, hi
         "incomplete-transactions.ndjson lists, because no worker repeats them."
     )
     *notes, last_note = list_notes(document["way_out"])
-    assert notes == [REBUILD_PROJECTIONS, transactions]
+    assert notes == [REBUILD_PROJECTIONS, transactions, SKIP_REPAIRED]
     assert "the verdict lists them again even after their repair" in last_note
     assert document["offers"] == []
 

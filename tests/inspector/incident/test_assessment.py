@@ -263,7 +263,7 @@ def test_a_broker_that_starts_keeps_its_directory_unless_a_backup_helps(logs, hi
         ("exact", 10),
     )
     commands = [step["command"] for step in document["way_out"]]
-    assert commands == [None, None, "systemctl start cursus", None]
+    assert commands == [None, None, None, "systemctl start cursus", None]
     filled = verdict_document(logs, history / "old")
     assert figures(filled) == {("rides", "recoverable"): ("exact", 10)}
     assert any("inspect-db recover" in (step["command"] or "") for step in filled["way_out"])

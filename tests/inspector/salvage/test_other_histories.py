@@ -240,7 +240,7 @@ def test_the_steps_name_a_group_that_is_past_reused_offsets(offset, is_warned, l
         teller.transfer([2])
     steps = " ".join(step["text"] for step in verdict_document(logs)["way_out"])
     assert ('If "notify" had already read the lost records' in steps) == is_warned
-    assert "the verdict lists them again" in steps
+    assert "you have already repaired" in steps
 
 
 @pytest.mark.parametrize("name", ["teller", "teller{}"])

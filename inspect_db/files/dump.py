@@ -43,7 +43,7 @@ from cursus.formats.json.schema import to_json_object
 from cursus.formats.metadata import aggregate_files, checkpoints, later_manifest, later_snapshots
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.journal import Transaction
-from cursus.formats.record import OLDER_MAX_RECORD_BYTES, Record
+from cursus.formats.record import MAX_RECORD_BYTES, OLDER_MAX_RECORD_BYTES, Record, decode
 from cursus.formats.segment import compaction_marker, offset_index, older_records
 from cursus.formats.zero_tail import find_unwritten_blocks, is_unwritten_append
 from cursus.layout import DECODED_KINDS, FileKind
@@ -235,6 +235,8 @@ def _open(path: Path) -> EvidenceFile:
 
 def _dump_segment(source: EvidenceFile, path: Path, name: layout.ParsedName, emit: Emit) -> None:
     ref = _adapt_to_older_format(source, path, _build_segment_ref(path, name, source.size))
+    if name.base is None or not layout.is_topic_name(ref.topic):
+        ref = _identify_by_first_record(source, ref)
 
     def visit(batch: RecordBatch) -> None:
         for item in batch:
@@ -290,6 +292,16 @@ def _build_segment_ref(path: Path, name: layout.ParsedName, size: int) -> Segmen
         following=next_base,
         later_formats=True,
     )
+
+
+def _identify_by_first_record(source: EvidenceFile, ref: SegmentRef) -> SegmentRef:
+    """Find the partition of a file whose path does not show it, as in ``lost+found``."""
+    length = min(int.from_bytes(source.pread(4, 0), "big"), MAX_RECORD_BYTES, source.size)
+    try:
+        first = decode(read_fully(source, length, 4))
+    except FormatError:
+        return ref  # the scan reports why
+    return replace(ref, topic=os.fsdecode(first.topic), partition=first.partition)
 
 
 def _adapt_to_older_format(source: EvidenceFile, path: Path, ref: SegmentRef) -> SegmentRef:

@@ -129,9 +129,9 @@ test-deps:
 	@{ command -v bsdtar && command -v zstd && command -v xz; } >/dev/null || { \
 		apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y \
 		--no-install-recommends tar libarchive-tools zstd xz-utils; }
-	@{ command -v bwrap && command -v bindfs; } >/dev/null || { apt-get -qq update && \
+	@{ command -v bwrap && command -v bindfs && test -x /sbin/debugfs; } >/dev/null || { apt-get -qq update && \
 		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
-		bubblewrap bindfs; }
+		bubblewrap bindfs e2fsprogs; }
 	@command -v promtool >/dev/null || { work=$$(mktemp -d) && cd $$work && apt-get -qq update && \
 		apt-get -qq -o APT::Sandbox::User=root download prometheus && dpkg-deb -x *.deb . && \
 		install usr/bin/promtool /usr/local/bin && rm -r $$work; }

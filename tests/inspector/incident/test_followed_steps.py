@@ -1,96 +1,22 @@
 """Steps that use what the files and backups show, followed on a real broker up to the consumers."""
 
 import json
+import os
 import re
 import shutil
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from campaigns.incidents.invariants import consume_all
-from campaigns.incidents.recovery import Operator
+from support.operator_site import make_names
 from support.rides import copy, swap
-from support.tellers import cut_unnoticed, run_teller, zero_frames
+from support.tellers import cut_unnoticed, list_frames, run_teller, zero_frames
 
 from cursus import layout
 from cursus.backup.staging import back_up
-from cursus.broker.blocking import BlockingRuntime
-from cursus.formats.record import Record
 
 pytestmark = pytest.mark.slow
-
-
-def make_names(prefix, stop, start=0):
-    return [f"{prefix}{number}" for number in range(start, stop)]
-
-
-class Site(Operator):
-    """A broker with the topic "first", and helpers that make and read its history."""
-
-    def __init__(self, work):
-        mishap = SimpleNamespace(
-            files={},
-            days=SimpleNamespace(set_times=lambda *_, **__: None),
-            interruption=(None, False, 0),
-            older=SimpleNamespace(records=()),
-            named=(),
-            full=False,
-            forbidden=None,
-        )
-        super().__init__(work, mishap)
-        self.create("first")
-
-    @contextmanager
-    def storage(self):
-        with BlockingRuntime.start(str(self.logs)) as runtime:
-            yield runtime.storage
-
-    def create(self, topic, **settings):
-        with self.storage() as storage:
-            storage.create_topic(topic, {"partitions": 1, **settings})
-
-    def send(self, topic, values, *, partition=0, roll=False):
-        with self.storage() as storage:
-            records = [Record(key=it.encode(), payload=it.encode()) for it in values]
-            storage.publish(topic, partition, records)
-            if roll:
-                storage.partition(topic, partition).roll()
-
-    def commit(self, group, topic, *offsets, pattern=None):
-        with self.storage() as storage:
-            storage.register_group(group, pattern or topic, len(offsets))
-            storage.commit_offsets(group, topic, dict(enumerate(offsets)))
-
-    def truncate(self, topic):
-        with self.storage() as storage:
-            storage.truncate_topic(topic, 1)
-
-    def back_up(self, name):
-        self.backups.append(copy(self.logs, self.work / name))
-
-    def put_back(self, name, part):
-        shutil.rmtree(self.logs / part)
-        copy(self.work / name / part, self.logs / part)
-
-    def ask(self):
-        return json.loads(self.verdict())
-
-    def take(self, verdict):
-        """Run the numbered steps, and leave the broker running."""
-        for command in filter(None, (step["command"] for step in verdict["way_out"])):
-            self.run(command)
-
-    def read(self, topic, group=None):
-        option = f" --group {group}" if group else " --from earliest"
-        return self.run(f"cursus consume {topic}{option} --until end").split()
-
-
-@pytest.fixture
-def site(tmp_path):
-    found = Site(tmp_path)
-    yield found
-    found.run("systemctl stop cursus")
 
 
 def text_of(items):
@@ -470,3 +396,28 @@ def test_an_application_repairs_its_ledger_from_the_file_alone(site, keeps_direc
         "debits": sorted(f"{n}={-10 - n}" for n in range(11)),
         "credits": sorted(f"{n}={10 + n}" for n in range(11)),
     }
+
+
+def test_the_repair_of_the_manual_can_be_repeated_after_an_interruption_and_a_recovery(site):
+    with run_teller(site.logs) as teller:
+        teller.transfer(range(8))
+        teller.storage.compact_journal()
+    segment, frames = list_frames(site.logs, "debits")
+    os.truncate(segment, frames[2 * 3][0] + 10)
+    manual = (Path(__file__).resolve().parents[3] / "docs/salvage.md").read_text()
+    (program,) = re.findall(r"```python\n(.*?)```", manual, re.DOTALL)
+    program = program.replace("localhost:9000", site.environment["CURSUS_BROKER"])
+
+    def repair(salvage, ending=""):
+        exec(program.replace("new-salvage", str(site.work / salvage)) + ending, {})
+        values = (site.read(topic) for topic in ("debits", "credits"))
+        return [sum(int(it.partition("=")[2]) for it in some) for some in values]
+
+    site.take(site.ask())
+    assert repair("logs-saved", ending="            break") == [-46, 108]
+    assert repair("logs-saved") == [-108, 108]
+    site.run("systemctl stop cursus")
+    report = json.loads(site.run(f"inspect-db recover {site.evidence} -o new --json", (3,)))
+    site.take({"way_out": report["steps"]})
+    assert {it["epoch"] for it in report["incomplete_transactions"]} >= {3, 4, 5, 6, 7}
+    assert repair("new-salvage") == [-108, 108]

@@ -1,0 +1,93 @@
+"""The runbook's procedure for ``lost+found``, after a real ``e2fsck`` of an ext4 image."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+from support.operator_site import make_names
+
+from cursus import layout
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not shutil.which("/sbin/debugfs"), reason="run make test-deps"),
+]
+RUNBOOK = (Path(__file__).resolve().parents[3] / "docs/runbook.md").read_text()
+SECTION = RUNBOOK.partition("## Look in lost+found")[2].partition("\n## ")[0]
+FETCH, COPY, LIST, PUT_BACK, EXPORT, INSTALL = re.findall(r"(?:\n    .*)+", SECTION)
+BLOCK = 4096
+
+
+def zero_directories_and_check(site, *topics):
+    """The log directory is the top of the file system."""
+    site.run(f"/sbin/mke2fs -q -t ext4 -b {BLOCK} -d logs image 16M")
+    for topic in topics:
+        block = int(site.run(f"/sbin/debugfs -R 'blocks /{topic}' image"))
+        with (site.work / "image").open("r+b") as image:
+            image.seek(block * BLOCK)
+            image.write(bytes(BLOCK))
+    site.run("/sbin/e2fsck -fy image", (1,))
+    site.run("rm -r logs && mkdir logs && /sbin/debugfs -R 'rdump / logs' image")
+
+
+def follow(site, commands, allowed=(0,), **variables):
+    variables |= {"dir": site.logs, "mount_point": site.logs, "work": site.work}
+    assignments = "".join(f"{name}='{value}'\n" for name, value in variables.items())
+    return site.run(f"set -e\n{assignments}{commands}", allowed)
+
+
+@pytest.mark.parametrize("topics", [["orders"], ["orders", "prices"]])
+def test_the_runbook_brings_back_the_lost_records_and_no_others(site, topics):
+    """Each topic has a decoy: an expired segment, and one of an earlier life."""
+    for topic in ("orders", "prices"):
+        site.create(topic)
+    site.send("orders", make_names("expired", 10), roll=True)
+    site.send("orders", make_names("o", 20, 10), roll=True)
+    site.send("orders", make_names("o", 25, 20))
+    site.commit("billing", "orders", 18)
+    site.send("prices", make_names("earlier", 6))
+    first_segment = layout.segment_log(0, 0)
+    earlier = (site.logs / "prices" / first_segment).read_bytes()
+    site.truncate("prices")
+    site.send("prices", make_names("p", 4))
+    (site.logs / "prices" / f"{first_segment}.deleted").write_bytes(earlier)
+    for path in site.logs.glob(f"orders/*_{0:020}.*"):  # a crash has interrupted retention
+        path.rename(f"{path}.deleted")
+    zero_directories_and_check(site, *topics)
+    assert '"Look in lost+found"' in site.ask()["way_out"][1]["text"]
+
+    follow(site, FETCH)
+    assert 'partition 0 of topic "orders" has no active log' in follow(site, COPY, (5,))
+    pattern = r'topic="(\w+)" partition=0 offset=(\d+) offset=(\d+) (.*)'
+    listing = re.findall(pattern, follow(site, LIST))
+    files = {(topic, int(first), int(last)): file for topic, first, last, file in listing}
+    # The log started at 10. The files of the prices overlap, and that topic was truncated.
+    usable = [("orders", 10, 19), ("orders", 20, 24)]
+    others = {("orders", 0, 9): make_names("expired", 10)}
+    if "prices" in topics:
+        others |= {("prices", 0, 3): make_names("p", 4), ("prices", 0, 5): make_names("earlier", 6)}
+    assert files.keys() == {*usable, *others}
+    manifest = follow(site, re.search("`(inspect-db dump [^`]*)`", SECTION)[1])
+    assert re.findall(r"name=(?:orders|prices) .*lifecycle_epoch=(\d)", manifest) == ["1", "2"]
+    for key in usable:
+        follow(site, PUT_BACK, file=files[key], topic="orders", partition=0, first=key[1])
+    follow(site, PUT_BACK, (1,), file=files["orders", 0, 9], topic="orders", partition=0, first=10)
+    for key, values in others.items():
+        assert follow(site, f"exec 2>&1{EXPORT}", file=files[key]) == ""
+        lines = Path(f"{files[key]}.jsonl").read_text().splitlines()
+        assert [json.loads(line)["payload"] for line in lines] == values
+
+    if "prices" in topics:
+        follow(site, INSTALL, (1,))
+        report = site.run("inspect-db recover copy -o new --config cursus.json --json", (3,))
+        report = report.replace(f"--log-dir {site.work}/copy", f"--log-dir {site.logs}")
+        site.take({"way_out": json.loads(report)["steps"]})
+    else:
+        follow(site, INSTALL)
+        assert site.verdict("--strict").startswith("STARTS CLEAN")
+        site.run("systemctl start cursus")
+    assert site.read("orders") == make_names("o", 25, 10)
+    assert site.read("orders", "billing") == make_names("o", 25, 18)
+    assert site.read("prices") == ([] if "prices" in topics else make_names("p", 4))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from difflib import get_close_matches
 from typing import Any, Final
 
 import msgspec
@@ -116,4 +117,14 @@ def _read_policies(evidence: Evidence, plan: Plan) -> dict[str, Policy]:
     if (declared := read_declared_topics(evidence, plan)) is not None:
         return access_risks.policies_by_topic(declared.values())
     entries, _ = read_raw_manifest_entries(evidence)
-    return {name: salvage_policy(entry) for name, entry in entries.items()}
+    return {name: _suspect_compaction(entry) for name, entry in entries.items()}
+
+
+def _suspect_compaction(entry: Mapping[str, Any]) -> Policy:
+    """Read a damaged entry only for the warnings, so that a wrong letter hides no compaction."""
+    policy, raw_policy = salvage_policy(entry), entry.get("policy")
+    if policy.cleanup_policy == "delete" and isinstance(raw_policy, dict):
+        for value in (it for it in raw_policy.values() if isinstance(it, str)):
+            if similar := get_close_matches(value[:20], ("compact", "delete,compact"), cutoff=0.8):
+                return replace(policy, cleanup_policy=similar[0])
+    return policy

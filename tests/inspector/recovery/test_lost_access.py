@@ -204,3 +204,15 @@ def test_a_result_that_is_too_long_ends_with_the_access_and_the_lost_records():
     first, *_, repeated, last = format_screen(result)
     assert first == repeated == 'ACCESS WIDENS: "pay" will admit clients that the backup denies.'
     assert last == "RECOVERED, BUT SOMETHING IS MISSING. 7 offsets could not be recovered."
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(b"cleanup_policy", b"aleanup_policy"), (b"compact", b"aompact")]
+)
+def test_a_flipped_bit_does_not_hide_a_compaction_that_a_backup_lacks(logs, tmp_path, old, new):
+    alter(logs, cleanup_policy="delete")
+    backup = shutil.copytree(logs, tmp_path / "backup")
+    alter(logs, cleanup_policy="compact")
+    edit(logs, old, new)
+    report = salvage_with_report(str(logs), str(tmp_path / "saved"), fill_from=[str(backup)])
+    assert kinds(report) == ["lost_compaction"]

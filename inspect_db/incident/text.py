@@ -65,7 +65,7 @@ NO_IMPACT: Final = "No lost or redelivered records detected."
 _DAMAGE_WITHOUT_IMPACT: Final = (
     "Either the missing data is not an application record, or the recovery steps restore it."
 )
-#: Reconciles ``NO_IMPACT`` with the report of the recovery, which is complete only on proof.
+#: Reconciles figures without a loss with the recovery's report, which is complete only on proof.
 _JOURNAL_DOUBT: Final = (
     "`recover` will warn that records may be missing, because the journal may have lost a commit."
 )
@@ -212,6 +212,9 @@ def format_assessment(
         )
     if assessment.impact:
         yield from _format_impact(assessment, everything=everything)
+        expects_loss = any(item.is_loss for item in assessment.impact)
+        if is_journal_in_doubt and recovers(assessment) and not expects_loss:
+            yield f"  {_JOURNAL_DOUBT}"
     elif is_harmless(assessment):
         yield from _format_no_impact(
             assessment, damaged=damaged, is_journal_in_doubt=is_journal_in_doubt

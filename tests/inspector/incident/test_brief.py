@@ -192,3 +192,9 @@ def test_similar_optional_steps_are_folded(logs, history, show):
     assert brief.count("inspect-db salvage") == 1
     assert 'There is a similar step for "payments", which --all prints.' in brief
     assert show("--all", *options).count("inspect-db salvage") == 2
+
+
+def test_the_doubt_about_the_journal_is_announced_beside_redeliveries(logs, history, show):
+    zero_journal(logs, history)
+    zero_offsets(logs, history)
+    assert_in_order(show(), "records redelivered", "`recover` will warn that records may be")

@@ -130,7 +130,7 @@ def test_a_kept_log_that_has_lost_its_end_reuses_offsets_but_has_no_gap(logs, hi
     )
     *notes, last_note = list_notes(document["way_out"])
     assert notes == [REBUILD_PROJECTIONS, transactions, SKIP_REPAIRED]
-    assert "the verdict lists them again even after their repair" in last_note
+    assert "new backups fail their validation" in last_note
     assert document["offers"] == []
 
 

@@ -151,7 +151,7 @@ def test_a_backup_that_ends_with_a_gap_does_not_show_what_followed(logs, later_r
     """If it also has the next segment, it shows where the lost one ended."""
     publish(logs, later_records, roll=bool(later_records))
     backup = copy(logs, Path("backup").resolve())
-    cut(logs / ACTIVE)
+    (Path.unlink if later_records else cut)(logs / ACTIVE)
     publish(logs, 3)
     report = salvage_with_report(str(logs), "saved", fill_from=[str(backup)])
     assert (report.complete, CAVEAT in " ".join(report.notes)) == (True, has_caveat)

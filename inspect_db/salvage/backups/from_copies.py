@@ -33,6 +33,7 @@ from cursus.replay.plan import Plan
 from inspect_db.salvage import definitions
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.copies import Backup
+from inspect_db.salvage.backups.superseded import begins_after
 
 
 class BackupDefinition(NamedTuple):
@@ -210,17 +211,21 @@ def _apply_journal_commits(plan: Plan, group: SavedGroup, epoch: int) -> dict[st
 
 
 def sort_newest_first(comparisons: Sequence[Comparison]) -> list[Comparison]:
-    """Sort backups by age: by the length of ``__consumer_offsets``, or else by file times."""
+    """Sort backups by age: by what their ``__consumer_offsets`` show, or else by file times."""
     return sorted(comparisons, key=cmp_to_key(_compare_age), reverse=True)
 
 
 def _compare_age(first: Comparison, second: Comparison) -> int:
-    """Positive if the first backup is newer. Times come last, because ``cp -r`` resets them."""
+    """Positive if the first backup is newer. File times come last: ``cp -r`` resets them."""
     one, other = first.backup, second.backup
     length_difference = _sum_offsets_topic_ends(one) - _sum_offsets_topic_ends(other)
     relation = Comparison(one.evidence, one.plan, other).find_relation(layout.INTERNAL_TOPIC)
     if relation == "same" and length_difference:
         return length_difference
+    if relation == "other" and begins_after(one.plan, other.plan):
+        return 1
+    if relation == "other" and begins_after(other.plan, one.plan):
+        return -1
     return one.changed_ns - other.changed_ns
 
 

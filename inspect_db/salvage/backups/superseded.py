@@ -70,6 +70,15 @@ def describe_superseded(backups: Sequence[Backup]) -> str:
     return f"{names} were not used, because they predate an earlier recovery"
 
 
+def begins_after(plan: Plan, other: Plan) -> bool:
+    """Is every time in the records of a directory later than all those of the ``other``?
+
+    A recovered broker begins a new ``__consumer_offsets``, whose records have a time.
+    """
+    first = min(_list_times(plan), default=None)
+    return first is not None and first > max(_list_times(other), default=timestamps.ZERO)
+
+
 def _can_be_successor(plan: Plan) -> bool:
     """A damaged or partial backup may lack what only an older one has."""
     partitions = plan.partitions.values()
@@ -81,10 +90,7 @@ def _can_be_successor(plan: Plan) -> bool:
 
 
 def _supersedes(successor: Comparison, old: Comparison) -> bool:
-    # A recovered broker begins a new ``__consumer_offsets``, whose records have a time.
-    recovered_at = min(_list_times(successor.backup.plan), default=None)
-    last_written = max(_list_times(old.backup.plan), default=timestamps.ZERO)
-    if recovered_at is None or last_written >= recovered_at:
+    if not begins_after(successor.backup.plan, old.backup.plan):
         return False
     if not (old.plan.holds_nothing or _is_only_successor_related(successor, old)):
         return False
@@ -97,6 +103,8 @@ def _supersedes(successor: Comparison, old: Comparison) -> bool:
     comparable = [it for it in logs if it.restored_end and not it.is_compacted] or logs
     if 2 * sum(it.has_common_records for it in comparable) <= len(comparable):
         return False
+    recovered_at = min(_list_times(successor.backup.plan))
+    last_written = max(_list_times(old.backup.plan), default=timestamps.ZERO)
     # Copying can only make files look newer. Times from before the content are made up.
     changed_at = timestamps.from_unix_ns(old.backup.changed_ns)
     has_real_times = last_written - _TIME_SLACK_NS <= changed_at and old.backup.changed_ns > 0

@@ -151,3 +151,10 @@ def test_an_empty_directory_gets_the_newer_backup_although_the_old_one_looks_new
     document = verdict_document("empty", backups / "first", forget_times(backups / "old"))
     assert any(str(backups / "first") in (it["command"] or "") for it in document["way_out"])
     assert [it["kind"] for it in document["offers"]] == ["unused_backup"]
+
+
+def test_an_empty_disk_gets_the_later_history_whatever_the_file_times(recovered, backups):
+    old = forget_times(backups / "abandoned")
+    Path("empty").mkdir()
+    steps = verdict_document(Path("empty").resolve(), old, recovered)["way_out"]
+    assert f" --with {recovered} " in " ".join(step["command"] or "" for step in steps)

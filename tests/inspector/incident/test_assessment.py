@@ -502,3 +502,10 @@ def test_a_reduced_case_keeps_the_incident(name, logs, tmp_path):
     (tmp_path / "again").mkdir()
     case = fixtures.load(tmp_path / "cases" / "case")
     assert kinds(verdict_document(fixtures.materialise(case, tmp_path / "again"))) == ["renamed"]
+
+
+def test_a_rename_and_a_backup_give_one_figure_for_a_partition(logs, history):
+    (logs / SECOND).unlink()
+    (logs / "rides").rename(logs / "rides-old")
+    rows = verdict_document(logs, history / "new")["impact"]
+    assert [it["records"] for it in rows if it["measure"] == "recoverable"] == [30]

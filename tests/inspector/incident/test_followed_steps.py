@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from support.tellers import cut_unnoticed, list_frames, run_teller, zero_frames
 
 from cursus import layout
 from cursus.backup.staging import back_up
+from cursus.client.sync import Client, Consumer
 
 pytestmark = pytest.mark.slow
 
@@ -399,25 +401,38 @@ def test_an_application_repairs_its_ledger_from_the_file_alone(site, keeps_direc
 
 
 def test_the_repair_of_the_manual_can_be_repeated_after_an_interruption_and_a_recovery(site):
-    with run_teller(site.logs) as teller:
-        teller.transfer(range(8))
-        teller.storage.compact_journal()
+    address = site.environment["CURSUS_BROKER"]
+    site.create("debits")
+    site.create("credits")
+    site.run("systemctl start cursus")
+    with Client(address) as client:
+        for number, payer in enumerate(["ann", "bob"] * 4):
+            with client.transaction("teller") as transaction:
+                for topic, key in (("debits", payer), ("credits", "shop")):
+                    transaction.put(topic, f"{number},{payer},shop,{10 + number}", key=key)
+    site.run("systemctl stop cursus")
+    with site.storage() as storage:
+        storage.compact_journal()
     segment, frames = list_frames(site.logs, "debits")
     os.truncate(segment, frames[2 * 3][0] + 10)
     manual = (Path(__file__).resolve().parents[3] / "docs/salvage.md").read_text()
     (program,) = re.findall(r"```python\n(.*?)```", manual, re.DOTALL)
-    program = program.replace("localhost:9000", site.environment["CURSUS_BROKER"])
+    program = program.replace("localhost:9000", address)
 
     def repair(salvage, ending=""):
         exec(program.replace("new-salvage", str(site.work / salvage)) + ending, {})
-        values = (site.read(topic) for topic in ("debits", "credits"))
-        return [sum(int(it.partition("=")[2]) for it in some) for some in values]
+        balances = Counter()
+        for topic, sign in (("debits", -1), ("credits", 1)):
+            with Client(address) as client, Consumer(client, topic, until="end") as records:
+                for record in records:
+                    balances[record.key.decode()] += sign * int(record.value.split(b",")[-1])
+        return balances
 
     site.take(site.ask())
-    assert repair("logs-saved", ending="            break") == [-46, 108]
-    assert repair("logs-saved") == [-108, 108]
+    assert repair("logs-saved", ending="            break") == {"ann": -22, "bob": -24, "shop": 108}
+    assert repair("logs-saved") == {"ann": -52, "bob": -56, "shop": 108}
     site.run("systemctl stop cursus")
     report = json.loads(site.run(f"inspect-db recover {site.evidence} -o new --json", (3,)))
     site.take({"way_out": report["steps"]})
     assert {it["epoch"] for it in report["incomplete_transactions"]} >= {3, 4, 5, 6, 7}
-    assert repair("new-salvage") == [-108, 108]
+    assert repair("new-salvage") == {"ann": -52, "bob": -56, "shop": 108}

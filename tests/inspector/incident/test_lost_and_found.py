@@ -16,7 +16,7 @@ pytestmark = [
 ]
 RUNBOOK = (Path(__file__).resolve().parents[3] / "docs/runbook.md").read_text()
 SECTION = RUNBOOK.partition("## Look in lost+found")[2].partition("\n## ")[0]
-FETCH, COPY, LIST, PUT_BACK, EXPORT, INSTALL = re.findall(r"(?:\n    .*)+", SECTION)
+FETCH, COPY, LIST, PUT_BACK, EXPORT, FIND_ENDS, INSTALL = re.findall(r"(?:\n    .*)+", SECTION)
 BLOCK = 4096
 
 
@@ -60,7 +60,7 @@ def test_the_runbook_brings_back_the_lost_records_and_no_others(site, topics):
 
     follow(site, FETCH)
     assert 'partition 0 of topic "orders" has no active log' in follow(site, COPY, (5,))
-    pattern = r'topic="(\w+)" partition=0 offset=(\d+) offset=(\d+) (.*)'
+    pattern = r'topic="(\w+)" partition=0 first=(\d+) last=(\d+) (.*)'
     listing = re.findall(pattern, follow(site, LIST))
     files = {(topic, int(first), int(last)): file for topic, first, last, file in listing}
     # The log started at 10. The files of the prices overlap, and that topic was truncated.
@@ -78,6 +78,8 @@ def test_the_runbook_brings_back_the_lost_records_and_no_others(site, topics):
         assert follow(site, f"exec 2>&1{EXPORT}", file=files[key]) == ""
         lines = Path(f"{files[key]}.jsonl").read_text().splitlines()
         assert [json.loads(line)["payload"] for line in lines] == values
+    ends = sorted(map(int, re.findall(r":(\d+)\n", follow(site, FIND_ENDS))))
+    assert ends == ([2, 4, 25] if "prices" in topics else [25])  # 2 is a lifecycle epoch
 
     if "prices" in topics:
         follow(site, INSTALL, (1,))

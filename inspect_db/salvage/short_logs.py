@@ -20,6 +20,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import StoragePart, collect_names, collect_suspects, have_common_part
 from inspect_db.check import classification
+from inspect_db.check.foreign_journal import find_disowned_journal
 from inspect_db.salvage.commit_counts import count_committed_records, count_unwritten
 from inspect_db.salvage.groups import GroupSalvage
 from inspect_db.salvage.transactions import Journal
@@ -47,6 +48,9 @@ def find_short_logs(
             _compare_with_journal_records(plan, journal),
             signs,
         )
+    elif find_disowned_journal(plan.findings):
+        # An older copy of a topic explains both the offset and a journal that fits no log.
+        signs = chain(_compare_with_groups(plan, consumers), signs)
     return {key: text for key, text in signs if not have_common_part([StoragePart(*key)], faulty)}
 
 

@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
+from support.ride_accidents import read_frames, restore_payments
 from support.rides import (
     ACTIVE,
     FIRST,
@@ -174,3 +175,17 @@ def test_the_headline_follows_the_evidence(logs, capsys, command, lost, verb):
     (logs / lost).rename("elsewhere")
     assert run([command, str(logs), "-o", "new"]) == 3
     assert f"BUT SOMETHING {verb} MISSING" in "".join(capsys.readouterr())
+
+
+def test_an_older_topic_is_doubted_although_its_journal_and_the_offsets_are_unusable(logs, history):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.register_group("audit", "payments", 1)
+        for offset in (2, 4, 30):
+            runtime.storage.commit_offsets("audit", "payments", {0: offset})
+    restore_payments(logs, history)
+    offsets = max(
+        logs.glob("__consumer_offsets/*.log"), key=lambda it: it.read_bytes().count(b"audit")
+    )
+    last_but_one = len(read_frames(offsets)) - 2
+    zero(offsets, last_but_one, last_but_one)
+    assert predict_and_salvage(logs, "payments") == (UNKNOWN, False)

@@ -69,6 +69,10 @@ class Damage:
         """Is this an undeclared directory, with a topic of its own or a copy of another?"""
         return topic in self.orphan_topics or topic in self.topic_copies
 
+    def count_blocked_events(self) -> int:
+        """Count the intact events that a recovery leaves out, because an earlier one is lost."""
+        return sum(len(loss.blocked_events) for loss in self.losses.values())
+
     def list_groups_ahead(self) -> list[str]:
         """Return the groups that would skip new records, because no gap covers their offsets."""
         groups = set()

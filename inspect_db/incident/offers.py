@@ -40,7 +40,7 @@ from inspect_db.incident.damage import Damage
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import count_loss
 from inspect_db.incident.replacement import RERUN_FOR_COMMAND
-from inspect_db.incident.way_out import RECOVERY_DRAWBACKS, CommandContext
+from inspect_db.incident.way_out import RECOVERY_DRAWBACKS, CommandContext, warn_of_blocked_events
 from inspect_db.salvage import Backup, DirectorySalvage
 from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.backups.from_copies import sort_newest_first
@@ -82,11 +82,12 @@ def list_offers(
     *,
     rebuilds: bool,
     installed: Backup | None = None,
+    blocked_events: int = 0,
 ) -> Iterator[Offer]:
     """Yield the optional steps, starting with those for the newest backup.
 
     ``rebuilds`` means that the recovery steps build a new directory. ``installed`` is the backup
-    that they install as it is, if any.
+    that they install as it is, if any. A recovery would leave out ``blocked_events`` intact events.
 
     ``directory`` has the damaged directory and its backups. A rebuild fills gaps from the backups,
     so fewer leftovers remain ``after_filling``.
@@ -117,7 +118,7 @@ def list_offers(
             if keeps_directory and (
                 recoverable := _count_recoverable(directory, backup, leftovers)
             ):
-                yield _offer_recovery(directory, backup, recoverable, context)
+                yield _offer_recovery(directory, backup, recoverable, context, blocked_events)
                 leftovers = [
                     item for item in leftovers if not _is_fully_recoverable(item, recoverable)
                 ]
@@ -201,13 +202,14 @@ def _offer_recovery(
     backup: Backup,
     recoverable: Mapping[str, int],
     context: CommandContext,
+    blocked_events: int,
 ) -> Offer:
     """Offer a recovery that brings back records from before the start of a log.
 
     For any other loss that a backup can fill, the recovery is not optional.
     """
     records = sum(recoverable.values())
-    advice, command = _advise_recovery(directory, context)
+    advice, command = _advise_recovery(directory, context, blocked_events)
     return Offer(
         "recovery",
         "Recover older records from a backup. "
@@ -221,9 +223,11 @@ def _offer_recovery(
     )
 
 
-def offer_to_close_gaps(directory: DirectorySalvage, context: CommandContext) -> Offer:
+def offer_to_close_gaps(
+    directory: DirectorySalvage, context: CommandContext, blocked_events: int
+) -> Offer:
     """Offer a recovery for a directory that the steps keep, although its logs have gaps."""
-    advice, command = _advise_recovery(directory, context)
+    advice, command = _advise_recovery(directory, context, blocked_events)
     return Offer(
         "kept_gap",
         "Remove the gap with a recovery, so that new backups pass their validation. "
@@ -248,9 +252,11 @@ def announce_doubt(damage: Damage, rows: Sequence[Impact]) -> Iterator[Offer]:
 
 
 def _advise_recovery(
-    directory: DirectorySalvage, context: CommandContext
+    directory: DirectorySalvage, context: CommandContext, blocked_events: int
 ) -> tuple[str, str | None]:
     """Return the last sentence of an offer to recover, and its command."""
+    if blocked_events:
+        return warn_of_blocked_events(blocked_events), None
     command = None
     advice = "Stop the broker, run this command, and follow its steps:"
     try:

@@ -163,8 +163,20 @@ def build_manual_fix_step(context: CommandContext, item: Finding) -> PlannedStep
     return step.with_notes("after", context.quote_advice(item))
 
 
+def warn_of_blocked_events(count: int) -> str:
+    """Say why an optional recovery gets no command: a kept log serves events that it would drop."""
+    return (
+        f"A recovery would leave out {format_quantity(count, 'intact event')} after the lost ones, "
+        'unless you follow "Keep the events after a lost one" in docs/salvage.md.'
+    )
+
+
 def build_gap_step(
-    context: CommandContext, evidence: Evidence, plan: Plan, topics: Sequence[str]
+    context: CommandContext,
+    evidence: Evidence,
+    plan: Plan,
+    topics: Sequence[str],
+    blocked_events: int,
 ) -> PlannedStep:
     """Return the step that offers a recovery instead of keeping the gaps in ``topics``."""
     definitions = filter(None, map(plan.manifest.by_name.get, topics))
@@ -178,6 +190,8 @@ def build_gap_step(
     step = step.with_notes(
         "after", f"{duration} their validation, and nightly ones need `--new-series` once."
     )
+    if blocked_events:
+        return step.with_notes("after", warn_of_blocked_events(blocked_events))
     try:
         command = context.format_recover_command(context.choose_recovery_paths(evidence).new_dir)
     except output_folder.NoOutputDirectory:  # an optional step says what is needed

@@ -219,3 +219,15 @@ def test_only_a_name_like_an_option_gets_two_hyphens(logs, history):
         "cursus group register -- -x rides",
         "cursus group register y rides",
     ]
+
+
+def test_no_command_removes_a_gap_at_the_price_of_intact_events(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.partition("carts", 0).roll()
+        event = Record(key=b"a", payload=b"e", event_type=b"E", aggregate_version=6)
+        runtime.storage.append_event("carts", 0, event)
+    for path in logs.glob(f"{CARTS[:-4]}.*"):
+        path.unlink()
+    document = verdict_document(logs)
+    assert "inspect-db recover" not in json.dumps([document["way_out"], document["offers"]])
+    assert "would leave out 1 intact event" in join_steps(logs)

@@ -198,3 +198,9 @@ def test_the_doubt_about_the_journal_is_announced_beside_redeliveries(logs, hist
     zero_journal(logs, history)
     zero_offsets(logs, history)
     assert_in_order(show(), "records redelivered", "`recover` will warn that records may be")
+
+
+def test_a_journal_that_was_only_renamed_is_not_in_doubt(logs, history, show):
+    (logs / layout.JOURNAL).rename(logs / f"{layout.JOURNAL}.bak")
+    zero_offsets(logs, history)
+    assert "`recover` will warn" not in show()

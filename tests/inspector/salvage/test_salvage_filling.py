@@ -293,7 +293,9 @@ def test_nothing_expired_or_compacted_comes_back(tmp_path, seed):
         )
     # Most workloads end with a kill or an unfinished commit, so a lost end stays in doubt.
     problems = (text for item in report.partitions for text in item.problems)
-    doubts = [text for text in problems if "because the broker was not stopped cleanly" in text]
+    # It can also look like a copy of a running broker, in which any log may be stale.
+    reasons = ("because the broker was not stopped cleanly", "from different points in time")
+    doubts = [text for text in problems if any(reason in text for reason in reasons)]
     losses = {item.topic for item in report.partitions if item.shows_loss(doubts)}
     assert {topic for topic in losses if values[topic]} <= {"prices"}
 

@@ -416,7 +416,7 @@ def test_the_repair_of_the_manual_can_be_repeated_after_an_interruption_and_a_re
     segment, frames = list_frames(site.logs, "debits")
     os.truncate(segment, frames[2 * 3][0] + 10)
     manual = (Path(__file__).resolve().parents[3] / "docs/salvage.md").read_text()
-    (program,) = re.findall(r"```python\n(.*?)```", manual, re.DOTALL)
+    (program,) = re.findall(r"```py\n(.*?)```", manual, re.DOTALL)
     program = program.replace("localhost:9000", address)
 
     def repair(salvage, ending=""):

@@ -10,19 +10,25 @@ Each rule leaves out whole rows, and says why the reader does not need them.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
+from cursus import layout
 from cursus.catalogue import INCIDENTS
 from cursus.console.name_lists import format_names
 from cursus.console.terminal import format_quantity
 from cursus.findings import Finding
-from cursus.replay.losses import select_faults
+from cursus.replay.losses import may_hide_loss, select_faults
 from inspect_db.check.assessment import Assessment, Offer
 from inspect_db.check.judgement import Judgement
 from inspect_db.check.steps import lay_out
 from inspect_db.incident import applications, text
+
+#: Reconciles figures without a loss with the recovery's report, which is complete only on proof.
+_JOURNAL_DOUBT: Final = (
+    "`recover` will warn that records may be missing, because the journal may have lost a commit."
+)
 
 
 class Page(NamedTuple):
@@ -43,15 +49,34 @@ def arrange(
     # The step that asks for the decision on a gap already shows that command.
     shown_commands = {lay_out(step).command for step in assessment.recovery_steps} - {None}
     offers = [it for it in offers if it.kind != "kept_gap" or it.command not in shown_commands]
-    page = Page(
-        assessment, offers, judgement.findings, list(_point_to_placeholders(assessment)), {}
-    )
+    notes = list(_point_to_placeholders(assessment))
+    expects_loss = any(row.is_loss for row in assessment.impact)
+    if (
+        text.recovers(assessment)
+        and not expects_loss
+        and _is_journal_in_doubt(judgement, assessment)
+    ):
+        # This is shorter than the offer, and a database, which stores no offers, shows it too.
+        notes.append(_JOURNAL_DOUBT)
+        offers = [it for it in offers if it.kind != "recovery_doubt"]
+    page = Page(assessment, offers, judgement.findings, notes, {})
     if everything:
         return page
     page = _fold_similar_offers(page)
     if text.has_full_procedure(assessment):
         page = _drop_explained_findings(_drop_signs_of_crash(page))
     return page
+
+
+def _is_journal_in_doubt(judgement: Judgement, assessment: Assessment) -> bool:
+    """Is the journal damaged or missing? One of another history has only an incident."""
+    # The findings are from before the renames are reverted, and the transactions from after.
+    has_renames = any(item.kind == "renamed" for item in assessment.incidents)
+    if has_renames and not assessment.incomplete_transactions:
+        return False
+    return any(it.path == layout.JOURNAL and may_hide_loss(it) for it in judgement.findings) or any(
+        (it.kind, it.path) == ("missing", layout.JOURNAL) for it in assessment.incidents
+    )
 
 
 def _point_to_placeholders(assessment: Assessment) -> Iterator[str]:

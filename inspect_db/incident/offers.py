@@ -25,7 +25,6 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from cursus import layout
 from cursus.console.shell import quote, quote_operands
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import may_fail_checksum
@@ -242,11 +241,7 @@ def announce_doubt(damage: Damage, rows: Sequence[Impact]) -> Iterator[Offer]:
     An unfinished last record or a damaged snapshot is such a reason.
     """
     signs = [text for loss in damage.losses.values() for text in loss.loss_signs]
-    # The expected result has a sentence of its own for a damaged journal.
-    is_announced = any(row.measure in _LOSS_MEASURES for row in rows) or any(
-        text.startswith(layout.JOURNAL) for text in signs
-    )
-    if signs and not is_announced:
+    if signs and not any(row.measure in _LOSS_MEASURES for row in rows):
         text = f"`recover` will warn that records may be missing. The reason: {signs[0]}."
         yield Offer("recovery_doubt", text, command=None)
 

@@ -65,10 +65,6 @@ NO_IMPACT: Final = "No lost or redelivered records detected."
 _DAMAGE_WITHOUT_IMPACT: Final = (
     "Either the missing data is not an application record, or the recovery steps restore it."
 )
-#: Reconciles figures without a loss with the recovery's report, which is complete only on proof.
-_JOURNAL_DOUBT: Final = (
-    "`recover` will warn that records may be missing, because the journal may have lost a commit."
-)
 #: For records that only a file other than the log implies, such as an index. That file may belong
 #: to an earlier log, so the records may never have existed in this one.
 _PER_OTHER_FILES: Final = "missing according to other files"
@@ -193,7 +189,6 @@ def format_assessment(
     host_fixes: Sequence[Offer] = (),
     before_steps: Iterable[str] = (),
     damaged: bool = False,
-    is_journal_in_doubt: bool = False,
     notes: Sequence[str] = (),
     hides_findings: bool = False,
 ) -> Iterator[str]:
@@ -201,24 +196,19 @@ def format_assessment(
 
     ``host_fixes`` are problems of the machine that must be fixed before the recovery steps.
     ``before_steps`` are further lines that the reader must see before a step starts a broker.
-    ``damaged`` means that the headline reports missing data. ``is_journal_in_doubt`` means that the
-    transaction journal may be incomplete. ``notes`` follow the figures of the impact.
+    ``damaged`` means that the headline reports missing data. ``notes`` follow the figures of the
+    impact.
     """
     yield from _format_incidents(assessment, everything=everything, hides_findings=hides_findings)
-    if assessment.impact or is_harmless(assessment):
+    if assessment.impact or notes or is_harmless(assessment):
         yield ""
         yield (
             "Expected result of the steps below" if assessment.recovery_steps else "Expected result"
         )
     if assessment.impact:
         yield from _format_impact(assessment, everything=everything)
-        expects_loss = any(item.is_loss for item in assessment.impact)
-        if is_journal_in_doubt and recovers(assessment) and not expects_loss:
-            yield f"  {_JOURNAL_DOUBT}"
     elif is_harmless(assessment):
-        yield from _format_no_impact(
-            assessment, damaged=damaged, is_journal_in_doubt=is_journal_in_doubt
-        )
+        yield from _format_no_impact(assessment, damaged=damaged)
     yield from (f"  {note}" for note in notes)
     if host_fixes:
         yield from ("", "Before you start a broker here", *_format_each_offer(host_fixes, {}))
@@ -299,15 +289,11 @@ def _describe_suspected(rows: Sequence[Impact], *, has_other_rows: bool) -> str:
     return f"An unknown number of records may be lost in {places}."
 
 
-def _format_no_impact(
-    assessment: Assessment, *, damaged: bool, is_journal_in_doubt: bool
-) -> Iterator[str]:
+def _format_no_impact(assessment: Assessment, *, damaged: bool) -> Iterator[str]:
     yield f"  {NO_IMPACT}"
     if damaged:
         yield f"  {_DAMAGE_WITHOUT_IMPACT}"
     if recovers(assessment):
-        if is_journal_in_doubt:
-            yield f"  {_JOURNAL_DOUBT}"
         yield f"  {_RENUMBERED}"
 
 

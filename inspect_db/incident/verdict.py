@@ -59,7 +59,6 @@ from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
 from cursus.replay import verdict_text
-from cursus.replay.losses import may_hide_loss
 from cursus.replay.openings import Action, FileOutcome
 from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
@@ -451,7 +450,6 @@ def _format_assessed(
         host_fixes=host_fixes,
         before_steps=before_steps,
         damaged=judgement.verdict == "starts_with_damage",
-        is_journal_in_doubt=_is_journal_in_doubt(judgement, assessment),
         notes=notes,
         hides_findings=not explains_all and findings != judgement.findings,
     )
@@ -476,17 +474,6 @@ def _summarize_findings(judgement: Judgement, result: Assessment) -> Iterator[st
         code, _, where = line.partition(" in ")
         is_single_code = where and ", " not in code
         yield code if is_single_code and f" {where}:" in incident_texts else line
-
-
-def _is_journal_in_doubt(judgement: Judgement, assessment: Assessment) -> bool:
-    """Is the journal damaged or missing? One of another history has only an incident."""
-    # The findings are from before the renames are reverted, and the transactions from after.
-    has_renames = any(item.kind == "renamed" for item in assessment.incidents)
-    if has_renames and not assessment.incomplete_transactions:
-        return False
-    return any(it.path == layout.JOURNAL and may_hide_loss(it) for it in judgement.findings) or any(
-        (it.kind, it.path) == ("missing", layout.JOURNAL) for it in assessment.incidents
-    )
 
 
 def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator[str]:

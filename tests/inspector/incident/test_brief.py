@@ -204,3 +204,13 @@ def test_a_journal_that_was_only_renamed_is_not_in_doubt(logs, history, show):
     (logs / layout.JOURNAL).rename(logs / f"{layout.JOURNAL}.bak")
     zero_offsets(logs, history)
     assert "`recover` will warn" not in show()
+
+
+def test_the_doubt_about_the_journal_is_announced_beside_an_unknown_cause(logs, history, show):
+    backup = copy(logs, Path("backup"))
+    zero_journal(logs, history)
+    manifest = logs / layout.MANIFEST
+    manifest.write_text(manifest.read_text().replace("cleanup_policy", "aleanup_policy", 1))
+    output = show("--fill-from", backup)
+    assert_in_order(output, "The cause is unknown", "Expected result", "`recover` will warn")
+    assert output.count("`recover` will warn") == 1

@@ -438,7 +438,7 @@ def build_recovery_steps(
 ) -> Iterator[PlannedStep]:
     """Yield the steps that build a recovered directory and install it.
 
-    ``backup_warnings`` are about settings that come from backups.
+    ``backup_warnings`` are about settings and records that come from backups.
     """
     notes = [f"{warning}." for warning in access_risks.format_risk_warnings(lost_compaction)]
     if topics_without_settings:

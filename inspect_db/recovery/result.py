@@ -92,7 +92,7 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     lost_keys: tuple[LostKeys, ...] = ()
     #: As in the report of the salvage, with the old offsets.
     incomplete_transactions: tuple[IncompleteTransaction, ...] = NOT_EXAMINED
-    #: What can be missing although no file shows it. Unlike ``notes``, these are always printed.
+    #: What can be missing or wrong although no file shows it. These notes are always printed.
     caveats: tuple[str, ...] = ()
     #: Aggregates have, or may have, an earlier version than before the loss.
     aggregates_go_back: bool = False

@@ -67,7 +67,7 @@ def _repeat_result(result: RecoveryReport) -> Iterator[str]:
     more_above = result.settings_file or result.warnings or result.backup_settings_notes
     warning = " Read the warnings at the top." if more_above else ""
     if result.caveats:
-        warning += " Read the note about records from just before a kill."
+        warning += " Read the note near the top."
     yield f"{_choose_headline(result)}.{''.join(totals)}{warning}"
 
 

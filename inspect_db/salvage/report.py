@@ -71,6 +71,8 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
     backup_plans = [item.backup.plan for item in directory.backup_comparisons]
     whole = (item for item in partitions if not item.shows_loss(directory.harmless_problems))
     caveats = tuple(warn_of_unproven_gaps(plan, whole, backup_plans))
+    filled_ranges = {(item.topic, item.partition): item.filled for item in partitions}
+    caveats += tuple(directory.warn_of_recreated_topics(filled_ranges.__getitem__))
     notes += caveats
     backups_replace_manifest = not (directory.has_manifest or directory.topics_without_settings)
     return Report(

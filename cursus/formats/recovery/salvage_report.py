@@ -299,7 +299,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     backup_settings_notes: tuple[str, ...] = msgspec.field(default=(), name="borrowed")
     #: Those ``notes`` that say that groups or their offsets may be missing.
     group_notes: tuple[str, ...] = msgspec.field(default=(), name="about_groups")
-    #: Those ``notes`` that say what can be missing although no file shows it.
+    #: Those ``notes`` that say what can be missing or wrong although no file shows it.
     caveats: tuple[str, ...] = ()
     #: Those ``problems`` that only say that the manifest is lost, if backups have all settings.
     manifest_notes: tuple[str, ...] = msgspec.field(default=(), name="about_manifest")

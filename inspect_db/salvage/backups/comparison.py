@@ -447,6 +447,21 @@ class Comparison:
         foreign = self.find_relation(layout.INTERNAL_TOPIC) in {"other", "diverged"}
         return not (foreign or any(self._list_registered_again(topic)))
 
+    def may_be_recreated_unnoticed(self, topic: str) -> bool:
+        """Does neither a record nor a group show that the topic has existed since the backup?
+
+        A topic that is created again gets the same entry in the manifest.
+        """
+        if self.shares_records(topic):
+            return False
+        if layout.INTERNAL_TOPIC in self._damaged_topics:
+            return True
+        ours = self.plan.consumers.groups
+        return not any(
+            group.topic == topic and name in ours and ours[name].epoch == group.epoch
+            for name, group in self.backup.plan.consumers.groups.items()
+        )
+
     def _list_registered_again(self, topic: str) -> Iterator[str]:
         """Yield the groups of this topic that have a higher epoch than in the backup.
 

@@ -15,6 +15,7 @@ To see one incident and its verdict, pass ``--first 17 --count 1 --show``.
 
 import argparse
 import json
+import re
 import subprocess
 import tempfile
 from functools import lru_cache
@@ -79,7 +80,21 @@ def check_seed(result, show=False, only=WEIGHTS):
         operator = Operator(Path(name), scenario)
         if show:
             print(result.describe(), operator.verdict(""), sep="\n")
+        if topic := _find_doubted_deletion(scenario, operator):
+            counts["backups passed without a recreated topic"] += 1
+            scenario.remove_from_backups(topic)
+            (work := Path(name, "again")).mkdir()
+            operator = Operator(work, scenario)
         yield from _check(scenario, operator, counts)
+
+
+def _find_doubted_deletion(scenario, operator):
+    """Return the topic that the operator has deleted, if a step asks about that."""
+    if scenario.deleted is None:
+        return None
+    question = f'the records of [^.]*"{scenario.deleted}".* deleted and created again'
+    steps = json.loads(operator.verdict())["way_out"]
+    return scenario.deleted if any(re.search(question, it["text"]) for it in steps) else None
 
 
 def _check_causes(scenario, named, counts):

@@ -162,6 +162,8 @@ class FaultScenario:
     restart = None
     #: Each group with each lost record that it has passed after that restart, without reading it.
     passed_in_gaps = frozenset()
+    #: The topic that the operator remembers having deleted after the last backup.
+    deleted = None
 
     def __init__(self, seed: int, days: Days, only=WEIGHTS, chosen=None):
         self.rng = rng = random.Random(f"mishap {seed}")
@@ -175,7 +177,7 @@ class FaultScenario:
             #: The file that the broker cannot write, and whether its disk is full.
             self.forbidden, self.full = None, False
             #: The topics that somebody has deleted or truncated after the last backup.
-            self.emptied, self.older = set(), Ledger()
+            self.emptied, self.deleted, self.older = set(), None, Ledger()
             #: What a killed commit had still to write, if the journal has lost that commit.
             self.lost_decision = Hit()
             self.ledger, self.files = days.stops[-1].ledger, dict(days.stops[-1].files)
@@ -222,6 +224,16 @@ class FaultScenario:
     @property
     def backups(self):
         return [backup.files for backup in self.copies]
+
+    def remove_from_backups(self, topic):
+        """Continue with copies of the backups that lack the directory of a topic."""
+
+        def strip(backup):
+            kept = {name: it for name, it in backup.files.items() if name.split("/")[0] != topic}
+            records = {it: at for it, at in backup.ledger.records.items() if it.topic != topic}
+            return backup._replace(files=kept, ledger=replace(backup.ledger, records=records))
+
+        self.copies, self.named = list(map(strip, self.copies)), list(map(strip, self.named))
 
     def find_ledger_of_files(self) -> Ledger:
         """Return the ledger as the files tell it, if they have gone back in time unnoticed."""
@@ -374,7 +386,9 @@ class FaultScenario:
         )
 
     def delete_topic(self):
-        return self.remove("deleted", Application.delete)
+        fault = self.remove("deleted", Application.delete)
+        (self.deleted,) = self.emptied
+        return fault
 
     def truncate_topic(self):
         return self.remove("truncated", Application.truncate)

@@ -158,3 +158,9 @@ def test_the_journals_copy_of_a_zeroed_value_is_no_further_loss():
 
 def test_a_salvage_goes_on_if_the_journals_commits_fit_an_unreadable_segment():
     assert campaign.run([945_952]) == ({"incomplete, REFUSES": 1}, [])
+
+
+@pytest.mark.full_size
+def test_the_steps_keep_the_deleted_records_of_a_recreated_topic_out():
+    counts, broken = advice.run([846971])
+    assert (counts["backups passed without a recreated topic"], broken) == (1, [])

@@ -375,6 +375,34 @@ def test_only_a_group_shows_that_a_truncated_topic_was_deleted(logs, tmp_path, g
     assert (document["data_may_be_missing"], unknown) == (not group, not group)
 
 
+@pytest.mark.parametrize(
+    ("lost", "is_doubted"), [("carts", True), (CARTS, True), ("rides", False), (FIRST, False)]
+)
+def test_a_topic_that_only_its_name_ties_to_a_backup_gets_a_warning(logs, backup, lost, is_doubted):
+    """Only rides has groups, which would not have outlived its deletion."""
+    (shutil.rmtree if (logs / lost).is_dir() else os.remove)(logs / lost)
+    steps = " ".join(step["text"] for step in verdict_document(logs, backup)["way_out"])
+    caveats = " ".join(save(logs, backup)[0].caveats)
+    assert ["deleted and created again" in text for text in (steps, caveats)] == [is_doubted] * 2
+
+
+@pytest.mark.slow
+def test_a_backup_without_a_recreated_topic_still_repairs_the_others(logs, tmp_path):
+    backup = tmp_path / "with checksums"
+    made = CliRunner().invoke(cursus, ["backup", "--log-dir", str(logs), "-o", str(backup)])
+    assert made.exit_code == 0, made.output
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.delete_topic("carts")
+        runtime.storage.create_topic("carts", {"partitions": 1, "event_sourcing": True})
+    shutil.rmtree(logs / "carts")
+    (logs / SECOND).unlink()
+    steps = verdict_document(logs, backup)["way_out"]
+    assert any("a copy of the backup without that topic's directory" in it["text"] for it in steps)
+    shutil.rmtree(backup / "carts")
+    follow({"way_out": [it for it in verdict_document(logs, backup)["way_out"] if not it["owner"]]})
+    assert (save(logs)[1], (logs / CARTS).read_bytes()) == (RIDES, b"")
+
+
 def test_a_directory_from_before_a_truncation_is_behind_its_copy(logs, tmp_path):
     newer = copy(logs, tmp_path / "newer")
     with BlockingRuntime.start(str(newer)) as runtime:

@@ -434,13 +434,16 @@ def build_recovery_steps(
     lost_compaction: Sequence[access_risks.Risk],
     offsets: cutover.RestorableOffsets,
     *,
+    deletion_warnings: Iterable[str],
     older_release: bool,
 ) -> Iterator[PlannedStep]:
     """Yield the steps that build a recovered directory and install it.
 
-    ``backup_warnings`` are about settings and records that come from backups.
+    ``backup_warnings`` are about settings that come from backups, and ``deletion_warnings`` about
+    their records.
     """
-    notes = [f"{warning}." for warning in access_risks.format_risk_warnings(lost_compaction)]
+    notes = [f"Before you do, ask the topic's owner: {warning}." for warning in deletion_warnings]
+    notes += (f"{warning}." for warning in access_risks.format_risk_warnings(lost_compaction))
     if topics_without_settings:
         notes.append(
             f"The settings of {format_names(topics_without_settings)} are unknown. "

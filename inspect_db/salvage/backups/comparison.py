@@ -347,8 +347,8 @@ class Comparison:
         ours, theirs = self.get_lifecycle_epochs(topic)
         if ours > theirs:
             return "truncated"
-        if ours < theirs:
-            return "other" if self._was_deleted_since(topic) else "newer"
+        if ours < theirs:  # recreating a topic resets its epoch
+            return "other" if self.was_deleted_since(topic) else "newer"
         keys = self.backup_partitions.get(topic, [])
         relations = self._list_partition_relations(topic)
         for relation in ("diverged", "other"):
@@ -361,14 +361,12 @@ class Comparison:
             return "same"
         return "unproven"
 
-    def _was_deleted_since(self, topic: str) -> bool:
-        """Is the directory's lifecycle epoch lower because the topic was deleted and recreated?
+    def was_deleted_since(self, topic: str) -> bool:
+        """Do the topic's groups show that it was deleted and recreated after the backup?
 
-        The alternative is that the directory is older than the backup. The topic's groups tell the
-        two cases apart. A truncation deletes them, so those in the backup registered after the last
-        truncation. If the directory continues the backup's ``__consumer_offsets`` and shows that
-        all these registrations have ended (the group has a higher epoch), the directory is the
-        later one.
+        They do if the directory continues the backup's ``__consumer_offsets``, and shows that all
+        their registrations have ended (the group has a higher epoch). A truncation ends them too,
+        but raises the topic's lifecycle epoch, which the caller must have compared.
         """
         internal, ours = layout.INTERNAL_TOPIC, self.plan.consumers
         if topic == internal or topic not in self.plan.manifest.by_name:
@@ -445,7 +443,9 @@ class Comparison:
         if ours.revision == theirs.revision and ours != theirs:
             return False
         foreign = self.find_relation(layout.INTERNAL_TOPIC) in {"other", "diverged"}
-        return not (foreign or any(self._list_registered_again(topic)))
+        return not (
+            foreign or self.was_deleted_since(topic) or any(self._list_registered_again(topic))
+        )
 
     def may_be_recreated_unnoticed(self, topic: str) -> bool:
         """Does neither a record nor a group show that the topic has existed since the backup?

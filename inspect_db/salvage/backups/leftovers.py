@@ -105,7 +105,12 @@ def describe_topic(
         else count_readable_records(backup.plan, keys)
     )
     if count:
-        text = f'{format_quantity(count, "record")} of "{topic}", {_REASONS[relation]}'
+        reason = _REASONS[relation]
+        if relation == "unproven" and comparison.was_deleted_since(topic):
+            reason = (
+                "probably from before a deletion of the topic, because all its groups were deleted"
+            )
+        text = f'{format_quantity(count, "record")} of "{topic}", {reason}'
         # In the same log, the records lie after its end or may have expired. The partition's own
         # report covers both cases, so the leftover must not count as a further loss.
         deliberate = relation == "same" or comparison.is_backup_an_ancestor

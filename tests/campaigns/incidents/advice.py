@@ -92,7 +92,9 @@ def _find_doubted_deletion(scenario, operator):
     """Return the topic that the operator has deleted, if a step asks about that."""
     if scenario.deleted is None:
         return None
-    question = f'the records of [^.]*"{scenario.deleted}".* deleted and created again'
+    question = (
+        f'brings back deleted records if [^.]*"{scenario.deleted}".* deleted and created again'
+    )
     steps = json.loads(operator.verdict())["way_out"]
     return scenario.deleted if any(re.search(question, it["text"]) for it in steps) else None
 

@@ -397,10 +397,24 @@ def test_a_backup_without_a_recreated_topic_still_repairs_the_others(logs, tmp_p
     shutil.rmtree(logs / "carts")
     (logs / SECOND).unlink()
     steps = verdict_document(logs, backup)["way_out"]
-    assert any("a copy of the backup without that topic's directory" in it["text"] for it in steps)
+    assert any("remove the topic's directory from the copy" in it["text"] for it in steps)
     shutil.rmtree(backup / "carts")
     follow({"way_out": [it for it in verdict_document(logs, backup)["way_out"] if not it["owner"]]})
     assert (save(logs)[1], (logs / CARTS).read_bytes()) == (RIDES, b"")
+
+
+@pytest.mark.parametrize("deleted", ["topic", "one group"])
+def test_the_end_of_all_its_groups_shows_that_a_lost_topic_was_deleted(logs, backup, deleted):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        if deleted == "topic":
+            runtime.storage.delete_topic("rides")
+            runtime.storage.create_topic("rides", {"partitions": 1})
+        else:
+            runtime.storage.delete_group("notify")
+    shutil.rmtree(logs / "rides")
+    assert save(logs, backup)[1] == ([] if deleted == "topic" else RIDES[:20])
+    offers = " ".join(item["text"] for item in verdict_document(logs, backup)["offers"])
+    assert ("probably from before a deletion" in offers) == (deleted == "topic")
 
 
 def test_a_directory_from_before_a_truncation_is_behind_its_copy(logs, tmp_path):

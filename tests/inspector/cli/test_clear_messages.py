@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -126,6 +127,9 @@ def test_a_termination_has_an_exit_code_of_its_own(number, code, tmp_path: Path)
     words = ["env", "--default-signal=HUP", *words]  # the tests may run under nohup
     running = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     with open(fifo, "w"):  # returns when the command has opened it
+        # If a signal arrives just before a blocking read, Python handles it only afterwards.
+        while "State:\tR" in Path(f"/proc/{running.pid}/status").read_text():
+            time.sleep(0.01)
         running.send_signal(number)
         assert running.communicate(timeout=30) == ("", "")
     assert running.returncode == code

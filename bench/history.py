@@ -24,7 +24,7 @@ from bench.harness import Benchmark, Figures, Goal, Scale
 from bench.history_data import History, Shape
 from cursus import layout
 from inspect_db.db.database import open_database
-from inspect_db.pages import groups
+from inspect_db.pages.consumers import groups
 from inspect_db.sql import catalogue, session
 
 MIB: Final = 1 << 20

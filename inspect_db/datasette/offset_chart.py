@@ -1,7 +1,7 @@
 """Draw the committed offsets of a group over time as SVG, for the page of the group.
 
-The input is the ``timeline`` of :mod:`inspect_db.pages.offset_history`, in which each point is one
-snapshot of the group's offsets, and ``lives`` lists the group's epochs.
+The input is the ``timeline`` of :mod:`inspect_db.pages.consumers.offset_history`, in which each
+point is one snapshot of the group's offsets, and ``lives`` lists the group's epochs.
 
 Each partition is a line of steps, and each lifecycle epoch is a band. A dashed line marks where
 the group began again without its offsets. A snapshot that a broker rejects is not part of a line.
@@ -41,7 +41,7 @@ from inspect_db.datasette.chart_axes import (
 from inspect_db.datasette.filters import parse_time, truncate
 from inspect_db.datasette.urls import PageUrls
 from inspect_db.pages import JsonObject
-from inspect_db.pages.offset_history import is_long_silence
+from inspect_db.pages.consumers.offset_history import is_long_silence
 
 #: The height in pixels at which offset 0 is drawn.
 BOTTOM: Final = 240

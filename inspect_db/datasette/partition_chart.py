@@ -72,8 +72,8 @@ class _Span:
 def draw_partition(document: dict[str, Any], diagram_data: dict[str, Any]) -> Markup:
     """Draw the diagram of a partition. It is empty if there are no segments.
 
-    Both arguments come from :mod:`inspect_db.pages.topics`: the document of the partition, and the
-    data for its diagram.
+    Both arguments come from :mod:`inspect_db.pages.storage.topics`: the document of the partition,
+    and the data for its diagram.
     """
     segments = diagram_data["segments"]
     spans = list(_list_spans(segments))

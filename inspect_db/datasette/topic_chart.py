@@ -1,8 +1,8 @@
 """Draw the committed offsets of all groups of a topic as SVG, for the page of the topic.
 
-The input is the ``progress`` of :mod:`inspect_db.pages.topic_progress`. The groups are numbered in
-its order, as in the table below the chart. The first few have a colour, and a label beside the end
-of their line. The others are grey.
+The input is the ``progress`` of :mod:`inspect_db.pages.storage.topic_progress`. The groups are
+numbered in its order, as in the table below the chart. The first few have a colour, and a label
+beside the end of their line. The others are grey.
 
 A line has steps where every commit is known, and is dashed where commits are no longer on disk.
 After the last commit of a registered group, it goes on as dots to the store's last event.

@@ -4,8 +4,8 @@ A document is the content of a page without HTML or links. The ``.json`` URL of 
 document, so its keys are public. Names are text (with ``surrogateescape``), and numbers can have
 any size. Long lists are truncated, and ``…_total`` is the full length of a list.
 
-Each page has one module; start with ``overview``. This module has the query helpers that they
-share. :mod:`inspect_db.datasette` renders the documents.
+Each subject has a subpackage; start with ``diagnosis.overview``. This module has the query helpers
+that they share. :mod:`inspect_db.datasette.views` renders the documents.
 
 :mod:`inspect_db.values` defines the stored forms: a name that is not plain text is a blob, and a
 number beyond 64 signed bits is a text of ``DIGITS`` digits. The comments in ``schema/*.sql``

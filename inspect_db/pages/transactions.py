@@ -24,9 +24,9 @@ from inspect_db.pages import (
     fetch_int,
     fetch_one,
     list_findings_where,
-    staged_records,
 )
 from inspect_db.pages.pagination import Listing, ListOptions, locate_page
+from inspect_db.pages.records import staged_records
 from inspect_db.pages.typed_rows import fetch_rows, list_columns, to_json_rows
 from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name, to_sql_number
 

@@ -13,7 +13,7 @@ from cursus.formats.consumer_offsets import later_records as later_consumer_reco
 from cursus.formats.metadata import checkpoints, later_manifest, later_snapshots
 from cursus.formats.segment import later_records
 from cursus.formats.segment.versions import decode_any
-from inspect_db.pages.record_fields import fields_of
+from inspect_db.pages.records.record_fields import fields_of
 
 GOLDEN = Path(__file__).resolve().parents[3] / "fixtures/golden/later"
 VECTORS = json.loads((GOLDEN / "vectors.json").read_bytes())["records"]

@@ -21,7 +21,7 @@ from cursus.formats.metadata import journal as transaction_journal
 from cursus.formats.record import Record
 from cursus.storage.log_settings import LogSettings
 from inspect_db import load
-from inspect_db.pages import search
+from inspect_db.pages.records import search
 
 SHOP = "shop-killed"
 HOME = f"/-/cursus/{SHOP}"

@@ -8,7 +8,7 @@ import pytest
 from support.browse_help import Site
 from support.database_help import database_of
 
-from inspect_db.pages import topics
+from inspect_db.pages.storage import topics
 
 LONG_LISTS = """
 create temp table numbers as

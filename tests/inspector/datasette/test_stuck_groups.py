@@ -10,7 +10,7 @@ from support.browse_help import Site, site
 from support.topic_epochs import SECOND, World
 
 import inspect_db
-from inspect_db.pages.stalls import list_stalls
+from inspect_db.pages.consumers.stalls import list_stalls
 from inspect_db.sql import stuck_groups
 
 HOME = "/-/cursus/a"

@@ -11,7 +11,7 @@ from support.browse_help import Site, site
 from support.released_databases import OLDER, SCHEMAS, released_database
 
 import inspect_db
-from inspect_db.pages import event_scan
+from inspect_db.pages.timeline import event_scan
 
 SHOP = "shop-killed"
 HOME = f"/-/cursus/{SHOP}/timeline"
@@ -71,7 +71,7 @@ def test_the_page_the_query_and_the_csv_file_have_the_same_events(query, where):
 @pytest.mark.slow
 @pytest.mark.parametrize(("order", "step"), [("newest", -1), ("oldest", 1)])
 def test_folding_loses_no_event_and_hides_no_deletion(order, step, monkeypatch):
-    monkeypatch.setattr("inspect_db.pages.events.PAGE_SIZE", 7)
+    monkeypatch.setattr("inspect_db.pages.timeline.events.PAGE_SIZE", 7)
     waiting = stored_events()[::step]
     special = set(stored_events("event like 'group%' or outcome = 'aborted'"))
     items = [it for page in pages(fold="on", order=order) for it in page["items"]]

@@ -18,7 +18,7 @@ import inspect_db
 from cursus.formats.consumer_offsets.keys import group_key, offset_key, partition_of
 from inspect_db.datasette import topic_chart
 from inspect_db.datasette.chart_axes import TOP, format_silence
-from inspect_db.pages import topic_progress
+from inspect_db.pages.storage import topic_progress
 from inspect_db.sql.last_event import read_last_event
 
 HOSTILE = "</text></svg><script>\u202e"

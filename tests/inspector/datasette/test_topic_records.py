@@ -20,8 +20,9 @@ from cursus.formats.metadata import manifest
 from cursus.formats.record import Record, encode_frame
 from cursus.formats.segment import control_record
 from inspect_db.datasette import middleware
-from inspect_db.datasette import topic_records as view
-from inspect_db.pages import records, topic_records, topic_summary
+from inspect_db.datasette.views import topic_records as view
+from inspect_db.pages.records import single_record
+from inspect_db.pages.topic_records import listing, topic_summary
 from inspect_db.sql.lexer import literals_of
 
 SCRIPT = "<script>alert(1)</script>"
@@ -275,7 +276,7 @@ def test_a_changed_file_is_not_searched(changed):
     ],
 )
 def test_a_continued_list_has_each_record_once(site, monkeypatch, is_late, filters, offsets):
-    monkeypatch.setattr(topic_records, "_FIRST_BATCH_BYTES", 1000)
+    monkeypatch.setattr(listing, "_FIRST_BATCH_BYTES", 1000)
     if is_late:
         monkeypatch.setattr(view, "_SEARCH_SHARE", 0)
     found, stops, start = [], 0, {}
@@ -445,7 +446,7 @@ def test_a_journal_entry_lists_the_stored_payloads_of_its_records(tmp_path):
     with closing(sqlite3.connect(tmp_path / "j.db")) as connection:
         sql = "select file_id, position, transactional_id from staged_records"
         *location, name = connection.execute(sql).fetchone()
-        document = records.describe_record(connection, None, *location, staged=True)
+        document = single_record.describe_record(connection, None, *location, staged=True)
     listed = document["journal_frame"]["stored_records"]["records"]
     assert [it["payload"] for it in listed] == [
         it.message.payload for it in history.journal[name].messages

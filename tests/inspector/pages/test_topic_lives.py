@@ -9,7 +9,7 @@ from support.browse_help import Site
 from support.topic_epochs import World, run_random_actions
 
 import inspect_db
-from inspect_db.pages import missed_records
+from inspect_db.pages.consumers import missed_records
 
 #: What the ledger must have for an event of the answer.
 MEANS = {

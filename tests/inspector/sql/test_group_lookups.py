@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 from support.database_help import database_of
 
-from inspect_db.pages.stalls import list_stalls
+from inspect_db.pages.consumers.stalls import list_stalls
 from inspect_db.sql.scope import Scope
 from inspect_db.sql.table_limits import MISSING_COMMITS
 

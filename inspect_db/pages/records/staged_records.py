@@ -24,7 +24,8 @@ from inspect_db.db.record_reader import (
     SqlConnection,
     read,
 )
-from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one, payloads
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one
+from inspect_db.pages.records import payloads
 from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.values import SqlName
 

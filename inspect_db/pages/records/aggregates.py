@@ -1,7 +1,7 @@
 """Create the JSON documents for the aggregates of an event-sourcing topic.
 
 An aggregate is the sequence of events with one key in one partition. A snapshot stores the state of
-an aggregate at one version. :mod:`inspect_db.datasette.routes` calls these functions.
+an aggregate at one version. :mod:`inspect_db.datasette.views` calls these functions.
 
 ``reader`` reads bytes from the log directory, if the server has one. ``from_name`` converts a
 stored name to text.
@@ -13,17 +13,10 @@ from typing import Final
 
 from cursus.formats.metadata import aggregate_files
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused, SqlConnection, read
-from inspect_db.pages import (
-    LIST_LIMIT,
-    JsonObject,
-    fetch_all,
-    fetch_int,
-    fetch_list,
-    fetch_one,
-    payloads,
-)
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_list, fetch_one
 from inspect_db.pages.pagination import Listing, ListOptions
-from inspect_db.pages.record_list import RecordLocation, RecordSelection, list_records
+from inspect_db.pages.records import payloads
+from inspect_db.pages.records.record_list import RecordLocation, RecordSelection, list_records
 from inspect_db.values import SqlName, SqlNumber, from_name
 
 _LIST: Final = Listing(

@@ -14,7 +14,7 @@ from typing import Final
 from cursus.formats import record as codec
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused, SqlConnection, read, read_frame
 from inspect_db.pages import JsonObject
-from inspect_db.pages.record_fields import fields_of
+from inspect_db.pages.records.record_fields import fields_of
 
 #: A list shows at most this many bytes of a payload.
 MAX_SHOWN_BYTES: Final = 1024

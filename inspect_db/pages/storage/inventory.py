@@ -36,7 +36,7 @@ from inspect_db.pages import (
     read_if_available,
 )
 from inspect_db.pages.pagination import Listing, ListOptions
-from inspect_db.pages.topics import (
+from inspect_db.pages.storage.topics import (
     LAST_ACTIVITY,
     TOPICS,
     TORN_TAIL,

@@ -1,8 +1,8 @@
 """Count and find the events of the timeline page without sorting them all.
 
 Times have no index, and each pass over the view ``events`` takes seconds in a large store. So
-:class:`Scan` splits the tables behind this view into *chunks*, and :mod:`inspect_db.pages.events`
-uses them in two passes:
+:class:`Scan` splits the tables behind this view into *chunks*, and
+:mod:`inspect_db.pages.timeline.events` uses them in two passes:
 
 1. ``read`` fetches only the times of each chunk. That suffices to count its events, and gives its
    time range, such as 09:00 to 09:20.

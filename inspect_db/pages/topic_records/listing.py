@@ -1,9 +1,9 @@
 """Create the JSON document that lists the records of a whole topic, as consumers receive them.
 
 The list goes through one partition after the other, because records have no order across
-partitions. It reads *batches* of byte ranges (:mod:`inspect_db.pages.topic_log`) until the page is
-full or its time is over. Either way, ``next`` is the location of the first record that this page
-has not dealt with, so the next page neither skips nor repeats one.
+partitions. It reads *batches* of byte ranges (:mod:`inspect_db.pages.topic_records.topic_log`)
+until the page is full or its time is over. Either way, ``next`` is the location of the first record
+that this page has not dealt with, so the next page neither skips nor repeats one.
 """
 
 from __future__ import annotations
@@ -16,20 +16,21 @@ from typing import Final
 
 from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
-from inspect_db.pages import (
-    LIST_LIMIT,
-    JsonObject,
-    decode_stored,
-    fetch_one,
-    is_manifest_missing,
-    payloads,
-)
-from inspect_db.pages.json_fields import read_fields
+from inspect_db.pages import LIST_LIMIT, JsonObject, decode_stored, fetch_one, is_manifest_missing
 from inspect_db.pages.pagination import ParameterError
-from inspect_db.pages.record_list import RecordLocation
-from inspect_db.pages.record_statement import RecordFilter, write_statement
-from inspect_db.pages.topic_log import ANY_PAYLOAD, Payloads, Range, Row, Segment, TopicLog
-from inspect_db.pages.topic_summary import summarize_topic
+from inspect_db.pages.records import payloads
+from inspect_db.pages.records.record_list import RecordLocation
+from inspect_db.pages.topic_records.json_fields import read_fields
+from inspect_db.pages.topic_records.record_statement import RecordFilter, write_statement
+from inspect_db.pages.topic_records.topic_log import (
+    ANY_PAYLOAD,
+    Payloads,
+    Range,
+    Row,
+    Segment,
+    TopicLog,
+)
+from inspect_db.pages.topic_records.topic_summary import summarize_topic
 from inspect_db.sql.payload_scan import TextFilter
 from inspect_db.values import blob_to_text, name_bytes
 

@@ -30,10 +30,9 @@ from inspect_db.pages import (
     fetch_all,
     fetch_one,
     is_manifest_missing,
-    payloads,
     read_if_available,
-    staged_records,
 )
+from inspect_db.pages.records import payloads, staged_records
 from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.sql import limit_notes
 from inspect_db.sql import search as searching

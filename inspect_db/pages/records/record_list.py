@@ -23,14 +23,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from inspect_db.db.record_reader import EvidenceReader, SqlConnection
-from inspect_db.pages import (
-    LIST_LIMIT,
-    JsonObject,
-    fetch_all,
-    fetch_one,
-    payloads,
-    read_if_available,
-)
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_one, read_if_available
+from inspect_db.pages.records import payloads
 from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name, to_sql_number
 
 #: A search examines about this many records for one page.

@@ -11,9 +11,9 @@ from cursus.console.display import unescape_text
 from cursus.layout import INTERNAL_TOPIC
 from inspect_db.datasette.responses import Page
 from inspect_db.pages.pagination import ParameterError
-from inspect_db.pages.record_statement import RecordFilter, write_count_statement
-from inspect_db.pages.topic_log import TopicLog
-from inspect_db.pages.topic_records import list_topic_records
+from inspect_db.pages.topic_records.listing import list_topic_records
+from inspect_db.pages.topic_records.record_statement import RecordFilter, write_count_statement
+from inspect_db.pages.topic_records.topic_log import TopicLog
 from inspect_db.sql.notes import notes_on_table
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope

@@ -16,7 +16,7 @@ from typing import Final
 
 from cursus.console.display import unescape_text
 from inspect_db.pages.pagination import ParameterError
-from inspect_db.pages.topic_log import TopicLog
+from inspect_db.pages.topic_records.topic_log import TopicLog
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.sql.scope import LISTED
 from inspect_db.values import SqlName, SqlNumber, name_bytes, to_sql_name

@@ -14,8 +14,8 @@ from operator import attrgetter
 from typing import Final
 
 from inspect_db.pages import JsonObject, decode_stored
-from inspect_db.pages.json_fields import list_field_names
-from inspect_db.pages.topic_log import Range, Row, Segment, TopicLog
+from inspect_db.pages.topic_records.json_fields import list_field_names
+from inspect_db.pages.topic_records.topic_log import Range, Row, Segment, TopicLog
 
 #: A topic with more records is sampled, in this many runs.
 MAX_COUNTED: Final = 5000

@@ -27,15 +27,14 @@ from inspect_db.pages import (
     fetch_all,
     fetch_int,
     fetch_one,
-    findings,
-    incidents,
     read_if_available,
     read_partial_note,
 )
-from inspect_db.pages.groups import GROUPS, list_historical_groups
-from inspect_db.pages.inventory import HAS_MANIFEST_REPORT, list_strays
+from inspect_db.pages.consumers.groups import GROUPS, list_historical_groups
+from inspect_db.pages.diagnosis import findings, incidents
 from inspect_db.pages.pagination import Listing, ListOptions
-from inspect_db.pages.topics import TOPICS
+from inspect_db.pages.storage.inventory import HAS_MANIFEST_REPORT, list_strays
+from inspect_db.pages.storage.topics import TOPICS
 from inspect_db.pages.transactions import list_blocking
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql.catalogue import named_queries

@@ -34,11 +34,10 @@ from inspect_db.pages import (
     fetch_int,
     fetch_one,
     list_findings_where,
-    payloads,
     read_if_available,
-    staged_records,
 )
-from inspect_db.pages.record_fields import Field, fields_of
+from inspect_db.pages.records import payloads, staged_records
+from inspect_db.pages.records.record_fields import Field, fields_of
 from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.sql.functions import as_json, with_counted_offset
 from inspect_db.values import from_name, name_bytes

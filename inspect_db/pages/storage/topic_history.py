@@ -17,7 +17,7 @@ from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all
-from inspect_db.pages.groups import MAX_PARTITIONS
+from inspect_db.pages.consumers.groups import MAX_PARTITIONS
 from inspect_db.sql import checks, limit_notes
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.values import SqlName, to_sql_name

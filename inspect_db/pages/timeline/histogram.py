@@ -1,7 +1,7 @@
 """Count events per time interval, for the bar chart at the top of the timeline page.
 
-:mod:`inspect_db.pages.events` adds the times. Each bar distinguishes *routine* events, such as
-offset commits, from all others, which are *notable*.
+:mod:`inspect_db.pages.timeline.events` adds the times. Each bar distinguishes *routine* events,
+such as offset commits, from all others, which are *notable*.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from inspect_db.pages import JsonObject
-from inspect_db.pages.event_scan import Times
+from inspect_db.pages.timeline.event_scan import Times
 
 _MAX_BARS: Final = 48
 _DAY: Final = 86_400

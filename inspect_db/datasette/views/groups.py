@@ -1,0 +1,68 @@
+"""The views of consumer groups."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from inspect_db.datasette import offset_chart
+from inspect_db.datasette.responses import (
+    Page,
+)
+from inspect_db.pages import are_groups_recovered
+from inspect_db.pages.consumers import groups, missed_records, offset_history, stalls
+from inspect_db.pages.pagination import require_choice
+from inspect_db.pages.storage import topic_history
+from inspect_db.sql.scope import Scope
+from inspect_db.sql.table_limits import MISSING_COMMITS
+from inspect_db.values import SqlName
+
+
+def list_viewable_stalls(page: Page, group: SqlName | None = None) -> dict[str, Any]:
+    viewable = [table in page.viewable_tables for table in stalls.TABLES]
+    return (
+        stalls.list_stalls(page.connection, group, find_stuck=all(viewable)) if viewable[0] else {}
+    )
+
+
+def show_groups(page: Page) -> Any:
+    stalled = list_viewable_stalls(page)
+    stuck = [item["group_name"] for item in stalled.get("stuck") or ()]
+    document = groups.list_groups(page.connection, page.list_options, stuck) | stalled
+    document |= {
+        "recovered": are_groups_recovered(page.connection),
+        "later_records": groups.count_later_records(page.connection),
+    }
+    document |= groups.list_historical_groups(page.connection)
+    partitions = (
+        groups.count_partitions(page.connection, document["items"])
+        if "topics" in page.viewable_tables
+        else {}
+    )
+    return page.respond("groups.html", document, partitions=partitions)
+
+
+def show_group(page: Page) -> Any:
+    name = page.decode_path_name("group", "group")
+    document = groups.describe_group(page.connection, name)
+    if document is None:
+        raise page.unknown_name_error("group", name, page.urls.group)
+    if set(offset_history.LAST_EVENT_TABLES).issubset(page.viewable_tables):
+        offset_history.add_last_event(page.connection, document["timeline"])
+    axis = offset_chart.choose_default_axis(document["timeline"])
+    if axis and "axis" in page.query:
+        axis = require_choice("axis", page.query["axis"], {"time": "time", "commits": "commits"})
+    image = offset_chart.draw_offsets(document["timeline"], page.urls, by_time=axis == "time")
+    document |= list_viewable_stalls(page, name)
+    causes = missing_commits = None
+    if {*missed_records.TABLES, *topic_history.TABLES}.issubset(page.viewable_tables):
+        document |= missed_records.list_missed_records(page.connection, name)
+        causes = topic_history.find_loss_causes(page.connection, name, document["losses"] or [])
+        missing_commits = MISSING_COMMITS.describe(page.connection, Scope(group=name))
+    return page.respond(
+        "group.html",
+        document,
+        image=image,
+        axis=axis,
+        causes=causes,
+        missing_commits=missing_commits,
+    )

@@ -1,0 +1,36 @@
+"""The view of the timeline."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from inspect_db.datasette.responses import (
+    Page,
+    PageNotFound,
+)
+from inspect_db.pages.pagination import require_choice
+from inspect_db.pages.timeline import events
+from inspect_db.sql import checks
+from inspect_db.sql.catalogue import QueryError, named_queries
+from inspect_db.values import SIGNED_MAX
+
+
+def show_timeline(page: Page) -> Any:
+    if problem := checks.why_unanswerable(page.connection, named_queries()["timeline"]):
+        raise PageNotFound(problem)
+    parameters = {field: page.query[field] for field in events.FIELDS if field in page.query}
+    # Programs read every event, and so does a user who filters by one kind.
+    fold = page.query.get("fold", "off" if page.json or "kind" in parameters else "on")
+    options = events.TimelineOptions(
+        files="files" in page.query,
+        fold=bool(require_choice("fold", fold, {"on": "on", "off": ""})),
+        start=page.query.get("start"),
+        skip=min(page.parse_query_number("skip") or 0, SIGNED_MAX // 2),
+        lost=page.may_view_optional_tables,
+    )
+    try:
+        document = events.build_timeline(page.connection, parameters, options)
+    except QueryError as error:  # the form stays, so that the user can correct it
+        failure = {"ok": False, "error": str(error), "files": options.files}
+        return page.respond("timeline.html", failure, status=400)
+    return page.respond("timeline.html", document)

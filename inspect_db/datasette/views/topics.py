@@ -1,0 +1,97 @@
+"""The views of topics and partitions."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from inspect_db.datasette import partition_chart, topic_chart
+from inspect_db.datasette.responses import (
+    Page,
+    PageNotFound,
+)
+from inspect_db.datasette.views.groups import list_viewable_stalls
+from inspect_db.pages import fetch_all, read_if_available
+from inspect_db.pages.storage import inventory, topic_history, topic_progress, topics
+from inspect_db.sql import notes
+from inspect_db.sql.result_cache import run_cached
+from inspect_db.sql.scope import Scope
+from inspect_db.sql.table_limits import REMOVED_RECORDS
+from inspect_db.values import SqlName, SqlNumber, to_sql_number
+
+HISTORY_TABLES: Final = (*topic_history.TABLES, "orphan_contents")
+
+
+def show_topics(page: Page) -> Any:
+    document = topics.TOPICS.read(page.connection, page.list_options)
+    # Only test whether the table can be read. ``or 1`` keeps an empty table from giving None.
+    has_groups = read_if_available(
+        lambda: page.connection.execute("select 1 from consumer_groups").fetchone() or 1
+    )
+    return page.respond(
+        "topics.html",
+        document | {"groups_known": has_groups is not None},
+        unreachable=topics.count_unreachable(page.connection),
+    )
+
+
+def show_topic(page: Page) -> Any:
+    name = page.decode_path_name("topic", "topic")
+    document = topics.describe_topic(page.connection, name, page.list_options.page)
+    if document is None:
+        raise page.unknown_name_error("topic", name, page.urls.topic)
+    partition = page.parse_query_number("partition")
+    removed = None
+    if set(HISTORY_TABLES).issubset(page.viewable_tables):
+        removed = REMOVED_RECORDS.describe(page.connection, Scope(topic=name))
+        document |= run_cached(topic_history.read_history, page.connection, name)
+        document["contents"] = inventory.orphan_contents(page.connection, name)
+    if set(topic_progress.TABLES).issubset(page.viewable_tables):
+        document["progress"] = read_if_available(
+            lambda: topic_progress.read_progress(page.connection, name, partition)
+        )
+    return page.respond(
+        "topic.html",
+        document,
+        unreachable=topics.count_unreachable(page.connection),
+        chart=None if page.json else topic_chart.draw_progress(document),
+        stuck=None if page.json else list_viewable_stalls(page).get("stuck"),
+        removed=removed,
+        older_settings=notes.OLDER_SETTINGS,
+    )
+
+
+def parse_topic_partition(page: Page) -> tuple[SqlName, SqlNumber]:
+    return page.decode_path_name("topic", "topic"), to_sql_number(
+        page.parse_path_number("partition")
+    )
+
+
+def no_partition_error(page: Page) -> PageNotFound:
+    """The error for a partition without files. It suggests the nearest partitions."""
+    topic, partition = parse_topic_partition(page)
+    sql = "select topic, partition from partitions where topic = ? order by abs(partition - ?)"
+    near = fetch_all(page.connection, f"{sql} limit 5", (topic, partition))
+    if not near:
+        return page.unknown_name_error("topic", topic, page.urls.topic)
+    suggestions = (
+        (f"{item['topic']} / {item['partition']}", page.urls.partition(topic, item["partition"]))
+        for item in near
+    )
+    return PageNotFound(
+        f"the topic has no files of partition {int(partition)}", suggestions=suggestions
+    )
+
+
+def show_partition(page: Page) -> Any:
+    topic_partition = parse_topic_partition(page)
+    document = topics.describe_partition(page.connection, *topic_partition, page.list_options.page)
+    if document is None:
+        raise no_partition_error(page)
+    image = (
+        None
+        if page.json
+        else partition_chart.draw_partition(
+            document, topics.read_diagram_data(page.connection, *topic_partition)
+        )
+    )
+    return page.respond("partition.html", document, image=image, max_drawn=topics.MAX_DRAWN)

@@ -1,0 +1,1 @@
+"""The documents about consumer groups and their offsets. Start with ``groups``."""

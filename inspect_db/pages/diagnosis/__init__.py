@@ -1,0 +1,1 @@
+"""The documents that say what is wrong with a log directory. Start with ``overview``."""

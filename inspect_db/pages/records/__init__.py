@@ -1,0 +1,1 @@
+"""The documents that show records and their payloads. Start with ``record_list``."""

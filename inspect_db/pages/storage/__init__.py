@@ -1,0 +1,1 @@
+"""The documents about topics, partitions and their files. Start with ``topics``."""

@@ -1,0 +1,1 @@
+"""The document of the timeline of groups and transactions. Start with ``events``."""

@@ -38,6 +38,7 @@ from sqlalchemy.dialects import sqlite
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from inspect_db.compat import copies
+from inspect_db.compat.in_place import add_missing_columns
 from inspect_db.db.database import read_only_uri, readable_path
 from inspect_db.schema import (
     PACKED_TABLES,
@@ -172,6 +173,7 @@ def engine(path: str | os.PathLike[str]) -> sa.Engine:
     }
     database_engine.dialect.colspecs = {**database_engine.dialect.colspecs, **overrides}
     sa.event.listen(database_engine, "before_cursor_execute", _prepare_statement, retval=True)
+    sa.event.listen(database_engine, "connect", lambda opened, _: add_missing_columns(opened))
     if original := copies.original_of(readable):
         _hold_copy(database_engine, original, holder)
     return database_engine

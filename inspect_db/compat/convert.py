@@ -3,13 +3,13 @@
 :mod:`inspect_db.db.database` calls :func:`convert` when it opens a database of an earlier release.
 
 A *step* moves the data of one schema into tables that have the names and columns of the next. It
-need not care about types, keys, indexes, views or surplus columns: after the last step, these are
-taken from the current schema. So a step does not change when later schemas are added.
+need not care about types, keys, indexes or views: after the last step, these are taken from the
+current schema. So a step does not change when later schemas are added.
 
 To add a schema, raise ``SCHEMA_VERSION``, add its predecessor to ``READABLE_VERSIONS`` and to
 ``_STEPS``, and store a database of the last release in ``tests/released/databases``. A table that
 has become a view can stay as it is, because a table or view that a step leaves in place of the
-other kind is kept.
+other kind is kept. Schema 10 is read in place, so extend or remove ``in_place.py`` too.
 
 A database may have been built from *partial evidence*, such as one topic directory or the JSON
 reports of ``cursus-storage``. An empty ``transactions`` table would then wrongly say that there are
@@ -70,8 +70,8 @@ _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
 def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     """Give ``copy`` the schema of the empty database ``current``.
 
-    Tables and views that a user has added are kept, unless the schema now uses their names.
-    ``build.schema_version`` still tells with which schema the database was built.
+    Tables, views and columns that a user has added are kept, unless the schema now uses their
+    names. ``build.schema_version`` still tells with which schema the database was built.
     """
     version = copy.pragma("user_version")
     tables, views = _read_definitions(current, "table"), _read_definitions(current, "view")
@@ -87,7 +87,8 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
             step(copy)
     for name in _read_definitions(copy, "table").keys() & tables.keys():
         if _column_layout(copy, name) != _column_layout(current, name):
-            _rebuild_table(copy, name, tables[name])
+            # The step from schema 2 leaves surplus columns. Any others are those of a user.
+            _rebuild_table(copy, name, tables[name], keep_surplus=version > 2)
     for kind in ("table", "view", "index"):
         present = {name for (name,) in copy.execute("select name from sqlite_schema")}
         for name, statement in _read_definitions(current, kind).items():
@@ -137,15 +138,29 @@ def _column_layout(connection: apsw.Connection, table: str) -> list[tuple[apsw.S
     ).fetchall()
 
 
-def _rebuild_table(copy: apsw.Connection, table: str, statement: str) -> None:
+def _rebuild_table(
+    copy: apsw.Connection, table: str, statement: str, *, keep_surplus: bool
+) -> None:
     """Create a table again and copy its rows. What the older schema did not store is null."""
     copy.execute(f"alter table {table} rename to _replaced")
     copy.execute(statement.replace(" not null", ""))
+    surplus = copy.execute(
+        "select name, iif(type in ('INT', 'INTEGER', 'REAL', 'TEXT', 'BLOB'), type, 'any') "
+        "from pragma_table_xinfo('_replaced') "
+        "where ? and lower(name) not in (select name from pragma_table_xinfo(?))",
+        (keep_surplus, table),
+    ).fetchall()
+    for name, declared_type in surplus:
+        copy.execute(f"alter table {table} add column {_quote_name(name)} {declared_type!s}")
     shared_columns = copy.execute(
         "select name from pragma_table_info(?) "
-        "intersect select name from pragma_table_info('_replaced')",
+        "intersect select name from pragma_table_xinfo('_replaced')",
         (table,),
     )
-    columns = ", ".join(str(name) for (name,) in shared_columns)
+    columns = ", ".join(_quote_name(name) for (name,) in shared_columns)
     copy.execute(f"insert into {table} ({columns}) select {columns} from _replaced")
     copy.execute("drop table _replaced")
+
+
+def _quote_name(name: apsw.SQLiteValue) -> str:
+    return '"{}"'.format(str(name).replace('"', '""'))

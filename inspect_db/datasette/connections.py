@@ -44,10 +44,17 @@ from datasette.database import Database, QueryInterrupted, Results
 from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
+from inspect_db.compat.in_place import HIDDEN_KEYS, add_missing_columns
 from inspect_db.datasette import csv_files, permissions, queries
 from inspect_db.datasette.metadata import LABELS
 from inspect_db.datasette.urls import QUERY_PREFIX, PageUrls
-from inspect_db.db.database import DatabaseFileError, read_only_uri, readable_path
+from inspect_db.db.database import (
+    READABLE_VERSIONS,
+    DatabaseFileError,
+    database_version,
+    read_only_uri,
+    readable_path,
+)
 from inspect_db.schema import hidden_tables
 from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
@@ -348,11 +355,13 @@ def _note_missing_facet(request: RequestState | None, seconds: float) -> None:
 class EvidenceConnection(sqlite3.Connection):
     """A connection that knows which file it has opened, and can report the tables that it reads.
 
-    ``refusal`` is the error message of an SQL function that failed.
+    ``refusal`` is the error message of an SQL function that failed. ``conversion_error`` says why
+    an older database still has its own schema.
     """
 
     file_signature: Signature | None = None
     refusal: str | None = None
+    conversion_error: str | None = None
     _authorizer: Callable[..., int] | None = None
 
     def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> None:
@@ -417,6 +426,8 @@ class _Job:
             raise sqlite3.OperationalError("The query needs too much memory.") from None
         except Exception as error:
             connection.refusal = connection.refusal or missing_evidence_message(error)
+            if connection.conversion_error and "no such " in str(error):
+                connection.refusal = f"{error}. The likely cause: {connection.conversion_error}"
             if connection.refusal is None:
                 raise
         finally:
@@ -471,7 +482,10 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         request = _current.get()
         if request is not None and request.is_single_row and table in _VIEW_KEYS:
             return list(_VIEW_KEYS[table])
-        return list(await super().primary_keys(table))
+        keys = list(await super().primary_keys(table))
+        if not keys and table in HIDDEN_KEYS and await self.table_exists(table):
+            return list(HIDDEN_KEYS[table])
+        return keys
 
     def connect(self, write: bool = False) -> sqlite3.Connection:
         """Open the file for reading.
@@ -482,9 +496,12 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         if write:
             raise sqlite3.OperationalError("a database is read-only")
         current_file = signature(self.path)
-        path = str(self.path)
-        with suppress(DatabaseFileError):  # Datasette can still show the tables as they are
-            path = readable_path(path, self)
+        path, conversion_error = str(self.path), None
+        is_readable = database_version(path) in READABLE_VERSIONS
+        try:
+            path = readable_path(path, self) if is_readable else path
+        except DatabaseFileError as error:  # Datasette can still show the tables as they are
+            conversion_error = str(error)
         connection = sqlite3.connect(
             read_only_uri(path) if current_file is not None else ":memory:",
             uri=current_file is not None,
@@ -498,6 +515,12 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         # although it writes nothing. So use these read-only functions before there is one.
         with suppress(sqlite3.Error):  # a damaged file is reported by the statement that reads it
             connection.execute("select 1 from json_each('[]'), json_tree('[]')").fetchall()
+        try:
+            if is_readable:
+                add_missing_columns(connection)
+        except sqlite3.Error as error:
+            conversion_error = f"{path} cannot be read ({error})"
+        connection.conversion_error = conversion_error
         # This import makes Datasette load our hooks, so our package must already be imported.
         from datasette.plugins import pm
 

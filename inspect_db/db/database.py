@@ -2,7 +2,7 @@
 
 A database is an ordinary SQLite file with our application ID and a schema version. A database of
 an earlier release may be all that is left of a log directory, so it is never changed. It is read
-through a temporary copy with the current schema (:mod:`inspect_db.compat`).
+through temporary views, or a temporary copy, with the current schema (:mod:`inspect_db.compat`).
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from cursus.console.display import safe_text
 from cursus.evidence.fs.files import read_head
 from inspect_db.compat import copies
 from inspect_db.compat.convert import convert
+from inspect_db.compat.in_place import IN_PLACE_VERSION, add_missing_columns
 from inspect_db.failure import Failure
 from inspect_db.schema import empty_database
 from inspect_db.sources import find_enclosing_archive
@@ -74,8 +75,12 @@ def is_database_file(path: str) -> bool:
 class _Reader(apsw.Connection):
     """A read-only connection that keeps the copy of an older database until it is closed."""
 
-    def __init__(self, path: str) -> None:
-        super().__init__(read_only_uri(readable_path(path, self)), flags=_READ_ONLY)
+    def __init__(self, path: str, in_place: bool) -> None:
+        readable = readable_path(path, self, in_place=in_place)
+        super().__init__(read_only_uri(readable), flags=_READ_ONLY)
+        is_current = readable == path and self.pragma("user_version") == SCHEMA_VERSION
+        self.older_file = None if is_current else os.path.realpath(path)
+        add_missing_columns(self)
         self.execute("pragma query_only = 1")
 
     def close(self, force: bool = False) -> None:
@@ -85,32 +90,36 @@ class _Reader(apsw.Connection):
             copies.release(self)
 
 
-def open_database(path: str) -> apsw.Connection:
+def open_database(path: str, *, in_place: bool = True) -> apsw.Connection:
     """Open a database of any release read-only. Raises :class:`DatabaseFileError`."""
     try:
         try:
-            return _Reader(path)
+            return _Reader(path, in_place)
         except apsw.CantOpenError:  # the parent of a forked process has just removed their copy
-            return _Reader(path)
+            return _Reader(path, in_place)
     except apsw.Error as error:
         raise DatabaseFileError(f"{path} cannot be read ({error})") from None
 
 
-def readable_path(path: str, holder: object) -> str:
+def readable_path(path: str, holder: object, *, in_place: bool = True) -> str:
     """The file that has the content of a database in the current schema.
 
     This is ``path`` itself, or a temporary copy. The copy exists until ``holder`` is collected or
     passed to :func:`copies.release`. Raises :class:`DatabaseFileError`.
+
+    With ``in_place``, the caller must pass each of its connections to :func:`add_missing_columns`.
     """
     version = _require_readable_version(path)
-    if version == SCHEMA_VERSION:
+    if version == SCHEMA_VERSION or (in_place and version == IN_PLACE_VERSION):
         return path
     try:
         return copies.get_or_create_copy(path, _write_converted, holder)
     except apsw.FullError:
         reason = NO_TEMPORARY_SPACE
+    except (apsw.IOError, OSError) as error:  # such as a quota, or a read-only file system
+        reason = f"{error}; TMPDIR must be a directory with space for twice the database"
     # Values of the wrong kind occur if another program has changed the database.
-    except (apsw.Error, OSError, ValueError, TypeError, AttributeError, OverflowError) as error:
+    except (apsw.Error, ValueError, TypeError, AttributeError, OverflowError) as error:
         reason = str(error)
     raise DatabaseFileError(
         f"{path} has schema version {version}, and converting a temporary copy of it failed "
@@ -138,11 +147,8 @@ def _write_converted(path: str, target: str) -> None:
 
 @contextmanager
 def connect_as_stored(connection: apsw.Connection) -> Iterator[apsw.Connection]:
-    """Yield a connection to the database as it is on disk, not to its converted copy."""
-    try:
-        original = copies.original_of(connection.filename)
-    except UnicodeDecodeError:  # no copy has such a name
-        original = None
+    """Yield a connection to the database as it is on disk, in its own schema."""
+    original = connection.older_file if isinstance(connection, _Reader) else None
     if original is None:
         yield connection
     else:
@@ -208,9 +214,9 @@ def read_source_path(path: str) -> str | None:
 
 
 @contextmanager
-def read_connection(path: str) -> Iterator[apsw.Connection]:
+def read_connection(path: str, *, in_place: bool = True) -> Iterator[apsw.Connection]:
     """Open a database for reading. SQLite errors are raised as :class:`Failure`."""
-    with closing(open_database(path)) as connection:
+    with closing(open_database(path, in_place=in_place)) as connection:
         try:
             yield connection
         except apsw.Error as error:

@@ -9,7 +9,7 @@ the web pages and the reference show. :func:`parse_description` expects this lay
 A database must work in any SQLite 3.37 without functions of our own. So expressions that many views
 and queries need are macros, such as ``@minus(log_end, log_start)``. :func:`expand` replaces each
 with plain SQL from the ``_expand_`` function of the same name. The arguments must be column names
-or literals.
+or literals. ``@include(folder, name)`` stands for the SQL in another file of the package.
 
 Two macros exist because offsets are unsigned 64-bit numbers, while SQLite's integers are signed. A
 number that does not fit is stored as a text of 20 digits, such as ``'09223372036854775808'``.
@@ -94,7 +94,7 @@ def _expand_is_start(registered: str, committed: str) -> str:
     return f"((julianday({committed}) - julianday({registered})) * 86400 between 0 and 5)"
 
 
-_MACRO_CALL: Final = re.compile(r"@(minus|short_time|json_number|is_start)\(([^()]+)\)")
+_MACRO_CALL: Final = re.compile(r"@(minus|short_time|json_number|is_start|include)\(([^()]+)\)")
 
 
 def _expand_call(call: re.Match[str]) -> str:
@@ -106,6 +106,8 @@ def _expand_call(call: re.Match[str]) -> str:
             return _expand_short_time(*arguments)
         case "is_start":
             return _expand_is_start(*arguments)
+        case "include":
+            return read_sql_script(*arguments)
         case _:
             return _expand_json_number(*arguments)
 

@@ -257,6 +257,8 @@ def explain_unavailable_column(connection: apsw.Connection, sql: str) -> str | N
     }
     if not coverage_by_schema:
         return None
+    if "main" in coverage_by_schema:  # temporary views add columns to an older database
+        coverage_by_schema["temp"] = coverage_by_schema["main"]
     # SQLite's authorizer reports every column that is read, even through ``*`` or a view. Refuse
     # only those that the statement names.
     words = set(re.findall(r"\w+", sql.lower()))

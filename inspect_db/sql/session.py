@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain, compress
 from typing import Any
@@ -20,9 +20,11 @@ from typing import Any
 import apsw
 
 from inspect_db import sources
+from inspect_db.compat.in_place import IN_PLACE_VERSION
 from inspect_db.db.database import (
     NO_TEMPORARY_SPACE,
     DatabaseFileError,
+    database_version,
     read_connection,
     read_only_uri,
     readable_path,
@@ -49,7 +51,15 @@ def open_for_queries(
     SQL statements cannot attach other files. ``payload()`` and similar functions read records below
     ``log_dir``. Without ``log_dir``, they raise an error. Raises :class:`Failure`.
     """
-    with read_connection(path) as connection, _open_reader(log_dir) as reader:
+    with ExitStack() as stack:
+        try:
+            # Beside another database, users write ``main.TABLE``, which no temporary view can hide.
+            connection = stack.enter_context(read_connection(path, in_place=not attached))
+        except DatabaseFileError:
+            if database_version(path) != IN_PLACE_VERSION:
+                raise
+            connection = stack.enter_context(read_connection(path))
+        reader = stack.enter_context(_open_reader(log_dir))
         functions.register(connection, reader, connection.create_scalar_function)
         for schema, other in (attached or {}).items():
             attach(connection, schema, other)
@@ -258,7 +268,7 @@ def attach(connection: apsw.Connection, schema: str, path: str) -> None:
     """
     try:
         # Once the copy of an older database is attached, it needs no name any more.
-        readable = readable_path(path, cursor := connection.cursor())
+        readable = readable_path(path, cursor := connection.cursor(), in_place=False)
     except DatabaseFileError as error:
         raise QueryError(str(error)) from None
     authorizer, connection.authorizer = connection.authorizer, None

@@ -58,8 +58,10 @@ class Limit:
         """Return the note, or ``None`` if the database does not have this limit in ``scope``."""
         sql = self.sql if scope.group is None else require_group_filter(self.sql)
         values = {key: value for key, value in asdict(scope).items() if key != "quoted"}
+        # Only a name without a schema finds the views of :mod:`inspect_db.compat.in_place`.
+        prefix = "" if schema == "main" else f'"{schema}".'
         try:
-            rows = connection.execute(sql.format(schema), values).fetchall()
+            rows = connection.execute(sql.format(schema, prefix=prefix), values).fetchall()
         except Exception as error:  # sqlite3 and apsw have no common error class
             if missing_evidence_message(error) is None:
                 raise
@@ -410,7 +412,7 @@ _SKIPPED_RECORDS: Final = Limit(
     tables=("offset_losses",),
     queries=("offset_losses", "never_received"),
     sql="""
-    select distinct group_name from "{0}".offset_losses
+    select distinct group_name from {prefix}offset_losses
     where possibly_skipped is not null
       and (:group is null or group_name = :group) and (:topic is null or topic = :topic)
     order by group_name

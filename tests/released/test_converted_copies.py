@@ -26,7 +26,7 @@ def nights(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
     paths = [tmp_path / f"night-{day}.db" for day in range(3)]
     for path in paths:
-        path.write_bytes(content(10, "offset-goes-backwards"))
+        path.write_bytes(content(9, "offset-goes-backwards"))
     return [str(path) for path in paths]
 
 

@@ -190,7 +190,7 @@ def test_what_a_user_added_is_kept_and_a_changed_file_is_read_again(schema, tmp_
             assert database.sql("select * from mine").rows == [(note,)]
 
 
-@pytest.mark.parametrize("schema", [schema for schema in SCHEMAS if schema < SCHEMA_VERSION])
+@pytest.mark.parametrize("schema", [schema for schema in SCHEMAS if schema < 10])
 def test_a_failed_conversion_is_a_clear_error(schema, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with pytest.raises(Failure, match=r"no such table.*the file is unchanged"):

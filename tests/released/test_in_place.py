@@ -1,0 +1,92 @@
+"""A database of schema 10 opens without a copy, and an older one says why it gets none."""
+
+import sqlite3
+import tempfile
+from contextlib import closing
+
+import pytest
+from support.browse_help import Site
+from support.released_databases import content, released_database, unpack_release
+
+import inspect_db
+from inspect_db import models
+from inspect_db.db.database import read_connection
+from inspect_db.failure import Failure
+
+SKIPPED = "select possibly_skipped from offset_losses where group_name = 'truncated'"
+
+
+@pytest.fixture
+def old(tmp_path):
+    (tmp_path / "old.db").write_bytes(content(10, "old-offsets"))
+    return tmp_path / "old.db"
+
+
+@pytest.fixture
+def no_room(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "absent"))
+
+
+def test_python_and_the_pages_get_the_new_column_without_a_copy(old, no_room):
+    with inspect_db.open(old) as database:
+        answer = database.sql(SKIPPED)
+    assert answer.rows == [(45,)]
+    assert "may have skipped records" in answer.notes[0]
+    engine = models.engine(old)
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql(SKIPPED).all() == [(45,)]
+    engine.dispose()
+    site = Site({"a": old})
+    assert "may have skipped records" in site.page("/-/cursus/a/groups")
+    first = site.json("/a/offset_losses.json?_size=2")
+    assert first["columns"][-1] == "possibly_skipped"
+    assert first["primary_keys"][:2] == ["group_name", "topic"]
+    assert old.read_bytes() == content(10, "old-offsets")
+
+
+def test_the_views_have_the_rows_of_a_converted_copy():
+    path = str(released_database(10, "old-offsets"))
+    with read_connection(path) as in_place, read_connection(path, in_place=False) as copy:
+        for sql in ("select * from offset_losses", "select * from _group_totals"):
+            assert list(in_place.execute(sql)) == list(copy.execute(sql))
+
+
+def test_the_new_columns_need_no_further_permission(old):
+    denied = {table: {"allow": False} for table in ("offset_losses", "committed_offsets")}
+    site = Site({"a": old}, metadata={"databases": {"a": {"allow_sql": False, "tables": denied}}})
+    paths = ("-/cursus/a/groups", "a/offset_losses", "a/query-offset_losses", "a/_skipping_losses")
+    assert [site.get(f"/{path}").status_code for path in paths] == [200, 403, 403, 404]
+
+
+@pytest.mark.parametrize("schema", [9, 10])
+def test_added_columns_stay(schema, old):
+    old.write_bytes(content(schema, "offset-goes-backwards"))
+    with closing(sqlite3.connect(old)) as connection:
+        for table in ("topics", "offset_losses"):
+            connection.execute(f"alter table {table} add column [my \"team] text default '007'")
+    with inspect_db.open(old) as database:
+        for table in ("topics", "offset_losses"):
+            assert database.sql(f"select * from {table}").dicts()[0]['my "team'] == "007"
+
+
+def test_two_databases_can_be_compared(old):
+    with inspect_db.open(old, attached={"b": old}) as database:
+        sql = "select * from main.offset_losses except select * from b.offset_losses"
+        assert database.sql(sql).rows == []
+
+
+def test_a_missing_copy_is_named_as_the_cause(old, no_room):
+    with pytest.raises(Failure, match=r"temporary copy.*TMPDIR"):
+        inspect_db.open(old, attached={"b": old})
+    old.write_bytes(content(9, "offset-goes-backwards"))
+    site = Site({"a": old})
+    for path in ("/-/cursus/a", "/-/cursus/a/groups.json", "/a/query-offset_losses"):
+        assert "TMPDIR" in site.get(path).text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["topic", "consumer-report", "orphan-report"])
+def test_partial_evidence_still_refuses_the_new_column(kind):
+    path = unpack_release("0.9.0") / f"{kind}.db"
+    with inspect_db.open(path) as database, pytest.raises(Failure, match="does not include"):
+        database.sql(SKIPPED)

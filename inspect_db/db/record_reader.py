@@ -35,11 +35,12 @@ from cursus.evidence.fs.files import EvidenceFile
 from cursus.evidence.fs.location import Location
 from cursus.findings import FormatError
 from cursus.formats import record as codec
+from cursus.formats.metadata.aggregate_files import VERSION_LENGTH
 from cursus.formats.segment import older_records
 from cursus.replay.interfaces import UnreadableError
 from inspect_db.failure import Failure
 from inspect_db.schema import SqlConnection as SqlConnection
-from inspect_db.values import from_name, from_number, to_sql_name_or_none
+from inspect_db.values import from_name, from_number, name_bytes, to_sql_name_or_none
 
 _PREFIX_BYTES: Final = 4
 _REBUILD_ADVICE: Final = "build the database again to see the current content"
@@ -224,6 +225,35 @@ def read_frame(
     if excerpt.has_file_grown and not excerpt.is_verified:
         _check_against_row(connection, excerpt)
     return excerpt
+
+
+def read_snapshot_payload(
+    connection: SqlConnection, reader: EvidenceReader, file_id: int, position: int, limit: int
+) -> bytes | None:
+    """Read at most ``limit`` bytes of the aggregate snapshot at ``position``.
+
+    Returns ``None`` if there is no such snapshot. Raises :class:`ReadRefused`.
+    """
+    row = connection.execute(
+        "select key, version, payload_bytes from aggregate_snapshots "
+        "where file_id = ? and position = ?",
+        (file_id, position),
+    ).fetchone()
+    if row is None:
+        return None
+    key, version, size = row
+    # In both formats, the payload follows the key with its length, the version, and its own length.
+    header = name_bytes(key) + VERSION_LENGTH.pack(from_number(version), size)
+    start = 2 + len(header)
+    excerpt = read(connection, reader, file_id, position, start + min(size, limit))
+    if excerpt is None:
+        return None
+    if excerpt.data[2:start] != header:
+        raise ReadRefused(
+            f"{excerpt.file.display_path} was changed since the database was built: another "
+            f"snapshot is at byte {position:,}; {_REBUILD_ADVICE}"
+        )
+    return excerpt.data[start:]
 
 
 def _read_excerpt(

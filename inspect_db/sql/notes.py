@@ -56,6 +56,10 @@ _STAGED: Final = "staged_records"
 _LONG_STAGED_PAYLOADS: Final = """
 select 1 from "{0}".staged_records where payload_bytes > :size and coalesce(topic = :topic, true)
 """
+_SNAPSHOTS: Final = "aggregate_snapshots"
+_LONG_SNAPSHOTS: Final = """
+select 1 from aggregate_snapshots where payload_bytes > :size and coalesce(topic = :topic, true)
+"""
 _WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
 #: The tables and views with the column ``unread``, the records that a group still has to read.
 _WITH_UNREAD: Final = frozenset(("committed_offsets", "consumer_lag", "group_partitions"))
@@ -430,10 +434,27 @@ def _notes_on_records(
             )
         if note:
             yield note if schema == "main" else f"{schema}: {note}"
+    yield from _notes_on_functions(connection, words, scope)
+
+
+def _notes_on_functions(connection: SqlConnection, words: list[str], scope: Scope) -> Iterator[str]:
+    """Yield a note if ``payload()`` or a similar function gives null, or truncates its result."""
+    tables = {table for _, table in tables_of(words)}
+    called = {word for word, following in pairwise(words) if word in FUNCTIONS and following == "("}
+    if tables == {_SNAPSHOTS} and called - {"payload"}:
+        yield "record_json() and record_hex() are null for a snapshot. Use payload() instead."
+    if tables and tables <= {_STAGED, "journal_frames"} and called:
+        yield (
+            "payload() and similar functions are null for the transaction journal. Use the column "
+            "payload of staged_records, or the query journal_records."
+        )
+    sources = [_LONG_SNAPSHOTS] if _SNAPSHOTS in tables else []
+    if tables != {_SNAPSHOTS}:
+        sources.append(_LONG_PAYLOADS.format("main"))
     if _reads_with_default_limit(words) and (
         count_text := _describe_long_payloads(
             connection,
-            _LONG_PAYLOADS.format("main"),
+            " union all ".join(sources),
             size=DEFAULT_LIMIT,
             topic=scope.topic,
             omitted_topic=None,

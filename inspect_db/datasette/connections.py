@@ -62,6 +62,7 @@ from inspect_db.sql.checks import add_column_suggestions
 from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.search import SEARCHES, SearchResult
+from inspect_db.sql.table_limits import fold_unrelated_notes
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
 MAX_RESPONSE_BYTES: Final = 8 << 20
@@ -689,7 +690,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         ):
             with suppress(Forbidden):  # omit the notes from tables that the user may not view
                 pending.notes += await self.execute_fn(find_notes)
-        response.notes = pending.notes
+        response.notes = fold_unrelated_notes(pending.notes)
 
     def close(self) -> None:
         """Stop all queries. Each connection is closed when its thread exits."""

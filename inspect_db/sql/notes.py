@@ -35,7 +35,7 @@ from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
 from inspect_db.sql.lexer import sources_of, tables_of, tokens_of, words_of
 from inspect_db.sql.scope import EVERYTHING, Scope
-from inspect_db.sql.table_limits import LIMITS, IncompleteNote, Limit
+from inspect_db.sql.table_limits import LIMITS, IncompleteNote, Limit, fold_unrelated_notes
 from inspect_db.values import SqlValue, from_name
 
 StatementCheck = Callable[[SqlConnection, str, Scope], tuple[str, ...]]
@@ -243,7 +243,8 @@ def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
 
 def notes_on_statement(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
     """The notes on the result of any statement."""
-    return tuple(note for check in STATEMENT_CHECKS for note in check(connection, sql, scope))
+    notes = [note for check in STATEMENT_CHECKS for note in check(connection, sql, scope)]
+    return tuple(fold_unrelated_notes(notes))
 
 
 def notes_on_table(connection: SqlConnection, table: str, scope: Scope) -> tuple[str, ...]:

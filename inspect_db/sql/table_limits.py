@@ -13,6 +13,7 @@ have. ``tests/inspector/sql/test_one_rule.py`` lists every such difference with 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
@@ -32,6 +33,27 @@ class IncompleteNote(str):
     __slots__ = ()
 
 
+class _UnrelatedNote(str):
+    """A note that is only about other ``topics`` than those which its statement quotes."""
+
+    schema: str
+    summary: str
+    topics: list[str]
+
+
+def fold_unrelated_notes(notes: Sequence[str]) -> list[str]:
+    """Replace the notes that probably do not matter by one short line for each database."""
+    folded = [note for note in notes if not isinstance(note, _UnrelatedNote)]
+    unrelated = [note for note in notes if isinstance(note, _UnrelatedNote)]
+    for schema in dict.fromkeys(note.schema for note in unrelated):
+        own = [note for note in unrelated if note.schema == schema]
+        summary = " or ".join(dict.fromkeys(note.summary for note in own))
+        topics = dict.fromkeys(topic for note in own for topic in note.topics)
+        line = f"other topics {summary}: {format_names(topics)}."
+        folded.append(line if schema == "main" else f"{schema}: {line}")
+    return folded
+
+
 @dataclass(frozen=True, slots=True)
 class Limit:
     """A reason why ``tables`` and the named ``queries`` can be incomplete or misleading.
@@ -49,8 +71,8 @@ class Limit:
     omits_rows: bool = True
     #: The note on a named query then ends with the line "if commits are missing" of its header.
     omits_commits: bool = False
-    #: The note on a statement then says so if none of the topics that it quotes is affected.
-    names_topics: bool = False
+    #: If the names are topics: the few words that remain if a statement quotes only other topics.
+    summary: str = ""
 
     def describe(
         self, connection: SqlConnection, scope: Scope = EVERYTHING, schema: str = "main"
@@ -75,17 +97,18 @@ class Limit:
             s="s" if names[1:] else "",
             ies="ies" if names[1:] else "y",
         )
-        if self.names_topics and scope.topic is None and names[0] not in scope.quoted:
-            note += _describe_unaffected(connection, schema, scope.quoted)
         note = note if schema == "main" else f"{schema}: {note}"
+        is_unquoted = scope.topic is None and names[0] not in scope.quoted
+        if self.summary and is_unquoted and _has_any_topic(connection, schema, scope.quoted):
+            unrelated = _UnrelatedNote(note)
+            unrelated.schema, unrelated.summary, unrelated.topics = schema, self.summary, names
+            return unrelated
         return IncompleteNote(note) if self.omits_rows else note
 
 
-def _describe_unaffected(connection: SqlConnection, schema: str, quoted: frozenset[str]) -> str:
-    """Return a sentence that lets the reader dismiss a note which could not be narrowed."""
+def _has_any_topic(connection: SqlConnection, schema: str, names: frozenset[str]) -> bool:
     sql = f'select 1 from "{schema}".topics where topic = ?'
-    topics = [it for it in sorted(quoted) if connection.execute(sql, (to_sql_name(it),)).fetchall()]
-    return f" This does not matter if you read only {format_names(topics)}." if topics else ""
+    return any(connection.execute(sql, (to_sql_name(name),)).fetchall() for name in names)
 
 
 #: For the lifecycle records of one group: does one name the topic or a pattern, or none any topic?
@@ -260,7 +283,7 @@ REMOVED_RECORDS: Final = Limit(
     queries=(),
     sql=_SHORTENED_TOPICS.replace("{condition}", "true"),
     text="earlier records of topic{s} {names} are no longer in the log.",
-    names_topics=True,
+    summary="lack earlier records",
 )
 _REMOVED_APPLICATION_RECORDS: Final = replace(
     REMOVED_RECORDS,
@@ -315,7 +338,7 @@ _RECREATED_TOPICS: Final = Limit(
     """,
     text="somebody has probably deleted and recreated topic{s} {names}, which removed the earlier "
     "records. See the query topic_history.",
-    names_topics=True,
+    summary=REMOVED_RECORDS.summary,
 )
 _EARLY_TRANSACTIONS: Final = Limit(
     tables=("incomplete_transactions",),
@@ -350,7 +373,7 @@ _ORPHANS: Final = Limit(
     """,
     text="the result can include records of the orphaned director{ies} {names}, which no consumer "
     "receives. See the query orphan_directories.",
-    names_topics=True,
+    summary="are orphans",
     omits_rows=False,
 )
 #: Deleting a topic deletes its groups first. So an orphan with a live group is a newer topic. One

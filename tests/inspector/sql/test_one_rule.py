@@ -192,11 +192,11 @@ def test_a_statement_speaks_of_its_topic_or_names_it_first(database, sql, names)
     assert named_in(database.sql(sql, **values).notes, "records") == names
 
 
-def test_a_note_that_stays_says_if_the_quoted_topics_are_not_affected(database):
+def test_the_notes_on_other_topics_are_one_short_line(database):
     sql = "select 1 from committed_records where topic in ('whole', '{}') and key = 'nobody'"
-    unaffected, affected = (database.sql(sql.format(it)).notes[0] for it in ("x", "orders"))
-    assert unaffected.endswith('This does not matter if you read only "whole".')
-    assert "does not matter" not in affected
+    unaffected, affected = (database.sql(sql.format(it)).notes for it in ("x", "orders"))
+    assert unaffected == ('other topics lack earlier records: "a", "b", "c", "d", "e" and 2 more.',)
+    assert affected[0].startswith('earlier records of topics "orders"')
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ committed offset is still beyond the end of its log, there is a warning, and the
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -20,6 +21,7 @@ from cursus.cli.output import print_message, print_result
 from cursus.cli.record_counts import count_records
 from cursus.console.name_lists import MAX_NAMES, join_first
 from cursus.console.terminal import format_quantity
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.topic_pattern import is_pattern
 
 if TYPE_CHECKING:
@@ -207,6 +209,10 @@ def _rank(lag: int | None) -> int:
 
 def show_lags(rows: list[_Row]) -> None:
     """Print the lags as a table. An offset of 0 can mean that the group has never committed."""
+    default_rows = [row for row in rows if row.get("group") == DEFAULT_GROUP]
+    # The broker registers this group by itself. Scripts rely on the order by lag.
+    if sys.stdout.isatty() and not any(row["offset"] or row["member"] for row in default_rows):
+        rows = sorted(rows, key=lambda row: row.get("group") == DEFAULT_GROUP)
     shown = [{**row, "offset": row["offset"] or "0 or none"} for row in rows]
     for row in shown:
         del row["committed"]

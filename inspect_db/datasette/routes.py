@@ -80,7 +80,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
         reads_log_dir=True,
         optional=["staged_records", "incomplete_transactions"],
     ),
-    _make_route("topics", topics.show_topics),
+    _make_route("topics", topics.show_topics, optional=["group_partitions", "committed_offsets"]),
     _make_route(
         _TOPIC,
         topics.show_topic,

@@ -28,9 +28,9 @@ from typing import Any, Final, NamedTuple
 
 from cursus.console.name_lists import format_names
 from cursus.console.terminal import format_quantity
-from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from inspect_db.schema import SqlConnection
 from inspect_db.sql.commit_pace import Commit, History, Pace, Period, parse_seconds
+from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 from inspect_db.sql.last_event import read_last_event
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.values import SqlName, SqlNumber, SqlValue, from_name
@@ -50,13 +50,6 @@ MAX_EXAMINED: Final = 50
 #: This many other groups are tried as witnesses, and to recognise an outage.
 _OTHER_GROUPS: Final = 3
 _EVIDENCE: Final = ("proven", "backlog", "uneven")
-
-#: The broker registers this group by itself. Until it commits, its lag is irrelevant. ``g`` is the
-#: alias of a table with the column ``group_name``.
-UNUSED_DEFAULT_GROUP: Final = (
-    f"(g.group_name = '{DEFAULT_GROUP}' and not exists "
-    f"(select 1 from _group_totals where group_name = '{DEFAULT_GROUP}' and has_offsets))"
-)
 
 _IDLE_GROUPS: Final = f"""
 select group_name from _group_totals as g

@@ -22,7 +22,10 @@ HISTORY_TABLES: Final = (*topic_history.TABLES, "orphan_contents")
 
 
 def show_topics(page: Page) -> Any:
-    document = topics.TOPICS.read(page.connection, page.list_options)
+    if page.may_view_optional_tables and not page.json:
+        document = topics.list_without_unused_lag(page.connection, page.list_options)
+    else:
+        document = topics.TOPICS.read(page.connection, page.list_options)
     # Only test whether the table can be read. ``or 1`` keeps an empty table from giving None.
     has_groups = read_if_available(
         lambda: page.connection.execute("select 1 from consumer_groups").fetchone() or 1

@@ -38,7 +38,7 @@ from inspect_db.pages import (
 from inspect_db.pages.consumers.missed_records import list_skipped_records
 from inspect_db.pages.consumers.offset_history import build_offset_timeline, list_offset_losses
 from inspect_db.pages.pagination import Listing, ListOptions
-from inspect_db.sql.stuck_groups import UNUSED_DEFAULT_GROUP
+from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name
 
 #: Maximum number of revisions on the page. The newest come first.

@@ -38,7 +38,7 @@ from inspect_db.pages.storage.topics import TOPICS
 from inspect_db.pages.transactions import list_blocking
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql.catalogue import named_queries
-from inspect_db.sql.stuck_groups import UNUSED_DEFAULT_GROUP
+from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 
 #: Number of rows in each short list of the first page.
 _TOP_ROWS: Final = 5

@@ -22,8 +22,8 @@ from typing import Final, NamedTuple
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject, fetch_all, fetch_int
 from inspect_db.pages.consumers.offset_history import LAST_EVENT_TABLES, is_long_silence
+from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 from inspect_db.sql.last_event import read_last_event, read_plausible_period
-from inspect_db.sql.stuck_groups import UNUSED_DEFAULT_GROUP
 from inspect_db.values import SqlName, SqlNumber, to_sql_name, to_sql_number
 
 #: A user who may not view these tables gets the page without the chart.

@@ -16,6 +16,7 @@ offset before it, and ``seam`` says how it follows that offset (such as ``contig
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Final
 
 from cursus import layout
@@ -32,9 +33,11 @@ from inspect_db.pages import (
     read_if_available,
     read_partial_note,
 )
-from inspect_db.pages.pagination import Listing, locate_page
+from inspect_db.pages.pagination import Listing, ListOptions, locate_page
 from inspect_db.pages.transactions import list_blocking
 from inspect_db.schema.coverage import coverage_of
+from inspect_db.sql.default_group import read_lag_of_other_groups
+from inspect_db.sql.result_cache import run_cached
 from inspect_db.values import SqlName, from_name, to_sql_name
 
 #: Maximum number of partitions or segments on one page.
@@ -86,6 +89,18 @@ TOPICS: Final = Listing(
         "incomplete": "t.missing_partitions > 0",
     },
 )
+
+
+def list_without_unused_lag(connection: SqlConnection, options: ListOptions) -> JsonObject:
+    """One page of :data:`TOPICS`, in which the lag of an unused default group does not count."""
+    topic_and_lag = read_if_available(lambda: run_cached(read_lag_of_other_groups, connection))
+    if topic_and_lag is None:
+        return TOPICS.read(connection, options)
+    source = (
+        "topics as t join (select topic, bytes, records, data_records, groups, last_activity, "
+        "iif(topic = ?, ?, lag) as lag from _topic_totals) as s using (topic)"
+    )
+    return replace(TOPICS, source=source).read(connection, options, topic_and_lag)
 
 
 def count_unreachable(connection: SqlConnection) -> dict[str, int]:

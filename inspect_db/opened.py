@@ -11,9 +11,10 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from cursus.arguments import argument_error
-from cursus.console.display import safe_bytes, safe_text
+from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity
 from inspect_db.check.judgement import Judgement, read_judgement
+from inspect_db.result_cells import format_cell
 from inspect_db.sql.catalogue import QueryError, get_query_or_table
 from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.python_values import convert_for_query, convert_for_statement
@@ -62,23 +63,17 @@ class Answer:
         notes = "".join(
             f"<p><b>Note:</b> {_escape_html(safe_text(note))}</p>" for note in self.notes
         )
-        body = "".join(_html_row("td", row) for row in shown)
-        head = _html_row("th", self.columns)
+        body = "".join(_html_row("td", row, self.columns) for row in shown)
+        head = _html_row("th", self.columns, self.columns)
         return f"{notes}<table><thead>{head}</thead><tbody>{body}</tbody></table><p>{count}</p>"
 
 
-def _html_row(tag: str, values: Iterable[SqlValue]) -> str:
-    return (
-        "<tr>"
-        + "".join(f"<{tag}>{_escape_html(_format_cell(value))}</{tag}>" for value in values)
-        + "</tr>"
+def _html_row(tag: str, values: Iterable[SqlValue], columns: Iterable[str]) -> str:
+    texts = (
+        "" if value is None else format_cell(value, _MAX_CELL_CHARACTERS, column)
+        for value, column in zip(values, columns, strict=False)
     )
-
-
-def _format_cell(value: SqlValue) -> str:
-    if isinstance(value, bytes):
-        return safe_bytes(value[: 4 * _MAX_CELL_CHARACTERS + 4], _MAX_CELL_CHARACTERS)
-    return "" if value is None else safe_text(str(value), _MAX_CELL_CHARACTERS)
+    return "<tr>" + "".join(f"<{tag}>{_escape_html(text)}</{tag}>" for text in texts) + "</tr>"
 
 
 def _escape_html(text: str) -> str:

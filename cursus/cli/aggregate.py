@@ -184,9 +184,9 @@ def _history_to_rows(history: History) -> list[list[object]]:
     """Return one row for each line. Values are escaped, because they can contain line breaks."""
     from cursus.console.display import safe_text
 
-    def format_value(value: bytes) -> str:
+    def format_value(value: bytes, *, is_payload: bool = True) -> str:
         if sys.stdout.isatty():
-            return shorten(value)  # a table on a terminal escapes its cells
+            return shorten(value, is_payload=is_payload)  # a table on a terminal escapes its cells
         return safe_text(value.decode("utf-8", "surrogateescape"))
 
     rows: list[list[object]] = []
@@ -195,7 +195,9 @@ def _history_to_rows(history: History) -> list[list[object]]:
             [history.snapshot.version, "snapshot", "", format_value(history.snapshot.value)]
         )
     for event in history.events:
-        event_type = format_value(event.event_type.encode("utf-8", "surrogateescape"))
+        event_type = format_value(
+            event.event_type.encode("utf-8", "surrogateescape"), is_payload=False
+        )
         rows.append([event.aggregate_version, "event", event_type, format_value(event.value)])
     return rows
 
@@ -260,7 +262,7 @@ def snapshot(
             print_result({"version": latest.version, "value": latest.value.decode()}, as_json=True)
         else:
             print_message(f"version {latest.version}")
-            write_lines([latest.value])
+            write_lines([latest.value], is_payload=True)
         return 0
 
     run_with_client(target, work)

@@ -62,7 +62,9 @@ def make_formatter(jsonl: bool, template: str | None) -> Callable[[Record], byte
             value = getattr(record, name)
             if not isinstance(value, bytes):
                 value = str(value).encode("utf-8", "surrogateescape")
-            parts += leading_text, escape_for_terminal(value) if terminal else value
+            if terminal:
+                value = escape_for_terminal(value, is_payload=name == "value")
+            parts += leading_text, value
         return b"".join(parts) + trailing_text
 
     return format_record

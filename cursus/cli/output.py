@@ -77,19 +77,21 @@ def print_client_warnings() -> Iterator[None]:
         log.removeHandler(handler)
 
 
-def shorten(value: bytes) -> str:
+def shorten(value: bytes, *, is_payload: bool = False) -> str:
     """Return as much of a value as a terminal should get. The result is not escaped yet."""
+    from cursus.console.display import keep_mark, mark_payload
+
     text = value[:_SHOWN_BYTES].decode("utf-8", "surrogateescape")
     if len(value) > _SHOWN_BYTES:
         text += f"… ({len(value):,} bytes; a pipe or a file gets all of them)"
-    return text
+    return keep_mark(mark_payload(value), text) if is_payload else text
 
 
-def escape_for_terminal(value: bytes) -> bytes:
+def escape_for_terminal(value: bytes, *, is_payload: bool = False) -> bytes:
     """Shorten a value, and escape everything in it that could control a terminal."""
     from cursus.console.display import safe_text
 
-    return safe_text(shorten(value)).encode()
+    return safe_text(shorten(value, is_payload=is_payload)).encode()
 
 
 def escape_json_for_terminal(line: bytes) -> bytes:
@@ -125,10 +127,11 @@ def print_result(value: Any, as_json: bool) -> None:
         write_lines([_encode_text(str(row)) for row in builtins])
 
 
-def write_lines(values: Sequence[bytes]) -> None:
+def write_lines(values: Sequence[bytes], *, is_payload: bool = False) -> None:
     """Print each value and a line feed."""
-    shown = map(escape_for_terminal, values) if sys.stdout.isatty() else values
-    write_stdout(b"".join(value + b"\n" for value in shown))
+    if sys.stdout.isatty():
+        values = [escape_for_terminal(value, is_payload=is_payload) for value in values]
+    write_stdout(b"".join(value + b"\n" for value in values))
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
@@ -156,6 +159,8 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
 
 
 def _format_cell(value: Any) -> str:
+    if isinstance(value, str):  # ``str`` would remove the mark of a payload
+        return value
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, list | tuple):

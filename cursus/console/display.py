@@ -22,15 +22,50 @@ _SHELL_WORD: Final = r"\x22\$\(printf '(?:[A-Za-z0-9/._]|\\[0-3][0-7]{2})+'\)\x2
 #: Characters that are escaped even though Python considers them printable: invisible letters,
 #: variation selectors, and a space at the start or end. The backslash is also escaped, so that no
 #: text can imitate an escape.
-_UNSAFE: Final = re.compile(
-    f"(?P<shell_word>{_SHELL_WORD})|"
-    "^ | \\Z|[\\\\\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0"
-    "\U000e0100-\U000e01ef]"
+_INVISIBLE: Final = re.compile(
+    "[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
 )
+_UNSAFE: Final = re.compile(rf"(?P<shell_word>{_SHELL_WORD})|^ | \Z|\\|{_INVISIBLE.pattern}")
 
 #: The start of a spreadsheet formula. It also matches after apostrophes, so that such a value gets
 #: another one. Otherwise, two different values could become equal.
 _FORMULA: Final = re.compile("'*[=+\\-@\uff1d\uff0b\uff0d\uff20]")
+
+
+class VisibleJson(str):
+    """A payload that has passed :func:`is_visible_json`, or a part of it. It needs no escapes."""
+
+    __slots__ = ()
+
+
+def is_visible_json(payload: str) -> bool:
+    """Is this whole payload valid JSON without an invisible character?"""
+    import msgspec
+
+    if not payload.isprintable() or payload.startswith(" ") or payload.endswith(" "):
+        return False
+    if not payload.isascii() and _INVISIBLE.search(payload):
+        return False
+    try:
+        # JSON allows the escape of a lone surrogate, but msgspec does not.
+        msgspec.json.decode(re.sub(r"\\u[dD]", r"\\u0", payload), type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    return True
+
+
+def mark_payload(payload: str | bytes) -> str:
+    """Return a whole payload as text, in which :func:`safe_text` keeps the backslashes of JSON.
+
+    With doubled backslashes, valid JSON would look broken, or encoded twice.
+    """
+    text = payload.decode("utf-8", "surrogateescape") if isinstance(payload, bytes) else payload
+    return VisibleJson(text) if "\\" in text and is_visible_json(text) else text
+
+
+def keep_mark(payload: str, part: str) -> str:
+    """Let ``part``, which was cut from a marked ``payload``, be shown as the whole would be."""
+    return VisibleJson(part) if isinstance(payload, VisibleJson) else part
 
 
 def safe_text(text: str, limit: int | None = None) -> str:
@@ -39,11 +74,15 @@ def safe_text(text: str, limit: int | None = None) -> str:
     A byte that is not valid UTF-8 (from ``surrogateescape``) becomes an escape such as ``\\xff``.
     Other characters become escapes such as ``\\n``, ``\\x1b``, ``\\u202e`` or ``\\U000e0041``. If
     ``text`` is longer than ``limit`` characters, it is shortened with an ellipsis. Without a limit,
-    different texts always have different results.
+    different texts always have different results, unless one is :class:`VisibleJson`.
     """
+    is_visible = isinstance(text, VisibleJson)
     if limit is not None and len(text) > limit:
         text = text[:limit] + "…"
-    text = _UNSAFE.sub(lambda match: match["shell_word"] or _escape(match[0]), text)
+    if is_visible:  # a cut at a number of bytes can have split a character
+        text = text.encode("utf-8", "ignore").decode()
+    else:
+        text = _UNSAFE.sub(lambda match: match["shell_word"] or _escape(match[0]), text)
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else _escape(char) for char in text)
@@ -52,7 +91,7 @@ def safe_text(text: str, limit: int | None = None) -> str:
 def safe_line(text: str) -> str:
     """Apply :func:`safe_text` to a line, but keep its indentation."""
     line = text.lstrip(" ")
-    return text[: len(text) - len(line)] + safe_text(line)
+    return text[: len(text) - len(line)] + safe_text(keep_mark(text, line))
 
 
 def safe_bytes(data: bytes, limit: int | None = None) -> str:

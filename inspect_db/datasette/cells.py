@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from markupsafe import Markup, escape
 
-from cursus.console.display import safe_bytes, safe_text
 from cursus.console.terminal import format_quantity
 from inspect_db.datasette.urls import PageUrls
+from inspect_db.result_cells import format_cell
 
 #: Maximum length of a name in a table, in characters. The linked page shows the whole name.
 MAX_NAME_LENGTH: Final = 120
@@ -48,16 +48,16 @@ def render(
     link = _LINKS.get(column)
     url = link(_Row(row), value, urls) if link else None
     if url is not None:
-        return _render_link(url, to_printable(value, MAX_NAME_LENGTH))
+        return _render_link(url, format_cell(value, MAX_NAME_LENGTH))
     if isinstance(value, bytes):
         if column in _DIGEST_COLUMNS:
             return Markup("<code>{}</code>").format(value.hex())
         if column in _BLOB_COLUMNS or column.startswith("payload("):
             return None if table is None else _render_blob(_Row(row), value, column, urls)
-        return _render_text(value, limit)
+        return escape(format_cell(value, limit, column))
     if isinstance(value, int):
         return _render_number(column, value)
-    return _render_text(value, limit) if isinstance(value, str) else None
+    return escape(format_cell(value, limit, column)) if isinstance(value, str) else None
 
 
 def has_invisible_characters(value: Any) -> bool:
@@ -96,18 +96,6 @@ def format_file_time(nanoseconds: int) -> str:
     return f"{whole:%Y-%m-%d %H:%M:%S}.{nanoseconds % 10**9:09d}Z"
 
 
-def to_printable(value: Any, limit: int | None) -> str:
-    """Convert a value to one line of visible text, shortened to ``limit`` characters."""
-    if isinstance(value, bytes):
-        # A character has at most four bytes.
-        return safe_bytes(value if limit is None else value[: 4 * limit], limit)
-    return safe_text(str(value), limit)
-
-
-def _render_text(value: str | bytes, limit: int | None) -> Markup:
-    return escape(to_printable(value, limit))
-
-
 def _render_link(url: str, text: str) -> Markup:
     return Markup('<a href="{}">{}</a>').format(url, text)
 
@@ -120,10 +108,10 @@ def _render_foreign_key(
     if column == "file_id" and isinstance(target, int):
         # The label is the path, which must not be in the row twice.
         return _render_link(
-            urls.file(target), to_printable(target if row["path"] else label, MAX_NAME_LENGTH)
+            urls.file(target), format_cell(target if row["path"] else label, MAX_NAME_LENGTH)
         )
     if column == "code" and isinstance(target, str):
-        return _render_link(urls.code(target), to_printable(label, MAX_NAME_LENGTH))
+        return _render_link(urls.code(target), format_cell(label, MAX_NAME_LENGTH))
     return None
 
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 from markupsafe import Markup, escape
 
-from cursus.console.display import safe_line, safe_text
+from cursus.console.display import VisibleJson, is_visible_json, keep_mark, safe_line, safe_text
 from cursus.console.terminal import format_quantity
 from cursus.findings import Lost
 from cursus.replay import verdict_text
@@ -182,9 +182,9 @@ def render_payload(item: Mapping[str, Any], form: str) -> Markup:
     With any other form, only a payload that is not UTF-8 is shown in hexadecimal. ``brief``
     shows less of it.
     """
-    if form == "brief":
-        item = {**item, "payload": item["payload"][: 2 * _CONTEXT_LENGTH]}
     text = item["payload"]
+    if form == "brief":
+        text = keep_mark(text, text[: 2 * _CONTEXT_LENGTH])
     data = text.encode("utf-8", "surrogateescape")
     omitted = item["payload_bytes"] - len(data)
     # A cut can split the last character.
@@ -200,7 +200,17 @@ def render_payload(item: Mapping[str, Any], form: str) -> Markup:
         if omitted > 0
         else ""
     )
-    return Markup('<span class="payload">{}</span>{}').format(shown, more)
+    return Markup('<span class="payload">{}</span>{}').format(shown, more) + flag_false_json(
+        item["payload"]
+    )
+
+
+def flag_false_json(payload: str) -> Markup:
+    """Warn if only our escapes make a payload look like JSON, as with a line break in a string."""
+    shown = safe_text(payload)
+    if isinstance(payload, VisibleJson) or shown == payload or not is_visible_json(shown):
+        return Markup("")
+    return Markup(' <span class="badge warn">shown with escapes</span>')
 
 
 def render_match(item: Mapping[str, Any], search_text: SqlName) -> Markup:
@@ -215,17 +225,17 @@ def render_match(item: Mapping[str, Any], search_text: SqlName) -> Markup:
             )
             return Markup('<span class="payload">{}<mark>{}</mark>{}</span>').format(
                 ("…" if len(before) > _CONTEXT_LENGTH else "")
-                + _escape_fragment(before[-_CONTEXT_LENGTH:]),
-                _escape_fragment(match),
-                _escape_fragment(after[:_CONTEXT_LENGTH])
+                + _escape_fragment(item["payload"], before[-_CONTEXT_LENGTH:]),
+                _escape_fragment(item["payload"], match),
+                _escape_fragment(item["payload"], after[:_CONTEXT_LENGTH])
                 + ("…" if len(after) > _CONTEXT_LENGTH or not is_complete else ""),
-            )
+            ) + flag_false_json(item["payload"])
     return render_payload(item, "brief")
 
 
-def _escape_fragment(text: str) -> str:
-    """Escape a part of a text. A space at its edge is not at the edge of the whole text."""
-    return safe_text(f".{text}.")[1:-1]
+def _escape_fragment(payload: str, text: str) -> str:
+    """Escape a part of a payload. A space at its edge is not at the edge of the whole payload."""
+    return safe_text(keep_mark(payload, f".{text}."))[1:-1]
 
 
 def escape_form_value(text: str) -> Markup:
@@ -258,7 +268,7 @@ def truncate(value: Any, limit: int = MAX_TEXT_LENGTH) -> Any:
     """Truncate a long text."""
     if not isinstance(value, str) or len(value) <= limit:
         return value
-    return value[:limit] + "…"
+    return keep_mark(value, value[:limit] + "…")
 
 
 def format_field_title(name: str) -> str:
@@ -280,7 +290,9 @@ def split_payload_lines(text: str) -> Iterator[Markup]:
     """Split a payload into lines. JSON is indented, and a long payload is truncated."""
     pretty = _indent_json(text)
     shown = pretty if pretty is not None else text
-    yield from (escape(safe_line(line)) for line in shown[:_MAX_PAYLOAD_LENGTH].split("\n"))
+    yield from (
+        escape(safe_line(keep_mark(text, line))) for line in shown[:_MAX_PAYLOAD_LENGTH].split("\n")
+    )
     if len(shown) > _MAX_PAYLOAD_LENGTH:
         yield escape(f"… {len(shown) - _MAX_PAYLOAD_LENGTH:,} more characters")
 
@@ -344,6 +356,7 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "typed": lambda value: escape(escape_form_name(value or "")),
     "asked": escape_form_value,
     "stored": from_name,
+    "false_json": flag_false_json,
     "around": render_match,
     "folded": fold_open_transactions,
     "short": truncate,

@@ -16,9 +16,10 @@ from typing import Any, Final, NamedTuple
 from datasette.utils import path_with_added_args
 from markupsafe import Markup, escape
 
-from inspect_db.datasette.cells import MAX_NAME_LENGTH, to_printable
+from inspect_db.datasette.cells import MAX_NAME_LENGTH
 from inspect_db.datasette.filters import render_prose
 from inspect_db.pages import JsonObject
+from inspect_db.result_cells import format_cell
 from inspect_db.schema import SchemaObject, schema_objects
 
 #: Columns that a page shows first, because they would be beyond the right edge of the window.
@@ -96,7 +97,7 @@ def escape_facets(facets: Sequence[JsonObject]) -> list[JsonObject]:
     """Shorten the values of facets, and escape their invisible characters, as in a cell."""
 
     def escape_label(value: JsonObject) -> JsonObject:
-        return value | {"label": to_printable(value["label"], MAX_NAME_LENGTH)}
+        return value | {"label": format_cell(value["label"], MAX_NAME_LENGTH)}
 
     return [facet | {"results": list(map(escape_label, facet["results"]))} for facet in facets]
 

@@ -29,7 +29,7 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
-from cursus.console.display import safe_bytes, safe_text
+from cursus.console.display import keep_mark, mark_payload, safe_text
 from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.files import EvidenceFile, names_in, open_file
 from cursus.evidence.fs.lock_probe import is_path_in_use
@@ -105,7 +105,7 @@ class Row:
         for name, value in self.values.items():
             if value in ("", b"", None) or (value == 0 and name not in _ALWAYS_SHOWN):
                 continue
-            parts.append(f"{name}={_format_value(value)}")
+            parts.append(f"{name}={_format_value(name, value)}")
         return " ".join(parts)
 
 
@@ -129,10 +129,13 @@ def to_json_value(value: Any) -> Any:
     return value
 
 
-def _format_value(value: Any) -> str:
+def _format_value(name: str, value: Any) -> str:
     if isinstance(value, bytes):
         tail = f"… ({len(value)} bytes)" if len(value) > _MAX_SHOWN_BYTES else ""
-        return f'"{safe_bytes(value[:_MAX_SHOWN_BYTES])}"{tail}'
+        start = value[:_MAX_SHOWN_BYTES].decode("utf-8", "surrogateescape")
+        if name == "payload" and "\\" in start:
+            start = keep_mark(mark_payload(value), start)
+        return f'"{safe_text(start)}"{tail}'
     if isinstance(value, str):
         return safe_text(value, _MAX_SHOWN_BYTES)
     if isinstance(value, (Mapping, list, tuple)):

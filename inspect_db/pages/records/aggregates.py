@@ -9,10 +9,15 @@ stored name to text.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
-from cursus.formats.metadata import aggregate_files
-from inspect_db.db.record_reader import EvidenceReader, ReadRefused, SqlConnection, read
+from inspect_db.db.record_reader import (
+    EvidenceReader,
+    ReadRefused,
+    SqlConnection,
+    read_snapshot_payload,
+)
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_list, fetch_one
 from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.records import payloads
@@ -77,32 +82,30 @@ def describe_aggregate(
             f"select expected, found from aggregate_gaps {_WHERE_AGGREGATE}",
             aggregate_id,
         ),
-        "snapshots": [
-            item | _read_snapshot_payload(connection, reader, key, item) for item in snapshots
-        ],
+        "snapshots": [item | _describe_payload(connection, reader, item) for item in snapshots],
         "snapshots_total": fetch_int(
             connection, f"select count(*) from aggregate_snapshots {_WHERE_AGGREGATE}", aggregate_id
         ),
     }
 
 
-def _read_snapshot_payload(
-    connection: SqlConnection, reader: EvidenceReader | None, key: SqlName, snapshot: JsonObject
+def _describe_payload(
+    connection: SqlConnection, reader: EvidenceReader | None, snapshot: JsonObject
 ) -> JsonObject:
     """Read the beginning of a snapshot's payload, or return in ``refused`` why that failed."""
     if reader is None:
         return {"payload": None, "refused": None}
     size = snapshot["payload_bytes"]
-    # In both formats, the payload follows the key with its length, the version, and its own length.
-    key_bytes = 2 + len(key.encode() if isinstance(key, str) else key)
-    start = snapshot["position"] + key_bytes + aggregate_files.VERSION_LENGTH.size
+    read = partial(
+        read_snapshot_payload, connection, reader, snapshot["file_id"], snapshot["position"]
+    )
     try:
-        excerpt = read(
-            connection, reader, snapshot["file_id"], start, min(size, payloads.MAX_SHOWN_BYTES)
-        )
+        data = read(payloads.MAX_SHOWN_BYTES) or b""
+        if payloads.needs_rest(data, size):
+            data = read(size) or b""
     except ReadRefused as error:
         return {"payload": None, "refused": str(error)}
-    return {"payload": payloads.excerpt(excerpt.data if excerpt else b""), "refused": None}
+    return {"payload": payloads.excerpt(data, size), "refused": None}
 
 
 def find_adjacent_aggregates(

@@ -11,10 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from cursus.console.display import keep_mark, mark_payload
 from cursus.formats import record as codec
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused, SqlConnection, read, read_frame
 from inspect_db.pages import JsonObject
 from inspect_db.pages.records.record_fields import fields_of
+from inspect_db.values import from_name, name_bytes
 
 #: A list shows at most this many bytes of a payload.
 MAX_SHOWN_BYTES: Final = 1024
@@ -22,11 +24,26 @@ MAX_SHOWN_BYTES: Final = 1024
 _HEAD_BYTES: Final = (128 << 10) + 2 * MAX_SHOWN_BYTES
 #: Records that are this close are read together, because each read checks a digest of 1 MiB.
 _BATCH_BYTES: Final = 1 << 20
+#: To tell whether a payload is JSON, a list reads all of it, unless it is larger than this.
+_MAX_CHECKED_BYTES: Final = 4 << 20
 
 
-def excerpt(data: bytes) -> str:
-    """The beginning of a payload as text. Bytes that are not UTF-8 become lone surrogates."""
-    return data[:MAX_SHOWN_BYTES].decode("utf-8", "surrogateescape")
+def excerpt(data: bytes, size: int | None = None, limit: int = MAX_SHOWN_BYTES) -> str:
+    """The beginning of a payload as text. Bytes that are not UTF-8 become lone surrogates.
+
+    If ``data`` can be less than the whole payload, ``size`` is the size of that.
+    """
+    text = from_name(data[:limit])
+    is_whole = size in {None, len(data)}
+    return keep_mark(mark_payload(data), text) if is_whole and "\\" in text else text
+
+
+def needs_rest(start: bytes, size: int) -> bool:
+    """Does the rest of a payload decide how its ``start`` is shown?"""
+    may_be_json = start.startswith((b"{", b"[", b'"'))
+    return (
+        len(start) < size <= _MAX_CHECKED_BYTES and may_be_json and b"\\" in start[:MAX_SHOWN_BYTES]
+    )
 
 
 def with_payloads(
@@ -35,7 +52,7 @@ def with_payloads(
     """Set the ``payload`` of each record. ``refused`` says why its file cannot be read."""
     for item in items:
         stored = item["payload"]
-        item["payload"] = stored and excerpt(stored.encode("utf-8", "surrogateescape"))
+        item["payload"] = stored and excerpt(name_bytes(stored), item["payload_bytes"])
         item["refused"] = None
     if reader is not None:
         for batch in _batch_nearby(items):
@@ -78,9 +95,12 @@ def _read_payloads(
             read_frame(connection, reader, file_id, item["position"])
     for item in batch:
         begin = item["position"] - start
-        item["payload"] = excerpt(
-            _extract_payload(span.data[begin : begin + min(item["length"], _HEAD_BYTES)])
-        )
+        data = _extract_payload(span.data[begin : begin + min(item["length"], _HEAD_BYTES)])
+        if needs_rest(data, item["payload_bytes"]) and (
+            frame := read_frame(connection, reader, file_id, item["position"])
+        ):
+            data = _extract_payload(frame.data)
+        item["payload"] = excerpt(data, item["payload_bytes"])
 
 
 def _extract_payload(frame: bytes) -> bytes:

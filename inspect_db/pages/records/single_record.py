@@ -40,7 +40,7 @@ from inspect_db.pages.records import payloads, staged_records
 from inspect_db.pages.records.record_fields import Field, fields_of
 from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.sql.functions import as_json, with_counted_offset
-from inspect_db.values import from_name, name_bytes
+from inspect_db.values import name_bytes
 
 #: Number of bytes that are shown if there is no complete record at a position.
 RAW_BYTES: Final = 256
@@ -110,16 +110,20 @@ def describe_record(
             "f.file_id = ? and f.position <= ? and f.position + max(coalesce(f.length, 1), 1) > ?",
             (file_id, position, position),
         ),
-        "stored_payload": _describe_stored_payload(stored_payload),
+        "stored_payload": stored_record
+        and _describe_stored_payload(stored_payload, stored_record["payload_bytes"]),
     }
 
 
-def _describe_stored_payload(payload: str | None) -> JsonObject | None:
+def _describe_stored_payload(payload: str | None, size: int) -> JsonObject | None:
     """The start of a payload that the database has, and the size of that start in bytes."""
     if payload is None:
         return None
-    data = name_bytes(payload)[:DEFAULT_LIMIT]
-    return {"text": from_name(data), "bytes": len(data)}
+    data = name_bytes(payload)
+    return {
+        "text": payloads.excerpt(data, size, DEFAULT_LIMIT),
+        "bytes": min(len(data), DEFAULT_LIMIT),
+    }
 
 
 def _list_stored_records(
@@ -350,13 +354,20 @@ def _describe_frame(connection: SqlConnection, file: JsonObject, frame: Excerpt)
             _describe_field(item, frame.data)
             for item in fields_of(frame.data, unversioned=unversioned)
         ],
-        "decoded": json.loads(as_json(decoded, DEFAULT_LIMIT)) if decoded else None,
+        "decoded": _describe_decoded(decoded) if decoded else None,
     }
+
+
+def _describe_decoded(record: codec.Record) -> JsonObject:
+    fields: JsonObject = json.loads(as_json(record, DEFAULT_LIMIT))
+    return fields | {"payload": payloads.excerpt(record.payload, limit=DEFAULT_LIMIT)}
 
 
 def _describe_field(item: Field, frame: bytes) -> JsonObject:
     value: Any = item.value
-    if isinstance(value, bytes):
+    if item.name == "payload" and not item.is_cut:
+        value = payloads.excerpt(value, limit=_FIELD_BYTES)
+    elif isinstance(value, bytes):
         value = value[:_FIELD_BYTES].decode("utf-8", "surrogateescape")
     raw = frame[item.start : min(item.end, item.start + _FIELD_BYTES)]
     return {

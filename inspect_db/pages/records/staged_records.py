@@ -117,7 +117,7 @@ def describe_frame_content(
             for offset, _ in zip(offsets, range(LIST_LIMIT), strict=False)
         ],
         "offsets_total": len(offsets),
-        "json": payload[:DEFAULT_LIMIT].decode("utf-8", "surrogateescape"),
+        "json": payloads.excerpt(payload, limit=DEFAULT_LIMIT),
     }
 
 

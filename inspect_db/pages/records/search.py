@@ -141,10 +141,6 @@ def search_records(
             if section == "journal"
             else _describe_log_hits(connection, reader, shown, list_groups)
         )
-    # Deleting a topic deletes its groups, so the remaining ones cannot show that nobody read it.
-    for hit in document["orphans"]:
-        if hit["groups"] and not hit["groups"]["passed"]:
-            hit["groups"] = None
     return document | {"has_evidence": reader is not None, "not_searched": _NOT_SEARCHED}
 
 

@@ -11,9 +11,10 @@ whole log directory, so that the database lacks some tables and columns.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain, compress
 from typing import Any
 
@@ -34,12 +35,13 @@ from inspect_db.schema import schema_objects
 from inspect_db.schema.coverage import explain_unavailable_column, missing_evidence_message
 from inspect_db.sql import checks, functions, limit_notes, notes, parameters, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
-from inspect_db.sql.lexer import split_statements, tables_of, words_of
+from inspect_db.sql.lexer import remove_comments, split_statements, tables_of, words_of
 from inspect_db.sql.scope import read_statement_scope
 from inspect_db.values import SqlName, SqlValue, from_name
 
 #: A named query, a table, or SQL.
 AnyQuery = NamedQuery | Table | str
+_Rows = Iterator[tuple[SqlValue, ...]]
 
 
 @contextmanager
@@ -302,7 +304,46 @@ def execute(
         raise QueryError("? has no value; write a named parameter such as :topic instead") from None
     except (apsw.Error, ValueError, TypeError, OverflowError) as error:
         raise QueryError(checks.add_column_suggestions(str(_to_query_error(error)), sql)) from None
-    return tuple(columns), _translate_errors(rows)
+    reread = partial(_read_text_as_bytes, connection, sql, values or {}, len(columns))
+    return tuple(columns), _translate_errors(_survive_invalid_text(rows, reread))
+
+
+def _survive_invalid_text(rows: _Rows, reread: Callable[[int], _Rows]) -> _Rows:
+    """Yield the rows, even if one has text that is not UTF-8, as after ``cast(payload as text)``.
+
+    APSW cannot return such a row. So the statement runs again, from the last good row on.
+    """
+    count, row = 0, None
+    try:
+        for row in rows:
+            count += 1
+            yield row
+    except UnicodeDecodeError:
+        rest = reread(max(count - 1, 0))
+        if count and next(rest, None) != row:  # the statement is not deterministic
+            raise QueryError(
+                f"row {count + 1:,} has text that is not UTF-8; use cast(… as blob) for its column"
+            ) from None
+        yield from rest
+
+
+def _read_text_as_bytes(
+    connection: apsw.Connection, sql: str, values: Mapping[str, SqlValue], width: int, skip: int
+) -> _Rows:
+    """Yield the rows after the first ``skip``. Text that is not UTF-8 stays bytes."""
+    names = [f"c{number}" for number in range(width)]
+    pairs = (f"typeof({it}), iif(typeof({it}) = 'text', cast({it} as blob), {it})" for it in names)
+    wrapped = (
+        f"with _result ({', '.join(names)}) as ({remove_comments(sql).strip().strip(';')}) "
+        f"select {', '.join(pairs)} from (select * from _result limit -1 offset {skip})"
+    )
+    for row in connection.execute(wrapped, dict(values)):
+        decoded = list(row[1::2])
+        for index, kind in enumerate(row[::2]):
+            if kind == "text":
+                with suppress(UnicodeDecodeError):
+                    decoded[index] = decoded[index].decode()
+        yield tuple(decoded)
 
 
 def _translate_errors(rows: Iterator[tuple[SqlValue, ...]]) -> Iterator[tuple[SqlValue, ...]]:

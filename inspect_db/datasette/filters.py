@@ -24,6 +24,7 @@ from inspect_db.check.assessment import Step
 from inspect_db.check.steps import lay_out
 from inspect_db.datasette.cells import format_file_time
 from inspect_db.datasette.urls import PageUrls, escape_form_name
+from inspect_db.pages.topic_records.json_fields import format_pointer
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.values import SqlName, from_name
 
@@ -360,6 +361,7 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "around": render_match,
     "folded": fold_open_transactions,
     "short": truncate,
+    "pointer": lambda name: format_pointer((name,)),
     "field_title": format_field_title,
     "words": as_words,
     "change": format_change,

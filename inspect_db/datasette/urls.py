@@ -158,11 +158,15 @@ class PageUrls:
         return self.page("topic", encode(topic), "records")
 
     def filtered_records(
-        self, topic: SqlName, fields: Sequence[str] = (), **filters: SqlName | int | None
+        self,
+        topic: SqlName,
+        fields: Sequence[str] = (),
+        paths: Sequence[str] = (),
+        **filters: SqlName | int | None,
     ) -> str | None:
         """The URL of that list with filters and columns, or ``None`` if it would be too long."""
         pairs = [(key, value) for key, value in filters.items() if value is not None]
-        pairs += [("field", name) for name in fields]
+        pairs += [("field", name) for name in fields] + [("path", path) for path in paths]
         texts = [(key, _parameter_text(value)) for key, value in pairs]
         if sum(len(text) for _, text in texts) > MAX_PARAMETERS_LENGTH:
             return None

@@ -21,7 +21,7 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -127,7 +127,12 @@ def resolve_pasted_name(
         connection, lookups, to_stored_name(str(text))
     ):
         raise QueryError(f"{label} needs one value, not a collection")
-    return _choose_reading(connection, lookups, label, str(text), escaped)
+
+    def contains(value: SqlName, whole: bool) -> bool:
+        usable = (sql for sql in lookups if not (whole and _PAYLOAD_CONTAINS in sql))
+        return _contains(connection, usable, value)
+
+    return choose_reading(contains if lookups else None, label, str(text), escaped=escaped)
 
 
 def resolve_number(
@@ -149,13 +154,21 @@ def resolve_number(
     return matches[0], [note]
 
 
-def _choose_reading(
-    connection: SqlConnection, lookups: Sequence[str], label: str, text: str, escaped: bool
+def choose_reading(
+    contains: Callable[[SqlName, bool], bool] | None,
+    label: str,
+    text: str,
+    *,
+    escaped: bool,
+    note_decoding: bool = True,
 ) -> tuple[SqlName, list[str]]:
-    """Choose the first reading of ``text`` that the database contains, and return it with notes."""
+    """Choose the first reading of ``text`` that the data contains, and return it with notes.
+
+    ``contains`` tests a reading. If its second argument is true, a part of a payload is no match.
+    """
 
     def with_notes(value: SqlName, *notes: str) -> tuple[SqlName, list[str]]:
-        if value == to_stored_name(text):
+        if value == to_stored_name(text) or not note_decoding:
             return value, list(notes)
         decoded = f"{label} was decoded as a printed value, instead of being used as it is."
         return value, [decoded, *notes]
@@ -168,9 +181,9 @@ def _choose_reading(
         if reading not in readings
     ]
     is_ambiguous = len(readings) > 1 or unquoted or "…" in text
-    if not lookups or not is_ambiguous:
+    if contains is None or not is_ambiguous:
         return with_notes(readings[0])
-    if matches := [reading for reading in readings if _contains(connection, lookups, reading)]:
+    if matches := [reading for reading in readings if contains(reading, False)]:
         ambiguity_note = (
             f"{label} can also mean another value in the database. To select that one, write "
         )
@@ -178,9 +191,9 @@ def _choose_reading(
             matches[0], *(ambiguity_note + _hex_spelling(other) for other in matches[1:])
         )
     for value in unquoted:
-        if _contains(connection, (sql for sql in lookups if _PAYLOAD_CONTAINS not in sql), value):
+        if contains(value, True):
             return value, [f"{label} was found only without its quotes, so they were removed."]
-    if any(_contains(connection, lookups, value) for value in unquoted):
+    if any(contains(value, False) for value in unquoted):
         note = f"{label} was searched with its quotes. Payloads contain it without them."
         return with_notes(readings[0], note)
     if "…" in text:

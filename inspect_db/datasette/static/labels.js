@@ -13,5 +13,8 @@ addEventListener("load", () =>
       for (const field of document.querySelectorAll(selector)) field.ariaLabel ||= label;
     }
     for (const box of document.querySelectorAll(".table-wrapper, .cm-scroller")) box.tabIndex = 0;
+    // Datasette's formatter breaks blob literals, and takes a backslash in a string for an escape.
+    const sql = document.querySelector("#sql-editor, #sql-query")?.textContent ?? "";
+    if (/\\|(^|[\s(,=])x'/i.test(sql)) document.querySelector("#sql-format")?.remove();
   }),
 );

@@ -25,6 +25,12 @@ def parse_payload_format(page: Page) -> str:
     return require_choice("as", page.query.get("as", "auto"), forms)
 
 
+def parse_newest(page: Page) -> bool:
+    """Does the user want a list of records to begin with the newest?"""
+    orders = {"oldest": "", "newest": "newest"}
+    return bool(require_choice("order", page.query.get("order", "oldest"), orders))
+
+
 def parse_start_location(page: Page) -> record_list.RecordLocation | None:
     """The location at which a list of records continues."""
     file_id, position = page.parse_query_number("file"), page.parse_query_number("position")
@@ -42,13 +48,10 @@ def show_search(page: Page) -> Any:
 
 
 def show_records(page: Page) -> Any:
-    order = require_choice(
-        "order", page.query.get("order", "oldest"), {"oldest": "", "newest": "newest"}
-    )
     selection = record_list.RecordSelection(
         offset=page.parse_query_number("offset"),
         location=parse_start_location(page),
-        newest=bool(order),
+        newest=parse_newest(page),
         key=page.parse_query_name("key"),
         transaction=page.parse_query_name("transaction"),
         lost=page.may_view_optional_tables,

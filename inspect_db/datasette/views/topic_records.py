@@ -10,14 +10,15 @@ from datasette import Forbidden
 from cursus.console.display import unescape_text
 from cursus.layout import INTERNAL_TOPIC
 from inspect_db.datasette.responses import Page
+from inspect_db.datasette.views.records import parse_newest, parse_start_location
 from inspect_db.pages.pagination import ParameterError
-from inspect_db.pages.topic_records.listing import list_topic_records
+from inspect_db.pages.topic_records.listing import list_topic_records, resolve_typed_values
 from inspect_db.pages.topic_records.record_statement import RecordFilter, write_count_statement
 from inspect_db.pages.topic_records.topic_log import TopicLog
 from inspect_db.sql.notes import notes_on_table
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope
-from inspect_db.values import SIGNED_MAX, to_sql_number
+from inspect_db.values import to_sql_number
 
 #: Permissions are usually checked after a page has been read. These are checked before, because the
 #: duration of a denied search would show whether a payload has the text.
@@ -25,6 +26,7 @@ _PAYLOAD_TABLES: Final = ("records", "committed_records")
 #: The notes on lost records read these tables. Without permission, the page has no such notes.
 _NOTE_TABLES: Final = ("damage", "offset_losses")
 OPTIONAL_TABLES: Final = (*_PAYLOAD_TABLES, *_NOTE_TABLES)
+_TYPED_FILTERS: Final = ("key", "producer", "text", "value")
 MAX_FIELDS: Final = 12
 #: The search gets this share of the time limit. The payloads of its hits are read afterwards.
 _SEARCH_SHARE: Final = 0.6
@@ -39,8 +41,7 @@ def show_topic_records(page: Page) -> Any:
             raise Forbidden(f"This needs permission to view the table {table}")
     topic = page.decode_path_name("topic", "topic")
     partition = page.parse_query_number("partition")
-    file_id, position = page.parse_query_number("file"), page.parse_query_number("position")
-    start = None if file_id is None else (file_id, min(position or 0, SIGNED_MAX))
+    start = parse_start_location(page)
     log = TopicLog(
         page.connection, page.reader, topic, None if partition is None else to_sql_number(partition)
     )
@@ -50,7 +51,9 @@ def show_topic_records(page: Page) -> Any:
         if page.may_view_optional_tables
         else ()
     )
-    document = list_topic_records(log, _parse_filter(page), start, deadline, notes)
+    typed = {name: page.query[name] for name in _TYPED_FILTERS if name in page.query}
+    wanted, reading_notes = resolve_typed_values(log, _parse_filter(page), typed, seconds / 6)
+    document = list_topic_records(log, wanted, start, deadline, [*reading_notes, *notes])
     if document is None:
         raise page.unknown_name_error("topic", topic, page.urls.topic_records)
     return page.respond(
@@ -64,13 +67,16 @@ def show_topic_records(page: Page) -> Any:
 
 
 def _parse_filter(page: Page) -> RecordFilter:
-    fields = tuple(dict.fromkeys(map(unescape_text, page.query_lists.get("field", ()))))
-    if len(fields) > MAX_FIELDS:
+    fields, paths = (
+        tuple(dict.fromkeys(map(unescape_text, page.query_lists.get(name, ()))))
+        for name in ("field", "path")
+    )
+    if len(fields) + len(paths) > MAX_FIELDS:
         raise ParameterError(f"choose at most {MAX_FIELDS} fields as columns")
     return RecordFilter(
-        key=page.parse_query_name("key"),
-        producer=page.parse_query_name("producer"),
-        text=page.parse_query_name("text"),
         shape=unescape_text(page.query.get("shape", "")),
         fields=fields,
+        paths=paths,
+        where=unescape_text(page.query.get("where", "")),
+        newest=parse_newest(page),
     )

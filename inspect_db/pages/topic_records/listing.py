@@ -1,44 +1,46 @@
 """Create the JSON document that lists the records of a whole topic, as consumers receive them.
 
-The list goes through one partition after the other, because records have no order across
-partitions. It reads *batches* of byte ranges (:mod:`inspect_db.pages.topic_records.topic_log`)
-until the page is full or its time is over. Either way, ``next`` is the location of the first record
-that this page has not dealt with, so the next page neither skips nor repeats one.
+Records have no order across partitions. The list reads *batches* of byte ranges
+(``reading_order``) until the page is full or its time is over. Either way, ``next`` is the location
+of the first record that this page has not dealt with, so the next page neither skips nor repeats
+one.
 """
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import Final
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Final
 
+from cursus.console.display import keep_mark
 from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
-from inspect_db.pages import LIST_LIMIT, JsonObject, decode_stored, fetch_one, is_manifest_missing
-from inspect_db.pages.pagination import ParameterError
+from inspect_db.pages import JsonObject, decode_stored, fetch_one, is_manifest_missing
 from inspect_db.pages.records import payloads
 from inspect_db.pages.records.record_list import RecordLocation
-from inspect_db.pages.topic_records.json_fields import read_fields
+from inspect_db.pages.topic_records.json_fields import (
+    FieldPath,
+    format_pointer,
+    parse_pointer,
+    read_fields,
+)
+from inspect_db.pages.topic_records.reading_order import choose_page_size, iter_batches
 from inspect_db.pages.topic_records.record_statement import RecordFilter, write_statement
 from inspect_db.pages.topic_records.topic_log import (
     ANY_PAYLOAD,
     Payloads,
     Range,
     Row,
-    Segment,
     TopicLog,
 )
 from inspect_db.pages.topic_records.topic_summary import summarize_topic
+from inspect_db.sql.name_lookup import choose_reading
 from inspect_db.sql.payload_scan import TextFilter
 from inspect_db.values import blob_to_text, name_bytes
 
-#: Batches grow from the first size to the last, so that a page without a filter reads little.
-_FIRST_BATCH_BYTES: Final = 32 << 10
-_MAX_BATCH_BYTES: Final = 8 << 20
-#: Each segment counts as at least this many bytes of a batch, because opening it takes time too.
-_MIN_RANGE_BYTES: Final = 16 << 10
 #: A filter tests this many bytes of a payload, because SQLite makes several copies of them.
 _MAX_TESTED_BYTES: Final = 8 << 20
 #: The field columns of a larger payload are left unknown.
@@ -69,8 +71,11 @@ def list_topic_records(
     # These come first, so that the search gets only the time that they leave.
     summary = summarize_topic(log)
     notes = [*limit_notes, *_list_transaction_notes(log)]
+    notes += _list_field_notes(wanted, summary)
     search = _Search(log, wanted, deadline)
-    search.run(_iter_batches(log.segments, start))
+    search.run(start, choose_page_size(log, newest=wanted.newest))
+    # Rows of alternating partitions would suggest an order across them.
+    rows = sorted(search.rows, key=lambda row: int(row.partition))
     return {
         "topic": topic["topic"],
         "orphan": topic["declared"] == 0 and not is_manifest_missing(connection),
@@ -82,7 +87,11 @@ def list_topic_records(
         "text": blob_to_text(wanted.text),
         "shape": wanted.shape or None,
         "fields": list(wanted.fields),
-        "items": _describe_rows(log, search.rows, wanted.fields),
+        "paths": list(wanted.paths),
+        "where": wanted.where or None,
+        "value": blob_to_text(wanted.value),
+        "newest": wanted.newest,
+        "items": _describe_rows(log, rows, wanted),
         "next": search.next and {"file_id": search.next[0], "position": search.next[1]},
         "searched_all": not search.is_out_of_time,
         "unsearched": search.unsearched.total(),
@@ -96,30 +105,41 @@ def list_topic_records(
 # -- the search ----------------------------------------------------------------------------
 
 
-def _iter_batches(segments: list[Segment], start: RecordLocation | None) -> Iterator[list[Range]]:
-    """Split the segments into batches, from ``start`` on. Raises :class:`ParameterError`."""
-    file_ids = [segment.file_id for segment in segments]
-    if start is not None and start[0] not in file_ids:
-        raise ParameterError(
-            "file is not a segment of this list. The database may have been built again, so "
-            "remove file and position from the URL"
+def resolve_typed_values(
+    log: TopicLog, wanted: RecordFilter, typed: Mapping[str, str], seconds: float
+) -> tuple[RecordFilter, list[str]]:
+    """Add the ``typed`` filters to ``wanted``, each in the reading that the topic contains.
+
+    A backslash can begin an escape, or stand for itself. Each reading is looked for during at most
+    ``seconds``. The second result has the notes on the choices.
+    """
+    found: set[str] = set()
+    unfinished: set[str] = set()
+
+    def contains(name: str, reading: Any, whole: bool) -> bool:
+        if whole and name == "text":
+            return False
+        alone = RecordFilter(where=wanted.where, **{name: reading})
+        search = _Search(log, alone, min(time.monotonic() + seconds, deadline))
+        search.run(None, size=0)
+        if search.next:
+            (unfinished if search.is_out_of_time else found).add(name)
+        return bool(search.next) and not search.is_out_of_time
+
+    deadline = time.monotonic() + 3 * seconds
+    values: dict[str, Any] = {}
+    notes = []
+    for name, text in typed.items():
+        values[name], own_notes = choose_reading(
+            partial(contains, name), f"the {name}", text, escaped=True, note_decoding=False
         )
-    first, position = (file_ids.index(start[0]), start[1]) if start else (0, 0)
-    batch: list[Range] = []
-    size = bytes_left = _FIRST_BATCH_BYTES
-    for segment in segments[first:]:
-        while position < segment.size:
-            end = min(position + bytes_left, segment.size)
-            batch.append(Range(segment, position, end))
-            bytes_left -= max(end - position, _MIN_RANGE_BYTES)
-            position = end
-            if bytes_left <= 0:
-                yield batch
-                batch = []
-                size = bytes_left = min(4 * size, _MAX_BATCH_BYTES)
-        position = 0
-    if batch:
-        yield batch
+        notes += own_notes
+        if name in unfinished - found and "\\" in text:
+            notes.append(
+                f"there was no time to look for each meaning of the {name}, so its backslashes "
+                "begin escapes. To search for a backslash itself, type it twice."
+            )
+    return replace(wanted, **values), notes
 
 
 @dataclass
@@ -143,13 +163,15 @@ class _Search:
             else TextFilter([name_bytes(text)], text if isinstance(text, str) else "")
         )
 
-    def run(self, batches: Iterator[list[Range]]) -> None:
+    def run(self, start: RecordLocation | None, size: int) -> None:
         """Search until the page is full or the time is over. Each call makes some progress."""
-        for number, batch in enumerate(batches):
-            if number and self._stop_if_late((batch[0].segment.file_id, batch[0].start)):
+        newest = self.wanted.newest
+        for number, batch in enumerate(iter_batches(self.log, start, newest=newest)):
+            segment, low, high = batch[0]
+            if number and self._stop_if_late((segment.file_id, high - 1 if newest else low)):
                 return
-            for row in self._iter_matches(batch):
-                if len(self.rows) == LIST_LIMIT:
+            for row in self._iter_matches(batch, size + 1):
+                if len(self.rows) == size:
                     self.next = row.file_id, row.position
                     return
                 self.rows.append(row)
@@ -161,10 +183,10 @@ class _Search:
             self.next, self.is_out_of_time = location, True
         return self.is_out_of_time
 
-    def _iter_matches(self, batch: list[Range]) -> Iterator[Row]:
+    def _iter_matches(self, batch: list[Range], limit: int) -> Iterator[Row]:
         conditions = self.wanted.list_row_conditions()
-        if self.wanted.text is None and not self.wanted.shape:
-            yield from self.log.read_rows(batch, conditions, LIST_LIMIT + 1)
+        if not self.wanted.list_payload_conditions():
+            yield from self.log.read_rows(batch, conditions, limit, backwards=self.wanted.newest)
             return
         candidates = self.log.read_payloads(batch, self._text_filter)
         if self._text_filter is not ANY_PAYLOAD:  # skip the rows of segments without the text
@@ -172,7 +194,8 @@ class _Search:
             if not self.log.has_whole_payloads:
                 files |= candidates.from_database.keys()
             batch = [item for item in batch if item.segment.file_id in files]
-        for number, row in enumerate(self.log.read_rows(batch, conditions)):
+        rows = self.log.read_rows(batch, conditions, backwards=self.wanted.newest)
+        for number, row in enumerate(rows):
             if number and self._stop_if_late((row.file_id, row.position)):
                 return
             if self._test_payload(row, candidates):
@@ -192,29 +215,48 @@ class _Search:
         return False
 
 
-def _describe_rows(log: TopicLog, rows: list[Row], fields: tuple[str, ...]) -> list[JsonObject]:
-    """Add the start of each payload, and the ``fields`` that it has, or ``None`` if unknown."""
-    parsed = [row for row in rows if fields and row.payload_bytes <= _MAX_PARSED_BYTES]
+def _describe_rows(log: TopicLog, rows: list[Row], wanted: RecordFilter) -> list[JsonObject]:
+    """Add the start of each payload, and its ``fields`` and ``paths``, or ``None`` if unknown."""
+    columns: dict[str, dict[str, FieldPath]] = {
+        "fields": {name: (name,) for name in wanted.fields},
+        "paths": {pointer: parse_pointer(pointer) for pointer in wanted.paths},
+    }
+    paths = [path for chosen in columns.values() for path in chosen.values()]
+    parsed = [row for row in rows if paths and row.payload_bytes <= _MAX_PARSED_BYTES]
     whole_payloads = log.read_payloads(log.cover_rows(parsed))
-    sql = "select length, payload from records where file_id = ? and position = ?"
+    sql = (
+        "select length, payload, aggregate_version, event_type from records "
+        "where file_id = ? and position = ?"
+    )
     items = []
     for row in rows:
         item = {column: decode_stored(column, value) for column, value in row._asdict().items()}
         item |= fetch_one(log.connection, sql, (row.file_id, row.position)) or {}
         data = whole_payloads.get_whole(row) if row in parsed else None
-        values = read_fields(data or b"")
-        item["fields"] = (
-            None
-            if fields and data is None
-            else {
-                name: values[name][: payloads.MAX_SHOWN_BYTES] for name in fields if name in values
-            }
-        )
+        values = {
+            path: keep_mark(text, text[: payloads.MAX_SHOWN_BYTES])
+            for path, text in read_fields(data or b"", paths).items()
+        }
+        for key, chosen in columns.items():
+            known = {name: values[path] for name, path in chosen.items() if path in values}
+            item[key] = None if chosen and data is None else known
+        if data and data.lstrip().startswith(b"["):  # only a path can be an index
+            item["fields"] = {}
         items.append(item)
     return payloads.with_payloads(log.connection, log.reader, items)
 
 
 # -- notes ---------------------------------------------------------------------------------
+
+
+def _list_field_notes(wanted: RecordFilter, summary: JsonObject) -> Iterator[str]:
+    """The notes on fields that probably do not do what the user meant."""
+    if wanted.where and wanted.value is None:
+        yield 'the field has no value, so it does not filter. For an empty string, type "".'
+    fields, paths = ({item["name"] for item in summary[key]} for key in ("fields", "paths"))
+    for name in sorted({*wanted.fields, wanted.where} - fields):
+        if (pointer := format_pointer(tuple(name.split(".")))) in paths:
+            yield f"a dot is a part of a field's name. For the nested field, choose {pointer}."
 
 
 def _list_transaction_notes(log: TopicLog) -> Iterator[str]:
@@ -226,17 +268,9 @@ def _list_transaction_notes(log: TopicLog) -> Iterator[str]:
         if log.connection.execute(sql, values).fetchall():
             yield "this list can include records of aborted or open transactions."
         return
-    # The first condition on the outcome lets SQLite use the index of unfinished transactions.
-    blocked = log.connection.execute(
-        "select partition, min(first_offset) from transaction_partitions "
-        f"where outcome in ('undecided', 'committing') and {place} "
-        "and outcome <> 'committing' and written_records > 0 group by partition",
-        values,
-    ).fetchall()
     if ends := [
-        f"partition {int(partition)} before offset {int(offset):,}"
-        for partition, offset in blocked
-        if offset is not None
+        f"partition {int(partition)} before offset {offset:,}"
+        for partition, offset in log.blocked_offsets.items()
     ]:
         yield (
             "read-committed consumers stop at an open transaction, so this list ends in "

@@ -5,6 +5,9 @@ literals, so that the statement can be copied to any client as it is.
 
 In the statement, ``content`` is the payload as text or as a blob, ``payload`` is always text, and
 ``json`` is null unless the payload is JSON.
+
+Datasette's button "Format SQL" breaks blob literals and strings with a backslash, so the statement
+has these only for unusual values. ``static/labels.js`` then hides the button.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from typing import Final
 
 from cursus.console.display import unescape_text
 from inspect_db.pages.pagination import ParameterError
+from inspect_db.pages.topic_records.json_fields import FieldPath, parse_pointer
 from inspect_db.pages.topic_records.topic_log import TopicLog
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.sql.scope import LISTED
@@ -26,22 +30,24 @@ _COLUMNS: Final = ("partition", "record_offset", "key", "producer", "payload_byt
 #: Older versions of SQLite find a field by its path only if the payload spells the name without
 #: escapes. No usual JSON encoder escapes these characters.
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
+_SHAPES: Final = ("has:", "lacks:", "has_path:", "lacks_path:")
 _MAX_ALIAS_LENGTH: Final = 60
 _IS_WHOLE: Final = "length(cast(content as blob)) = payload_bytes"
 #: SQLite's JSON functions stop at NUL, so they would accept whatever follows it.
 _DECODED: Final = f"""\
 cast(content as text) as payload,
 iif(json_valid(cast(content as text))
-    and not instr(cast(content as blob), x'00')
+    and not instr(cast(content as blob), cast(char(0) as blob))
     and {_IS_WHOLE},
     cast(content as text), null) as json"""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordFilter:
-    """Which records to list, and which ``fields`` of their payloads.
+    """Which records to list, and which top-level ``fields`` and nested ``paths`` of their payloads.
 
-    ``shape`` is empty, ``not_json``, ``has:FIELD`` or ``lacks:FIELD``. Any other value raises
+    The attributes are the parameters of the page (docs/browser-reference.md). A wrong one raises
     :class:`ParameterError`.
     """
 
@@ -50,10 +56,23 @@ class RecordFilter:
     text: SqlName | None = None
     shape: str = ""
     fields: tuple[str, ...] = ()
+    paths: tuple[str, ...] = ()
+    where: str = ""
+    value: SqlName | None = None
+    newest: bool = False
 
     def __post_init__(self) -> None:
-        if self.shape not in {"", NOT_JSON} and not self.shape.startswith(("has:", "lacks:")):
-            raise ParameterError(f"shape must be one of these: {NOT_JSON}, has:FIELD, lacks:FIELD")
+        if self.shape not in {"", NOT_JSON} and not self.shape.startswith(_SHAPES):
+            raise ParameterError(
+                f"shape must be one of these: {NOT_JSON}, has:FIELD, lacks:FIELD, has_path:PATH, "
+                "lacks_path:PATH"
+            )
+        if self.value is not None and not self.where:
+            raise ParameterError("value needs the field to compare, as in where=/to/city")
+
+    @property
+    def _compared_path(self) -> FieldPath:
+        return parse_pointer(self.where) if self.where.startswith("/") else (self.where,)
 
     def list_row_conditions(self) -> list[str]:
         """The conditions that need no payload."""
@@ -64,20 +83,28 @@ class RecordFilter:
         """The conditions on ``content``, ``payload`` and ``json``."""
         conditions = []
         test, _, name = self.shape.partition(":")
-        if test == "has":
-            conditions.append(f"{_select_field(name, 'type')} is not null")
+        if test == NOT_JSON:
+            conditions += ["json is null", _IS_WHOLE]
         elif test:
-            missing = "json" if test == NOT_JSON else _select_field(name, "type")
-            conditions += [f"{missing} is null", _IS_WHOLE]
+            kind = _select_field(parse_pointer(name) if test.endswith("_path") else name, "type")
+            has = test.startswith("has")
+            conditions += [f"{kind} is not null"] if has else [f"{kind} is null", _IS_WHOLE]
         if self.text is not None:
             conditions.append(_match_text(self.text))
+        if self.value is not None:
+            conditions.append(_match_value(self._compared_path, self.value))
         return conditions
 
     @property
     def required_text(self) -> SqlName | None:
         """A text that every matching payload contains, with or without the escapes of JSON."""
+        if self.text:
+            return self.text
+        # A number has other spellings.
+        if isinstance(self.value, str) and not _NUMBER.fullmatch(self.value):
+            return self.value
         test, _, name = self.shape.partition(":")
-        return self.text or (name if test == "has" and _PLAIN_NAME.fullmatch(name) else None)
+        return name if test == "has" and _PLAIN_NAME.fullmatch(name) else None
 
     def write_payload_test(self) -> str:
         """A statement that has a row if a payload and its full size, as parameters, match."""
@@ -90,11 +117,13 @@ class RecordFilter:
 def write_statement(log: TopicLog, wanted: RecordFilter) -> str:
     """The statement that returns all records of the list, with its fields as columns."""
     content, reads_files = _select_content(log)
+    fields: list[tuple[str, str | FieldPath]] = [(name, name) for name in wanted.fields]
+    fields += [(pointer, parse_pointer(pointer)) for pointer in wanted.paths]
     columns = [
         ", ".join(_COLUMNS),
         *(
-            f"{_select_field(name, 'value')} as {_name_column(name, number)}"
-            for number, name in enumerate(wanted.fields, 1)
+            f"{_select_field(field, 'value')} as {_name_column(name, number)}"
+            for number, (name, field) in enumerate(fields, 1)
         ),
         "coalesce(json, content) as payload",
     ]
@@ -107,6 +136,7 @@ def write_statement(log: TopicLog, wanted: RecordFilter) -> str:
         *(["    limit -1 offset 0 -- makes SQLite read each payload only once"] * reads_files),
         "),",
         "decoded as (",
+        "    -- Payloads that are not JSON, such as those with NaN, do not count in a sum.",
         "    select *,",
         indent(_DECODED, " " * 8),
         f"    from {LISTED}",
@@ -115,6 +145,7 @@ def write_statement(log: TopicLog, wanted: RecordFilter) -> str:
         indent(",\n".join(columns), "    "),
         "from decoded",
         *([_write_where(conditions)] if conditions else []),
+        *(["order by decoded.partition, decoded.record_offset desc"] * wanted.newest),
     ]
     return "\n".join(lines)
 
@@ -160,25 +191,55 @@ def _match_text(text: SqlName) -> str:
     return f"(\n{condition.replace(':text', _quote(text))}\n  )"
 
 
+def _match_value(path: FieldPath, value: SqlName) -> str:
+    """The condition that a field is this string, or the number or constant that it spells."""
+    kind, actual = _select_field(path, "type"), _select_field(path, "value")
+    tests = [f"{kind} = 'text' and {actual} = {_quote_as_text(value)}"]
+    if value == '""':  # an empty field of a form is no filter
+        tests.append(f"{actual} = ''")
+    elif value in {"true", "false", "null"}:
+        tests.append(f"{kind} = {_quote(value)}")
+    elif isinstance(value, str) and _NUMBER.fullmatch(value):
+        tests.append(f"{kind} in ('integer', 'real') and {actual} = json_extract('{value}', '$')")
+        if len(value) > 18 and value.lstrip("-").isdigit():  # SQLite may round such an ID
+            tests[-1] += f" and instr(json, '{value}')"
+    return "({})".format("\n    or ".join(tests))
+
+
 def _avoid_escapes(sql: str) -> str:
-    """Spell the backslash that begins a string of ``sql`` as ``char(92)``.
+    """Spell the backslashes that begin a string of ``sql`` as ``char(92)``.
 
     The SQL page takes a string with an escape for a pasted name, and looks for it in all records.
     """
-    return re.sub(r"'\\([\w\\]+)'", r"char(92) || '\1'", sql)
+
+    def respell(string: re.Match[str]) -> str:
+        backslashes = f"char({', '.join(['92'] * len(string[1]))})"
+        return f"{backslashes} || '{string[2]}'" if string[2] else backslashes
+
+    return re.sub(r"'(\\+)([^']*)'", respell, sql)
 
 
-def _select_field(name: str, part: str) -> str:
+def _select_field(field: str | FieldPath, part: str) -> str:
     """The expression for the ``value`` or the ``type`` of a field. It is null if there is none."""
-    if _PLAIN_NAME.fullmatch(name) and _can_spell(name):
-        return f"{'json_type' if part == 'type' else 'json_extract'}(json, '$.{name}')"
+    path = (field,) if isinstance(field, str) else field
+    if all(_PLAIN_NAME.fullmatch(name) and _can_spell(name) for name in path):
+        return f"{'json_type' if part == 'type' else 'json_extract'}(json, '$.{'.'.join(path)}')"
     source = "decoded.json"  # ``json_each`` has a hidden column ``json`` too
-    if "\0" in name:  # SQLite would end the name there
+    if "\0" in "".join(path):  # SQLite would end the name there
         source = _avoid_escapes(rf"replace({source}, '\u0000', '\ufffd')")
-        name = name.replace("\0", "\ufffd")
-    stored = to_sql_name(name)
-    literal = _quote(stored) if isinstance(stored, str) else f"cast({_quote(stored)} as text)"
-    return f"(select f.{part} from json_each({source}) as f where f.key = {literal})"
+    tables, tests = [], []
+    for level, name in enumerate(path, 1):
+        tables.append(f"json_each({source}) as f{level}")
+        # Only in a path can a name be the index of an array.
+        key = f"f{level}.key" if isinstance(field, str) else f"cast(f{level}.key as text)"
+        literal = _quote_as_text(to_sql_name(name.replace("\0", "\ufffd")))
+        tests.append(f"{key} = {literal}")
+        source = f"iif(f{level}.type in ('object', 'array'), f{level}.value, null)"
+    return f"(select f{len(path)}.{part} from {', '.join(tables)} where {' and '.join(tests)})"
+
+
+def _quote_as_text(value: SqlName) -> str:
+    return _quote(value) if isinstance(value, str) else f"cast({_quote(value)} as text)"
 
 
 def _name_column(name: str, number: int) -> str:

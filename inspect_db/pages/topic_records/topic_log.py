@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -154,8 +155,28 @@ class TopicLog:
         """Is it certain that the database has all of each payload?"""
         return all(segment.largest_record <= self.stored_bytes for segment in self.segments)
 
+    @cached_property
+    def blocked_offsets(self) -> dict[SqlNumber, int]:
+        """For each partition with an open transaction, the offset at which consumers stop."""
+        if not self.is_committed:
+            return {}
+        # The first condition on the outcome lets SQLite use the index of unfinished transactions.
+        rows = self.connection.execute(
+            "select partition, min(first_offset) from transaction_partitions "
+            "where outcome in ('undecided', 'committing') "
+            "and topic = ?1 and (?2 is null or partition = ?2) "
+            "and outcome <> 'committing' and written_records > 0 group by partition",
+            (self.topic, self.partition),
+        )
+        return {partition: int(offset) for partition, offset in rows if offset is not None}
+
     def read_rows(
-        self, ranges: Sequence[Range], conditions: Sequence[str] = (), limit: int = -1
+        self,
+        ranges: Sequence[Range],
+        conditions: Sequence[str] = (),
+        limit: int = -1,
+        *,
+        backwards: bool = False,
     ) -> list[Row]:
         """The records in these ranges that meet the SQL ``conditions``, in the same order."""
         if not ranges:
@@ -171,7 +192,7 @@ class TopicLog:
             "where topic = ? and partition = range_partition and file_id = range_file "
             "and position >= range_start and position < range_end "
             f"{''.join(f'and {it} ' for it in (*self.view_conditions, *conditions))}"
-            "order by number, position limit ?",
+            f"order by number, position {'desc' if backwards else ''} limit ?",
             (*chain.from_iterable(bounds), self.topic, limit),
         )
         return list(map(Row._make, cursor))
@@ -191,9 +212,9 @@ class TopicLog:
         return payloads
 
     def cover_rows(self, rows: Iterable[Row]) -> list[Range]:
-        """Return few and short ranges that contain these rows, which must be in order."""
+        """Return few and short ranges that contain these rows."""
         ranges: list[Range] = []
-        for row in rows:
+        for row in sorted(rows, key=lambda row: (row.file_id, row.position)):
             segment, start = self._segments_by_id[row.file_id], row.position
             if (
                 ranges

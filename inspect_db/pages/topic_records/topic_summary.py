@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Final
 
 from inspect_db.pages import JsonObject, decode_stored
-from inspect_db.pages.topic_records.json_fields import list_field_names
+from inspect_db.pages.topic_records.json_fields import format_pointer, list_field_paths
 from inspect_db.pages.topic_records.topic_log import Range, Row, Segment, TopicLog
 
 #: A topic with more records is sampled, in this many runs.
@@ -85,14 +85,21 @@ def _count_fields(log: TopicLog, rows: list[Row]) -> JsonObject:
     rows = _choose_payloads(rows)
     payloads = log.read_payloads(log.cover_rows(rows))
     known = [data for data in map(payloads.get_whole, rows) if data is not None]
-    shapes = list(map(list_field_names, known))
-    counts = Counter(name for names in shapes for name in names or ())
-    usable = [item for item in counts.most_common() if 0 < len(item[0]) <= _MAX_NAME_LENGTH]
+    shapes = list(map(list_field_paths, known))
+    counts = Counter(path for paths in shapes for path in paths or ()).most_common()
     return {
         "payloads": len(known),
         "not_json": shapes.count(None),
-        "fields": [{"name": name, "records": count} for name, count in usable[:_MAX_FIELDS]],
-        "fields_total": len(counts),
+        **_offer("fields", [(path[0], count) for path, count in counts if not path[1:]]),
+        **_offer("paths", [(format_pointer(path), count) for path, count in counts if path[1:]]),
+    }
+
+
+def _offer(key: str, counts: list[tuple[str, int]]) -> JsonObject:
+    usable = [item for item in counts if 0 < len(item[0]) <= _MAX_NAME_LENGTH]
+    return {
+        key: [{"name": name, "records": count} for name, count in usable[:_MAX_FIELDS]],
+        f"{key}_total": len(counts),
     }
 
 

@@ -22,7 +22,7 @@ from cursus.formats.segment import control_record
 from inspect_db.datasette import middleware
 from inspect_db.datasette.views import topic_records as view
 from inspect_db.pages.records import single_record
-from inspect_db.pages.topic_records import listing, topic_summary
+from inspect_db.pages.topic_records import reading_order, topic_summary
 from inspect_db.sql.lexer import literals_of
 
 SCRIPT = "<script>alert(1)</script>"
@@ -276,7 +276,7 @@ def test_a_changed_file_is_not_searched(changed):
     ],
 )
 def test_a_continued_list_has_each_record_once(site, monkeypatch, is_late, filters, offsets):
-    monkeypatch.setattr(listing, "_FIRST_BATCH_BYTES", 1000)
+    monkeypatch.setattr(reading_order, "_FIRST_BATCH_BYTES", 1000)
     if is_late:
         monkeypatch.setattr(view, "_SEARCH_SHARE", 0)
     found, stops, start = [], 0, {}

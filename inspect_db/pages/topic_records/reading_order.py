@@ -1,0 +1,148 @@
+"""Choose the order in which the list of a topic reads its segments, and split them into batches.
+
+Oldest first, the list reads one partition after the other. Newest first, it goes backwards in
+*rounds*: the first has the last few records of every partition, and each further one a longer
+stretch of each. Either order depends only on the database, so the location of one record is enough
+to continue a list, however many partitions it has.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, chain, groupby
+from typing import Final
+
+from inspect_db.pages import LIST_LIMIT
+from inspect_db.pages.pagination import ParameterError
+from inspect_db.pages.records.record_list import RecordLocation, next_record
+from inspect_db.pages.topic_records.topic_log import Range, Segment, TopicLog
+from inspect_db.values import SqlNumber
+
+#: Batches grow from the first size to the last, so that a page without a filter reads little.
+_FIRST_BATCH_BYTES: Final = 32 << 10
+_MAX_BATCH_BYTES: Final = 8 << 20
+#: Each segment counts as at least this many bytes of a batch, because opening it takes time too.
+_MIN_RANGE_BYTES: Final = 16 << 10
+#: Each round is this many times as long as the previous one.
+_GROWTH: Final = 3
+#: Newest first, a page has room for one record of each of this many partitions.
+_MAX_PARTITIONS: Final = 100
+#: The last records that consumers receive are looked for among about this many.
+_MAX_TAIL_RECORDS: Final = 200_000
+
+
+def choose_page_size(log: TopicLog, *, newest: bool) -> int:
+    """Return the number of records on a page."""
+    partitions = len({segment.partition for segment in log.segments}) if newest else 1
+    return max(LIST_LIMIT, min(partitions, _MAX_PARTITIONS))
+
+
+def iter_batches(
+    log: TopicLog, start: RecordLocation | None = None, *, newest: bool = False
+) -> Iterator[list[Range]]:
+    """Yield the ranges to read from ``start`` on. Raises :class:`ParameterError`."""
+    ranges = _iter_rounds(log) if newest else (Range(it, 0, it.size) for it in log.segments)
+    return _split_into_batches(
+        _skip_to(start, ranges, newest) if start else ranges, _FIRST_BATCH_BYTES, newest
+    )
+
+
+def _skip_to(start: RecordLocation, ranges: Iterator[Range], newest: bool) -> Iterator[Range]:
+    file_id, position = start
+    for segment, low, high in ranges:
+        if segment.file_id == file_id and low <= min(position, segment.size - 1) < high:
+            bounds = (low, min(position + 1, high)) if newest else (position, high)
+            return chain([Range(segment, *bounds)], ranges)
+    raise ParameterError(
+        "file is not a segment of this list. The database may have been built again, so "
+        "remove file and position from the URL"
+    )
+
+
+def _split_into_batches(
+    ranges: Iterable[Range], size: int, backwards: bool
+) -> Iterator[list[Range]]:
+    batch: list[Range] = []
+    bytes_left = size
+    for segment, low, high in ranges:
+        done = 0
+        while (length := min(high - low - done, bytes_left)) > 0:
+            start = high - done - length if backwards else low + done
+            batch.append(Range(segment, start, start + length))
+            done += length
+            bytes_left -= max(length, _MIN_RANGE_BYTES)
+            if bytes_left <= 0:
+                yield batch
+                batch = []
+                size = bytes_left = min(4 * size, _MAX_BATCH_BYTES)
+    if batch:
+        yield batch
+
+
+class _Partition:
+    """The segments of a partition as one run of bytes. Consumers receive nothing after ``end``."""
+
+    def __init__(self, log: TopicLog, number: SqlNumber, segments: list[Segment]) -> None:
+        self.number, self._segments = number, segments
+        *starts, self.size = accumulate((segment.size for segment in segments), initial=0)
+        self.starts = {it.file_id: start for it, start in zip(segments, starts, strict=True)}
+        self.record_bytes = self.size // sum(segment.records for segment in segments) + 1
+        self.end = self.size
+        if (offset := log.blocked_offsets.get(number)) is not None and (
+            location := next_record(log.connection, log.topic, number, offset)
+        ):
+            self.end = min(self.starts.get(location[0], self.size) + location[1], self.size)
+
+    def cut_ranges(self, near: int, far: int) -> Iterator[Range]:
+        """Yield the ranges from ``near`` to ``far`` bytes before ``end``, the last one first."""
+        for segment in reversed(self._segments):
+            end = self.end - self.starts[segment.file_id]
+            if (low := max(end - far, 0)) < (high := min(end - near, segment.size)):
+                yield Range(segment, low, high)
+
+
+def _iter_rounds(log: TopicLog) -> Iterator[Range]:
+    partitions = [
+        _Partition(log, number, list(segments))
+        for number, segments in groupby(log.segments, lambda segment: segment.partition)
+    ]
+    tails = _measure_tails(log, partitions)
+    near, far = 0, 1
+    while unread := [it for it in partitions if near * tails[it.number] < it.end]:
+        for partition in unread:
+            tail = tails[partition.number]
+            yield from partition.cut_ranges(near * tail, far * tail)
+        near, far = far, _GROWTH * far - 1
+    # Only the view decides what consumers receive, so the rest is read too.
+    for partition in partitions:
+        yield from partition.cut_ranges(partition.end - partition.size, 0)
+
+
+def _measure_tails(log: TopicLog, partitions: list[_Partition]) -> dict[SqlNumber, int]:
+    """For each partition, return the bytes at its end that have its share of the first page.
+
+    Markers and aborted records do not count, so this reads further back until it has enough.
+    """
+    share = max(LIST_LIMIT // max(len(partitions), 1), 1)
+    by_number = {it.number: it for it in partitions}
+    distances: dict[SqlNumber, list[int]] = defaultdict(list)
+    pending, near, far = partitions, 0, 2 * share
+    while pending and far * len(pending) <= _MAX_TAIL_RECORDS:
+        ranges = (it.cut_ranges(near * it.record_bytes, far * it.record_bytes) for it in pending)
+        for batch in _split_into_batches(
+            chain.from_iterable(ranges), _MAX_BATCH_BYTES, backwards=True
+        ):
+            for row in log.read_rows(batch, backwards=True):
+                own = by_number[row.partition]
+                distances[own.number].append(own.end - own.starts[row.file_id] - row.position)
+        near, far = far, _GROWTH * far
+        pending = [
+            it
+            for it in pending
+            if len(distances[it.number]) < share and near * it.record_bytes < it.end
+        ]
+    return {
+        it.number: max(distances[it.number][:share], default=far * it.record_bytes)
+        for it in partitions
+    }

@@ -91,6 +91,20 @@ def format_quantity(number: int, noun: str, plural: str = "") -> str:
     return f"{number:,} {noun}"
 
 
+def format_duration(seconds: float, *, short: bool = False, min_count: int = 2) -> str:
+    """Round a duration down to the largest unit of which it has ``min_count``.
+
+    Examples are ``86 seconds`` and ``2 hours``, or ``86 s`` and ``2 h`` if it is to be ``short``.
+    """
+    units = ((86_400, "day", "days"), (3600, "hour", "h"), (60, "minute", "min"))
+    fitting = (unit for unit in units if seconds >= min_count * unit[0])
+    length, noun, symbol = next(fitting, (1, "second", "s"))
+    count = int(seconds // length)
+    if short:
+        return f"{count:,} {symbol}"
+    return format_quantity(count, noun) if count > 0 else "less than a second"
+
+
 def format_range(noun: str, first: int, last: int) -> str:
     """Return a range with its noun, for example ``offset 3`` or ``offsets 3 to 7``."""
     return f"{noun} {first}" if first == last else f"{noun}s {first} to {last}"

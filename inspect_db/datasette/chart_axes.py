@@ -104,14 +104,6 @@ def draw_silence(x: float, y: float, tone: str = "") -> Markup:
     ).format(tone, x, y, RIGHT)
 
 
-def format_silence(seconds: float) -> str:
-    """Format the time since a commit, rounded down, as in ``86 s`` or ``3 days``."""
-    for unit, length in (("days", 86_400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{int(seconds // length):,} {unit}"
-    return f"{int(seconds)} s"
-
-
 def assemble_chart(
     label: str,
     offsets: OffsetAxis,

@@ -17,7 +17,7 @@ import msgspec
 from markupsafe import Markup, escape
 
 from cursus.console.display import VisibleJson, is_visible_json, keep_mark, safe_line, safe_text
-from cursus.console.terminal import format_quantity
+from cursus.console.terminal import format_duration, format_quantity
 from cursus.findings import Lost
 from cursus.replay import verdict_text
 from inspect_db.check.assessment import Step
@@ -104,16 +104,6 @@ def format_time(value: Any, *, seconds: bool = False) -> Any:
     clock = f"{time:%H:%M:%S}" if seconds else f"{time:%H:%M}"
     return Markup('<time title="{}">{} {} {}, {}</time>').format(
         safe_text(value), time.day, f"{time:%b}", time.year, clock
-    )
-
-
-def format_duration(seconds: int) -> str:
-    """A number of seconds in the largest unit that divides it, as in 5 minutes."""
-    units = {"day": 86_400, "hour": 3600, "minute": 60, "second": 1}
-    return next(
-        format_quantity(seconds // length, unit)
-        for unit, length in units.items()
-        if seconds % length == 0
     )
 
 

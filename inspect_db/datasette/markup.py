@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from markupsafe import Markup, escape
 
-from inspect_db.datasette.chart_axes import format_silence
 from inspect_db.pages import JsonObject
 
 #: A heading, or a heading and its default order, such as ``("Size", "-bytes")``. The heading of a
@@ -95,5 +94,4 @@ GLOBALS: Final[dict[str, Any]] = {
     "bar": render_bar,
     "stretch": render_range,
     "largest": largest,
-    "format_silence": format_silence,
 }

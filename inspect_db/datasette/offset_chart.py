@@ -26,6 +26,7 @@ from typing import Final
 from markupsafe import Markup
 
 from cursus.console.display import safe_text
+from cursus.console.terminal import format_duration
 from inspect_db.datasette.chart_axes import (
     MARGIN,
     RIGHT,
@@ -35,7 +36,6 @@ from inspect_db.datasette.chart_axes import (
     assemble_chart,
     draw_silence,
     draw_ticks,
-    format_silence,
     to_chart_percent,
 )
 from inspect_db.datasette.filters import parse_time, truncate
@@ -208,7 +208,7 @@ def _measure_long_silence(timeline: JsonObject) -> float | None:
 
 def _label_silence(timeline: JsonObject) -> Iterator[Markup]:
     if silence := _measure_long_silence(timeline):
-        text = f"last commit {format_silence(silence)} before the last event"
+        text = f"last commit {format_duration(silence, short=True)} before the last event"
         yield Markup('<text class="note" x="{}%" dx="-4" y="32">{}</text>').format(RIGHT, text)
 
 

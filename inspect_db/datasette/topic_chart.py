@@ -19,6 +19,7 @@ from typing import Final
 from markupsafe import Markup
 
 from cursus.console.display import safe_text
+from cursus.console.terminal import format_duration
 from inspect_db.datasette.chart_axes import (
     MARGIN,
     RIGHT,
@@ -28,7 +29,6 @@ from inspect_db.datasette.chart_axes import (
     assemble_chart,
     draw_silence,
     draw_ticks,
-    format_silence,
 )
 from inspect_db.datasette.filters import parse_time, truncate
 from inspect_db.pages import JsonObject
@@ -247,7 +247,7 @@ def _draw_names(groups: Sequence[tuple[int, JsonObject]], axes: _Axes) -> Markup
         if group["silent"]:
             label += Markup(
                 '<text class="silent" x="32" y="{:.1f}" dy="4">last commit {} earlier</text>'
-            ).format(row + _TEXT_HEIGHT, format_silence(group["seconds_since_commit"]))
+            ).format(row + _TEXT_HEIGHT, format_duration(group["seconds_since_commit"], short=True))
         labels.append(label)
     return Markup('<svg class="names" height="{}" aria-hidden="true">{}</svg>').format(
         axes.offsets.height, Markup("").join(labels)

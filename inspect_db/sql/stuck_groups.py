@@ -27,7 +27,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from cursus.console.name_lists import format_names
-from cursus.console.terminal import format_quantity
+from cursus.console.terminal import format_duration, format_quantity
 from inspect_db.schema import SqlConnection
 from inspect_db.sql.commit_pace import Commit, History, Pace, Period, parse_seconds
 from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
@@ -192,7 +192,7 @@ def notes_on_silent_groups(
     survey = find_stuck_groups(connection, values.get("group"))
     details = {
         from_name(it.position.group): (
-            f" (for {format_seconds(it.seconds)}, {format_quantity(it.unread, 'unread record')})"
+            f" (for {format_duration(it.seconds)}, {format_quantity(it.unread, 'unread record')})"
         )
         for it in survey.stuck
         if it.is_silent
@@ -211,14 +211,6 @@ def notes_on_silent_groups(
             "unread records. To check another group, set the parameter group."
         )
     return tuple(notes)
-
-
-def format_seconds(seconds: float) -> str:
-    """Round a duration down to the largest unit of which it has at least two, as in 86 seconds."""
-    for unit, length in (("day", 86_400), ("hour", 3600), ("minute", 60)):
-        if seconds >= 2 * length:
-            return format_quantity(int(seconds // length), unit)
-    return format_quantity(int(seconds), "second") if seconds >= 1 else "less than a second"
 
 
 class _Judge:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from cursus.console.terminal import format_duration
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import (
     LIST_LIMIT,
@@ -18,7 +19,7 @@ from inspect_db.pages import (
 )
 from inspect_db.sql.catalogue import named_queries, require_group_filter
 from inspect_db.sql.result_cache import run_cached
-from inspect_db.sql.stuck_groups import Stuck, find_stuck_groups, format_seconds
+from inspect_db.sql.stuck_groups import Stuck, find_stuck_groups
 from inspect_db.values import SqlName, SqlValue, from_name
 
 #: A user who may not view the first table gets the pages without this section. The search for stuck
@@ -111,9 +112,9 @@ def _describe(item: Stuck) -> JsonObject:
         "since": item.since,
         "at_least": not item.is_silent and bool(position.at_least),
         "seconds": round(item.seconds, 3),
-        "duration": format_seconds(item.seconds),
+        "duration": format_duration(item.seconds),
         "usual_seconds": None if usual is None else round(usual, 3),
-        "usual_duration": None if usual is None else format_seconds(usual),
+        "usual_duration": None if usual is None else format_duration(usual),
         "witness": witness and from_name(witness.group),
         "witnessed_at": witness and witness.commit.stored_time,
         "disputed": position.disputed,

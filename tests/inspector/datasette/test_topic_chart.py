@@ -15,9 +15,10 @@ from support.browse_help import Site
 from support.topic_epochs import World
 
 import inspect_db
+from cursus.console.terminal import format_duration
 from cursus.formats.consumer_offsets.keys import group_key, offset_key, partition_of
 from inspect_db.datasette import topic_chart
-from inspect_db.datasette.chart_axes import TOP, format_silence
+from inspect_db.datasette.chart_axes import TOP
 from inspect_db.pages.storage import topic_progress
 from inspect_db.sql.last_event import read_last_event
 
@@ -264,4 +265,4 @@ def test_the_last_event_ignores_impossible_times(database, tmp_path, time, last_
     ("seconds", "text"), [(119.9, "119 s"), (120, "2 min"), (7200, "2 h"), (200_000, "2 days")]
 )
 def test_a_silence_is_rounded_down(seconds, text):
-    assert format_silence(seconds) == text
+    assert format_duration(seconds, short=True) == text

@@ -13,11 +13,17 @@ from typing import Final
 
 from markupsafe import Markup
 
+from inspect_db.pages.time_span import ROUND_SECONDS
+
 #: The height in pixels at which the highest offset is drawn.
 TOP: Final = 40
 #: Percent of the width that stays free on each side, so that marks at the ends are whole.
 MARGIN: Final = 2
 RIGHT: Final = 100 - MARGIN
+_DAY: Final = 86_400
+
+#: A horizontal position in percent, and its label.
+Tick = tuple[float, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,13 +76,21 @@ class TimeAxis:
         """Return the horizontal position of a time, in percent."""
         return to_chart_percent((time - self.begin) / (self.end - self.begin))
 
-    def format_ticks(self) -> list[str]:
-        """Return five evenly spaced times."""
-        span = self.end - self.begin
-        form = "%b, %H:%M:%S" if span < timedelta(minutes=10) else "%b, %H:%M"
-        form = "%b %Y" if span > timedelta(days=180) else form
-        ticks = (self.begin + span * share / 4 for share in range(5))
-        return [f"{time.day} {time:{form}}" for time in ticks]
+    def list_ticks(self) -> list[Tick]:
+        """Return up to seven round times."""
+        span = (self.end - self.begin).total_seconds()
+        seconds = next((it for it in ROUND_SECONDS if 6 * it >= span), ROUND_SECONDS[-1])
+        if seconds >= 30 * _DAY:  # months differ in length
+            months = round(seconds / (365 * _DAY) * 12)
+            numbers = range(12 * self.begin.year, 12 * self.end.year + 12)
+            firsts = (datetime(n // 12, n % 12 + 1, 1) for n in numbers if n % months == 0)
+            return [(self.x(it), f"{it:%b %Y}") for it in firsts if self.begin <= it <= self.end]
+        step = timedelta(seconds=seconds)
+        form = "%b, %H:%M:%S" if seconds < 60 else "%b, %H:%M" if seconds < _DAY else "%b"
+        # The earliest date is a Monday, so weeks begin on that day.
+        first, last = -((datetime.min - self.begin) // step), (self.end - datetime.min) // step
+        times = [datetime.min + n * step for n in range(first, last + 1)] or [self.begin]
+        return [(self.x(time), f"{time.day} {time:{form}}") for time in times]
 
 
 def to_chart_percent(share: float) -> float:
@@ -84,16 +98,17 @@ def to_chart_percent(share: float) -> float:
     return MARGIN + (RIGHT - MARGIN) * min(max(share, 0), 1)
 
 
-def draw_ticks(texts: Sequence[str], offsets: OffsetAxis) -> Iterator[Markup]:
-    """Draw five evenly spaced texts below the chart. A narrow screen shows only the outer two."""
-    kinds = ("first", "between", "between", "between", "last")
-    for share, (kind, text) in enumerate(zip(kinds, texts, strict=True)):
+def draw_ticks(ticks: Sequence[Tick], offsets: OffsetAxis) -> Iterator[Markup]:
+    """Draw labels below the chart. A narrow screen shows only the outer two."""
+    for index, (x, text) in enumerate(ticks):
+        # A label must not reach beyond the edge. On a phone, half a letter is about one percent.
+        kind = "first" if x < len(text) + 2 else "last" if 100 - x < len(text) + 2 else "outer"
+        kind = "between" if 0 < index < len(ticks) - 1 else kind
+        kind += " inside" if 8 < x < 92 else ""
         yield Markup(
-            '<line class="tick {0}" x1="{1:.0f}%" x2="{1:.0f}%" y1="{2}" y2="{3}"/>'
-            '<text class="{0}" x="{1:.0f}%" y="{4}">{5}</text>'
-        ).format(
-            kind, to_chart_percent(share / 4), *(offsets.bottom + it for it in (0, 5, 18)), text
-        )
+            '<line class="tick {0}" x1="{1:.2f}%" x2="{1:.2f}%" y1="{2}" y2="{3}"/>'
+            '<text class="{0}" x="{1:.2f}%" y="{4}">{5}</text>'
+        ).format(kind, x, *(offsets.bottom + it for it in (0, 5, 18)), text)
 
 
 def draw_silence(x: float, y: float, tone: str = "") -> Markup:

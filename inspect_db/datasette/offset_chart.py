@@ -32,6 +32,7 @@ from inspect_db.datasette.chart_axes import (
     RIGHT,
     TOP,
     OffsetAxis,
+    Tick,
     TimeAxis,
     assemble_chart,
     draw_silence,
@@ -185,13 +186,13 @@ def _draw_restarts(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
         ).format(position, TOP - 14, BOTTOM, f"{epoch['epoch']:,}")
 
 
-def _format_ticks(axes: _Axes, oldest: JsonObject) -> list[str]:
+def _format_ticks(axes: _Axes, oldest: JsonObject) -> list[Tick]:
     if axes.times:
-        return axes.times.format_ticks()
+        return axes.times.list_ticks()
     # Compaction can have removed earlier revisions, and whole epochs.
     epoch, revision = oldest["epoch"], oldest["revision"]
     start = f"revision {revision:,}" + (f" of epoch {epoch:,}" if epoch != 1 else "")
-    return ["first commit" if epoch == revision == 1 else start, "", "", "", "last commit"]
+    return [(MARGIN, "first commit" if epoch == revision == 1 else start), (RIGHT, "last commit")]
 
 
 def _measure_long_silence(timeline: JsonObject) -> float | None:

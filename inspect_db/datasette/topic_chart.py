@@ -6,6 +6,9 @@ beside the end of their line. The others are grey.
 
 A line has steps where every commit is known, and is dashed where commits are no longer on disk.
 After the last commit of a registered group, it goes on as dots to the store's last event.
+
+Over days, all lines are one diagonal. So a second chart with the same time axis shows how far each
+group was behind the leading one.
 """
 
 from __future__ import annotations
@@ -35,6 +38,8 @@ from inspect_db.pages import JsonObject
 
 #: The height in pixels at which the lowest offset is drawn.
 BOTTOM: Final = 320
+_BEHIND_BOTTOM: Final = 200
+_RECENT: Final = {"Last day": timedelta(days=1), "Last hour": timedelta(hours=1)}
 #: So many groups have a colour. The eighth colour of the theme is too close to grey.
 _COLOURED: Final = 7
 #: The height of one line of a label, in pixels.
@@ -54,12 +59,14 @@ class TopicChart:
 
     ``features`` has ``missing``, ``omitted``, ``silence``, ``epoch`` and ``reset`` if they occur.
     ``unmarked`` counts the truncations of the topic that have no line. The first ``coloured``
-    groups have a colour.
+    groups have a colour. ``peaks`` has the highest point of each group in the second chart, with
+    the ``since`` and ``until`` of its surroundings.
     """
 
     image: Markup
     features: frozenset[str]
     unmarked: int
+    peaks: dict[str, JsonObject]
     coloured: int = _COLOURED
 
 
@@ -84,7 +91,9 @@ def draw_progress(document: JsonObject) -> TopicChart | None:
         return None
     lines = [line for _, group in groups for line in group["lines"]]
     points = [point for line in lines for point in line["points"]]
-    axes = _compute_axes(progress, points)
+    # The present log end says nothing about a span that ends earlier.
+    log_end = None if (progress["until"] or "9") < progress["last_event"] else progress["log_end"]
+    axes = _compute_axes(progress, points, log_end)
     resets = [item for item in document.get("history") or () if item["event"] in _RESETS]
     marked = [
         (axes.times.x(time), item)
@@ -97,28 +106,89 @@ def draw_progress(document: JsonObject) -> TopicChart | None:
         item["event"] == "truncated" and item["at"] and item["at"] <= progress["last_event"]
         for item in resets
     )
+    later = sum(_parse(item["at"]) > axes.times.end for item in resets) if is_numbered else 0
     edges = [MARGIN, *(x for x, _ in marked), RIGHT]
     chart = assemble_chart(
         "Committed offsets of the groups over time. The table below has the last commit of each.",
         axes.offsets,
-        behind=_draw_bands(edges, epoch if is_numbered and epoch > 1 else None),
+        behind=_draw_bands(edges, epoch - later if is_numbered and epoch > 1 else None),
         # The first group is drawn last, so that no other line covers it.
         lines=(_draw_group(number, group, axes) for number, group in reversed(groups)),
         in_front=(
-            *draw_ticks(axes.times.format_ticks(), axes.offsets),
-            *_draw_log_end(progress["log_end"], edges[-2], axes),
+            *draw_ticks(axes.times.list_ticks(), axes.offsets),
+            *_draw_log_end(log_end, edges[-2], axes),
             *_draw_resets(marked),
             *(mark for number, group in groups for mark in _draw_starts(number, group, axes)),
         ),
     )
-    features = {point["between"] for point in points} - {"nothing"}
+    features = {point["between"] for line in lines for point in line["points"][1:]} - {"nothing"}
+    features |= {"missing" for line in lines if line["points"][0]["between"] == "missing"}
     features |= {"epoch" for line in lines if _begins_epoch(line)} | {"reset" for _ in marked}
-    features |= {"silence" for _, group in groups if group["offset"] is not None}
+    features |= {"silence" for line in lines if line["holds"] and line["has_last_commit"]}
+    peaks = {
+        group["group_name"]: peak for _, group in groups if (peak := _find_peak(group, axes.times))
+    }
+    image = Markup('<div class="progress">{}{}</div>').format(chart, _draw_names(groups, axes))
     return TopicChart(
-        Markup('<div class="progress">{}{}</div>').format(chart, _draw_names(groups, axes)),
+        image + (_draw_behind(groups, peaks, axes.times) if peaks else ""),
         frozenset(features),
         max(epoch - 1 - sum("truncated" in item["event"] for _, item in marked), 0),
+        peaks,
     )
+
+
+def list_recent_spans(progress: JsonObject | None) -> dict[str, str]:
+    """Return the ``since`` of the store's last day and hour."""
+    if not (progress and progress["first_commit"]):
+        return {}
+    end = _parse(progress["last_event"])
+    return {title: f"{end - length:%Y-%m-%d %H:%M:%S}" for title, length in _RECENT.items()}
+
+
+def _find_peak(group: JsonObject, times: TimeAxis) -> JsonObject | None:
+    points = (point for line in group["lines"] for point in line["behind"] if point["offsets"])
+    peak: JsonObject | None = max(points, key=lambda point: point["offsets"], default=None)
+    if peak is None:
+        return None
+    at, margin = _parse(peak["at"]), max((times.end - times.begin) / 40, timedelta(minutes=1))
+    return peak | {
+        "since": f"{at - margin:%Y-%m-%d %H:%M}",
+        "until": f"{at + margin:%Y-%m-%d %H:%M}",
+    }
+
+
+def _draw_behind(
+    groups: Sequence[tuple[int, JsonObject]], peaks: dict[str, JsonObject], times: TimeAxis
+) -> Markup:
+    """Draw how far each group was behind the leading one, and label the highest peak."""
+    name, peak = max(peaks.items(), key=lambda item: item[1]["offsets"])
+    offsets = OffsetAxis.covering(0, peak["offsets"], _BEHIND_BOTTOM)
+    lines = []
+    for number, group in reversed(groups):
+        path = ""
+        for line in group["lines"]:
+            for index, point in enumerate(line["behind"]):
+                place = f"{times.x(_parse(point['at'])):.2f} {offsets.y(point['offsets']):.1f}"
+                path += f"M{place}h0" if point["after_gap"] or not index else f"L{place}"
+        lines.append(
+            Markup('<path class="series {}" d="{}"><title>{}</title></path>').format(
+                _choose_tone(number), path, _format_name(group)
+            )
+        )
+    x = times.x(_parse(peak["at"]))
+    label = Markup('<text class="peak {}" x="{:.2f}%" y="{:.1f}" dy="-7">{}: {:,}</text>').format(
+        *("last" if x > 55 else "first", max(x, 18), offsets.y(peak["offsets"])),
+        *(safe_text(truncate(name, 16)), peak["offsets"]),
+    )
+    title = Markup('<text class="peak" x="0" y="14">Offsets behind the leading group</text>')
+    chart = assemble_chart(
+        "How far each group was behind the leading one. The table below has the peak of each.",
+        offsets,
+        behind=(),
+        lines=lines,
+        in_front=(title, label, *draw_ticks(times.list_ticks(), offsets)),
+    )
+    return Markup('<div class="progress behind">{}<span class="names"></span></div>').format(chart)
 
 
 def _read_topic_epoch(document: JsonObject) -> int:
@@ -127,12 +197,11 @@ def _read_topic_epoch(document: JsonObject) -> int:
     return int(max(declared or 1, document["directory_epoch"] or 1))
 
 
-def _compute_axes(progress: JsonObject, points: Sequence[JsonObject]) -> _Axes:
-    end = _parse(progress["last_event"])
-    begin = min(_parse(min(point["at"] for point in points)), end - timedelta(seconds=1))
-    offsets = [point["offset"] for point in points]
-    if progress["log_end"] is not None:
-        offsets.append(progress["log_end"])
+def _compute_axes(progress: JsonObject, points: Sequence[JsonObject], log_end: int | None) -> _Axes:
+    end = _parse(min(progress["until"] or "9", progress["last_event"]))
+    first = max(min(point["at"] for point in points), progress["since"] or "")
+    begin = min(_parse(first), end - timedelta(seconds=1))
+    offsets = [point["offset"] for point in points] + ([] if log_end is None else [log_end])
     # In an old topic, an axis from 0 would put all lines on top of each other.
     return _Axes(TimeAxis(begin, end), OffsetAxis.covering(min(offsets), max(offsets), BOTTOM))
 
@@ -193,11 +262,13 @@ def _draw_group(number: int, group: JsonObject, axes: _Axes) -> Markup:
             else:
                 missing += "M{:.2f} {:.1f}L{:.2f} {:.1f}".format(*start, x, y)
                 known += f"M{x:.2f} {y:.1f}h0"
+        if line["holds"] and not line["has_last_commit"]:
+            known += f"H{RIGHT}"
     paths = Markup('<path class="series" d="{}"/>').format(known)
     if missing:
         paths += Markup('<path class="series gap" d="{}"/>').format(missing)
-    if group["offset"] is not None:
-        paths += draw_silence(*axes.locate(group["lines"][-1]["points"][-1]))
+    if line["holds"] and line["has_last_commit"]:
+        paths += draw_silence(*positions[-1])
     return Markup('<g id="line-{0}" class="group {1}"><title>{0} {2}</title>{3}</g>').format(
         number, _choose_tone(number), _format_name(group), paths
     )
@@ -212,6 +283,8 @@ def _draw_starts(number: int, group: JsonObject, axes: _Axes) -> Iterator[Markup
     """Mark the first point of a line if it begins a new epoch, or if earlier commits are gone."""
     for line in group["lines"]:
         first = line["points"][0]
+        if _parse(first["at"]) < axes.times.begin:
+            continue
         if first["between"] == "missing":
             shape, text = "M-3.5 -3.5h7v7h-7z", "earlier commits are no longer on disk"
         elif _begins_epoch(line):
@@ -231,11 +304,11 @@ def _draw_starts(number: int, group: JsonObject, axes: _Axes) -> Iterator[Markup
 def _draw_names(groups: Sequence[tuple[int, JsonObject]], axes: _Axes) -> Markup:
     """Label the coloured lines that reach the right edge. A narrow screen shows only numbers."""
     ends = sorted(
-        (axes.offsets.y(group["offset"]), number, group)
+        (axes.offsets.y(group["lines"][-1]["points"][-1]["offset"]), number, group)
         for number, group in groups[:_COLOURED]
-        if group["offset"] is not None
+        if group["lines"][-1]["holds"]
     )
-    heights = [_TEXT_HEIGHT * (2 if group["silent"] else 1) + 2 for _, _, group in ends]
+    heights = [_TEXT_HEIGHT * (2 if _ends_in_silence(group) else 1) + 2 for _, _, group in ends]
     rows = _spread_labels([y for y, _, _ in ends], heights)
     labels = []
     for (y, number, group), row in zip(ends, rows, strict=True):
@@ -244,7 +317,7 @@ def _draw_names(groups: Sequence[tuple[int, JsonObject]], axes: _Axes) -> Markup
             '<text x="19" y="{2:.1f}" dy="4">{3}</text>'
             '<text class="name" x="32" y="{2:.1f}" dy="4">{4}</text>'
         ).format(_choose_tone(number), y, row, number, _format_name(group, 24))
-        if group["silent"]:
+        if _ends_in_silence(group):
             label += Markup(
                 '<text class="silent" x="32" y="{:.1f}" dy="4">last commit {} earlier</text>'
             ).format(row + _TEXT_HEIGHT, format_duration(group["seconds_since_commit"], short=True))
@@ -252,6 +325,10 @@ def _draw_names(groups: Sequence[tuple[int, JsonObject]], axes: _Axes) -> Markup
     return Markup('<svg class="names" height="{}" aria-hidden="true">{}</svg>').format(
         axes.offsets.height, Markup("").join(labels)
     )
+
+
+def _ends_in_silence(group: JsonObject) -> bool:
+    return bool(group["silent"] and group["lines"][-1]["has_last_commit"])
 
 
 def _spread_labels(wanted: Sequence[float], heights: Sequence[int]) -> list[float]:

@@ -35,10 +35,12 @@ def run_cached(
     read: Callable[[SqlConnection, *_Arguments], _Result],
     connection: SqlConnection,
     *arguments: *_Arguments,
+    keep: int | None = None,
 ) -> _Result:
     """Return ``read(connection, *arguments)``, which runs once for each version of the file.
 
-    The arguments must be hashable, and nobody may change the result.
+    The arguments must be hashable, and nobody may change the result. If results are large, ``keep``
+    limits how many of them are remembered.
     """
     signature = getattr(connection, "file_signature", None)
     if signature is None:
@@ -53,6 +55,9 @@ def run_cached(
         return result
     recording = _RecordingConnection(connection)
     result = read(recording, *arguments)
+    if keep is not None:
+        for old in [other for other in list(_results) if other[1] is read][::-1][keep - 1 :]:
+            _results.pop(old, None)
     if len(_results) >= _MAX_ENTRIES:
         _results.clear()
     _results[key] = result, recording.statements

@@ -29,7 +29,8 @@ from typing import Any, Final, NamedTuple
 from cursus.console.name_lists import format_names
 from cursus.console.terminal import format_duration, format_quantity
 from inspect_db.schema import SqlConnection
-from inspect_db.sql.commit_pace import Commit, History, Pace, Period, parse_seconds
+from inspect_db.sql.commit_history import Commit, History, parse_seconds
+from inspect_db.sql.commit_pace import COMMIT_INTERVAL, Pace, Period, find_pause_at, measure_pace
 from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 from inspect_db.sql.last_event import read_last_event
 from inspect_db.sql.result_cache import run_cached
@@ -37,10 +38,8 @@ from inspect_db.values import SqlName, SqlNumber, SqlValue, from_name
 
 #: A wait or a backlog stands out if it is this many times the usual one.
 _FACTOR: Final = 3
-#: The default commit interval of the client, in seconds. It is the pace of a group without commits.
-_COMMIT_INTERVAL: Final = 5.0
 #: A rebalance, or copying the files of a running broker, can explain a wait of up to this length.
-_MIN_SECONDS: Final = _FACTOR * _COMMIT_INTERVAL
+_MIN_SECONDS: Final = _FACTOR * COMMIT_INTERVAL
 #: Fewer unread records than this are no backlog.
 _MIN_BACKLOG: Final = 10
 #: The evidence ``uneven`` has no time to support it, so it needs a larger difference.
@@ -269,7 +268,7 @@ class _Judge:
         self, waits: Mapping[str, float], usual: float | None, clocks: list[History]
     ) -> tuple[str | None, bool]:
         """Return the best evidence for an unusually long wait, and whether the wait stands out."""
-        usual = _COMMIT_INTERVAL if usual is None else usual
+        usual = COMMIT_INTERVAL if usual is None else usual
         for factor in (_FACTOR, 1):
             for evidence, start in waits.items():
                 seconds = _subtract_outage(Period(start, self._now), clocks)
@@ -296,7 +295,7 @@ class _Judge:
         history = History(
             self._connection, position.group, position.topic, position.epoch, partition
         )
-        return history.measure_pace(int(position.revision), parse_seconds(position.registered_at))
+        return measure_pace(history, int(position.revision), parse_seconds(position.registered_at))
 
     def _find_witness(self, position: Position) -> Witness | None:
         """Find the earliest commit of another group that has passed an unread record."""
@@ -355,7 +354,7 @@ def _find_usual_pause(pace: Pace | None, clocks: list[History]) -> float | None:
         return None
     longest, *others = pace.pauses
     # Groups that commit in step make short pauses together, which are no outage.
-    remainder = max(_subtract_outage(longest, clocks), min(longest.seconds, _COMMIT_INTERVAL))
+    remainder = max(_subtract_outage(longest, clocks), min(longest.seconds, COMMIT_INTERVAL))
     return max([remainder, *(pause.seconds for pause in others[:1])])
 
 
@@ -368,6 +367,6 @@ def _subtract_outage(period: Period, clocks: list[History]) -> float:
     overlaps = (
         min(pause.end, period.end) - max(pause.start, period.start)
         for clock in clocks
-        if (pause := clock.find_pause_at(middle))
+        if (pause := find_pause_at(clock, middle))
     )
     return period.seconds - max(min(overlaps, default=0), 0)

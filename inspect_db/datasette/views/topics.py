@@ -12,6 +12,7 @@ from inspect_db.datasette.responses import (
 from inspect_db.datasette.views.groups import list_viewable_stalls
 from inspect_db.pages import fetch_all, read_if_available
 from inspect_db.pages.storage import inventory, topic_history, topic_progress, topics
+from inspect_db.pages.time_span import parse_time_span
 from inspect_db.sql import notes
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope
@@ -43,6 +44,7 @@ def show_topic(page: Page) -> Any:
     if document is None:
         raise page.unknown_name_error("topic", name, page.urls.topic)
     partition = page.parse_query_number("partition")
+    span = parse_time_span(page.query)
     removed = None
     if set(HISTORY_TABLES).issubset(page.viewable_tables):
         removed = REMOVED_RECORDS.describe(page.connection, Scope(topic=name))
@@ -50,7 +52,7 @@ def show_topic(page: Page) -> Any:
         document["contents"] = inventory.orphan_contents(page.connection, name)
     if set(topic_progress.TABLES).issubset(page.viewable_tables):
         document["progress"] = read_if_available(
-            lambda: topic_progress.read_progress(page.connection, name, partition)
+            lambda: topic_progress.read_progress(page.connection, name, partition, span)
         )
     return page.respond(
         "topic.html",
@@ -58,6 +60,7 @@ def show_topic(page: Page) -> Any:
         unreachable=topics.count_unreachable(page.connection),
         chart=None if page.json else topic_chart.draw_progress(document),
         stuck=None if page.json else list_viewable_stalls(page).get("stuck"),
+        recent_spans=topic_chart.list_recent_spans(document.get("progress")),
         removed=removed,
         older_settings=notes.OLDER_SETTINGS,
     )

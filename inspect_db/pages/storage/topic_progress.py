@@ -8,23 +8,29 @@ the previous one, or the start of the epoch:
 * ``missing``: commits that are no longer on disk, usually because of compaction.
 * ``omitted``: commits that the sample leaves out.
 
+With ``since``, a line begins at its last commit before that time, whose offset still applies. If a
+line ``holds``, its last offset applies up to the end of the chart. Its points ``behind`` come from
+:mod:`inspect_db.pages.storage.behind_leader`.
+
 A topic can have thousands of groups, partitions or epochs, and millions of commits. The constants
 below limit what is read of each.
 """
 
 from __future__ import annotations
 
-import heapq
-from datetime import datetime
-from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject, fetch_all, fetch_int
 from inspect_db.pages.consumers.offset_history import LAST_EVENT_TABLES, is_long_silence
+from inspect_db.pages.storage.behind_leader import Stretch, measure_behind_leader
+from inspect_db.pages.time_span import TimeSpan
+from inspect_db.sql.commit_history import Commit, History, parse_seconds
+from inspect_db.sql.commit_pace import Period
 from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 from inspect_db.sql.last_event import read_last_event, read_plausible_period
-from inspect_db.values import SqlName, SqlNumber, to_sql_name, to_sql_number
+from inspect_db.sql.result_cache import run_cached
+from inspect_db.values import SqlName, to_sql_name, to_sql_number
 
 #: A user who may not view these tables gets the page without the chart.
 TABLES: Final = (*LAST_EVENT_TABLES, "_base_offsets", "_consumer_records", "_histories")
@@ -37,6 +43,10 @@ MAX_LINE_POINTS: Final = 300
 _MAX_POINTS: Final = 3000
 #: Maximum number of offsets in the sums of all points. A wide topic gets fewer points.
 _MAX_OFFSETS: Final = 100_000
+#: Maximum number of commits from which the distances to the leading group are computed.
+MAX_COMPARED: Final = 15_000
+#: A result can take a few megabytes, so the server remembers only this many.
+_MAX_CACHED: Final = 16
 
 #: The groups that have committed in the topic, or are registered for it. ``reads`` is 0 if the
 #: group has been deleted since, or is now registered for another topic.
@@ -62,111 +72,52 @@ order by has_commits desc, reads desc, s.lag desc, s.last_activity desc, group_n
 limit {MAX_GROUPS}
 """
 _EPOCHS: Final = """
-select epoch, min(first_revision) as low, max(last_revision) as high
-from snapshot_runs
-where group_name = ? and topic = ?
-group by epoch
+select distinct epoch from snapshot_runs where group_name = ? and topic = ?
 order by epoch desc
 limit ?
 """
-_COMMIT: Final = """
-select revision, committed_at, file_id, position
-from snapshots
-where group_name = ? and topic = ? and epoch = ? and revision between ? and ?
-  and state <> 'deleted' and code is null
-order by revision {}
-limit 1
-"""
-#: SQLite cannot add unsigned 64-bit numbers.
-_OFFSETS: Final = (
-    "select group_concat(committed_offset) from snapshot_offsets where file_id = ? and position = ?"
-)
-
-
-class _Commit(NamedTuple):
-    revision: int
-    at: str | None
-    file_id: int
-    position: int
-
-
-class _History:
-    """The accepted commits of one group in one topic and epoch."""
-
-    def __init__(
-        self,
-        connection: SqlConnection,
-        key: tuple[SqlName, SqlName, SqlNumber],
-        period: tuple[str, str],
-    ) -> None:
-        self._connection, self._key, self._period = connection, key, period
-
-    def _find(self, low: int, high: int, order: str = "asc") -> _Commit | None:
-        values = (*self._key, to_sql_number(low), to_sql_number(high))
-        row = self._connection.execute(_COMMIT.format(order), values).fetchone()
-        return row and _Commit(int(row[0]), *row[1:])
-
-    def _is_dated(self, commit: _Commit) -> bool:
-        return self._period[0] <= (commit.at or "") <= self._period[1]
-
-    def sample(self, low: int, high: int, limit: int) -> list[tuple[_Commit, str]]:
-        """Return up to ``limit`` commits, each with what lies between it and the previous one.
-
-        Only revisions have an index, and evenly spaced revisions would hide a pause. So each step
-        takes the two neighbours that are furthest apart in time, and adds the commit between them.
-        The result is empty if the first or last commit has no usable time.
-        """
-        first, last = self._find(low, high), self._find(low, high, "desc")
-        if not (first and last and self._is_dated(first) and self._is_dated(last)):
-            return []
-        commits = {first.revision: first, last.revision: last}
-        after_gap = {first.revision}
-        spans = [(0.0, first.revision, last.revision)] if last.revision > first.revision + 1 else []
-        for _ in range(3 * limit):  # a step can also find a gap, or a commit without a time
-            if not spans or len(commits) >= limit:
-                break
-            _, left, right = heapq.heappop(spans)
-            half = (left + right + 1) // 2
-            middle = self._find(half, right - 1) or self._find(left + 1, half - 1, "desc")
-            if middle is None:
-                after_gap.add(right)
-            elif self._is_dated(middle):
-                commits[middle.revision] = middle
-                for begin, end in ((commits[left], middle), (middle, commits[right])):
-                    if end.revision > begin.revision + 1:
-                        seconds = abs(_count_seconds(begin.at, end.at))
-                        heapq.heappush(spans, (-seconds, begin.revision, end.revision))
-        sample = []
-        for previous, revision in pairwise([0, *sorted(commits)]):
-            between = "missing" if revision in after_gap else "omitted"
-            sample.append((commits[revision], between if revision > previous + 1 else "nothing"))
-        return sample
-
-
-def _count_seconds(begin: str | None, end: str | None) -> float:
-    return (datetime.fromisoformat(end or "") - datetime.fromisoformat(begin or "")).total_seconds()
 
 
 def read_progress(
-    connection: SqlConnection, topic: SqlName, partition: int | None
+    connection: SqlConnection, topic: SqlName, partition: int | None, span: TimeSpan
 ) -> JsonObject | None:
     """Return the groups of a topic with their lines, those that need attention first.
 
-    Without a ``partition``, each offset is the sum over all partitions. The result is ``None`` if
-    the database has no times.
+    Without a ``partition``, each offset is the sum over all partitions. ``span`` limits only the
+    lines. The result is ``None`` if the database has no times.
     """
     last_event = read_last_event(connection)
     if last_event is None:
         return None
+    arguments = topic, partition, span, last_event
+    return run_cached(_read_progress, connection, *arguments, keep=_MAX_CACHED)
+
+
+def _read_progress(
+    connection: SqlConnection,
+    topic: SqlName,
+    partition: int | None,
+    span: TimeSpan,
+    last_event: str,
+) -> JsonObject:
     groups = fetch_all(connection, _GROUPS, {"topic": topic})
     total = groups[0]["total"] if groups else 0
-    has_more_epochs = _add_lines(connection, topic, partition, groups)
+    histories, has_more_epochs = _list_histories(connection, topic, partition, groups)
     log_end = _read_log_end(connection, topic, partition)
-    times = [point["at"] for group in groups for line in group["lines"] for point in line["points"]]
-    span = _count_seconds(min(times, default=last_event), last_event)
+    first = min((it.read_ends()[0].stored_time for _, it in histories), default=last_event)
+    begin, end = max(span.since or first, first), min(span.until or last_event, last_event)
     for group in groups:
         del group["total"]
-        group |= _describe_last_commit(group, last_event, log_end, span)
+        group |= {"lines": [], "offset": None, "seconds_since_commit": None, "silent": False}
+    stretches = []
+    for group, history in histories:
+        is_current = bool(group["reads"]) and int(history.epoch) == group["epoch"]
+        if is_current and (last := history.read_ends()[1]).has_offset:
+            group.update(_describe_last_commit(group, last, log_end, _to_period(first, last_event)))
+        if begin <= end and (stretch := _cut_stretch(history, span, is_current)):
+            stretches.append((group, stretch))
+    width = 1 if partition is not None else _count_partitions(connection, topic, groups)
+    _add_lines(stretches, _to_period(begin, end), _MAX_OFFSETS // width)
     groups.sort(key=lambda group: (not group["lines"], not group["silent"]))
     return {
         "partition": partition,
@@ -175,47 +126,95 @@ def read_progress(
         "groups": groups,
         "groups_total": total,
         "more_epochs": has_more_epochs,
+        **span._asdict(),
+        "first_commit": first if histories else None,
     }
 
 
-def _add_lines(
+def _to_period(begin: str, end: str) -> Period:
+    """Convert two stored times to a period of at least a second."""
+    last = parse_seconds(end) or 0
+    return Period(min(parse_seconds(begin) or 0, last - 1), last)
+
+
+def _list_histories(
     connection: SqlConnection, topic: SqlName, partition: int | None, groups: list[JsonObject]
-) -> bool:
-    """Add ``lines`` to each group, oldest first. Return whether epochs were left out."""
+) -> tuple[list[tuple[JsonObject, History]], bool]:
+    """Return each group with each of its epochs, oldest first, and whether some were left out."""
     most = MAX_LINES // max(len(groups), 1)
-    keys = [(to_sql_name(group["group_name"]), topic) for group in groups]
-    epochs = [fetch_all(connection, _EPOCHS, (*key, most + 1)) for key in keys]
-    count = sum(len(own[:most]) for own in epochs)
-    width = 1 if partition is not None else _count_partitions(connection, topic, groups)
-    limit = min(min(_MAX_POINTS, _MAX_OFFSETS // width) // max(count, 1), MAX_LINE_POINTS)
-    period = read_plausible_period(connection)
-    for group, key, own in zip(groups, keys, epochs, strict=True):
-        group["lines"] = []
-        for item in reversed(own[:most]):
-            history = _History(connection, (*key, to_sql_number(item["epoch"])), period)
-            points = [
-                {"at": commit.at, "revision": commit.revision, "offset": offset, "between": between}
-                for commit, between in history.sample(int(item["low"]), int(item["high"]), limit)
-                if (offset := _read_offset(connection, commit, partition)) is not None
-            ]
-            if points:
-                group["lines"].append({"epoch": item["epoch"], "points": points})
-    return any(len(own) > most for own in epochs)
+    plausible = read_plausible_period(connection)
+    number = None if partition is None else to_sql_number(partition)
+    histories, has_more = [], False
+    for group in groups:
+        name = to_sql_name(group["group_name"])
+        epochs = connection.execute(_EPOCHS, (name, topic, most + 1)).fetchall()
+        has_more |= len(epochs) > most
+        for (epoch,) in reversed(epochs[:most]):
+            history = History(connection, name, topic, epoch, number, plausible)
+            if history.read_ends():
+                histories.append((group, history))
+    return histories, has_more
+
+
+def _cut_stretch(history: History, span: TimeSpan, is_current: bool) -> Stretch | None:
+    """Find the commits whose offsets are known to have applied during ``span``."""
+    since, until = span
+    earlier, first = history.bisect(lambda it: since is None or it.stored_time >= since)
+    last, later = history.bisect(lambda it: until is not None and it.stored_time > until)
+
+    def holds(commit: Commit, following: Commit | None) -> bool:
+        return following.revision == commit.revision + 1 if following else is_current
+
+    first = earlier if earlier and holds(earlier, first) else first
+    if first is None or last is None or first.revision > last.revision:
+        return None
+    return Stretch(history, first, last, holds(last, later))
+
+
+def _add_lines(
+    stretches: list[tuple[JsonObject, Stretch]], period: Period, max_commits: int
+) -> None:
+    """Add a line for each stretch to its group."""
+    limit = min(min(_MAX_POINTS, max_commits) // max(len(stretches), 1), MAX_LINE_POINTS)
+    distances: list[list[JsonObject]] = [[] for _ in stretches]
+    if len({stretch.history.group for _, stretch in stretches}) > 1:
+        max_compared = min(MAX_COMPARED, 2 * max_commits)
+        distances = measure_behind_leader(
+            [it for _, it in stretches], period, max_compared, 2 * limit
+        )
+    for (group, stretch), behind in zip(stretches, distances, strict=True):
+        if points := _sample_points(stretch, limit):
+            line = {"epoch": int(stretch.history.epoch), "points": points, "holds": stretch.holds}
+            is_final = stretch.last == stretch.history.read_ends()[1]
+            group["lines"].append(line | {"has_last_commit": is_final, "behind": behind})
+
+
+def _sample_points(stretch: Stretch, limit: int) -> list[JsonObject]:
+    history, first = stretch.history, stretch.first
+    commits, after_gap = history.sample(first, stretch.last, limit)
+    preceding = max(first.revision - 1, 0)
+    if not history.read(preceding, preceding, "asc"):
+        after_gap.add(first)
+    points, previous = [], 0
+    for commit in commits:
+        between = "missing" if commit in after_gap else "omitted"
+        if commit.has_offset:
+            points.append(
+                {
+                    "at": commit.stored_time,
+                    "revision": commit.revision,
+                    "offset": commit.offset,
+                    "between": between if commit.revision > previous + 1 else "nothing",
+                }
+            )
+        previous = commit.revision
+    return points
 
 
 def _count_partitions(connection: SqlConnection, topic: SqlName, groups: list[JsonObject]) -> int:
     """Estimate how many offsets a commit has. The logs of a topic can be gone."""
     on_disk = fetch_int(connection, "select count(*) from partitions where topic = ?", (topic,))
     return int(max(1, on_disk, *(group["partition_count"] or 0 for group in groups)))
-
-
-def _read_offset(connection: SqlConnection, commit: _Commit, partition: int | None) -> int | None:
-    """Return the offset of a partition in a commit, or else the sum of all its offsets."""
-    sql, values = _OFFSETS, [commit.file_id, to_sql_number(commit.position)]
-    if partition is not None:
-        sql, values = f"{sql} and partition = ?", [*values, to_sql_number(partition)]
-    (offsets,) = connection.execute(sql, values).fetchone()
-    return None if offsets is None else sum(map(int, offsets.split(",")))
 
 
 def _read_log_end(connection: SqlConnection, topic: SqlName, partition: int | None) -> int | None:
@@ -231,20 +230,16 @@ def _read_log_end(connection: SqlConnection, topic: SqlName, partition: int | No
 
 
 def _describe_last_commit(
-    group: JsonObject, last_event: str, log_end: int | None, span: float
+    group: JsonObject, last: Commit, log_end: int | None, whole: Period
 ) -> JsonObject:
-    """Describe the last commit of a group's current epoch, in a chart of ``span`` seconds.
+    """Describe the last commit of a group's current epoch, for a chart of the ``whole`` history.
 
     A group that has read everything has no reason to commit, so it does not count as ``silent``.
     """
-    lines = group["lines"]
-    if not (group["reads"] and lines and lines[-1]["epoch"] == group["epoch"]):
-        return {"offset": None, "seconds_since_commit": None, "silent": False}
-    last = lines[-1]["points"][-1]
-    silence = max(_count_seconds(last["at"], last_event), 0)
-    is_behind = bool(group["lag"]) and (log_end is None or last["offset"] < log_end)
+    silence = max(round(whole.end - last.time, 6), 0)
+    is_behind = bool(group["lag"]) and (log_end is None or last.offset < log_end)
     return {
-        "offset": last["offset"],
+        "offset": last.offset,
         "seconds_since_commit": int(silence),
-        "silent": is_behind and is_long_silence(silence, span),
+        "silent": is_behind and is_long_silence(silence, whole.seconds),
     }

@@ -18,7 +18,6 @@ only routine events or none. In an event, ``who`` is the group name or transacti
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -27,15 +26,14 @@ from typing import Final
 
 import numpy as np
 
-from cursus.formats import timestamps
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject, decode_stored, fetch_all, fetch_int, fetch_one
 from inspect_db.pages.pagination import PAGE_SIZE
+from inspect_db.pages.time_span import assume_utc, end_of_period
 from inspect_db.pages.timeline.event_scan import TIME_DTYPE, Chunk, EventLocation, Scan, Times
 from inspect_db.pages.timeline.histogram import Histogram
 from inspect_db.sql import checks, limit_notes, notes
 from inspect_db.sql.catalogue import named_queries, parse_time_parameter
-from inspect_db.values import to_sql_time
 
 #: The parameters of the query that the user can set.
 FIELDS: Final = ("since", "until", "who", "topic", "kind", "order")
@@ -43,8 +41,6 @@ FIELDS: Final = ("since", "until", "who", "topic", "kind", "order")
 _MAX_OFFSETS: Final = 4
 #: A run of at most this many routine events is not folded. It has only a first and a last one.
 _SHORT_RUN: Final = 2
-_NO_ZONE: Final = re.compile(r" *\d{4}-\d\d-\d\d[ T][\d:.]+ *")
-_TIME_OF_DAY: Final = re.compile(r"\d:\d\d(?P<seconds>:\d\d)?(?P<fraction>[.,]\d)?")
 _FILE: Final = """
 select modified_at as at, 'file_written' as event, topic, path, kind, file_id from files
 where file_id = ?
@@ -106,10 +102,10 @@ def build_timeline(
 ) -> JsonObject:
     """Return a page of events, and the histogram of all events. Raises :class:`QueryError`."""
     query, values, page_notes = checks.validate_query(
-        connection, named_queries()["timeline"], _assume_utc(parameters), escaped=True
+        connection, named_queries()["timeline"], assume_utc(parameters), escaped=True
     )
     if values["until"] is not None:
-        values["until"] = _end_of_period(_assume_utc(parameters)["until"])
+        values["until"] = end_of_period(assume_utc(parameters)["until"])
     start = None if options.start is None else str(parse_time_parameter("start", options.start))
     newest = values["order"] == "newest"
     limit = options.skip + PAGE_SIZE + 1  # the extra event begins the next page
@@ -187,28 +183,6 @@ def _interleave(
         if number < min(len(separators), limit - 1):
             items.append(_load_event(connection, separators[number]))
     return items
-
-
-def _assume_utc(parameters: Mapping[str, str]) -> dict[str, str]:
-    """Add the time zone to ``since`` and ``until`` if they have none. The form says UTC."""
-    return {
-        key: f"{text.strip()}Z" if key in {"since", "until"} and _NO_ZONE.fullmatch(text) else text
-        for key, text in parameters.items()
-    }
-
-
-def _end_of_period(text: str) -> str | None:
-    """Return the last nanosecond of the day, minute or second that the user has entered."""
-    time_of_day = _TIME_OF_DAY.search(text)
-    if time_of_day is None:
-        period_ns = 86_400 * timestamps.SECOND
-    elif time_of_day["fraction"]:
-        period_ns = 1  # the time is exact
-    elif time_of_day["seconds"]:
-        period_ns = timestamps.SECOND
-    else:
-        period_ns = 60 * timestamps.SECOND
-    return to_sql_time(timestamps.parse_user_time(text) + period_ns - 1)
 
 
 def _read_chunks(

@@ -12,16 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from inspect_db.pages import JsonObject
+from inspect_db.pages.time_span import ROUND_SECONDS
 from inspect_db.pages.timeline.event_scan import Times
 
 _MAX_BARS: Final = 48
-_DAY: Final = 86_400
-#: The possible widths of a bar, in seconds.
-_WIDTHS: Final = (
-    *(unit * count for unit in (1, 60) for count in (1, 2, 5, 10, 15, 30)),
-    *(3600 * hours for hours in (1, 2, 3, 6, 12)),
-    *(_DAY * days for days in (1, 2, 7, 14, 30, 90, 365, 3650, 36_500, 365_000)),
-)
 
 
 class _CountsPerSecond(NamedTuple):
@@ -59,7 +53,9 @@ class Histogram:
         first = min(int(batch.seconds[0]) for batch in self._batches)
         last = max(int(batch.seconds[-1]) for batch in self._batches)
         width = next(
-            candidate for candidate in _WIDTHS if last // candidate - first // candidate < _MAX_BARS
+            candidate
+            for candidate in ROUND_SECONDS
+            if last // candidate - first // candidate < _MAX_BARS
         )
         starts = range(first - first % width, last + 1, width)
         notable_counts = np.zeros(len(starts), np.int64)

@@ -206,7 +206,7 @@ def test_the_chart_of_a_group_ends_at_the_last_event(site):
     assert "last commit 86 s before the last event" in page
     assert "before the last event</text>" not in site.page("/-/cursus/a/group/fraud")
     # The long silence of this group is no reason to draw the commits without times.
-    assert re.search('class="last"[^>]*>1 Jan, 00:16<', site.page("/-/cursus/a/group/done"))
+    assert re.search('x="88.40%"[^>]*>1 Jan, 00:15<', site.page("/-/cursus/a/group/done"))
 
 
 @pytest.mark.parametrize("table", ["snapshots", "snapshot_offsets", "transactions"])

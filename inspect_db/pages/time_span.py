@@ -1,0 +1,65 @@
+"""Read the parameters ``since`` and ``until``, for the timeline and for the chart of a topic."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from cursus.formats import timestamps
+from inspect_db.pages.pagination import ParameterError
+from inspect_db.sql.catalogue import QueryError, parse_time_parameter
+from inspect_db.values import to_sql_time
+
+_NO_ZONE: Final = re.compile(r" *\d{4}-\d\d-\d\d[ T][\d:.]+ *")
+_TIME_OF_DAY: Final = re.compile(r"\d:\d\d(?P<seconds>:\d\d)?(?P<fraction>[.,]\d)?")
+_DAY: Final = 86_400
+#: The possible widths of a bar, and distances between the ticks of an axis.
+ROUND_SECONDS: Final = (
+    *(unit * count for unit in (1, 60) for count in (1, 2, 5, 10, 15, 30)),
+    *(3600 * hours for hours in (1, 2, 3, 6, 12)),
+    *(_DAY * days for days in (1, 2, 7, 14, 30, 90, 365, 3650, 36_500, 365_000)),
+)
+
+
+class TimeSpan(NamedTuple):
+    """Two stored times, both of which belong to the span. ``None`` leaves that side open."""
+
+    since: str | None = None
+    until: str | None = None
+
+
+def parse_time_span(parameters: Mapping[str, str]) -> TimeSpan:
+    """Read the span from the parameters of a page. Raises :class:`ParameterError`."""
+    texts = assume_utc({key: parameters[key] for key in TimeSpan._fields if key in parameters})
+    try:
+        times = {key: parse_time_parameter(key, text) for key, text in texts.items()}
+    except QueryError as error:
+        raise ParameterError(str(error)) from None
+    since = str(times["since"]) if times.get("since") else None
+    until = end_of_period(texts["until"]) if "until" in texts else None
+    if since and until and since > until:
+        raise ParameterError("since must not be later than until")
+    return TimeSpan(since, until)
+
+
+def assume_utc(parameters: Mapping[str, str]) -> dict[str, str]:
+    """Add the time zone to ``since`` and ``until`` if they have none. The form says UTC."""
+    return {
+        key: f"{text.strip()}Z" if key in {"since", "until"} and _NO_ZONE.fullmatch(text) else text
+        for key, text in parameters.items()
+    }
+
+
+def end_of_period(text: str) -> str | None:
+    """Return the last nanosecond of the day, minute or second that the user has entered."""
+    time_of_day = _TIME_OF_DAY.search(text)
+    if time_of_day is None:
+        period_ns = 86_400 * timestamps.SECOND
+    elif time_of_day["fraction"]:
+        period_ns = 1  # the time is exact
+    elif time_of_day["seconds"]:
+        period_ns = timestamps.SECOND
+    else:
+        period_ns = 60 * timestamps.SECOND
+    return to_sql_time(timestamps.parse_user_time(text) + period_ns - 1)

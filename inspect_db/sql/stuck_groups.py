@@ -15,6 +15,10 @@ have no time. So one of these kinds of ``evidence`` is needed, of which the firs
     Compaction has removed the commits that show how long the offset has stood. But it has such a
     backlog, while the group keeps up in a comparable partition.
 
+Weak evidence does not *stand out*. That is true of ``uneven``, which a burst explains as well, and
+of any stall in a group that is *catching up*: our client works through what it has fetched from one
+partition before it turns to the next.
+
 Time is measured up to the store's last event, and without an outage in which no group committed.
 """
 
@@ -48,6 +52,11 @@ _UNEVEN_FACTOR: Final = 5
 MAX_EXAMINED: Final = 50
 #: This many other groups are tried as witnesses, and to recognise an outage.
 _OTHER_GROUPS: Final = 3
+#: This many moving partitions, those with most unread records, show whether a group catches up.
+_OTHER_PARTITIONS: Final = 2
+#: Without a witness, a moving partition keeps up only if the stalled one has this many times its
+#: unread records.
+_UNWITNESSED_FACTOR: Final = 20
 _EVIDENCE: Final = ("proven", "backlog", "uneven")
 
 _IDLE_GROUPS: Final = f"""
@@ -73,6 +82,16 @@ select c.group_name, c.topic, c.epoch, c.partition, max(c.committed_at)
 from (select group_name from _group_totals order by last_activity desc limit {_OTHER_GROUPS})
 cross join committed_offsets as c using (group_name)
 group by c.group_name
+"""
+#: The other partitions that the last commit has moved, or may have moved.
+_MOVING_PARTITIONS: Final = f"""
+select partition, coalesce(c.unread, max(log_end - committed_offset, 0)) as waiting, revision
+from committed_offsets as c
+left join _stalls as s using (group_name, topic, partition)
+where (group_name, topic) = (?, ?) and partition <> ? and coalesce(commits_since, 0) = 0
+  and waiting is not null
+order by waiting desc
+limit {_OTHER_PARTITIONS}
 """
 #: An older database that was built without records has not counted the unread ones.
 _POSITION: Final = """
@@ -141,6 +160,7 @@ class Stuck:
     seconds: float
     usual_seconds: float | None
     witness: Witness | None
+    is_catching_up: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,7 +261,9 @@ class _Judge:
         unread = self._read_lag(group) if is_silent else position.unread
         pace = self._measure_pace(position)
         step = max(pace.step if pace else 0, 1)
-        witness = self._find_witness(position)
+        # The offsets after the group's own can be markers, or gone. But the unread records need
+        # an offset each, so the first of them is at this offset or before it.
+        witness = self._find_witness(position, int(position.log_end) - position.unread)
 
         # Since when each kind of evidence says that a record has waited.
         waits = {}
@@ -255,13 +277,23 @@ class _Judge:
         usual = _find_usual_pause(pace, clocks)
         evidence, stands_out = self._weigh(waits, usual, clocks)
         if not (stands_out or is_silent):
-            evidence, stands_out = ("uneven" if self._is_uneven(position, step) else None), True
+            evidence, stands_out = ("uneven" if self._is_uneven(position, step) else None), False
         if evidence is None:
             return None
+        is_catching_up = not is_silent and self._is_catching_up(position, witness)
         proof = witness if evidence == "proven" else None
         seconds = self._now - start
         return Stuck(
-            position, is_silent, evidence, stands_out, unread, since, seconds, usual, proof
+            position,
+            is_silent,
+            evidence,
+            stands_out and not is_catching_up,
+            unread,
+            since,
+            seconds,
+            usual,
+            proof,
+            is_catching_up,
         )
 
     def _weigh(
@@ -275,6 +307,26 @@ class _Judge:
                 if seconds > max(factor * usual, self.min_seconds):
                     return evidence, factor == _FACTOR
         return None, False
+
+    def _is_catching_up(self, stalled: Position, witness: Witness | None) -> bool:
+        """Was the group's last commit part of the work on a backlog in another partition?"""
+        rows = self._connection.execute(_MOVING_PARTITIONS, stalled[:3]).fetchall()
+        for partition, unread, revision in rows:
+            history = History(
+                self._connection, stalled.group, stalled.topic, stalled.epoch, partition
+            )
+            pace = measure_pace(history, int(revision), None)
+            usual = pace.step if pace else 0
+            if witness is None:
+                usual = min(usual, stalled.unread / _UNWITNESSED_FACTOR)
+            if unread >= _MIN_BACKLOG and unread > usual:
+                return True
+            # At the end of a backlog, only a witness shows that these records had waited.
+            for previous in history.read(int(revision) - 1, int(revision) - 1, "asc"):
+                ahead = self._find_witness(stalled._replace(partition=partition), previous.offset)
+                if ahead and ahead.commit.time < previous.time - COMMIT_INTERVAL:
+                    return True
+        return False
 
     def _read_lag(self, group: SqlName) -> int:
         sql = "select lag from _group_totals where group_name = ?"
@@ -297,15 +349,12 @@ class _Judge:
         )
         return measure_pace(history, int(position.revision), parse_seconds(position.registered_at))
 
-    def _find_witness(self, position: Position) -> Witness | None:
-        """Find the earliest commit of another group that has passed an unread record."""
+    def _find_witness(self, position: Position, next_record: int) -> Witness | None:
+        """Find the earliest commit of another group that has passed the offset ``next_record``."""
         key = position.topic, position.partition
         if key not in self._leaders:
             rows = run_cached(_read_rows, self._connection, _LEADING_GROUPS, *key)
             self._leaders[key] = [History(self._connection, *row) for row in rows]
-        # The offsets after the group's own can be markers, or gone. But the unread records need
-        # an offset each, so the first of them is at this offset or before it.
-        next_record = int(position.log_end) - position.unread
         witnesses = [
             Witness(history.group, commit)
             for history in self._leaders[key]

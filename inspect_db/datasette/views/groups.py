@@ -26,7 +26,8 @@ def list_viewable_stalls(page: Page, group: SqlName | None = None) -> dict[str, 
 
 def show_groups(page: Page) -> Any:
     stalled = list_viewable_stalls(page)
-    stuck = [item["group_name"] for item in stalled.get("stuck") or ()]
+    marked = stalls.select_marked(stalled.get("stuck"))
+    stuck = [item["group_name"] for item in marked]
     document = groups.list_groups(page.connection, page.list_options, stuck) | stalled
     document |= {
         "recovered": are_groups_recovered(page.connection),
@@ -38,7 +39,7 @@ def show_groups(page: Page) -> Any:
         if "topics" in page.viewable_tables
         else {}
     )
-    return page.respond("groups.html", document, partitions=partitions)
+    return page.respond("groups.html", document, partitions=partitions, marked=marked)
 
 
 def show_group(page: Page) -> Any:

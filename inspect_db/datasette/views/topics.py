@@ -11,6 +11,7 @@ from inspect_db.datasette.responses import (
 )
 from inspect_db.datasette.views.groups import list_viewable_stalls
 from inspect_db.pages import fetch_all, read_if_available
+from inspect_db.pages.consumers.stalls import select_marked
 from inspect_db.pages.storage import inventory, topic_history, topic_progress, topics
 from inspect_db.pages.time_span import parse_time_span
 from inspect_db.sql import notes
@@ -59,7 +60,7 @@ def show_topic(page: Page) -> Any:
         document,
         unreachable=topics.count_unreachable(page.connection),
         chart=None if page.json else topic_chart.draw_progress(document),
-        stuck=None if page.json else list_viewable_stalls(page).get("stuck"),
+        stuck=None if page.json else select_marked(list_viewable_stalls(page).get("stuck")),
         recent_spans=topic_chart.list_recent_spans(document.get("progress")),
         removed=removed,
         older_settings=notes.OLDER_SETTINGS,

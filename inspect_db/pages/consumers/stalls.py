@@ -56,6 +56,11 @@ def list_stalls(
     return read_if_available(read) or dict.fromkeys(_KEYS)
 
 
+def select_marked(stuck: list[JsonObject] | None) -> list[JsonObject]:
+    """Select what the lists of groups mark. A doubtful stall is only on its group's page."""
+    return [item for item in stuck or () if item["stands_out"] or item["kind"] == "silent"]
+
+
 def _read_stalls(connection: SqlConnection, group: SqlName | None, find_stuck: bool) -> JsonObject:
     where, values = ("", []) if group is None else ("where group_name = ?", [group])
     total = fetch_int(connection, f"select count(*) from _stalls {where}", values)
@@ -105,6 +110,7 @@ def _describe(item: Stuck) -> JsonObject:
         "kind": "silent" if item.is_silent else "stalled",
         "evidence": item.evidence,
         "stands_out": item.stands_out,
+        "catching_up": item.is_catching_up,
         "topic": from_name(position.topic),
         "partition": int(position.partition),
         "committed_offset": None if position.offset is None else int(position.offset),

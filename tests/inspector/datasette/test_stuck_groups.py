@@ -100,7 +100,7 @@ def test_compaction_weakens_the_evidence_but_hides_nobody(tmp_path):
     assert list_stuck(store.build(), "kind", "evidence", "stands_out") == [
         ("warehouse", "silent", "backlog", True),
         (HOSTILE, "silent", "backlog", True),
-        ("billing", "stalled", "uneven", True),
+        ("billing", "stalled", "uneven", False),
     ]
 
 
@@ -269,6 +269,39 @@ def test_a_group_that_is_only_late_stays_off_the_overview(tmp_path):
     pages = Site({"a": store.build()})
     assert 'id="stuck"' not in pages.page(HOME)
     assert "Silent for longer than usual" in pages.page(f"{HOME}/group/billing")
+
+
+@pytest.mark.parametrize(("commits", "witnesses"), [(6, ["audit"]), (8, ["audit"]), (7, [])])
+def test_a_group_that_catches_up_is_marked_only_on_its_own_page(commits, witnesses, tmp_path):
+    """It reads one partition after the other. The eighth commit ends the first."""
+    store = Store(tmp_path, orders=(2, "search", *witnesses))
+    for partition in (0, 1):
+        store.send("orders", partition, 80)
+    for group in witnesses:
+        store.commit(group)
+    for number in range(1, commits + 1):
+        store.wait(5)
+        store.storage.commit_offsets("search", "orders", {0: 10 * number})
+    pages = Site({"a": store.build()})
+    assert 'id="stuck"' not in pages.page(HOME) + pages.page(f"{HOME}/groups")
+    assert "may only be waiting for its turn" in pages.page(f"{HOME}/group/search")
+
+
+def test_a_busy_partition_does_not_hide_a_frozen_one(tmp_path):
+    store = Store(tmp_path, orders=(2, "audit", "billing"))
+    store.run(3, "audit", "billing")
+    for _ in range(6):
+        store.send("orders", 0, 20)
+        store.run(1, "audit")
+        store.commit("billing", 0)
+    store.send("orders", 0, 15)
+    assert list_stuck(store.build(), "partition", "stands_out") == [("billing", 1, True)]
+
+
+def test_the_list_of_topics_leaves_out_the_lag_of_an_unused_default_group(pages):
+    text = read_text(pages.page(f"{HOME}/topics").replace("<", " <"))
+    assert re.search(r"orders \w* ?2 72 \S+ 4 (\d+)", text)[1] == "48"
+    assert pages.json(f"{HOME}/topics.json?q=orders")["items"][0]["lag"] == 72
 
 
 def test_one_record_is_enough_if_another_group_proves_its_wait(tmp_path):

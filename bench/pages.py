@@ -241,6 +241,8 @@ PAGES: Final = {
     "topics": "topics?sort=-lag",
     "topic": "topic/big",
     "topic_chart_of_partition": "topic/big?partition=3",
+    "topic_chart_of_day": "topic/big?since=2026-01-03&until=2026-01-03",
+    "topic_records_newest": "topic/big/records?order=newest",
     "topic_records": "topic/big/records",
     "topic_records_later": "topic/big/records?file={middle}&position=1000000",
     "topic_records_with_payloads": "topic/orders/records",

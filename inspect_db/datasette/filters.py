@@ -296,7 +296,7 @@ def _indent_json(text: str) -> str | None:
     if text[:1] not in {"{", "["}:
         return None
     try:
-        return msgspec.json.format(text, indent=2)
+        return msgspec.json.format(str(text), indent=2)
     except (msgspec.DecodeError, ValueError, RecursionError):
         return None
 

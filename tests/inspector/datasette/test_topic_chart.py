@@ -49,6 +49,15 @@ GROUPS = [
     ("unused", "orders", []),
     ("compacted", "old", [(7, 0, (1000, 0)), (8, 100, (1010, 0)), (20, 500, (1050, 0))]),
     ("paused", "long", [(n, n if n <= 100 else n + 700, (n, 0)) for n in range(1, 201)]),
+    # A burst of 500 at second 200. `late` stops from second 600 to 640, and misses 35 by second
+    # 635.
+    *(
+        (name, "week", [(n, s, (s + 500 * (s >= 200), 0)) for n, s in enumerate(seconds, 1)])
+        for name, seconds in (
+            ("steady", range(0, 1001, 5)),
+            ("late", (*range(0, 601, 5), *range(640, 1001, 5))),
+        )
+    ),
     ("huge", "huge", [(1, 0, (2**64 - 1, 2**64 - 1))]),
     (HOSTILE, "hostile", [(3, 0, (1, 1))]),
     *((f"g{n:02}", "crowd", [(1, 1000, (n, 0))]) for n in range(55)),
@@ -175,6 +184,48 @@ def test_a_sample_keeps_both_ends_of_a_pause(site, monkeypatch):
     assert (points[100]["at"], points[101]["at"]) == (at(100), at(801))
     assert (points[101]["between"], points[200]["between"]) == ("nothing", "omitted")
     assert "a sample of the commits" in site.page("/-/cursus/a/topic/long")
+
+
+@pytest.mark.parametrize(("compared", "lowest"), [(1000, 35), (100, 15)])
+def test_an_outage_is_a_spike_and_a_burst_is_none(
+    database, tmp_path, monkeypatch, compared, lowest
+):
+    monkeypatch.setattr(topic_progress, "MAX_LINE_POINTS", 6)
+    monkeypatch.setattr(topic_progress, "MAX_COMPARED", compared)
+    site = Site({"a": shutil.copyfile(database, tmp_path / "a.db")})
+    peaks = {
+        item["group_name"]: max((it["offsets"], it["at"]) for it in item["lines"][0]["behind"])
+        for item in progress(site, "week")["groups"]
+    }
+    assert (peaks["steady"][0], peaks["late"][1]) == (0, at(635))
+    assert lowest <= peaks["late"][0] <= 35
+    assert f">late: {peaks['late'][0]}<" in site.page("/-/cursus/a/topic/week")
+
+
+def test_a_span_limits_the_lines_but_not_the_table(site):
+    query = "?since=2020-01-01+00:10:10&until=2020-01-01+00:10:30"
+    late, steady = progress(site, "week", query)["groups"]
+    assert [it["offset"] for it in steady["lines"][0]["points"]] == [*range(1105, 1131, 5)]
+    assert (late["offset"], late["lines"][0]["behind"][-1]["offsets"]) == (1500, 30)
+    page = site.page(f"/-/cursus/a/topic/week{query}")
+    assert paths(page, "late") == {"series": "M2.00 1100h0H98"}
+    assert re.findall(r">1 Jan, 00:10:(\d+)<", page) == ["10", "15", "20", "25", "30"] * 2
+    assert '?since=2019-12-31+23%3A16%3A40">Last hour' in page
+
+
+@pytest.mark.parametrize(
+    ("query", "status", "text"),
+    [
+        ("since=2021-01-01", 200, "no commit in this span"),
+        ("until=0001-01-01", 200, "no commit in this span"),
+        ("since=0001-01-01&until=9999-12-31", 200, "late: 35"),
+        ("since=2020-01-02&until=2020-01-01", 400, "must not be later"),
+        ("until=<b>", 400, "&lt;b&gt;"),
+    ],
+)
+def test_an_odd_span(site, query, status, text):
+    response = site.get(f"/-/cursus/a/topic/week?{query}")
+    assert (response.status_code, text in response.text) == (status, True)
 
 
 def test_a_sum_can_exceed_64_bits(site):

@@ -92,6 +92,20 @@ LOGS = {
             for n, name in enumerate(NAMES)
         ]
     ],
+    "parcels": [
+        [
+            plain(rb'{"to": {"city": "K\u00f6ln"}, "kg": 1.50, "to.city": "flat"}', rb"C:\new"),
+            plain(b'{"to": {"city": "Z\xfcrich"}, "kg": "1.5", "fast": true}'),
+            plain(rb'{"to": "{\"city\": 1}", "kg": 2, "fast": 1, "a/b": [{"' b"it's" b'": ""}]}'),
+            plain(rb"saved to C:\new"),
+            plain(rb'{"to": {"city": "K\u00f6ln"}, "kg": NaN}'),
+        ]
+    ],
+    "uneven": [
+        [*[plain(b"x" * 50)] * 30, *transaction("d", b"x", "open"), *[plain(b"x")] * 20],
+        [*[plain(b"x")] * 30, *(it for n in "efghijklm" for it in transaction(n, b"x", "abort"))],
+        [plain(b"x" * 900)] * 9,
+    ],
     "long": [
         [plain(b'{"n": %d, "even": %d}' % (n, n % 2 == 0), b"k%d" % (n % 3)) for n in range(16)]
     ]
@@ -290,6 +304,79 @@ def test_a_continued_list_has_each_record_once(site, monkeypatch, is_late, filte
     assert bool(stops) == is_late
 
 
+@pytest.mark.parametrize("filters", [{}, {"text": "x"}])
+@pytest.mark.parametrize("is_late", [False, slow(True)])
+def test_newest_first_begins_at_the_end_of_every_partition(site, monkeypatch, filters, is_late):
+    if is_late:
+        monkeypatch.setattr(view, "_SEARCH_SHARE", 0)
+    pages, start = [], {}
+    while start is not None:
+        document = site.json(address("files", "uneven", order="newest", **filters, **start))
+        pages.append(places(document))
+        start = document["next"]
+        start = start and {"file": start["file_id"], "position": start["position"]}
+    expected = [(p, offset) for p, end in enumerate((30, 30, 9)) for offset in reversed(range(end))]
+    assert sorted((it for page in pages for it in page), key=lambda it: it[0]) == expected
+    assert is_late or pages[0] == expected[:9] + expected[30:38] + expected[60:68]
+    assert [tuple(row[:2]) for row in site.rows("files", document["sql"])] == expected
+
+
+@pytest.mark.parametrize(
+    ("filters", "offsets"),
+    [
+        ({"where": "/to/city", "value": "Köln"}, [0]),
+        ({"where": "to.city", "value": "flat"}, [0]),
+        ({"where": "kg", "value": "1.5"}, [0, 1]),
+        ({"where": "fast", "value": "true"}, [1]),
+        ({"where": "fast", "value": "1"}, [2]),
+        ({"where": "/a~1b/0/it's", "value": '""'}, [2]),
+        ({"where": "/to/') or 1 --", "value": "' or ''='"}, []),
+        ({"shape": "has_path:/to/city"}, [0, 1]),
+        ({"shape": "lacks_path:/to/city"}, [2, 3, 4]),
+        ({"text": r"C:\new"}, [3]),
+        ({"key": r"C:\new"}, [0]),
+        ({"key": r"C:\\new"}, [0]),
+    ],
+    ids=str,
+)
+def test_filters_on_values_and_with_backslashes(site, filters, offsets):
+    document = site.json(address("files", "parcels", **filters))
+    assert [offset for _, offset in places(document)] == offsets
+    assert [row[1] for row in site.rows("files", document["sql"])] == offsets
+
+
+def test_a_nested_field_has_its_own_spelling(site, databases):
+    columns = {"field": "to.city", "path": ["/to/city", "/a~1b/0"]}
+    document = site.json(address("stored", "parcels", **columns))
+    assert [item["fields"] | item["paths"] for item in document["items"]][:3] == [
+        {"to.city": "flat", "/to/city": "Köln"},
+        {"/to/city": "Z\udcfcrich"},
+        {"/a~1b/0": """{"it's": ""}"""},
+    ]
+    with inspect_db.open(databases["stored"]) as database:
+        cities = [row[6] for row in database.sql(document["sql"] + "; -- end").rows]
+    assert cities == ["Köln", b"Z\xfcrich", None, None, None]
+    page = site.page(address("stored", "parcels", "", field="kg"))
+    assert 'name="path" value="/to/city"' in page
+    assert "do not count in a sum" in page
+    assert "Top keys" not in page
+
+
+def test_the_usual_statement_has_nothing_that_datasette_cannot_format(site):
+    sql = site.json(address("files", "parcels", text="Zürich", field="kg"))["sql"]
+    assert re.findall(r"\\|\bx'", sql) == []
+
+
+def test_the_readers_of_an_orphan_are_unknown(site):
+    assert ">no group<" not in (page := site.page("/-/cursus/files/search?q=amount"))
+    assert page.count(">unknown<") == 4
+
+
+def test_a_value_is_not_revealed_without_payloads(site):
+    document = site.json(address("bare", "parcels", where="/to/city", value="Köln"))
+    assert (document["items"], document["unsearched"], document["summary"]["paths"]) == ([], 5, [])
+
+
 def test_a_stopped_search_says_so_and_keeps_its_filters_and_columns(site, monkeypatch):
     monkeypatch.setattr(view, "_SEARCH_SHARE", 0)
     page = site.page(address("files", "long", "", text="nothing", field=["n", "even"]))
@@ -330,6 +417,8 @@ def test_each_offered_field_can_be_chosen(site):
     [
         ("clocks", {}, 404, "has no topic"),
         ("clicks", {"shape": "round"}, 400, "shape must be one of these"),
+        ("clicks", {"path": "to.city"}, 400, "a slash before each"),
+        ("clicks", {"value": "1"}, 400, "value needs the field"),
         ("clicks", {"partition": "x"}, 400, "partition must be a number"),
         ("clicks", {"file": 2**64 - 1}, 400, "file is not a segment of this list"),
         ("clicks", {"field": list("abcdefghijklm")}, 400, "at most 12 fields"),
@@ -377,6 +466,7 @@ def test_the_list_obeys_table_permissions(log_dir, databases, denied, statuses):
     ("path", "pool"),
     [
         ("topic/clicks/records?text=a", "sql"),
+        ("topic/clicks/records?where=a&value=1", "sql"),
         ("topic/clicks/records.json?key=a", "sql"),
         ("topic/clicks/records?field=a&text=", "page"),
         ("topic/clicks/0/records?key=a", "page"),

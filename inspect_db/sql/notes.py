@@ -65,6 +65,8 @@ _WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
 _WITH_UNREAD: Final = frozenset(("committed_offsets", "consumer_lag", "group_partitions"))
 #: With these words, a statement reads from the log directory what the database lacks of a payload.
 _READS_WHOLE_PAYLOAD: Final = "payload ( file_id , position , payload_bytes )"
+#: With these words of the query ``payload_search``, a statement also finds what JSON has escaped.
+_DECODES_ESCAPES: Final = "instr ( json_extract ( string , '$' ) ,"
 #: Words that end a comparison.
 _COMPARISON_ENDS: Final = frozenset(
     ("and", "or", "from", "where", "then", "group", "order", "limit")
@@ -226,6 +228,8 @@ def notes_on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
     """The note on a statement that looks in payloads for letters which JSON can escape."""
     words, tokens = words_of(sql), [token[0] for token in tokens_of(sql)]
     if not any(table in _WITH_PAYLOADS for _, table in tables_of(words)):
+        return ()
+    if _DECODES_ESCAPES in " ".join(words):
         return ()
     for index in (index for index, word in enumerate(words) if word == "payload"):
         # The column can be inside a function, and the pattern can consist of several parts.

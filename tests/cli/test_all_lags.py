@@ -40,6 +40,12 @@ def test_the_largest_lag_comes_first(shop, cursus):
     assert cursus("offset", "get", "--json").json[3] == {"group": "mail", **row, "group_lag": 3}
 
 
+def test_a_terminal_shows_an_unused_default_group_last(shop, cursus, monkeypatch):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    lines = cursus("offset", "get").out.splitlines()
+    assert [line.split()[0] for line in lines[-2:]] == [b"mail", b"default-group"]
+
+
 def test_the_lags_of_a_group_add_up(shop, cursus):
     cursus("topic", "create", "wide", "--partitions", "3")
     for partition in "012":

@@ -15,6 +15,6 @@ addEventListener("load", () =>
     for (const box of document.querySelectorAll(".table-wrapper, .cm-scroller")) box.tabIndex = 0;
     // Datasette's formatter breaks blob literals, and takes a backslash in a string for an escape.
     const sql = document.querySelector("#sql-editor, #sql-query")?.textContent ?? "";
-    if (/\\|(^|[\s(,=])x'/i.test(sql)) document.querySelector("#sql-format")?.remove();
+    if (/\\|(^|[\s(,=])x'[0-9a-f]*'/i.test(sql)) document.querySelector("#sql-format")?.remove();
   }),
 );

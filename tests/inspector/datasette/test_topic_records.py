@@ -365,6 +365,7 @@ def test_a_nested_field_has_its_own_spelling(site, databases):
 def test_the_usual_statement_has_nothing_that_datasette_cannot_format(site):
     sql = site.json(address("files", "parcels", text="Zürich", field="kg"))["sql"]
     assert re.findall(r"\\|\bx'", sql) == []
+    assert site.json("/files.json?" + urlencode({"sql": sql}))["notes"] == []
 
 
 def test_the_readers_of_an_orphan_are_unknown(site):

@@ -43,8 +43,9 @@ MAX_LINE_POINTS: Final = 300
 _MAX_POINTS: Final = 3000
 #: Maximum number of offsets in the sums of all points. A wide topic gets fewer points.
 _MAX_OFFSETS: Final = 100_000
-#: Maximum number of commits from which the distances to the leading group are computed.
-MAX_COMPARED: Final = 15_000
+#: Maximum number of commits from which the distances to the leading group are computed. More would
+#: endanger the time limit of one second in a plain Datasette.
+MAX_COMPARED: Final = 5000
 #: A result can take a few megabytes, so the server remembers only this many.
 _MAX_CACHED: Final = 16
 
@@ -178,7 +179,7 @@ def _add_lines(
     limit = min(min(_MAX_POINTS, max_commits) // max(len(stretches), 1), MAX_LINE_POINTS)
     distances: list[list[JsonObject]] = [[] for _ in stretches]
     if len({stretch.history.group for _, stretch in stretches}) > 1:
-        max_compared = min(MAX_COMPARED, 2 * max_commits)
+        max_compared = min(MAX_COMPARED, max_commits)
         distances = measure_behind_leader(
             [it for _, it in stretches], period, max_compared, 2 * limit
         )

@@ -197,9 +197,12 @@ def render_payload(item: Mapping[str, Any], form: str) -> Markup:
 
 
 def flag_false_json(payload: str) -> Markup:
-    """Warn if only our escapes make a payload look like JSON, as with a line break in a string."""
+    """Warn if a payload with our escapes can be taken for JSON that is shown as it is."""
     shown = safe_text(payload)
-    if isinstance(payload, VisibleJson) or shown == payload or not is_visible_json(shown):
+    if isinstance(payload, VisibleJson) or shown == payload:
+        return Markup("")
+    has_doubled_escapes = "\\" in payload and is_visible_json(" ".join(payload.split()))
+    if not (has_doubled_escapes or is_visible_json(shown)):
         return Markup("")
     return Markup(' <span class="badge warn">shown with escapes</span>')
 

@@ -199,7 +199,9 @@ def _read_topic_epoch(document: JsonObject) -> int:
 
 def _compute_axes(progress: JsonObject, points: Sequence[JsonObject], log_end: int | None) -> _Axes:
     end = _parse(min(progress["until"] or "9", progress["last_event"]))
-    first = max(min(point["at"] for point in points), progress["since"] or "")
+    first = min(point["at"] for point in points)
+    if progress["since"]:
+        first = max(progress["since"], progress["first_commit"])
     begin = min(_parse(first), end - timedelta(seconds=1))
     offsets = [point["offset"] for point in points] + ([] if log_end is None else [log_end])
     # In an old topic, an axis from 0 would put all lines on top of each other.

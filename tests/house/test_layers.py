@@ -238,7 +238,7 @@ def test_imports_inside_replay_go_down_only() -> None:
 #: may import its own layer and those below.
 INSPECTOR_ORDER = (
     "failure values schema offsets",
-    "sources compat",
+    "sources compat result_cells",
     "db",
     "check sql",
     "salvage",

@@ -25,6 +25,8 @@ from inspect_db.sql.commit_pace import COMMIT_INTERVAL, Period
 #: The search for a pause covers one of this many gaps of the sample, and at least a few.
 _GAPS_PER_SEARCH: Final = 100
 _MIN_SEARCHES: Final = 3
+#: A pause ends this many seconds before the next commit, which may itself raise the lead.
+_MOMENT: Final = 0.001
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,8 +122,12 @@ def _iter_points(
 ) -> Iterator[_Point]:
     for before, commit in pairwise([commits[0], *commits]):
         step = commit.revision - before.revision
-        if step == 1:  # healthy groups commit the same records up to one interval apart
-            pause = Period(period.start, min(commit.time - COMMIT_INTERVAL, period.end))
+        if step == 1:
+            # Healthy groups commit the same records up to one interval apart.
+            end = commit.time - COMMIT_INTERVAL
+            if end > before.time and lead.measure(before, end):
+                end = commit.time - _MOMENT
+            pause = Period(period.start, min(end, period.end))
             yield from _follow_pause(before, pause, lead, slot)
         if commit.has_offset and period.start <= commit.time <= period.end:
             yield _Point(commit.time, lead.measure(commit, commit.time), step > stride)

@@ -49,8 +49,7 @@ GROUPS = [
     ("unused", "orders", []),
     ("compacted", "old", [(7, 0, (1000, 0)), (8, 100, (1010, 0)), (20, 500, (1050, 0))]),
     ("paused", "long", [(n, n if n <= 100 else n + 700, (n, 0)) for n in range(1, 201)]),
-    # A burst of 500 at second 200. `late` stops from second 600 to 640, and misses 35 by second
-    # 635.
+    # A burst of 500 at second 200. `late` stops from second 600 to 640, and falls 35 behind.
     *(
         (name, "week", [(n, s, (s + 500 * (s >= 200), 0)) for n, s in enumerate(seconds, 1)])
         for name, seconds in (
@@ -197,7 +196,7 @@ def test_an_outage_is_a_spike_and_a_burst_is_none(
         item["group_name"]: max((it["offsets"], it["at"]) for it in item["lines"][0]["behind"])
         for item in progress(site, "week")["groups"]
     }
-    assert (peaks["steady"][0], peaks["late"][1]) == (0, at(635))
+    assert (peaks["steady"][0], peaks["late"][1][:19]) == (0, at(639)[:19])
     assert lowest <= peaks["late"][0] <= 35
     assert f">late: {peaks['late'][0]}<" in site.page("/-/cursus/a/topic/week")
 

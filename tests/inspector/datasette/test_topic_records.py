@@ -97,7 +97,7 @@ LOGS = {
             plain(rb'{"to": {"city": "K\u00f6ln"}, "kg": 1.50, "to.city": "flat"}', rb"C:\new"),
             plain(b'{"to": {"city": "Z\xfcrich"}, "kg": "1.5", "fast": true}'),
             plain(rb'{"to": "{\"city\": 1}", "kg": 2, "fast": 1, "a/b": [{"' b"it's" b'": ""}]}'),
-            plain(rb"saved to C:\new"),
+            plain(rb"saved to C:\new\list.csv"),
             plain(rb'{"to": {"city": "K\u00f6ln"}, "kg": NaN}'),
         ]
     ],

@@ -74,7 +74,9 @@ def register(
 ) -> None:
     """Register a group, or all groups listed in a file.
 
-    TOPIC can also be a pattern that matches several topics.
+    TOPIC can also be a pattern that matches several topics. But `cursus consume` and the Python
+    client read one topic each, and can miss records in such a group. Give them one group for
+    each topic.
 
     \b
     Examples:

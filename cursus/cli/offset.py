@@ -478,7 +478,9 @@ async def _commit_and_verify(client: Client, group: str, moves: Sequence[_Move])
     for topic in dict.fromkeys(move.topic for move in moves):
         # This consumer only commits. With another ``reset``, it would warn about skipping records
         # if the old offset is no longer in the log.
-        async with Consumer(client, topic, group=group, commit=None, reset="error") as consumer:
+        consumer = Consumer(client, topic, group=group, commit=None, reset="error")
+        consumer._only_commits = True
+        async with consumer:
             await consumer.commit({m.partition: m.new for m in moves if m.topic == topic})
     for move in moves:
         committed = await client.committed(group, move.topic, move.partition)

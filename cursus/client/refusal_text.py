@@ -9,6 +9,9 @@ from typing import Final
 from cursus.wire import reasons
 from cursus.wire.error_codes import ERROR_CODES
 
+GROUP_PER_TOPIC: Final = "use one consumer and one group for each topic"
+#: Characters of a list, a pattern or one of Kafka's regular expressions. No topic has them.
+_SEVERAL_TOPICS: Final = frozenset(",*?^|+[")
 _SENTENCES: Final = {
     "topic_not_found": 'topic not found: "{topic}"',
     "group_not_found": 'group not found: "{group}"',
@@ -61,6 +64,8 @@ def _format_sentence(code: str, fields: Mapping[str, str]) -> str:
             f"{int(fields['current']) + 1}; read the aggregate again"
         )
     text = _SENTENCES[code].format_map(fields)
-    if code == "topic_not_found" and "," in fields["topic"]:
-        text += "; topic must be one name, so use one consumer or call for each topic"
+    if code == "topic_not_found" and not _SEVERAL_TOPICS.isdisjoint(fields["topic"]):
+        text += (
+            f"; topic must be one name, not a list or pattern. To read several, {GROUP_PER_TOPIC}"
+        )
     return text

@@ -46,7 +46,11 @@ from cursus.client.consumer.cursor import Cursor, Page, read_max_records
 from cursus.client.consumer.fetcher import Fetcher, Reset
 from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.partition_state import PartitionState
-from cursus.client.consumer.warnings import offset_beyond_end_warning, unread_partitions_warning
+from cursus.client.consumer.warnings import (
+    offset_beyond_end_warning,
+    pattern_warning,
+    unread_partitions_warning,
+)
 from cursus.client.errors import (
     BrokerFailed,
     ClientClosed,
@@ -62,6 +66,7 @@ from cursus.client.loop_affinity import LoopAffinity, Migration, cancel_and_wait
 from cursus.client.network.requests import run_pipelined
 from cursus.client.network.responses import Assignment, PartitionOffsets
 from cursus.client.transaction import Progress
+from cursus.formats.topic_pattern import is_pattern
 
 log = logging.getLogger("cursus.client")
 
@@ -170,6 +175,8 @@ class Consumer:
         #: Does ``start`` say where a new group begins? The wrappers with the API of the official
         #: client (cursus-client) set this to False, and then ``reset`` decides.
         self.has_start = True
+        #: Set by ``cursus offset reset``, which joins a group only to commit.
+        self._only_commits = False
         #: The first offsets of a group that this consumer has created, until they are committed.
         self._initial_offsets: dict[int, int] = {}
         self._new_group_deadline = 0.0
@@ -293,6 +300,7 @@ class Consumer:
             if self._partitions is None and not self._closed:
                 self._tasks.append(self._spawn_task(self._watch_partitions()))
                 await self._handle_partition_count(definition.partitions)
+                await self._warn_of_pattern()
         except BaseException:
             await self._shut_down(_INTERRUPTED_SECONDS)
             raise
@@ -447,6 +455,14 @@ class Consumer:
         elif count > len(self._partition_states) and not self._until_end:
             await self._start_without_group(None, "earliest")
         self._topic_partition_count = count
+
+    async def _warn_of_pattern(self) -> None:
+        if self._membership is None or self._only_commits:
+            return
+        with suppress(CursusError):  # the membership reports a lost broker or a deleted group
+            group = await self._membership.fetch_status()
+            if is_pattern(group.topic_name):
+                log.warning("%s", pattern_warning(group, self._topic_name))
 
     async def _check_logs_not_replaced(self) -> None:
         """Raise an error if the topic was truncated or recreated. Called before each join.

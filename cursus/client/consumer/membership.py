@@ -31,7 +31,7 @@ from cursus.client.errors import (
 )
 from cursus.client.network import responses
 from cursus.client.network.requests import LazyConnection, resolve_name, run_pipelined
-from cursus.client.network.responses import Assignment
+from cursus.client.network.responses import Assignment, GroupStatus
 from cursus.wire.arguments import format_offsets
 from cursus.wire.frame import Command
 
@@ -151,6 +151,11 @@ class Membership:
         """Commit the next offset of each given partition."""
         fields = {**self._member_fields(self.assignment), "offsets": format_offsets(offsets)}
         await self._client.ask(Command.BATCH_COMMIT, fields, timeout=timeout)
+
+    async def fetch_status(self) -> GroupStatus:
+        """Return the status of the group. Unlike ``Client.group()``, this lists no other group."""
+        fields = {"group": self._group_fields["group"]}
+        return responses.parse_group_status(await self._client.ask(Command.GROUP_STATUS, fields))
 
     def _member_fields(self, assignment: Assignment) -> dict[str, object]:
         return {

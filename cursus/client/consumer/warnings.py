@@ -8,7 +8,8 @@ Source: docs/groups-and-offsets.md.
 from __future__ import annotations
 
 from cursus.client.network.responses import GroupStatus
-from cursus.console.shell import quote
+from cursus.client.refusal_text import GROUP_PER_TOPIC
+from cursus.console.shell import quote, quote_operands
 
 
 def unread_partitions_warning(group: GroupStatus, topic: str, partitions: int) -> str:
@@ -21,6 +22,18 @@ def unread_partitions_warning(group: GroupStatus, topic: str, partitions: int) -
         "because a group cannot grow; "
         f"move its consumers to a new group: cursus group register NEW {quote(group.topic_name)} "
         f"&& cursus offset reset NEW --from-group {quote(group.group_name)} --execute"
+    )
+
+
+def pattern_warning(group: GroupStatus, topic: str) -> str:
+    """Say why a group on a pattern can miss records, and how to leave it with its offsets."""
+    return (
+        f"group {group.group_name} can miss records, because it is on the pattern "
+        f"{group.topic_name} and this consumer reads only {topic}. Members that read different "
+        "topics divide the partition numbers, and nobody reads the rest of each topic. Instead, "
+        f"{GROUP_PER_TOPIC}. To keep the offsets of {topic}, stop the members and run: "
+        f"cursus group register {quote_operands('NEW', topic)} && cursus offset reset NEW "
+        f"--from-group {quote(group.group_name)} --topic {quote(topic)} --execute"
     )
 
 

@@ -21,9 +21,11 @@ Source: docs/spec/wire-v2.md, section 8.6; docs/spec/journal.md, section 3.1.
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Final, Literal, NamedTuple, Protocol, Self
 
@@ -64,6 +66,8 @@ _MAX_PENDING_STEPS: Final = 1024
 #: Time limit in seconds for an abort that the application has not asked for. If the abort fails,
 #: the transaction still never commits, and the broker aborts it later.
 _CLOSE_SECONDS: Final = 2.0
+#: The transaction that the calling thread or task has created last.
+_newest: Final[ContextVar[weakref.ref[Transaction]]] = ContextVar("newest_transaction")
 
 
 class Progress(NamedTuple):
@@ -159,6 +163,7 @@ class Transaction:
         self._affinity = LoopAffinity(
             "transaction", self._uses_loop, self._migrate, client=client._affinity, pinned=True
         )
+        _newest.set(weakref.ref(self))
 
     def _uses_loop(self) -> bool:
         return self.state == "open"
@@ -609,6 +614,13 @@ class Transaction:
             text = f"transaction {self._id_name} was aborted"
             return convert_error(error, TransactionAborted, text)
         return error
+
+
+def find_open_transaction() -> str | None:
+    """Return the ID of the transaction that the calling thread or task has open, if any."""
+    reference = _newest.get(None)
+    transaction = None if reference is None else reference()
+    return None if transaction is None or transaction.state != "open" else transaction._id_name
 
 
 def _get_reason(error: CursusError) -> str:

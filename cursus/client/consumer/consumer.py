@@ -49,6 +49,7 @@ from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.consumer.warnings import (
     offset_beyond_end_warning,
     pattern_warning,
+    separate_commit_warning,
     unread_partitions_warning,
 )
 from cursus.client.errors import (
@@ -65,7 +66,7 @@ from cursus.client.errors import (
 from cursus.client.loop_affinity import LoopAffinity, Migration, cancel_and_wait
 from cursus.client.network.requests import run_pipelined
 from cursus.client.network.responses import Assignment, PartitionOffsets
-from cursus.client.transaction import Progress
+from cursus.client.transaction import Progress, find_open_transaction
 from cursus.formats.topic_pattern import is_pattern
 
 log = logging.getLogger("cursus.client")
@@ -177,6 +178,7 @@ class Consumer:
         self.has_start = True
         #: Set by ``cursus offset reset``, which joins a group only to commit.
         self._only_commits = False
+        self._has_warned_of_commit = False
         #: The first offsets of a group that this consumer has created, until they are committed.
         self._initial_offsets: dict[int, int] = {}
         self._new_group_deadline = 0.0
@@ -770,6 +772,9 @@ class Consumer:
             offsets = self._processed_offsets()
         if offsets:
             offsets = arguments.read_offsets(offsets, self.topic)
+            if not self._has_warned_of_commit and (open_id := find_open_transaction()):
+                self._has_warned_of_commit = True
+                log.warning("%s", separate_commit_warning(str(self._group_name), open_id))
             await self._commit_owned(offsets, read_seconds("timeout", timeout, self.client.timeout))
 
     async def _commit_owned(self, offsets: Mapping[int, int], timeout: float) -> None:

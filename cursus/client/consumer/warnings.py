@@ -49,3 +49,12 @@ def offset_beyond_end_warning(
         f"{topic} partition {partition}: {offset_kind} {offset} is beyond the end {end}, "
         f"so {reader} will skip new records below offset {offset}{advice}"
     )
+
+
+def separate_commit_warning(group: str, transactional_id: str) -> str:
+    """Say why a consumer's own commit can lose records while a transaction is open."""
+    return (
+        f"commit() of group {group} is not part of the open transaction {transactional_id}. If "
+        "that transaction aborts, its results are lost, and the records are not delivered again. "
+        "Leave out commit(), and pass consumer= to transaction()"
+    )

@@ -62,6 +62,16 @@ def warn_of_raw_bytes(name: str, kind: str) -> None:
     )
 
 
+@cache
+def warn_of_addresses(name: str, kind: str) -> None:
+    """Log that a buffer of pointers, such as a NumPy array of objects, is used as data."""
+    log.warning(
+        "%s has the type %s and refers to other objects, so their memory addresses are sent, "
+        "and the data is lost; encode it first, for example as JSON",
+        *(name, kind),
+    )
+
+
 def to_word(value: Any, words: Collection[str]) -> Any:
     """Convert a text to the one of ``words`` from which it differs only by case or spaces."""
     return word if isinstance(value, str) and (word := value.strip().lower()) in words else value

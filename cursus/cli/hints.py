@@ -56,7 +56,7 @@ _OPTION_HINTS: Final = {
         "or `--from -N` for the last N records of each partition.",
         "--offset": "Use `--from N`.",
     },
-    "produce": {"--property": "For lines with keys, use `--key-separator :`."},
+    "produce": {"--property": r"For a key before a tab, as in Kafka, use `--key-separator '\t'`."},
     "topic create": {
         "--config": _TOPIC_CONFIG,
         "--if-not-exists": "To see whether the topic exists, run `cursus topic list`.",

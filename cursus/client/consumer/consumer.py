@@ -684,9 +684,15 @@ class Consumer:
         if self.cursor.commit_tracker.is_search_pending:
             await self.cursor.commit_tracker.wait_for_search()
         if not self._closed:
-            async with asyncio.timeout(read_seconds("timeout", timeout)):
-                if await self._wait_for_page():
-                    return True
+            try:
+                async with asyncio.timeout(read_seconds("timeout", timeout)):
+                    if await self._wait_for_page():
+                        return True
+            except TimeoutError as error:
+                if error is self._error:  # such as one from ``on_rebalance``
+                    raise
+                text = f"no record of {self._topic_name} arrived in time; you can ask again"
+                raise TimeoutError(text) from None
         if self._closed:  # the program may end with its loop, so the close must be complete
             await self._shut_down(CLOSE_SECONDS)
         return False

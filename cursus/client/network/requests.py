@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
-from cursus.arguments import read_seconds, warn_of_raw_bytes
+from cursus.arguments import read_seconds, warn_of_addresses, warn_of_raw_bytes
 from cursus.client.errors import (
     ClientClosed,
     ConnectionFailed,
@@ -52,6 +52,8 @@ _LAST_ATTEMPT_SECONDS: Final = 0.25
 #: Maximum number of pipelined calls. The timeout of each includes the wait for those before it.
 _MAX_PIPELINED: Final = 128
 _BYTE_BUFFERS: Final[frozenset[type]] = frozenset({bytes, bytearray, memoryview})
+#: The buffer formats of the pointers of ctypes to objects, bytes and text.
+_POINTER_FORMATS: Final = frozenset("OzZ")
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
@@ -321,15 +323,18 @@ def to_bytes(value: bytes | str, name: str = "value") -> bytes:
     if type(value) in _BYTE_BUFFERS:
         return bytes(value)
     try:
-        data = bytes(memoryview(value))
+        view = memoryview(value)
     except TypeError:
         kind = type(value).__name__
         if value is None:
             kind = 'None; Cursus has no null values, so send b"" for an empty one'
         raise TypeError(f"{name} must be bytes or str, not {kind}") from None
-    if is_scalar(value):
+    has_objects = getattr(getattr(value, "dtype", None), "hasobject", False)
+    if has_objects or view.format.lstrip("<>") in _POINTER_FORMATS:
+        warn_of_addresses(name, type(value).__name__)
+    elif is_scalar(value):
         warn_of_raw_bytes(name, type(value).__name__)
-    return data
+    return bytes(view)
 
 
 def is_scalar(buffer: Any) -> bool:

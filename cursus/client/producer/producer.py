@@ -576,6 +576,9 @@ class Producer:
                 waiters = [batch.add_flush_waiter() for batch in last_batches]
                 for waiter in waiters:
                     await waiter
+        except TimeoutError:
+            text = "not all records were acknowledged in time; the producer continues to send them"
+            raise TimeoutError(text) from None
         finally:
             self._losses.end_flush(flush)
 

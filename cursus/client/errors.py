@@ -31,7 +31,7 @@ from cursus.client.refusal_text import describe_refusal
 from cursus.wire.error_codes import ErrorClass
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.errors import WireError
-from cursus.wire.reasons import LOW_DISK_SPACE
+from cursus.wire.reasons import INVALID_FIELD, LOW_DISK_SPACE
 
 
 class CursusError(Exception):
@@ -262,6 +262,8 @@ def error_from_reply(reply: ErrorReply, host: str) -> CursusError:
         kind = VersionConflict
     elif reply.fields.get("outcome") == "unknown":
         kind = OutcomeUnknown
+    elif INVALID_FIELD in reply.fields:  # handlers for earlier releases expect the code's class
+        kind = _combine_classes(InvalidRequest, kind)
     fields = {name: value for name, value in reply.fields.items() if name not in _SECRET_FIELDS}
     text = describe_refusal(reply.code, fields, reply.message)
     return kind(text, code=reply.code, fields=fields, host=host)

@@ -41,7 +41,7 @@ _OUTCOMES: Final = {
 
 def describe_refusal(code: str, fields: Mapping[str, str], message: str) -> str:
     """Return the text for a refusal. It quotes the broker's reason, which callers search."""
-    details = dict(fields)
+    details = {name: value for name, value in fields.items() if name != reasons.INVALID_FIELD}
     reason = " ".join(filter(None, (details.pop("reason", ""), message)))
     outcome = _OUTCOMES.get(details.pop("outcome", ""), "")
     if shortage := reasons.LOW_DISK_SPACE.search(reason):

@@ -12,6 +12,10 @@ from __future__ import annotations
 import re
 from typing import Final
 
+#: A refusal has this field if a name or a size in the request is not allowed, although the protocol
+#: has only the code of a failure for it (docs/spec/README.md, decision 102).
+INVALID_FIELD: Final = "invalid"
+
 # -- the message of a refused PUBLISH --------------------------------------------------------
 
 STALE_EPOCH: Final = "stale_producer_epoch"

@@ -21,12 +21,13 @@ from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.server.commands.consume import MAX_PATTERN
 from cursus.server.context.request import Call
-from cursus.server.context.responses import AfterDisk, Outcome, ok, refuse
+from cursus.server.context.responses import AfterDisk, Outcome, RefusalError, ok, refuse
 from cursus.server.context.services import require_access
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import parse_offsets, parse_signed, parse_unsigned
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.errors import WireError
+from cursus.wire.reasons import INVALID_FIELD
 
 #: Error codes of the storage that are also error codes of the protocol.
 _PASSED_THROUGH_CODES: Final = frozenset({"offset_regression"})
@@ -109,6 +110,11 @@ async def register(call: Call) -> bytes:
     return ok(group=group, topic=topic, registered=True)
 
 
+def _register_error(reason: str, *, is_invalid: bool) -> RefusalError:
+    extra_fields = {INVALID_FIELD: "true"} if is_invalid else {}
+    return refuse("register_group_failed", reason=reason, **extra_fields)
+
+
 async def _register_pattern(call: Call, pattern: str, group: str) -> None:
     """Register a group on a pattern. Each later request checks the policy of its own topic."""
     storage = call.services.storage
@@ -116,14 +122,16 @@ async def _register_pattern(call: Call, pattern: str, group: str) -> None:
     maximum = call.services.config.max_partitions_per_topic
     if not count or count > maximum:
         text = f"partition_count must be a number from 1 to {maximum}"
-        raise refuse("register_group_failed", reason=text)
+        raise _register_error(text, is_invalid=True)
     if len(pattern) > MAX_PATTERN:
         text = f"the pattern has more than {MAX_PATTERN} characters"
-        raise refuse("register_group_failed", reason=text)
+        raise _register_error(text, is_invalid=True)
     try:
         await storage.lifecycle.register_group(group, pattern, count)
     except (StoreError, FormatError) as error:
-        raise refuse("register_group_failed", reason=error.message) from error
+        raise _register_error(
+            error.message, is_invalid=error.code == "invalid_group_name"
+        ) from error
 
 
 async def _register_on_topic(call: Call, topic: str, group: str) -> GroupState:
@@ -135,7 +143,9 @@ async def _register_on_topic(call: Call, topic: str, group: str) -> GroupState:
     except (StoreError, FormatError) as error:
         if error.code == "topic_not_found":
             raise refuse(error.code, topic=topic) from error
-        raise refuse("register_group_failed", reason=error.message) from error
+        raise _register_error(
+            error.message, is_invalid=error.code == "invalid_group_name"
+        ) from error
     services.require_readable_topic(topic, call.session)  # the policy may have changed meanwhile
     state = services.storage.groups.get(group)
     if state is None:

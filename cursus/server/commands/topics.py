@@ -24,6 +24,7 @@ from cursus.server.context.request import Call
 from cursus.server.context.responses import RefusalError, ok, refuse
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import parse_signed, parse_unsigned
+from cursus.wire.reasons import INVALID_FIELD
 
 _USAGE: Final = {
     "CREATE": "CREATE topic=<name> [partitions=<N>]",
@@ -190,7 +191,9 @@ def _create_error(name: str, error: FormatError | StoreError) -> RefusalError:
         field = _POLICY_REFUSALS[error.code]
         extra_fields = {"field": field} if field else {}
         return refuse("invalid_topic_policy", reason=error.message, **extra_fields)
-    return refuse("create_topic_failed", topic=name, reason=error.message)
+    is_invalid = error.code in {"topic_name_reserved_by_broker", "topic_capacity_exceeded"}
+    extra_fields = {INVALID_FIELD: "true"} if is_invalid else {}
+    return refuse("create_topic_failed", topic=name, reason=error.message, **extra_fields)
 
 
 async def alter(call: Call) -> bytes:

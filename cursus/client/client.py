@@ -347,7 +347,11 @@ class Client:
     async def truncate_topic(
         self, topic: str, expected_revision: int, *, timeout: float | None = None
     ) -> Truncated:
-        """Remove all records of a topic."""
+        """Delete all records and groups of a topic.
+
+        ``expected_revision`` is the ``revision`` that :meth:`topic` returns. If the topic has
+        another one by now, nothing is deleted.
+        """
         fields = {"topic": topic, "expected_revision": to_number(expected_revision)}
         response = await self.ask(Command.TRUNCATE, fields, timeout=timeout)
         return responses.convert_fields(responses.parse_fields(response), Truncated)

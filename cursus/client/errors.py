@@ -182,7 +182,8 @@ class RecordsLost(CursusError):
 
     The blocking producer's ``put()`` returns before its record is checked, so its flush also
     reports errors that the asyncio ``put()`` raises directly. The exception then has the class of
-    that error too, so catch ``RecordsLost`` first.
+    that error too, so catch ``RecordsLost`` first. For unusable ``extras``, the asyncio
+    ``put()`` raises an exception with both classes.
     """
 
     refused: int = 0

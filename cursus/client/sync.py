@@ -69,6 +69,7 @@ from cursus.client.producer.record_queue import (
     producer_closed_error,
 )
 from cursus.client.producer.sender import Receipt
+from cursus.client.subclassing import overridable_property
 from cursus.system import SAME_PROCESS
 
 _Result = TypeVar("_Result")
@@ -245,7 +246,7 @@ class Producer:
         probe, expected, caller = getattr(self._thread_local, "cached_caller", NO_CACHED_CALLER)
         return caller if probe() is expected else self._find_caller()
 
-    @property
+    @overridable_property
     def acknowledged(self) -> int:
         """The number of records that the broker has accepted."""
         return self.inner.acknowledged
@@ -508,7 +509,7 @@ class Consumer:
         """
         return self.portal.call(self.inner.ready(timeout))
 
-    @property
+    @overridable_property
     def held_by_others(self) -> tuple[int, ...]:
         """The partitions of the topic that the group has assigned to other members."""
         return self.inner.held_by_others
@@ -537,7 +538,7 @@ class Transaction:
         source = None if consumer is None else consumer.inner
         self.inner = client.inner.transaction(transactional_id, consumer=source)
 
-    @property
+    @overridable_property
     def epoch(self) -> int:
         """The producer epoch. With the ID, it names this transaction in a recovery's reports."""
         return self.inner.epoch

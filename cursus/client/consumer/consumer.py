@@ -66,6 +66,7 @@ from cursus.client.errors import (
 from cursus.client.loop_affinity import LoopAffinity, Migration, cancel_and_wait
 from cursus.client.network.requests import run_pipelined
 from cursus.client.network.responses import Assignment, PartitionOffsets
+from cursus.client.subclassing import overridable_property
 from cursus.client.transaction import Progress, find_open_transaction
 from cursus.formats.topic_pattern import is_pattern
 
@@ -735,7 +736,7 @@ class Consumer:
             raise ClientClosed("a consumer without a group has no assignment", code="no_group")
         return self._membership.assignment
 
-    @property
+    @overridable_property
     def held_by_others(self) -> tuple[int, ...]:
         """The partitions of the topic that the group has assigned to other members."""
         if not self._group_partition_count:

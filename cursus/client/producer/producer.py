@@ -43,7 +43,15 @@ from cursus.arguments import read_flag, read_number, read_seconds, warn
 from cursus.client.arguments import read_acks, read_interval, require_client
 from cursus.client.batches import Extras
 from cursus.client.client import Client, LazyConnection
-from cursus.client.errors import ClientClosed, CursusError, OutcomeUnknown, RecordsLost
+from cursus.client.errors import (
+    ClientClosed,
+    CursusError,
+    InvalidRequest,
+    OutcomeUnknown,
+    RecordsLost,
+    convert_error,
+    records_lost_class,
+)
 from cursus.client.loop_affinity import (
     LoopAffinity,
     Migration,
@@ -257,7 +265,13 @@ class Producer:
         extras: Extras | None = None,
     ) -> Receipt:
         """Send a record and return its :class:`Receipt`. Raises a :class:`CursusError`."""
-        delivery = await self.put(topic, value, key=key, partition=partition, extras=extras)
+        try:
+            delivery = await self.put(topic, value, key=key, partition=partition, extras=extras)
+        except InvalidRequest as error:
+            # Unlike put(), this method raises only the record's own error for unusable extras.
+            if isinstance(error, RecordsLost) and error.__cause__ is not None:
+                raise error.__cause__ from None
+            raise
         if type(delivery) is not Delivery:  # from the put() of a subclass
             return await delivery
         # This is ``await delivery``, without a second check of the event loop.
@@ -285,7 +299,12 @@ class Producer:
             value = value.encode() if isinstance(value, str) else to_bytes(value)
         size = len(value) + RECORD_OVERHEAD
         if extras is not None:
-            extras, extras_size = read_extras(extras)
+            try:
+                extras, extras_size = read_extras(extras)
+            except InvalidRequest as error:  # programs for 0.9.0 expect the error of a flush
+                lost = convert_error(error, records_lost_class(type(error)))
+                lost.refused = 1
+                raise lost from error
             size += extras_size
         try:
             if key or partition is not None:

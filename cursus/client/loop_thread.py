@@ -24,12 +24,14 @@ from weakref import WeakSet
 from cursus.client import gevent_support
 from cursus.client.errors import ClientClosed, InvalidRequest
 from cursus.client.loop_affinity import forked_error
-from cursus.system import call_after_fork, detect_fork
+from cursus.system import UNIX, call_after_fork, detect_fork
 
 log = logging.getLogger("cursus.client")
 _Result = TypeVar("_Result")
 _THREAD_NAME: Final = "cursus-client"
 _LOG_WAIT_SECONDS: Final = 0.5
+#: On Windows, Ctrl-C does not wake a thread that waits for a lock, so that thread wakes by itself.
+_SIGNAL_CHECK_SECONDS: Final = 0.2
 
 
 class _Call(Generic[_Result]):
@@ -178,7 +180,11 @@ class Portal:
             if self._stopped and not call.has_started:  # a signal handler closed the loop just now
                 work.close()
                 self.require_running()
-            call.ended.acquire()
+            if UNIX:
+                call.ended.acquire()
+            else:
+                while not call.ended.acquire(timeout=_SIGNAL_CHECK_SECONDS):
+                    pass
         except ClientClosed:
             raise
         except BaseException:

@@ -1,0 +1,162 @@
+"""What a program from Kafka or from an earlier release expects, and what it is told instead."""
+
+import _thread
+import asyncio
+import ctypes
+import pickle
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+from client.help import run
+from cursus import arguments
+from cursus import client as aio
+from cursus.client import BrokerFailed, Extras, InvalidRequest, NotFound, RecordsLost, loop_thread
+from cursus.client.sync import Client, Consumer, Producer, Transaction
+from cursus.testing import Broker
+
+ADVICE = "use one consumer and one group for each topic"
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory):
+    with Broker(tmp_path_factory.mktemp("broker")) as broker, Client(broker.address) as client:
+        for topic in ("bills", "quiet"):
+            client.create_topic(topic, 1)
+        with Producer(client) as producer:
+            for value in "abc":
+                producer.put("bills", value)
+        yield client
+
+
+@pytest.mark.parametrize(
+    ("group", "topics", "warns"), [("a", "b*", True), ("b,c", "bill?", True), ("d", "bills", False)]
+)
+def test_only_a_group_on_a_pattern_warns(client, caplog, group, topics, warns):
+    client.register_group(group, topics, partition_count=1)
+    with Consumer(client, "bills", group=group) as bills:
+        assert bills.get(30).value == b"a"
+    assert [ADVICE in text for text in caplog.messages] == [True] * warns
+
+
+@pytest.mark.parametrize("topic", ["bills-*", "^bills-.+", "bills|quiet", ["bills", "quiet"]])
+@pytest.mark.parametrize("group", [None, "unborn"])
+def test_several_topics_as_the_topic_get_the_same_advice(client, topic, group):
+    with pytest.raises(NotFound, match=ADVICE):
+        Consumer(client, topic, group=group).start()
+
+
+def test_a_commit_warns_once_and_only_inside_a_transaction_of_its_own_thread(client, caplog):
+    with Consumer(client, "bills", group="e", commit=None) as bills, ThreadPoolExecutor(1) as pool:
+        with pool.submit(client.transaction, "other-thread").result():
+            bills.commit({0: 1})
+        with client.transaction("ended") as ended:
+            pass
+        bills.commit({0: 1})
+        assert (ended.inner.state, caplog.messages) == ("committed", [])
+        with client.transaction("open"):
+            bills.commit({0: 2})
+            bills.commit({0: 3})
+    assert ["not part of the open transaction open" in it for it in caplog.messages] == [True]
+    assert client.committed("e", "bills", 0) == 3
+
+
+def test_a_timeout_says_what_did_not_happen(client):
+    with Consumer(client, "quiet") as quiet, Producer(client, linger=60) as producer:
+        for poll in (quiet.get, quiet.get_many):
+            with pytest.raises(TimeoutError, match="no record of quiet"):
+                poll(timeout=0)
+        producer.put("bills", "d")
+        with pytest.raises(TimeoutError, match="continues to send"):
+            producer.flush(timeout=0)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        np.array(["a lamp", 3], dtype=object),
+        np.array("a lamp", dtype=object),
+        np.array([("a lamp", 3)], dtype="O,i")[0],
+        ctypes.c_char_p(b"a lamp"),
+    ],
+)
+def test_memory_addresses_are_sent_with_one_warning(client, caplog, value):
+    arguments.warn_of_addresses.cache_clear()
+    with Producer(client) as producer:
+        producer.put("bills", value)
+        producer.put("bills", value)
+    assert producer.acknowledged == 2
+    assert ["memory addresses" in text for text in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize(
+    ("call", "is_invalid"),
+    [
+        (lambda client: client.register_group("g" * 1025, "bills"), True),
+        (lambda client: client.register_group("g\0", "b*", partition_count=1), True),
+        (lambda client: client.register_group("g", "b*", partition_count=1025), True),
+        (lambda client: client.register_group("g", "*" * 257, partition_count=1), True),
+        (lambda client: Consumer(client, "bills", group="g" * 1025).start(), True),
+        (lambda client: client.create_topic("__topic_metadata.json"), True),
+        (lambda client: client.create_topic("wide", 1025), True),
+        (lambda client: client.create_topic("bills", event_sourcing=True), False),
+    ],
+)
+def test_a_bad_name_or_size_is_invalid_and_keeps_its_class(client, call, is_invalid):
+    with pytest.raises(BrokerFailed) as raised:
+        call(client)
+    assert isinstance(pickle.loads(pickle.dumps(raised.value)), InvalidRequest) is is_invalid
+    assert "invalid true" not in str(raised.value)
+
+
+def test_the_epoch_of_a_subclass_is_its_own(client):
+    class Training(Transaction):
+        def __init__(self):
+            self.epoch = "first"
+            super().__init__(client, "training")
+
+    with Training() as training:
+        training.epoch += " pass"
+        training.put("bills", "e")
+    assert training.epoch == "first pass"
+    assert client.transaction_status("training").state == "committed"
+    del training.epoch
+    assert training.epoch == training.inner.epoch
+
+
+def test_unusable_extras_are_lost_records_in_put_but_not_in_send(client):
+    async def main():
+        async with aio.Client(str(client.inner.address)) as own, aio.Producer(own) as producer:
+            for call in (producer.put, producer.send):
+                with pytest.raises(InvalidRequest, match="metadata must be") as raised:
+                    await call("bills", "f", extras=Extras(metadata={"a": 1}))
+                errors.append(pickle.loads(pickle.dumps(raised.value)))
+
+    errors = []
+    run(main())
+    assert [isinstance(error, RecordsLost) for error in errors] == [True, False]
+    assert all(isinstance(error, aio.OutcomeUnknown) for error in errors)
+    assert (errors[0].refused, errors[0].unknown) == (1, 0)
+
+
+@pytest.mark.slow
+def test_ctrl_c_ends_a_wait_that_no_signal_wakes(client, monkeypatch):
+    """Like Ctrl-C on Windows, ``interrupt_main()`` only sets a flag."""
+
+    async def wait():
+        await asyncio.sleep(0.1)
+        _thread.interrupt_main()
+        await asyncio.sleep(20)
+        waited.set()
+
+    monkeypatch.setattr(loop_thread, "UNIX", False)
+    waited, handler = threading.Event(), signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            client.portal.call(wait())
+    finally:
+        signal.signal(signal.SIGINT, handler)
+    assert not waited.is_set()

@@ -46,7 +46,7 @@ from cursus.broker.topics import Topics, lifecycle_in_progress_error
 from cursus.findings import FormatError
 from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.manifest import POLICY, TopicDefinition
-from cursus.formats.metadata.topic_changes import describe_access, describe_changes
+from cursus.formats.metadata.topic_changes import describe_changes, describe_settings
 from cursus.storage.disk.executor import Executor, await_shielded, run_job
 from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.errors import StoreError, reason
@@ -174,7 +174,7 @@ class Lifecycle:
             await self._journal.forget_topic(name)
         change = await self._run_file_job(partial(self.manifest.create, name, fields))
         self._topics.declare(new := change.definition)
-        for text in (*describe_changes(old, new), *describe_access(old, new, fields)):
+        for text in (*describe_changes(old, new), *describe_settings(old, new, fields)):
             log.warning("%s", text)
         return change
 

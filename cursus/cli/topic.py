@@ -112,7 +112,7 @@ async def _define_topic(
     from cursus.client import InvalidRequest
     from cursus.client.client import define_topic
     from cursus.client.network.responses import to_manifest_entry
-    from cursus.formats.metadata.topic_changes import describe_access
+    from cursus.formats.metadata.topic_changes import describe_settings
 
     try:
         definition = await define_topic(client, name, settings)
@@ -125,7 +125,7 @@ async def _define_topic(
                 )
         raise
     before = None if old is None else to_manifest_entry(old)
-    for text in describe_access(
+    for text in describe_settings(
         before, to_manifest_entry(definition), settings, "--auth-policy acl"
     ):
         print_message(f"warning: {text}")

@@ -66,7 +66,7 @@ from cursus.client.network.responses import (
     Truncated,
 )
 from cursus.client.transaction import Transaction, TransactionalConsumer
-from cursus.formats.metadata.topic_changes import describe_access, describe_changes
+from cursus.formats.metadata.topic_changes import describe_changes, describe_settings
 from cursus.wire.arguments import PROBE_FIELD
 from cursus.wire.frame import Command
 
@@ -332,7 +332,7 @@ class Client:
                     old = responses.to_manifest_entry(existing)
         definition = await define_topic(self, topic, settings, timeout)
         new = responses.to_manifest_entry(definition)
-        for text in (*describe_changes(old, new), *describe_access(old, new, settings)):
+        for text in (*describe_changes(old, new), *describe_settings(old, new, settings)):
             log.warning("%s", text)
         return definition
 

@@ -1,6 +1,7 @@
 """A mistyped name gets a suggestion, and a habit from Kafka gets a hint that works."""
 
 import re
+import shlex
 
 import pytest
 from server.running import RunningBroker
@@ -141,11 +142,6 @@ HABITS = [
     ),
     ("topic create n --replication-factor 3", "Leave it out", "topic create n"),
     ("topic create x --if-not-exists", "`cursus topic list`", None),
-    (
-        "produce orders --property parse.key=true",
-        "`--key-separator :`",
-        "produce orders --key-separator :",
-    ),
     ("topic --list", "`cursus topic list`", None),
     ("topic --create", "`cursus topic create NEW`", None),
     ("topic --describe", "`cursus topic describe TOPIC`", None),
@@ -178,3 +174,27 @@ def test_a_retention_of_minus_one_gets_a_value_that_works(orders, cursus, settin
     advice = result.err.partition("such as ")[2].split()
     assert result.status == 1
     assert cursus("topic", "create", "kept", *advice, "--json").json[setting] == stored
+
+
+def test_the_hint_for_keys_splits_lines_as_kafka_does(orders, cursus):
+    hint = cursus("produce", "orders", "--property", "parse.key=true").err
+    option = shlex.split(re.search("`(--key-separator.*?)`", hint)[1])
+    cursus("produce", "orders", *option, stdin=b'ann\t{"total":1}\n')
+    last = cursus("consume", "orders", "--from=3", "--until=end", "--format={key}|{value}")
+    assert last.out == b'ann|{"total":1}'
+
+
+def test_the_advice_for_a_group_on_a_pattern_keeps_its_offsets(orders, cursus):
+    cursus("group", "register", "watch", "ord*")
+    assert cursus("offset", "reset", "watch", "--topic=orders", "--to=1", "--execute").err == ""
+    first = cursus("consume", "orders", "--group=watch", "--commit", "--count=1")
+    for command in first.err.rpartition(": ")[2].split("&&"):
+        assert cursus(*shlex.split(command)[1:]).status == 0
+    rest = cursus("consume", "orders", "--group=NEW", "--until=end")
+    assert (first.out, rest.out, rest.err) == (b"b\n", b"c\n", "")
+
+
+def test_an_ignored_setting_of_the_offsets_topic_gets_a_warning(orders, cursus):
+    words = "topic", "alter", "__consumer_offsets", "--cleanup-policy"
+    ignored, same = cursus(*words, "delete"), cursus(*words, "compact")
+    assert (ignored.status, "ignores cleanup_policy" in ignored.err, same.err) == (0, True, "")

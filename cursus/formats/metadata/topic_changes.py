@@ -1,6 +1,6 @@
 """Describe the effects of a request to create a topic that its sender may not expect.
 
-The client and the engine log these texts, and ``cursus topic`` prints those about access.
+The client and the engine log these texts, and ``cursus topic`` prints those about settings.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import Any
 
 from cursus.formats.metadata.access_risks import grants_more
 from cursus.formats.metadata.manifest import TopicDefinition
+from cursus.layout import INTERNAL_TOPIC
 
 
 def describe_changes(old: TopicDefinition | None, new: TopicDefinition) -> Iterator[str]:
@@ -27,14 +28,19 @@ def describe_changes(old: TopicDefinition | None, new: TopicDefinition) -> Itera
         yield f'changed the existing topic "{new.name}": {", ".join(changes)}'
 
 
-def describe_access(
+def describe_settings(
     old: TopicDefinition | None,
     new: TopicDefinition,
     given: Mapping[str, Any],
     acl_option: str = 'auth_policy="acl"',
 ) -> Iterator[str]:
-    """Yield warnings if a topic admits more clients than the ``given`` settings suggest."""
+    """Yield warnings if ``given`` settings are ignored, or admit more clients than they suggest."""
     policy = new.policy
+    if new.name == INTERNAL_TOPIC:
+        stored = asdict(new) | asdict(policy)
+        for name, value in given.items():
+            if value and value != stored.get(name):
+                yield f"the broker ignores {name} for {new.name}, which can only get more partitions"
     if old and old.policy.auth_policy != policy.auth_policy and grants_more(policy, old.policy):
         yield (
             f'ACCESS WIDENS: with the policy {policy.auth_policy}, "{new.name}" admits readers or '

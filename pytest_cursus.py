@@ -11,6 +11,7 @@ pytest 6.2, the first release that runs on Python 3.11.
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -220,9 +221,23 @@ def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.It
         session.ihook.pytest_collectreport(report=pytest.CollectReport("", "passed", None, cases))
 
 
-def pytest_terminal_summary(terminalreporter: Any) -> None:
+def _explain_skipped_cases(terminalreporter: Any) -> None:
+    """Name the missing option if pytest was given a case, or a directory of cases."""
+    config = terminalreporter.config
+    for argument in config.getoption("file_or_dir") or ():
+        path = config.invocation_params.dir / argument
+        # Other projects have a case.json too, but no log_dir beside it.
+        data = (*path.glob("log_dir*"), *path.glob("*/log_dir*"))
+        if any(os.path.isfile(entry.with_name("case.json")) for entry in data):
+            option = f"--cursus-cases {shlex.quote(argument)}"
+            terminalreporter.write_line(f"To run the Cursus cases in {argument}, add {option}")
+
+
+def pytest_terminal_summary(terminalreporter: Any, exitstatus: int) -> None:
     """Show what was updated, and name the members that passed without being compared."""
     if not _has_cases(terminalreporter.config):
+        if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+            _explain_skipped_cases(terminalreporter)
         return
     updated = 0
     for report in (

@@ -27,7 +27,7 @@ _PROGRAM: Final = r"(?:cursus|cursus-storage|inspect-db) [a-z]"
 #: A command inside a message is in backticks, or ends the message after a colon. In the second case
 #: it has an option, or is a subshell that begins with ``set -C``.
 _COMMAND_IN_MESSAGE: Final = re.compile(
-    rf"`{_PROGRAM}[^`]*`|(?<=: )(?:{_PROGRAM}\S* .*-|\(set -C;).*"
+    rf"`(?:{_PROGRAM}|pytest )[^`]*`|(?<=: )(?:{_PROGRAM}\S* .*-|\(set -C;).*"
 )
 
 

@@ -11,6 +11,7 @@ from cursus.console.progress import stage
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import print_message
+from inspect_db.extras import require_module
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
@@ -83,13 +84,13 @@ def command(
 
     The exit code is 1 if files of SOURCE are unreadable, or if the earlier export remains.
     """
-    from inspect_db import fleet, sources
+    from inspect_db import sources
     from inspect_db.fleet.exports import export
     from inspect_db.load import BuildOptions
 
     if broker == "":
         raise click.UsageError("--broker needs a name")
-    fleet.require("pyarrow")
+    require_module("pyarrow")
     build_flags = list_set_flags("records", "payload_bytes", "config", "as_of")
     with sources.open_source(source) as opened_source, stage("exporting"):
         if build_flags and opened_source.kind == "database":

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 from click.core import ParameterSource
@@ -17,6 +17,7 @@ from click.core import ParameterSource
 from cursus.cli.help_layout import Group
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
+from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import PATH, as_of_option, config_option
 from inspect_db.cli.output import print_message, write_json
@@ -24,6 +25,8 @@ from inspect_db.cli.output import print_message, write_json
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
     from inspect_db.fixtures.runner import Outcome
+
+_DEFAULT_FOLDER: Final = "fixtures"
 
 
 @click.group("fixture", cls=Group)
@@ -44,7 +47,7 @@ def command() -> None:
     "-o",
     "--into",
     "into",
-    default="fixtures",
+    default=_DEFAULT_FOLDER,
     show_default=True,
     metavar="DIR",
     type=PATH,
@@ -124,10 +127,14 @@ def new(
     if not sys.stdout.isatty():  # for scripts; a person has just read the path
         click.echo(safe_text(str(folder)))
     print_message('Next, review every line of case.json, and write its "title", "kind" and "why".')
+    cases = quote(into)
+    print_message(
+        f"Then run `inspect-db fixture check {cases}` or `pytest --cursus-cases {cases}`."
+    )
 
 
 @command.command("check")
-@click.argument("directory", metavar="DIR", type=PATH)
+@click.argument("directory", metavar="[DIR]", default=_DEFAULT_FOLDER, type=PATH)
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
 @click.option(
     "--update",
@@ -136,6 +143,8 @@ def new(
 )
 def check(directory: str, as_json: bool, update: bool) -> int:
     """Run every regression case in DIR, at any depth.
+
+    The default is fixtures, where `fixture new` puts cases.
 
     Each case is examined in a fresh copy and compared with its case.json. A draft fails until you
     have reviewed it.

@@ -23,7 +23,7 @@ from cursus.console.terminal import format_quantity
 from inspect_db.cli.export import folder_option, force_option, list_set_flags, payload_option
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import Format, format_options, print_message, write_json, write_rows
-from inspect_db.fleet import require
+from inspect_db.extras import require_module
 
 if TYPE_CHECKING:
     from inspect_db.fleet.board import StatusLine
@@ -112,7 +112,7 @@ def export(folder: str, **options: Any) -> int:
 
     The output and the exit code are the same as for `inspect-db fleet verdict`.
     """
-    require("pyarrow")
+    require_module("pyarrow")
     return _run_tasks(os.path.abspath(folder), **options)
 
 
@@ -130,7 +130,7 @@ def query(folder: str, sql: str, form: Format) -> None:
     Example:
       inspect-db fleet query exports --sql "select broker, verdict from build"
     """
-    require("duckdb")
+    require_module("duckdb")
     from inspect_db.fleet.query import run_query
 
     with _default_signal_handlers(), run_query(folder, sql) as result:
@@ -188,7 +188,7 @@ def _run_tasks(
             tasks, jobs or min(count_cores(), 8), timeout, print_message
         )
     else:
-        require("distributed")
+        require_module("distributed")
         from inspect_db.fleet.cluster import run_on_cluster
 
         result_stream = run_on_cluster(tasks, scheduler, timeout)

@@ -18,6 +18,7 @@ import click
 
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import print_message
+from inspect_db.extras import require_module
 
 if TYPE_CHECKING:
     from inspect_db.datasette.allowed_hosts import HostRules
@@ -92,7 +93,7 @@ def command(
         raise click.UsageError("--base-url must begin and end with /")
     from inspect_db.datasette import server
 
-    server.require_datasette()
+    require_module("datasette")
     from inspect_db.datasette import allowed_hosts
 
     host_rules = allowed_hosts.HostRules(

@@ -25,6 +25,7 @@ from inspect_db import sources
 from inspect_db.bootstrap.steps import quote
 from inspect_db.db.database import open_database, read_connection, read_source_path
 from inspect_db.db.record_reader import open_directory
+from inspect_db.extras import require_module
 from inspect_db.failure import Failure
 
 #: Datasette's default is one second, which is too short for queries that read all records.
@@ -92,15 +93,6 @@ def evidence_option(database: str) -> str | None:
     return None if of_reports else f"--evidence {quote(log_dir)}"
 
 
-def require_datasette() -> None:
-    """Raise :class:`Failure` if Datasette is missing."""
-    if importlib.util.find_spec("datasette") is None:
-        raise Failure(
-            "Datasette is not installed; install this program with its extra 'serve': "
-            "pip install '/path/to/checkout[serve]'"
-        )
-
-
 def limit_memory() -> None:
     """Limit the memory that SQLite can use in this process."""
     with closing(sqlite3.connect(":memory:")) as connection:
@@ -116,7 +108,7 @@ def instance(
     The path in ``evidence`` is stored in an environment variable, so that Datasette shows only the
     name of the variable. The database ``compare_with`` is served too, but without the evidence.
     """
-    require_datasette()
+    require_module("datasette")
     application = importlib.import_module("datasette.app")
     from inspect_db.datasette.databases import PLUGIN
 

@@ -171,6 +171,11 @@ def _require_readable_version(path: str) -> int:
     try:
         with closing(_connect(path)) as connection:
             version = int(connection.pragma("user_version"))
+    except apsw.BusyError:
+        raise DatabaseFileError(
+            f"{path} is locked; close the program that writes to it, or, if it is on a share or "
+            "you read it from outside WSL, copy it to a local disk"
+        ) from None
     except apsw.Error as error:
         raise DatabaseFileError(
             f"{path} cannot be read ({error}); build it again: "

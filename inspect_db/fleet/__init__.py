@@ -11,21 +11,6 @@ pyarrow writes the exports as Parquet, DuckDB queries them, and Dask distributes
 ``cluster``     sends the same tasks to the workers of a Dask scheduler
 ==============  ==========================================================================
 
-These three libraries are the optional extra ``fleet``. Call :func:`require` before you import
-``tables``, ``query`` or ``cluster``.
+These three libraries are the optional extra ``fleet``. Call ``extras.require_module()`` before you
+import ``tables``, ``query`` or ``cluster``.
 """
-
-from __future__ import annotations
-
-import importlib.util
-
-from inspect_db.failure import Failure
-
-
-def require(module: str) -> None:
-    """Raise :class:`Failure` if a module of the extra is missing."""
-    if importlib.util.find_spec(module) is None:
-        raise Failure(
-            f"the Python package {module} is not installed; install this program with its extra "
-            "'fleet': pip install '/path/to/checkout[fleet]'"
-        )

@@ -108,6 +108,11 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
             reason = f"is damaged or incomplete ({error}). {_ASK_AGAIN}"
         elif error.errno in {errno.ENOSPC, errno.EDQUOT}:
             reason = extract.NO_SPACE
+        elif error.errno == errno.EEXIST:  # members with the same name never cause this
+            reason = (
+                "has names that the temporary folder cannot tell apart, such as Orders and "
+                "orders. Set TMPDIR to a case-sensitive volume"
+            )
         else:
             reason = f"cannot be unpacked: {error.strerror}"
     raise Failure(f"{name} {reason}")

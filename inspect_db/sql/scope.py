@@ -10,6 +10,7 @@ in the common table expression :data:`LISTED`, so the rule applies to that part.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -32,6 +33,7 @@ _AFTER_WHERE: Final = frozenset(("group", "having", "window", "order", "limit", 
 LISTED: Final = "listed"
 #: What the rest of that statement can read without bringing in other records.
 _DERIVED: Final = frozenset((LISTED, "decoded", "json_each", "json_tree"))
+_ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 _DEPTH: Final = {"(": 1, "case": 1, ")": -1, "end": -1}
 
 
@@ -72,10 +74,17 @@ def read_query_scope(values: Mapping[str, SqlValue]) -> Scope:
 def read_statement_scope(sql: str, values: Mapping[str, object]) -> Scope:
     """Return what a statement with these parameter ``values`` certainly selects."""
     words = words_of(sql)
-    texts = [_read_text(token[0], values) for token in tokens_of(sql)]
     fields: dict[str, SqlValue] = {}
     part = _find_reading_part(words)
     columns = _find_columns_of_only_table(words[part])
+    tokens = [token[0] for token in tokens_of(sql)]
+    texts = [_read_text(token, values) for token in tokens]
+    if columns:
+        # SQLite takes "orders" for a text if nothing has that name. An alias would occur twice.
+        names = columns.union(_ROWID_NAMES, (word for word, n in Counter(words).items() if n > 1))
+        for index, token in enumerate(tokens):
+            if token[0] == '"' and words[index] not in names:
+                texts[index] = to_sql_name(token[1:-1])
     for condition in _split_where(words[part]) if columns else ():
         for column, text in _read_equality(words[part][condition], texts[part][condition]):
             if column in columns:

@@ -238,6 +238,9 @@ def test_a_note_gives_the_cause_for_each_topic_once(database):
         ("as r where r.key = 'x' and 'it''s' == r.topic order by 1", "it's"),
         ('where "topic" = :p0 and partition between 1 and 2 group by key', "bound"),
         ("where (partition = 1) and topic = 'a' limit 5;", "a"),
+        ('where topic="Orders"', "Orders"),
+        ('where topic = "KEY"', None),
+        ('where topic = "rowid"', None),
         ("where topic = 'a' or key = 'x'", None),
         ("where not topic = 'a'", None),
         ("where topic <> 'a'", None),
@@ -269,6 +272,7 @@ def test_only_an_equality_that_every_row_must_meet_selects(rest, topic):
         "select count(*) filter (where topic = 'a') from records",
         "select key as topic from snapshot_offsets where topic = 'a'",
         "select 1 from my_view where topic = 'a'",
+        'select key as a from records where topic = "a"',
     ],
 )
 def test_an_equality_outside_the_columns_of_a_table_selects_nothing(sql):

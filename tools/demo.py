@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import pty
 import socket
 import subprocess
 import sys
@@ -24,6 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cursus.formats import timestamps
+from cursus.system import require_unix
 from inspect_db import fixtures
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -107,7 +107,7 @@ def explain(text: str) -> None:
 
 def on_a_terminal(words: Sequence[str], where: Path, environment: Mapping[str, str]) -> str:
     """Run a program on a pseudo-terminal, and return its output."""
-    ours, theirs = pty.openpty()
+    ours, theirs = os.openpty()
     with subprocess.Popen(
         words,
         cwd=where,
@@ -187,7 +187,7 @@ def show_inspector(shell: Shell) -> None:
         "--reduce --redact"
     )
     explain("Review the draft, and run it. Here, `sed` stands in for your editor:")
-    shell.run("""sed -i 's/"DRAFT[^"]*"/"flipped length field"/' cases/flipped-bit/case.json""")
+    shell.run("""sed -i.bak 's/"DRAFT[^"]*"/"flipped length field"/' cases/flipped-bit/case.json""")
     shell.run("pytest --cursus-cases cases cases/flipped-bit")
 
 
@@ -250,6 +250,7 @@ def main(words: Sequence[str]) -> int:
     parser.add_argument("--into", metavar="DIR", type=Path, help="unpack log directories into DIR")
     parser.add_argument("names", metavar="NAME", nargs="*", help="a directory in fixtures/")
     given = parser.parse_args(words)
+    require_unix("error: unpacking the samples", SystemExit)
     try:
         if given.into:
             keep(given.names or list(SAMPLES), given.into)

@@ -40,3 +40,29 @@ jobs:
           python-version: ${{ matrix.python }}
           allow-prereleases: true
       - run: make quick
+
+  macos-demo:
+    runs-on: macos-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: make demo
+
+  # Windows cannot build a database, so this job reads one that a release has built on Linux.
+  windows-query:
+    runs-on: windows-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: python -m pip install --constraint constraints.txt .
+      - run: python tests/released/laptop/recorded_query.py

@@ -90,6 +90,18 @@ def test_windows_has_the_client_and_built_databases_and_refuses_the_rest(project
         assert "\n" not in text.strip()
 
 
+@pytest.mark.slow
+def test_the_script_of_the_windows_job_passes(tmp_path):
+    words = [sys.executable, HERE / "laptop" / "recorded_query.py"]
+    assert b"as recorded" in subprocess.check_output(words, env=imitation("win32", tmp_path))
+
+
+def test_no_example_needs_the_sed_of_gnu():
+    root = HERE.parents[1]
+    for path in (root / "README.md", root / "tools" / "demo.py", *root.glob("docs/*.md")):
+        assert "sed -i " not in path.read_text("utf-8"), path
+
+
 @pytest.mark.parametrize("path", [r"C:\Users\Zoë\a #1?%41.db", r"\\server\share\a.db"])
 def test_sqlite_gets_a_path_of_windows_as_it_is(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # on Linux, the whole path is a name in this folder

@@ -34,7 +34,7 @@ def describe_settings(
     given: Mapping[str, Any],
     acl_option: str = 'auth_policy="acl"',
 ) -> Iterator[str]:
-    """Yield warnings if ``given`` settings are ignored, or admit more clients than they suggest."""
+    """Yield warnings if ``given`` settings are ignored, or admit more than they suggest."""
     policy = new.policy
     if new.name == INTERNAL_TOPIC:
         stored = asdict(new) | asdict(policy)

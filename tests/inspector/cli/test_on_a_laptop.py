@@ -54,7 +54,9 @@ def test_an_archive_with_names_that_the_file_system_merges(run, monkeypatch):
         for topic in ("orders", "Orders"):
             archive.addfile(tarfile.TarInfo(f"{topic}/partition_0.hwm"))
     mkdir = os.mkdir
-    monkeypatch.setattr(os, "mkdir", lambda path, *more: mkdir(path.replace("/Or", "/or"), *more))
+    monkeypatch.setattr(
+        os, "mkdir", lambda path, *more: mkdir(str(path).replace("/Or", "/or"), *more)
+    )
     assert "case-sensitive" in run("verdict", "a.tar")[1]
 
 

@@ -50,6 +50,7 @@ from inspect_db.schema import (
 )
 from inspect_db.sql import parameters
 from inspect_db.sql.lexer import tokens_of
+from inspect_db.sql.main_schema import redirect_to_view
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
 
 _NO_ZONE: Final = (
@@ -209,6 +210,7 @@ def _prepare_statement(
     becomes ``a = :1``. It may also rewrite the SQL. If it does not, the original statement runs
     with the converted values.
     """
+    sql = redirect_to_view(cursor.connection, sql)
     if is_executemany or not bound:
         return sql, bound
     if isinstance(bound, Mapping):

@@ -60,6 +60,7 @@ from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.checks import add_column_suggestions
 from inspect_db.sql.lexer import column_keys
+from inspect_db.sql.main_schema import redirect_to_view
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.search import SEARCHES, SearchResult
 from inspect_db.sql.table_limits import fold_unrelated_notes
@@ -275,7 +276,7 @@ def _run_statement(
     request = options.request
     # Close the cursor here. Otherwise, the garbage collector could close it in another thread,
     # and that thread would have to wait for the next query of this connection.
-    with closing(connection.execute(statement.sql, values)) as cursor:
+    with closing(connection.execute(redirect_to_view(connection, statement.sql), values)) as cursor:
         rows, truncated = _fetch(cursor, options.max_rows, request, options.fetch_all)
         if request is not None and request.csv and not request.query:
             rows = list(map(_as_text, rows))

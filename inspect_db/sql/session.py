@@ -36,6 +36,7 @@ from inspect_db.schema.coverage import explain_unavailable_column, missing_evide
 from inspect_db.sql import checks, functions, limit_notes, notes, parameters, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
 from inspect_db.sql.lexer import remove_comments, split_statements, tables_of, words_of
+from inspect_db.sql.main_schema import redirect_to_view
 from inspect_db.sql.scope import read_statement_scope
 from inspect_db.values import SqlName, SqlValue, from_name
 
@@ -297,6 +298,7 @@ def execute(
     try:
         cursor = connection.cursor()
         cursor.exec_trace = record_columns
+        sql = redirect_to_view(connection, sql)
         rows = iter(cursor.execute(sql, dict(values or {})))
     except KeyError as error:
         raise QueryError(f"the statement has no value for the parameter {error}") from None

@@ -3,6 +3,7 @@
 import sqlite3
 import tempfile
 from contextlib import closing
+from urllib.parse import quote
 
 import pytest
 from support.browse_help import Site
@@ -34,7 +35,8 @@ def test_python_and_the_pages_get_the_new_column_without_a_copy(old, no_room):
     assert "may have skipped records" in answer.notes[0]
     engine = models.engine(old)
     with engine.connect() as connection:
-        assert connection.exec_driver_sql(SKIPPED).all() == [(45,)]
+        for sql in (SKIPPED, SKIPPED.replace("from ", "from main.")):
+            assert connection.exec_driver_sql(sql).all() == [(45,)]
     engine.dispose()
     site = Site({"a": old})
     assert "may have skipped records" in site.page("/-/cursus/a/groups")
@@ -42,6 +44,15 @@ def test_python_and_the_pages_get_the_new_column_without_a_copy(old, no_room):
     assert first["columns"][-1] == "possibly_skipped"
     assert first["primary_keys"][:2] == ["group_name", "topic"]
     assert old.read_bytes() == content(10, "old-offsets")
+
+
+def test_a_statement_can_name_the_main_schema(old, no_room):
+    sql = SKIPPED.replace("offset_losses", 'MAIN."offset_losses"')
+    with inspect_db.open(old) as database:
+        assert database.sql(sql).rows == [(45,)]
+        alias = "select main.offset_losses from (select 7 as offset_losses) as main"
+        assert database.sql(alias).rows == [(7,)]
+    assert Site({"a": old}).json(f"/a.json?_shape=arrayfirst&sql={quote(sql)}") == [45]
 
 
 def test_the_views_have_the_rows_of_a_converted_copy():

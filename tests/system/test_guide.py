@@ -19,6 +19,7 @@ from server.running import RunningBroker
 from support.broker_process import BrokerProcess
 
 from cursus.client import Extras, sync
+from cursus.testing import Broker
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "client.md"
 #: An example, and the output that the page shows after it.
@@ -128,3 +129,25 @@ def test_the_exactly_once_loop_survives_a_long_outage(tmp_path, monkeypatch, lin
         ):
             assert [notice.value for notice in notices] == [b"k: " + value for value in values]
     assert len(batches) > 3, "no batch was repeated"
+
+
+@pytest.mark.parametrize(
+    ("failure", "status"),
+    [("raise ValueError", 1), ("os._exit(9)", 9), ("raise TransactionAborted('test')", 0)],
+)
+def test_the_program_for_kafka_users_survives_a_failure_in_the_middle(tmp_path, failure, status):
+    page = PAGE.with_name("coming-from-kafka.md").read_text("utf-8")
+    (example,) = (text for text, _ in EXAMPLE.findall(page) if "labelling-1" in text)
+    with Broker(tmp_path, consumer_session_timeout_ms=4000) as broker:
+        example = example.replace("localhost:9000", broker.address)
+        with sync.Client(broker.address) as client, sync.Producer(client) as producer:
+            client.create_topic("orders", 1)
+            for number in range(250):
+                producer.put("orders", f"order {number}", key=str(number % 7))
+        fail = rf"\g<0>\n\1if next(puts) == 150: transaction.flush(); {failure}"
+        failing = "import itertools, os; puts = itertools.count()\n"
+        failing += re.sub(r"( +)transaction\.put.*", fail, example)
+        assert subprocess.call([sys.executable, "-c", failing], timeout=120) == status
+        with sync.Client(broker.address) as client:
+            assert client.committed("labelling", "orders", 0) == (100 if status else 250)
+        assert printed_by(example) == f"{sorted(b'ORDER %d' % n for n in range(250))}\n"

@@ -40,7 +40,7 @@ def describe_settings(
         stored = asdict(new) | asdict(policy)
         for name, value in given.items():
             if value and value != stored.get(name):
-                yield f"the broker ignores {name} for {new.name}, which can only get more partitions"
+                yield f"the broker ignores {name} for {new.name}, whose settings are fixed"
     if old and old.policy.auth_policy != policy.auth_policy and grants_more(policy, old.policy):
         yield (
             f'ACCESS WIDENS: with the policy {policy.auth_policy}, "{new.name}" admits readers or '

@@ -1,6 +1,11 @@
 """List the stuck groups and the rows of ``stalled_partitions``, for the pages that show groups.
 
 :mod:`inspect_db.sql.stuck_groups` decides who is stuck.
+
+With the constants of that module, a backlog has at least 10 records, and more than three times what
+one commit usually covers. A wait stands out if it exceeds 15 seconds, and three times the longest
+recent pause of the offset. In a store that is less than a minute old, a quarter of its age replaces
+the 15 seconds. The lists already mark a silent group when its wait exceeds one such pause.
 """
 
 from __future__ import annotations

@@ -12,7 +12,20 @@ Offset 7 is a ``Change``. Consecutive changes form a *run*, and the equal record
 its *anchors*, here 8 and 9. Without anchors, the two logs may instead have different *histories*:
 after a restore or a recovery, the broker gives the same offsets to new records. The damage can also
 be in the backup. So a recovery takes the backup's record only if :func:`_find_doubt` has no
-objection. Every difference is reported either way.
+objection. Every difference is reported either way. These are the objections:
+
+* The backup has no checksum list, or its segment differs from the list.
+* The backup's side looks damaged: it has zeros in place of other bytes, or is no longer valid JSON.
+* The transaction journal confirms the directory's record.
+* No anchor follows.
+* The records have different sizes or producers.
+* Fewer than four anchors follow, and nothing shows that it is the same record, such as a single
+  changed byte or the same producer and sequence.
+* The directory shows a restore or a recovery since the backup. For example, a log is longer in the
+  backup, or has continued differently.
+
+The first four do not apply if the journal proves the backup's record. Nothing is replaced if two
+backups have different records, but a segment that differs from its checksum list does not count.
 
 The scrub also finds lost keys. Compaction never removes the last value of a key, so a compacted log
 has lost any key that only a backup has.

@@ -10,7 +10,11 @@ apart::
 
 Each differing record is a ``Change``, and consecutive changes form a *run*. A record that is equal
 in both logs is an *anchor*. Transaction markers are not anchors, because two histories of one
-application write the same markers.
+application write the same markers. The control key and value of a marker are not compared, because
+they do not affect its outcome.
+
+A differing end counts as another history. The exceptions are an end that consists of zeros, and one
+record with a single changed byte or with the same producer and sequence.
 
 Start with :func:`compare_logs`. It first compares segments with the same base offset as bytes. It
 decodes only the remaining ones, a chunk at a time, so memory grows only with the keys of a

@@ -9,6 +9,12 @@ snapshot of each key. With a key and a version for each snapshot::
     rewritten   a1 c1 b2
     damaged     a1 XX c1 b2    c1 has not moved, so the bytes before it should be the same
 
+So a snapshot counts as damaged only at the same byte position, and only if one of these applies:
+
+* The file still has a snapshot that was already superseded in the backup, so it was not rewritten.
+* An equal snapshot follows at its old position, and the change does not look like another valid
+  snapshot, such as one with both a new version and a new value.
+
 A snapshot that is neither equal to one of the backup nor shown to be damaged stays unchecked.
 """
 

@@ -5,7 +5,8 @@ So a part is *proven* only if these questions have a positive answer:
 
 1. Is this commit in the history of the logs? A journal can also continue with commits that were
    abandoned, when the directory went back to a backup.
-2. Is it from the present life of the topic?
+2. Is it from the present life of the topic? It is if the topic's logs or checkpoints have this
+   commit or an earlier one. ``cursus.replay.checks.topic_lives`` says when the journal proves it.
 3. Is retention ruled out?
 
 A part that fails one of them is *doubtful*, unless the files explain it.

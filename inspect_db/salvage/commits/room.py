@@ -1,4 +1,8 @@
-"""Check whether records fit into a lost range, by its offsets, its size and its remains."""
+"""Check whether records fit into a lost range, by its offsets, its size and its remains.
+
+Records fill a range if they have as many offsets. If the range is inside a file, they must also
+have as many bytes, and agree with the bytes that are left.
+"""
 
 from __future__ import annotations
 

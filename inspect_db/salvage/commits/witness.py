@@ -2,6 +2,11 @@
 
 If the journal has no common history with the logs, it gives no part at all, unless those logs are
 wholly gone, so that its copies are the only ones. ``journal_facts`` reads the clues from the files.
+
+The history is common if a log or a producer checkpoint has one of the journal's commits, and no
+record differs other than by zeroed bytes. Without that proof, the journal counts as missing if it
+has commits that the logs lack, or if several records differ. So does a journal whose first commits
+a recovery has already restored, even if a broker has added others since.
 """
 
 from __future__ import annotations

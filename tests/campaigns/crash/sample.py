@@ -11,7 +11,8 @@ A trace repeats the same steps on many files, so a sample has only a few late lo
 Together they are the states just before each kind of sync, so they also show steps in a wrong
 order. A write on which nothing is built is torn instead of lost. Each kind of file also has one
 state with zeros in place of a write. Random states at random moments add mixtures of several
-losses.
+losses. ``make test-slow`` takes up to three late losses of a kind if the engine has already
+acknowledged, renamed or removed something.
 """
 
 from __future__ import annotations

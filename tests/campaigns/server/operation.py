@@ -1,6 +1,15 @@
 """Operate a broker under real systemd, with the commands of deploy/README.md.
 
 The stages build on each other, in the order of :data:`STAGES`.
+
+1. Install and start the broker, and reload a changed configuration. The guest has no ``/bin/kill``.
+2. Two nights make good backups, and ``KEEP_BACKUPS=1`` deletes the older one.
+3. One byte of a payload changes. The next night must fail, and keep the good backup.
+4. The command in the service's log runs in a repair shell, and so do the steps that it prints. The
+   broker must then serve all that it had acknowledged, with the original payload.
+5. Root begins a new series, and the next night must be good.
+
+After each backup, the broker must export its result from inside the unit's sandbox.
 """
 
 import json

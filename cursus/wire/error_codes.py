@@ -186,7 +186,7 @@ _AVAILABILITY: Final = {
     "offset_manager_not_available": "The store of offsets is not ready.",
     "replication_unavailable": "Too few replicas answered.",
     "request_cancelled": "The request was cancelled before it had an effect.",
-    "request_timeout": "The request took too long and had no effect.",
+    "request_timeout": "The request took too long. Its outcome says if it can have had an effect.",
     "router_not_available": "The broker cannot forward requests now.",
     "storage_headroom_exhausted": "The broker's disk has too little free space for writes.",
     "topic_materialization_pending": "The topic is still being created.",

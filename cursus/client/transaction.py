@@ -99,6 +99,13 @@ class TransactionalConsumer(Protocol):
         """Get the current assignment."""
 
 
+class OpenTransaction(NamedTuple):
+    """The ID of an open transaction, and the consumer whose offsets it commits."""
+
+    name: str
+    consumer: TransactionalConsumer | None
+
+
 class _Session(msgspec.Struct, frozen=True):
     producer: str = msgspec.field(name="producerId")
     epoch: int
@@ -616,11 +623,13 @@ class Transaction:
         return error
 
 
-def find_open_transaction() -> str | None:
-    """Return the ID of the transaction that the calling thread or task has open, if any."""
+def find_open_transaction() -> OpenTransaction | None:
+    """Return the transaction that the calling thread or task has open, if any."""
     reference = _newest.get(None)
     transaction = None if reference is None else reference()
-    return None if transaction is None or transaction.state != "open" else transaction._id_name
+    if transaction is None or transaction.state != "open":
+        return None
+    return OpenTransaction(transaction._id_name, transaction._consumer)
 
 
 def _get_reason(error: CursusError) -> str:

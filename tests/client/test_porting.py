@@ -64,6 +64,22 @@ def test_a_commit_warns_once_and_only_inside_a_transaction_of_its_own_thread(cli
     assert client.committed("e", "bills", 0) == 3
 
 
+@pytest.mark.parametrize(
+    ("passed", "advice"),
+    [(None, "pass consumer="), ("bills", "commits them too"), ("quiet", "takes one consumer")],
+)
+def test_the_advice_on_a_commit_fits_the_consumer_of_the_transaction(
+    client, caplog, passed, advice
+):
+    with (
+        Consumer(client, "bills", group=f"f{passed}", commit=None) as bills,
+        Consumer(client, "quiet", group=f"g{passed}", commit=None) as quiet,
+        client.transaction("mixed", consumer={"bills": bills, "quiet": quiet}.get(passed)),
+    ):
+        bills.commit({0: 0})
+    assert [advice in text for text in caplog.messages] == [True]
+
+
 def test_a_timeout_says_what_did_not_happen(client):
     with Consumer(client, "quiet") as quiet, Producer(client, linger=60) as producer:
         for poll in (quiet.get, quiet.get_many):

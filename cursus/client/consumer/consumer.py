@@ -779,9 +779,9 @@ class Consumer:
             offsets = self._processed_offsets()
         if offsets:
             offsets = arguments.read_offsets(offsets, self.topic)
-            if not self._has_warned_of_commit and (open_id := find_open_transaction()):
+            if not self._has_warned_of_commit and (transaction := find_open_transaction()):
                 self._has_warned_of_commit = True
-                log.warning("%s", separate_commit_warning(str(self._group_name), open_id))
+                log.warning("%s", separate_commit_warning(self, str(self._group_name), transaction))
             await self._commit_owned(offsets, read_seconds("timeout", timeout, self.client.timeout))
 
     async def _commit_owned(self, offsets: Mapping[int, int], timeout: float) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from cursus.client.network.responses import GroupStatus
 from cursus.client.refusal_text import GROUP_PER_TOPIC
+from cursus.client.transaction import OpenTransaction
 from cursus.console.shell import quote, quote_operands
 
 
@@ -27,13 +28,16 @@ def unread_partitions_warning(group: GroupStatus, topic: str, partitions: int) -
 
 def pattern_warning(group: GroupStatus, topic: str) -> str:
     """Say why a group on a pattern can miss records, and how to leave it with its offsets."""
+    new_group = f"{group.group_name}.{topic}"  # people run the command of each topic as it is
     return (
         f"group {group.group_name} can miss records, because it is on the pattern "
         f"{group.topic_name} and this consumer reads only {topic}. Members that read different "
         "topics divide the partition numbers, and nobody reads the rest of each topic. Instead, "
-        f"{GROUP_PER_TOPIC}. To keep the offsets of {topic}, stop the members and run: "
-        f"cursus group register {quote_operands('NEW', topic)} && cursus offset reset NEW "
-        f"--from-group {quote(group.group_name)} --topic {quote(topic)} --execute"
+        f"{GROUP_PER_TOPIC}. To continue {topic} in the new group {new_group}, "
+        "stop the members and run: "
+        f"cursus group register {quote_operands(new_group, topic)} && cursus offset reset "
+        f"--from-group {quote(group.group_name)} --topic {quote(topic)} --execute "
+        f"{quote_operands(new_group)}"
     )
 
 
@@ -51,10 +55,19 @@ def offset_beyond_end_warning(
     )
 
 
-def separate_commit_warning(group: str, transactional_id: str) -> str:
+def separate_commit_warning(consumer: object, group: str, transaction: OpenTransaction) -> str:
     """Say why a consumer's own commit can lose records while a transaction is open."""
+    if transaction.consumer is None:
+        advice = "Leave out commit(), and pass consumer= to transaction()"
+    elif transaction.consumer is consumer:
+        advice = "Leave out commit(), because the transaction commits them too"
+    else:
+        advice = (
+            "A transaction takes one consumer, so give each consumer its own transactions, or "
+            "call commit() after the transaction"
+        )
     return (
-        f"commit() of group {group} is not part of the open transaction {transactional_id}. If "
-        "that transaction aborts, its results are lost, and the records are not delivered again. "
-        "Leave out commit(), and pass consumer= to transaction()"
+        f"commit() of group {group} is not part of the open transaction {transaction.name}. If "
+        "that transaction aborts, its results are lost, but these offsets stay committed. "
+        f"{advice}"
     )

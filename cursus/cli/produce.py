@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
 import io
 import os
 import signal
@@ -53,6 +54,11 @@ _EXCLUSIVE: Final = (
     ("--partition", "--by-key"),
 )
 _CR_WARNING: Final = "warning: the CR of Windows line ends stays in the values; dos2unix removes it"
+_BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_BOM_WARNING: Final = (
+    "warning: the input begins with a byte order mark, which stays in the first record; "
+    "dos2unix removes it, and converts UTF-16"
+)
 
 
 def _parse_lines(
@@ -62,7 +68,11 @@ def _parse_lines(
 
     warned = False
     for file in files:
+        is_first = True
         for line in source.read_lines(file, MAX_RECORD_BYTES):
+            if is_first and line.startswith(_BYTE_ORDER_MARKS):
+                print_message(_BOM_WARNING)
+            is_first = False
             value = line.removesuffix(b"\n")
             # A value can be binary, so a trailing CR may belong to it.
             if not warned and line.endswith(b"\r\n"):
@@ -161,7 +171,8 @@ def produce(
     it has read. A second signal ends it immediately.
 
     Only the line feed is removed from each line. The CR of a Windows line end stays in the value,
-    and the command warns once. To drop it, pipe the input through `dos2unix`.
+    and a byte order mark in the first record. The command warns of both. To drop them, pipe the
+    input through `dos2unix`.
 
     The exit code is 1 if the broker rejected records, 3 if the outcome of some records is unknown,
     and 128 plus the signal number after a signal. In these cases, the command prints how many

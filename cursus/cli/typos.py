@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from cursus.cli.output import print_message
 from cursus.console.suggestions import suggest_name
+from cursus.formats.topic_pattern import is_pattern
 
 if TYPE_CHECKING:
     from cursus.client import Client, Consumer, CursusError
@@ -29,7 +30,8 @@ _TIMEOUT_SECONDS: Final = 2.0
 async def add_suggestion(client: Client, error: CursusError) -> None:
     """If an error is about an unknown topic or group, add a similar name to its message."""
     kind, field = _NAME_FIELDS.get(error.code, ("", ""))
-    if name := error.fields.get(field):
+    # One similar name would mislead a user who has asked for all topics of a pattern.
+    if (name := error.fields.get(field)) and not (kind == "topic" and is_pattern(name)):
         error.message += suggest_name(name, await _try_to_list(client, kind) or ())
 
 

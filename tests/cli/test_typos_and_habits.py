@@ -184,14 +184,30 @@ def test_the_hint_for_keys_splits_lines_as_kafka_does(orders, cursus):
     assert last.out == b'ann|{"total":1}'
 
 
-def test_the_advice_for_a_group_on_a_pattern_keeps_its_offsets(orders, cursus):
-    cursus("group", "register", "watch", "ord*")
-    assert cursus("offset", "reset", "watch", "--topic=orders", "--to=1", "--execute").err == ""
-    first = cursus("consume", "orders", "--group=watch", "--commit", "--count=1")
-    for command in first.err.rpartition(": ")[2].split("&&"):
-        assert cursus(*shlex.split(command)[1:]).status == 0
-    rest = cursus("consume", "orders", "--group=NEW", "--until=end")
-    assert (first.out, rest.out, rest.err) == (b"b\n", b"c\n", "")
+@pytest.mark.parametrize("group", ["watch", "-w"])
+def test_the_advice_for_a_group_on_a_pattern_keeps_the_offsets_of_each_topic(orders, cursus, group):
+    cursus("topic", "create", "ordeals", "--partitions=1")
+    cursus("produce", "ordeals", stdin=b"a\nb\nc\n")
+    cursus("group", "register", "--", group, "ord*")
+    for topic in ("orders", "ordeals"):
+        reset = cursus("offset", "reset", f"--topic={topic}", "--to=1", "--execute", "--", group)
+        first = cursus("consume", topic, f"--group={group}", "--commit", "--count=1")
+        for command in first.err.rpartition(": ")[2].split("&&"):
+            assert cursus(*shlex.split(command)[1:]).status == 0
+        rest = cursus("consume", topic, f"--group={group}.{topic}", "--until=end")
+        assert (reset.err, first.out, rest.out, rest.err) == ("", b"b\n", b"c\n", "")
+
+
+def test_a_pattern_is_not_taken_for_a_typo(orders, cursus):
+    said = cursus("consume", "order*").err
+    assert ("one group for each topic" in said, "did you mean" in said) == (True, False)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_byte_order_mark_in_a_key_gets_a_warning(orders, cursus, encoding):
+    words, text = ("produce", "orders", r"--key-separator=\t"), "ann\t1\n\ufeffbob\t2\n"
+    assert cursus(*words, stdin=text.encode(encoding)).err.count("byte order mark") == 1
+    assert "byte order mark" not in cursus(*words, stdin=text.encode()).err
 
 
 def test_an_ignored_setting_of_the_offsets_topic_gets_a_warning(orders, cursus):

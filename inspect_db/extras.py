@@ -30,6 +30,6 @@ def require_module(module: str) -> None:
     receipts = (name for name in _INSTALLERS if os.path.exists(os.path.join(sys.prefix, name)))
     command = _INSTALLERS.get(next(receipts, ""), "pip install")
     raise Failure(
-        f"the Python package {module} is not installed; install this program with its extra: "
-        f"{command} '/path/to/checkout[{','.join(extras)}]'"
+        f"the Python package {module} is not installed; install this program with its extra, "
+        f"from the path of your clone or wheel: {command} '/path/to/clone[{','.join(extras)}]'"
     )

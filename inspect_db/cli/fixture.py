@@ -164,6 +164,11 @@ def check(directory: str, as_json: bool, update: bool) -> int:
 
     outcomes = []
     root = Path(directory)
+    source = click.get_current_context().get_parameter_source("directory")
+    if source is ParameterSource.DEFAULT and not root.exists():
+        raise click.UsageError(
+            f"there is no {directory} here; pass the directory that has your cases"
+        )
     for folder in case.find_case_folders(root):
         outcome = updating.update_case(folder) if update else runner.check(folder)
         if folder != root.resolve():

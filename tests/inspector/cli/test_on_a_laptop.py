@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import shutil
 import sys
 import tarfile
@@ -72,16 +73,21 @@ def test_the_advice_for_an_extra_names_the_installer(run, tmp_path, monkeypatch,
     (tmp_path / receipt).touch()
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     monkeypatch.setitem(sys.modules, "pyarrow", None)
-    assert f": {command} '/path/to/checkout[serve,fleet]'" in run("export", "a", "-o", "b")[1]
+    assert f": {command} '/path/to/clone[serve,fleet]'" in run("export", "a", "-o", "b")[1]
 
 
-@pytest.mark.parametrize(("command", "hints"), [("build", 1), ("verdict", 1), ("queries", 0)])
+@pytest.mark.parametrize(
+    ("command", "hints"),
+    [("build", ["LOG_DIR --output DATABASE"]), ("verdict", ["LOG_DIR"]), ("queries", [])],
+)
 def test_the_option_of_the_other_programs_gets_a_hint(run, command, hints):
     code, text = run(command, "--log-dir", "logs")
-    assert (code, text.count(f"without --log-dir: inspect-db {command} LOG_DIR")) == (2, hints)
+    assert (code, re.findall(f"without --log-dir: inspect-db {command} (.*)", text)) == (2, hints)
 
 
 def test_cases_are_checked_where_they_are_created(run):
+    code, text = run("fixture", "check")
+    assert (code, "pass the directory that has your cases" in text) == (2, True)
     shutil.copytree(ROOT / CASE, "fixtures/a")
     assert run("fixture", "check")[1].endswith("1 case: 1 passed, 0 failed\n")
 

@@ -229,4 +229,4 @@ def test_a_query_only_reads_the_exports(tmp_path, capsys):
 def test_without_the_extra_the_commands_say_how_to_install_it(module, words, capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, module, None)
     code, _, err = run_inspector(capsys, *words)
-    assert (code, "pip install '/path/to/checkout[serve,fleet]'" in err) == (1, True)
+    assert (code, "pip install '/path/to/clone[serve,fleet]'" in err) == (1, True)

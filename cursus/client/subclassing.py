@@ -3,20 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Protocol, TypeVar
 
-_Value = TypeVar("_Value")
+_Value_co = TypeVar("_Value_co", covariant=True)
 
 
-class overridable_property(Generic[_Value]):
-    """A property that an attribute of the same name hides.
+class _Readable(Protocol[_Value_co]):
+    def __get__(self, instance: Any, owner: type | None = None, /) -> _Value_co: ...
 
-    A subclass that is older than the property may keep its own data under that name.
+
+def overridable_property(getter: Callable[[Any], _Value_co]) -> _Readable[_Value_co]:
+    """Make a property that returns an assigned value instead, once there is one.
+
+    A subclass that is older than the property may keep its own data under that name. A newer one
+    may use ``fget`` or ``setter``, so the result must be a real ``property``.
     """
+    name = getter.__name__
 
-    def __init__(self, getter: Callable[[Any], _Value]) -> None:
-        self._getter = getter
-        self.__doc__ = getter.__doc__
+    def get_value(instance: object) -> Any:
+        return vars(instance)[name] if name in vars(instance) else getter(instance)
 
-    def __get__(self, instance: object, owner: type | None = None) -> _Value:
-        return cast("_Value", self) if instance is None else self._getter(instance)
+    def set_value(instance: object, value: object) -> None:
+        vars(instance)[name] = value
+
+    def delete_value(instance: object) -> None:
+        if name not in vars(instance):
+            raise AttributeError(name)
+        del vars(instance)[name]
+
+    return property(get_value, set_value, delete_value, getter.__doc__)

@@ -143,6 +143,17 @@ def test_the_epoch_of_a_subclass_is_its_own(client):
     assert training.epoch == training.inner.epoch
 
 
+def test_a_subclass_can_still_extend_the_property_epoch(client):
+    class Labelled(Transaction):
+        @Transaction.epoch.setter
+        def epoch(self, value):
+            self.label = value
+
+    with Labelled(client, "labelled") as labelled:
+        labelled.epoch = "first"
+    assert (labelled.label, labelled.epoch, Transaction.epoch.fget(labelled)) == ("first", 0, 0)
+
+
 def test_unusable_extras_are_lost_records_in_put_but_not_in_send(client):
     async def main():
         async with aio.Client(str(client.inner.address)) as own, aio.Producer(own) as producer:

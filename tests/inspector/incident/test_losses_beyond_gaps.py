@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from support.rides import ACTIVE, SECOND, bill, copy, figures, follow, verdict_document
+from support.tellers import cut_unnoticed, list_frames, run_teller, zero_frames
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -85,6 +86,56 @@ def test_a_backup_that_fills_the_gap_does_not_hide_the_commits_above_it(logs, la
     assert figures(document)["payments", "possibly_missing"] == UNKNOWN
     assert list_certainties(document) == ["certain"] * 3 + ["unknown"]
     assert not salvage_with_report(str(logs), "saved", fill_from=["checkpoint"]).complete
+
+
+def flip_length(logs):
+    path, frames = list_frames(logs, "debits")
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"\x01", frames[2][0])
+
+
+def zero_commit(logs):
+    zero_frames(logs, "debits", [2, 3])
+
+
+def lose_segment(logs):
+    (logs / "debits" / layout.segment_log(0, 8)).unlink()
+
+
+def rename_segment(logs):
+    (logs / "debits" / layout.segment_log(0, 8)).rename(logs / "debits" / layout.segment_log(0, 9))
+
+
+@pytest.mark.parametrize(
+    ("damage", "backups"),
+    [
+        (zero_commit, []),
+        pytest.param(zero_commit, ["backup"], marks=pytest.mark.full_size),
+        (flip_length, []),
+        (lose_segment, ["backup"]),
+        pytest.param(rename_segment, [], marks=pytest.mark.full_size),
+    ],
+)
+@pytest.mark.parametrize("lost", [[], ["3=-13", "4=-14"]])
+def test_repaired_damage_does_not_hide_commits_that_vanished_earlier(
+    tmp_path, monkeypatch, damage, backups, lost
+):
+    monkeypatch.chdir(tmp_path)
+    bank = tmp_path / "bank"
+    with run_teller(bank) as teller:
+        teller.transfer(range(3 + len(lost)))
+    if lost:
+        cut_unnoticed(bank, "debits", 6)
+    with run_teller(bank) as teller:
+        for number in (5, 6, 7):
+            teller.transfer([number])
+            teller.storage.partition("debits", 0).roll()
+    copy(bank, Path("backup"))
+    damage(bank)
+    assert list_certainties(verdict_document(bank, *backups)).count("certain") == len(lost)
+    assert salvage_with_report(str(bank), "saved", fill_from=backups).complete == (not lost)
+    lines = [it for path in Path("saved").glob("doubtful/*") for it in path.read_text().split("\n")]
+    assert [json.loads(line)["value"] for line in lines if line] == lost
 
 
 def test_no_group_is_said_to_skip_the_records_after_a_gap(logs):

@@ -29,6 +29,11 @@ def test_the_list_admits_further_transactions_if_the_loss_exceeds_its_gap():
 
 
 @pytest.mark.full_size
+def test_a_filled_hole_does_not_hide_the_commits_of_a_topic_that_was_put_back():
+    assert CAMPAIGN.run_seed(647_493).violations == []
+
+
+@pytest.mark.full_size
 def test_zeros_inside_the_payload_of_the_last_snapshot_are_a_counted_limit():
     result = CAMPAIGN.run_seed(61_009)
     assert (result.violations, "ZEROED_STATE" in result.exemptions) == ([], True)

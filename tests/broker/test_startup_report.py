@@ -17,6 +17,7 @@ from campaigns.crash.workloads import WORKLOADS
 from support import lost_data
 from support.fixture_cases import FIXTURES
 from support.lost_data import build_orders, cut, segment, set_checkpoint
+from support.sync_watch import SyncWatch
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import judge
@@ -87,6 +88,15 @@ def test_a_torn_tail_above_the_checkpoint_is_no_loss(
 def test_the_index_of_a_segment_that_was_never_begun_is_no_loss(tmp_path: Path, base: int) -> None:
     segment(build_orders(tmp_path), base, "index").touch()
     assert count_losses(start(tmp_path)) == {}
+
+
+def test_the_index_of_an_expired_segment_is_no_loss_at_any_later_start(tmp_path, monkeypatch):
+    """Retention renames the index and the log, and a power cut can undo only the first."""
+    log = segment(build_orders(tmp_path), 0)
+    deleted = log.rename(f"{log}.deleted")
+    watch = SyncWatch(tmp_path, monkeypatch)
+    assert [count_losses(start(tmp_path)) for _ in range(2)] == [{}, {}]
+    assert watch.unsynced_before("unlink", f"orders/{deleted.name}") == set()
 
 
 @pytest.mark.slow

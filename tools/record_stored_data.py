@@ -3,15 +3,16 @@
     python tools/record_stored_data.py VERSION
 
 The log directory and its ``case.json`` become the fixture ``written-by-VERSION``. The salvage, the
-expectations, an export, a backup, a recovery and a database of each kind (``record_databases.py``)
-go to ``tests/released/VERSION``, and the larger databases of a new schema to
-``tests/released/databases``. Then replace the three texts in ``case.json`` that begin with DRAFT.
+expectations, an export, a backup, a series of backups, a recovery and a database of each kind
+(``record_databases.py``) go to ``tests/released/VERSION``, and the larger databases of a new schema
+to ``tests/released/databases``. Then replace the three DRAFT texts in ``case.json``.
 """
 
 from __future__ import annotations
 
 import json
 import lzma
+import os
 import shutil
 import sqlite3
 import subprocess
@@ -33,6 +34,7 @@ from inspect_db.db.database import SCHEMA_VERSION, read_connection
 from inspect_db.sql import catalogue, session
 
 ROOT = Path(__file__).resolve().parents[1]
+SETTINGS = Settings(LogSettings(log_index_size_bytes=1024))
 #: Named after their fixtures; ``-none`` means ``--records none``.
 DATABASES = (
     "damaged-older-offsets",
@@ -47,8 +49,7 @@ PARAMETERS = {"offset_history": {"group": "billing"}, "records_of_key": {"key": 
 
 def write(log_dir: str) -> None:
     """Write the content that tests/released/test_stored_data.py expects."""
-    settings = Settings(LogSettings(log_index_size_bytes=1024))
-    with BlockingRuntime.start(log_dir, settings) as runtime:
+    with BlockingRuntime.start(log_dir, SETTINGS) as runtime:
         storage = runtime.storage
         storage.create_topic("parcels", {"partitions": 2, "retention_hours": 1_000_000})
         storage.publish("parcels", 0, [Record(key=b"a", payload=b"one"), Record(payload=b"two")])
@@ -66,6 +67,23 @@ def write(log_dir: str) -> None:
         now = timestamps.from_unix_ns(time.time_ns())
         state = {"id": "pay", "producer": "till", "revision": 1, "state": "aborted"}
         storage.journal_append(state | {"created_at": now, "updated_at": now})
+
+
+def write_series(folder: Path) -> None:
+    """Write a log directory, and a series that has set a backup aside and accepted a gap."""
+    log_dir, backups = folder / "logs", folder / "backups"
+    backups.mkdir(parents=True)
+    write(str(log_dir))
+    # A start leaves a gap only if a second file proves the loss, such as this committed offset.
+    with BlockingRuntime.start(str(log_dir), SETTINGS) as runtime:
+        runtime.storage.commit_offsets("readers", "parcels", {0: 3})
+    program = Path(sys.executable).with_name("cursus")
+    command = [program, "backup", "--log-dir", log_dir, "--series", backups]
+    subprocess.run(command, check=True)
+    os.truncate(log_dir / "parcels" / "partition_0_segment_00000000000000000002.log", 0)
+    with BlockingRuntime.start(str(log_dir), SETTINGS) as runtime:
+        runtime.storage.publish("parcels", 0, [Record(payload=b"after the gap")])
+    subprocess.run([*command, "--new-series"], check=True)
 
 
 def store_database(name: str, kept: Path) -> None:
@@ -109,9 +127,11 @@ def main(version: str) -> None:
         ):
             subprocess.run([sys.executable, "-m", "inspect_db", *words], cwd=scratch, check=True)
         back_up(f"{scratch}/logs", f"{scratch}/backup")
-        for report in Path(scratch, "recovery").glob("new-report.*"):
-            report.write_text(report.read_text().replace(scratch, "/srv/cursus"))
-        for name in ("exports", "backup", "recovery"):
+        write_series(Path(scratch, "series"))
+        for pattern in ("recovery/new-report.*", "series/backups/*.yaml"):
+            for path in Path(scratch).glob(pattern):
+                path.write_text(path.read_text().replace(scratch, "/srv/cursus"))
+        for name in ("exports", "backup", "series", "recovery"):
             shutil.make_archive(str(kept / name), "xztar", scratch, name)
     subprocess.run([sys.executable, ROOT / "tools" / "record_databases.py", version], check=True)
     databases = kept.parent / "databases" / f"schema-{SCHEMA_VERSION}"

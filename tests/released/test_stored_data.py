@@ -14,6 +14,10 @@ from support.archives import unpack_tar
 from support.warm_commands import warm_commands
 
 import inspect_db
+from cursus.backup.series.names import list_members
+from cursus.backup.series.request import Request
+from cursus.backup.series.run import run_series
+from cursus.backup.series.status import read_status
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli.target import resolve_target
 from cursus.client.sync import Client
@@ -149,6 +153,21 @@ def test_the_checksum_list_of_a_backup_still_guards_it(release, tmp_path):
     log = backup / "parcels" / "partition_1_segment_00000000000000000000.log"
     log.write_bytes(log.read_bytes().replace(b"other", b"Other"))
     assert subprocess.run(command, capture_output=True, check=False).returncode == 1
+
+
+@releases_with("series.tar.xz")
+@pytest.mark.slow
+def test_a_series_continues_with_its_accepted_gap(release, tmp_path):
+    unpack_tar(HERE / release / "series.tar.xz", tmp_path)
+    log_dir, folder = tmp_path / "series/logs", tmp_path / "series/backups"
+    (last,), (set_aside,) = list_members(folder), folder.glob("series-*/*")
+    assert read_status(folder, last.time) == ("good", last.time)
+    request = Request(str(log_dir), str(folder), keep=1)
+    assert run_series(request, print, now=last.time + 60) == "good"
+    assert [member.time for member in list_members(folder)] == [last.time + 60]
+    assert set_aside.is_dir()
+    (folder / "series.json").unlink()
+    assert run_series(request, print, now=last.time + 120) == "suspect"
 
 
 @releases_with("recovery.tar.xz")

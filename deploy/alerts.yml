@@ -61,7 +61,7 @@ groups:
             Partitions refuse writes.
           description: >-
             /ready names them and the cause. After a failed write, check the disk and restart the
-            broker. If its log advises that, or CursusRebootNeeded fires, reboot or remount first.
+            broker. If its log advises that, or CursusRebootNeeded fires, reboot first.
 
       - alert: CursusRebootNeeded
         expr: >-
@@ -71,9 +71,9 @@ groups:
           summary: >-
             A sync has failed, and files may show data that is not on the disk.
           description: >-
-            Stop the broker and check the disk. Before the next start, reboot the machine or remount
-            the volume (umount, then mount). A restart alone ends this alert, but can lose
-            acknowledged records. The log of the broker names the files.
+            Stop the broker and check the disk. Before the next start, reboot the machine. A restart
+            alone ends this alert, but can lose acknowledged records. The log of the broker names
+            the files.
 
       - alert: CursusWritesRefused
         expr: >-

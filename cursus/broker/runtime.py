@@ -16,7 +16,7 @@ nothing else.
 
 If an action fails, for example because the disk is full, the runtime closes everything, enters
 diagnostics mode, and reports an error code that identifies the cause. The next startup checks the
-directory again. If a sync has failed, the advice is to reboot or remount before that startup.
+directory again. If a sync has failed, the advice is to reboot before that startup.
 
 The check reports each problem as a *finding*, and sums them up in a *verdict*, which says whether a
 broker can start. :func:`judge` runs the first two steps above. Its argument ``machine`` supplies

@@ -38,6 +38,6 @@ def test_the_broker_waits_and_raises_the_alert(tmp_path, monkeypatch, caplog, na
     assert [line for line in caplog.messages if "reboot" in line] == [
         f"{tmp_path} could not be synced (fsync of the directory failed: Input/output error), so "
         "it may show data that is not on the disk. Stop the broker and check the disk. Before the "
-        "next start, reboot the machine or remount the volume (umount, then mount). A restart "
+        "next start, reboot the machine. A restart "
         "alone can lose acknowledged records."
     ]

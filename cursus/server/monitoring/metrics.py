@@ -107,7 +107,7 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_storage_unwritable_partitions": "Partitions that refuse writes, because a write has "
     "failed or their files cannot be opened.",
     "cursus_storage_unsafe_paths": "Files and directories that may show data that is not on the "
-    "disk, because a sync has failed. Reboot or remount before the next start.",
+    "disk, because a sync has failed. Reboot before the next start.",
     "cursus_storage_maintenance_failures": "Maintenance tasks whose last run failed, by kind.",
     "cursus_storage_retention_deleted_segments": "Segments that retention has deleted.",
     "cursus_storage_retention_deleted_bytes": "Size of the log files that retention has deleted.",

@@ -8,7 +8,8 @@ So ``AppendFile`` removes what it has appended since its last good sync. That is
 * the bytes are from an earlier process, which may have acknowledged them, or
 * the sync was that of a directory.
 
-Such a path is *unsafe*. Only a reboot or a remount makes the kernel show what the disk really has.
+Such a path is *unsafe*. Only a reboot is sure to make the kernel show what the disk really has. An
+unmount is not, because another mount of the volume, as in a container, keeps the pages.
 
 Source: docs/spec/broker.md, section 9.1.
 """
@@ -25,8 +26,8 @@ from cursus.console.display import safe_text
 from cursus.storage.errors import reason
 
 REBOOT_ADVICE: Final = (
-    "Stop the broker and check the disk. Before the next start, reboot the machine or remount the "
-    "volume (umount, then mount). A restart alone can lose acknowledged records."
+    "Stop the broker and check the disk. Before the next start, reboot the machine. A restart "
+    "alone can lose acknowledged records."
 )
 #: A sync with one of these errors has not begun to write, so the kernel has dropped nothing.
 _NOT_ATTEMPTED: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EMFILE, errno.ENFILE})

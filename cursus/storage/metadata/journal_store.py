@@ -154,7 +154,7 @@ class JournalStore:
                 store._file.fsync()
             files.sync_directory(log_dir)
         except OSError as error:
-            store.close()  # an open file would prevent a remount
+            store.close()  # an open file would prevent an unmount
             raise _make_unavailable_error("opened", reason(error)) from error
         return store
 

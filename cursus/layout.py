@@ -25,10 +25,12 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from functools import lru_cache
+from itertools import count
 from typing import Final
 
 INTERNAL_TOPIC: Final = "__consumer_offsets"
@@ -398,6 +400,43 @@ def former_name(name: str) -> str | None:
     """
     match = re.match(rf"{re.escape(MANIFEST)}|{re.escape(JOURNAL)}|{_SEGMENT}\.log", name)
     return match[0] if match else None
+
+
+@dataclass(frozen=True, slots=True)
+class RescuedName:
+    """The name of a broker's copy of a file that another program has deleted.
+
+    ``epoch`` is the lifecycle epoch of the topic at that time, or ``None`` for the journal.
+    """
+
+    original: str
+    epoch: int | None
+    is_finished: bool
+
+
+#: Only the journal has no epoch.
+_RESCUED: Final = re.compile(
+    r"(.+)(?:\.epoch-([0-9]{1,20})|(?<=\.journal))\.rescued(?:-[0-9]+)?(\.tmp)?"
+)
+#: The files to which a broker appends what it cannot rebuild.
+APPENDED_KINDS: Final = frozenset(
+    {FileKind.SEGMENT_LOG, FileKind.JOURNAL, FileKind.AGGREGATE_SNAPSHOTS}
+)
+
+
+def choose_rescued_name(path: str, epoch: int | None, exists: Callable[[str], bool]) -> str:
+    """Return the path for a rescued copy of ``path``. It never replaces an earlier copy."""
+    first = f"{path}.rescued" if epoch is None else f"{path}.epoch-{epoch}.rescued"
+    names = (first if number == 1 else f"{first}-{number}" for number in count(1))
+    return next(name for name in names if not exists(name))
+
+
+def parse_rescued_name(path: str) -> RescuedName | None:
+    """Parse the path of a rescued copy or of its temporary file, relative to ``log_dir``."""
+    match = _RESCUED.fullmatch(path)
+    if match and classify(tuple(match[1].split("/")), directory=False).kind in APPENDED_KINDS:
+        return RescuedName(match[1], int(match[2]) if match[2] else None, is_finished=not match[3])
+    return None
 
 
 def is_earliest_log(path: str) -> bool:

@@ -61,7 +61,8 @@ groups:
             Partitions refuse writes.
           description: >-
             /ready names them and the cause. After a failed write, check the disk and restart the
-            broker. If its log advises that, or CursusRebootNeeded fires, reboot first.
+            broker. If its log advises that, or CursusRebootNeeded fires, reboot first. If a file was
+            deleted, run `inspect-db verdict LOG_DIR` before you stop the broker.
 
       - alert: CursusRebootNeeded
         expr: >-

@@ -30,6 +30,7 @@ from cursus.broker.arguments import read_offsets
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.coordinator.transaction_coordinator import Coordinator
 from cursus.broker.coordinator.transaction_state import Transactions
+from cursus.broker.file_check import check_files, may_have_lost_files
 from cursus.broker.lifecycle import Lifecycle
 from cursus.broker.machine import Machine
 from cursus.broker.partition.aggregates import PrefetchedDigests
@@ -56,6 +57,7 @@ from cursus.storage.disk.loop_affinity import (
     require_engine_loop,
 )
 from cursus.storage.disk.open_logs import OpenLogs
+from cursus.storage.disk.rescue import Rescuer
 from cursus.storage.errors import StoreError, WriteRefusedError
 from cursus.storage.log.compaction import CompactionResult
 from cursus.storage.log.partition_files import take_lock
@@ -176,7 +178,9 @@ class Storage:
         """
         state, machine = plan.after, self.machine
         assert state is not None
-        manifest, journal_store = await self.beside(partial(self._repair_and_open, plan, state))
+        manifest, journal_store, rescuer = await self.beside(
+            partial(self._repair_and_open, plan, state)
+        )
         context = LogContext(
             loop=self._loop,
             executor=self._executor,
@@ -188,6 +192,7 @@ class Storage:
             open_logs=self.open_logs,
             space=self.space,
             unsafe_paths=self._unsafe_paths,
+            rescuer=rescuer,
         )
         topics = self.topics = self._topics_to_close = Topics(
             context=context,
@@ -222,7 +227,7 @@ class Storage:
 
     def _repair_and_open(
         self, plan: Plan, state: StorageState
-    ) -> tuple[ManifestStore, JournalStore]:
+    ) -> tuple[ManifestStore, JournalStore, Rescuer]:
         """Make the file changes of the plan, and open the manifest and the journal, as a job."""
         files = self._cuts.files
         self._refuse_if_locked(plan)
@@ -236,6 +241,7 @@ class Storage:
             limits=self.settings.limits,
         )
         manifest.sync_earlier_renames()
+        rescuer = Rescuer(files, self.log_dir, manifest, self.space)
         journal = JournalStore.open(
             files,
             self.log_dir,
@@ -243,8 +249,9 @@ class Storage:
             clock=self.machine.moment,
             expiration_ms=self.settings.startup.transactional_id_expiration_ms,
             unsafe_paths=self._unsafe_paths,
+            rescuer=rescuer,
         )
-        return manifest, journal
+        return manifest, journal, rescuer
 
     def _refuse_if_locked(self, plan: Plan) -> None:
         """Raise an error if another process has locked a partition whose files the plan changes.
@@ -487,6 +494,9 @@ class Storage:
         if checkpoints:
             await self.lifecycle.end()
             await self.transactions.end()
+            # A look at every partition would slow down each stop, so it needs a reason.
+            if may_have_lost_files(topics, self.transactions.journal):
+                await check_files(topics, self.transactions.journal, self.beside)
             for partition in topics.used:
                 if partition.dirty:
                     topics.dirty_partitions[partition] = None

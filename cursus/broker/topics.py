@@ -14,7 +14,7 @@ Source: docs/spec/manifest.md, section 5.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 
 from cursus.broker.arguments import read_partition
@@ -27,9 +27,11 @@ from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.aggregates import ScannedEvents
 from cursus.replay.checks.transaction_records import Decide, TransactionIndex
+from cursus.storage.disk.file_guard import FileGuard
 from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import LogContext, PartitionLog
+from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log_settings import LogSettings, topic_settings
 
 
@@ -180,6 +182,14 @@ class Topics:
         if state is None:  # a new partition has one empty segment
             return (0,), 0, None
         return state.bases, state.size, None
+
+    def list_guards(self, key: Key) -> Sequence[FileGuard]:
+        """Return the guards of a partition's files. An unused partition gets a temporary one."""
+        bases, size, log = self.segments(key)
+        if log is not None:
+            return log.guards
+        path = PartitionPaths(self._context.log_dir, *key).log(bases[-1])
+        return [FileGuard(self._context.get_rescuer(), path, size)]
 
     def _mark_dirty(self, partition: Partition) -> None:
         if not self.dirty_partitions:

@@ -6,6 +6,7 @@
     retention    delete the oldest closed segments if they are too old or the log is too large
     compaction   remove superseded records from closed segments, and the emptied segments
     transactions abort overdue transactions, retry unfinished commits, expire old IDs
+    files        every minute, look for files that another program has deleted or replaced
     idle logs    close the files of logs that have been unused for a minute
 
 A partition without work has no timer and no task. An error stops only the work that caused it. The
@@ -29,6 +30,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, Self
 
 from cursus import layout
+from cursus.broker.file_check import check_files
 from cursus.broker.partition.partition import Key
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
@@ -56,6 +58,7 @@ CHECKPOINT_SECONDS: Final = 0.25
 SWEEP_SECONDS: Final = 300.0
 #: A log that is unused for this long closes its files.
 _IDLE_LOG_SECONDS: Final = 60.0
+_FILE_CHECK_SECONDS: Final = 60.0
 #: Transactions are checked four times in their time-out, but within these limits in seconds.
 _TRANSACTION_CHECK_SECONDS: Final = (1.0, 30.0)
 _NS_PER_MS: Final = 1_000_000
@@ -137,6 +140,7 @@ class Upkeep:
         self._run_every(SWEEP_SECONDS, self.forget_producers)
         self._run_every(settings.log_retention_check_interval_ms / 1000, self.retain)
         self._run_every(settings.log_compaction_check_interval_ms / 1000, self.compact)
+        self._run_every(_FILE_CHECK_SECONDS, self._check_files)
         self._run_every(_IDLE_LOG_SECONDS, self.close_idle_logs)
         shortest, longest = _TRANSACTION_CHECK_SECONDS
         quarter_timeout_seconds = settings.transaction_timeout_ms / 1000 / 4
@@ -286,6 +290,10 @@ class Upkeep:
     async def close_idle_logs(self) -> None:
         """Close the files of logs that have been unused for a while."""
         self._storage.open_logs.evict_unused_since(self._loop.time() - _IDLE_LOG_SECONDS)
+
+    async def _check_files(self) -> None:
+        storage = self._storage
+        await check_files(storage.topics, storage.transactions.journal, storage.beside)
 
     async def _for_each_partition(
         self,

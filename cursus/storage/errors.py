@@ -72,6 +72,24 @@ class RefusedError(StoreError):
     """The store refused to open. No file was changed."""
 
 
+class FileLostError(OSError):
+    """Another program has deleted, moved or replaced a file to which the engine appends."""
+
+    @classmethod
+    def of(cls, path: str) -> FileLostError:
+        """Create the error for the file that was at ``path``."""
+        return cls(
+            f"another program has deleted, moved or replaced {path}; "
+            "read the broker's log before you stop it"
+        )
+
+
+def is_fatal(error: BaseException) -> bool:
+    """Does this error stop all writes to a partition, whichever job has raised it?"""
+    is_lost = isinstance(error, FileLostError) or isinstance(error.__cause__, FileLostError)
+    return is_lost or isinstance(error, StartupSyncError)
+
+
 def reason(error: OSError) -> str:
     """Return the operating system's message for an error, without its number and path."""
     return error.strerror or str(error)

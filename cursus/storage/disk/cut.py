@@ -42,6 +42,7 @@ from cursus.storage.disk.durable import (
     FileSystem,
     ReadableFile,
     WritableFile,
+    find_descriptor,
     keep_appended,
 )
 from cursus.storage.disk.executor import DoneCallback, Executor, Job
@@ -470,6 +471,9 @@ class _WatchedFile:
 
     def keep_appended(self) -> None:
         keep_appended(self._file)
+
+    def fileno(self) -> int:
+        return find_descriptor(self._file)
 
     def close(self) -> None:
         self._file.close()

@@ -211,6 +211,24 @@ def keep_appended(file: WritableFile) -> None:
         keep()
 
 
+def find_descriptor(file: WritableFile) -> int:
+    """Return the descriptor of a file, or -1 if it is from a file system without descriptors."""
+    fileno = getattr(file, "fileno", None)
+    return -1 if fileno is None else int(fileno())
+
+
+def set_permissions(
+    files: FileSystem, file: WritableFile, user: int, group: int, mode: int
+) -> None:
+    """Set the owner and mode of an open file, as far as the account and the file system permit."""
+    try:
+        os.fchown(find_descriptor(file), user, group)
+    except OSError:
+        mode &= ~stat.S_IRWXG  # or another group would get that access
+    with suppress(OSError):
+        files.change_mode(file.path, mode)
+
+
 def discard(files: FileSystem, path: str) -> None:
     """Remove a file that is no longer needed. Ignore errors."""
     with suppress(OSError):
@@ -317,6 +335,10 @@ class AppendFile:
     def keep_appended(self) -> None:
         """Let the bytes that were appended so far stay, even if their fsync fails."""
         self._unsynced_from = self.size
+
+    def fileno(self) -> int:
+        """Return the descriptor, or -1 after :meth:`close`."""
+        return self._descriptor
 
     def close(self) -> None:
         """Close the file without an fsync. You can call this twice."""

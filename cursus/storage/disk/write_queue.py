@@ -47,7 +47,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from cursus.storage.disk.executor import DoneCallback, Executor, Job, resolve_future
 from cursus.storage.disk.loop_affinity import is_on_loop, require_engine_loop
-from cursus.storage.errors import OpenFailedError, StartupSyncError, WriteRefusedError
+from cursus.storage.errors import OpenFailedError, WriteRefusedError, is_fatal
 
 Item = TypeVar("Item")
 #: Called with ``None`` when the data is on disk, or with the error.
@@ -402,8 +402,7 @@ class LogQueue(Generic[Item]):
             elif not isinstance(error, WriteRefusedError):
                 entry.fatal = True
         can_retry = self._stalls_on_open_failure and isinstance(error, OpenFailedError)
-        is_fatal = entry.fatal or isinstance(error, StartupSyncError)
-        if error is not None and is_fatal and not can_retry:
+        if error is not None and (entry.fatal or is_fatal(error)) and not can_retry:
             self._fail(error)
             error = self._make_error(error, nothing_written=False)
         else:

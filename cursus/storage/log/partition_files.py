@@ -24,7 +24,7 @@ from __future__ import annotations
 import errno
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -32,12 +32,15 @@ from cursus import layout
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.retention_rules import Segment, count_expired
-from cursus.storage.checkpoint_store import replace_hwm_if_present
+from cursus.storage.checkpoint_store import replace_hwm_if_present, write_hwm
 from cursus.storage.disk.durable import FileSystem, discard
 from cursus.storage.disk.failed_syncs import SyncFailedError
+from cursus.storage.disk.file_guard import FileGuard
 from cursus.storage.disk.locks import HeldLock, StorageLockedError, TakeLock
 from cursus.storage.disk.open_logs import OpenLogs
+from cursus.storage.disk.rescue import Rescuer
 from cursus.storage.errors import (
+    FileLostError,
     OpenFailedError,
     RefusedError,
     StartupSyncError,
@@ -107,6 +110,7 @@ class PartitionFiles:
         lock: TakeLock | None,
         state: LogState | None,
         open_logs: OpenLogs,
+        rescuer: Rescuer,
     ) -> None:
         self.settings = settings
         self.fs = fs
@@ -133,6 +137,13 @@ class PartitionFiles:
         #: When the active segment began, or ``None`` until it is first opened. A file system may
         #: not know this time, so it is kept while the files are closed.
         self._began_ns: int | None = None
+        #: The value of ``_next`` at the last successful sync.
+        self._synced_next = self._next
+        self._guard = FileGuard(rescuer, paths.log(self._bases[-1]), state.size, self._leave_traces)
+        #: The guards of the active log, and of other files that the same queue writes.
+        self.guards = [self._guard]
+        #: The closed segments that were gone when the active one was lost, which ends retention.
+        self.missing_at_loss: list[str] = []
 
     # -- opening and closing ---------------------------------------------------------------
 
@@ -194,13 +205,20 @@ class PartitionFiles:
             if not self._synced_since_startup:
                 with self._as_open_failure(_DESCRIPTOR_ERRORS):
                     self._sync_after_startup(self._active)
-        except BaseException:
+        except BaseException as error:
             active, self._active = self._active, None
             if active is not None:
                 active.close()
             self._release_lock()
+            if isinstance(error, FileNotFoundError | NotADirectoryError) and not self._is_new:
+                self._guard.check()
             raise
+        self._is_new = False
+        self._watch(self._active)
         self._open_logs.with_open_files.add(self)
+
+    def _watch(self, active: ActiveSegment) -> None:
+        self._guard.watch(active.log, self.paths.log(active.base), active.log.size)
 
     @contextmanager
     def _as_open_failure(self, error_numbers: Collection[int]) -> Iterator[None]:
@@ -222,13 +240,16 @@ class PartitionFiles:
             self._began_ns = self._clock()
             return create_segment(self.fs, self.paths, base, self.sizes)
         if status is None or status.size != self._active_bytes:
+            with suppress(FileLostError):
+                self._guard.check()
+            error = FileLostError.of(self.paths.log(base))
             raise RefusedError(
                 "file_changed_while_reading",
-                "the active log is not the one that was judged, or that was closed",
+                str(error),
                 path=layout.topic_file(
                     self.paths.topic, layout.segment_log(self.paths.partition, base)
                 ),
-            )
+            ) from error
         make_writable(self.fs, self.paths.log(base))
         make_writable(self.fs, self.paths.index(base))
         return self._reopen_segment(base)
@@ -260,6 +281,11 @@ class PartitionFiles:
 
     def release_files(self) -> None:
         """Sync everything and close the files. The next job opens them again."""
+        if self._active is not None:
+            self._guard.check()
+        self._close_active()
+
+    def _close_active(self) -> None:
         active = self._active
         if active is None:
             self._release_lock()
@@ -271,15 +297,24 @@ class PartitionFiles:
                     active.sync_index()
         finally:
             self._active = None
+            self._guard.release()
             active.close()
             self._release_lock()
 
-    close = release_files
+    def close(self) -> None:
+        """Sync everything and close the files for good. A lost file is saved first."""
+        try:
+            for guard in self.guards:
+                guard.close()
+        finally:
+            self._close_active()
 
     def abandon_without_writing(self) -> None:
         """Close the files without a write or a sync, because another process owns them."""
         self._broken = True
-        self.release_files()
+        for guard in self.guards:
+            guard.abandon_without_writing()
+        self._close_active()
 
     # -- writing ---------------------------------------------------------------------------
 
@@ -298,13 +333,17 @@ class PartitionFiles:
                     self._roll(batch.first)
                 self._active.add(batch)
                 self._next = batch.first + batch.count
-            self._active.sync_log()
+            self._sync_log(self._active)
             # If the clock was set back, the age counts from now instead of from the future.
             self._began_ns = min(self.began_ns(), self._clock())
             if self._is_offsets_topic:
                 self._active.sync_index()
         if self._open_logs.is_over_limit:
-            self.release_files()
+            self._close_active()
+
+    def _sync_log(self, active: ActiveSegment) -> None:
+        active.sync_log(self._guard.confirm_synced)
+        self._synced_next = self._next
 
     def roll(self) -> None:
         """Begin a new segment, unless the active one is empty."""
@@ -321,7 +360,7 @@ class PartitionFiles:
         """
         old = self._active
         assert old is not None
-        old.sync_log()
+        self._sync_log(old)
         old.index.fsync()
         if self._roll_unfinished:
             discard(self.fs, self.paths.log(base))
@@ -338,13 +377,35 @@ class PartitionFiles:
         self._roll_unfinished = False
         self._began_ns = self._clock()
         self._bases = (*self._bases, base)
+        self._watch(new)
         old.close()
 
     # -- maintenance -----------------------------------------------------------------------
 
     def list_missing(self) -> list[str]:
-        """Return the paths of the logs that another program has removed."""
-        return [path for path in map(self.paths.log, self._bases) if self.fs.status(path) is None]
+        """Return the paths of the closed segments that another program has removed."""
+        paths = map(self.paths.log, self._bases[:-1])
+        return [path for path in paths if self.fs.status(path) is None]
+
+    def check_files(self) -> None:
+        """Raise :class:`FileLostError` if another program has taken away a guarded file."""
+        for guard in self.guards:
+            guard.check()
+
+    def _leave_traces(self) -> None:
+        """Let the startup check see which offsets were lost with the active log, and before it.
+
+        The checkpoint may lag, so that a start would reuse offsets. And if the indexes are gone
+        too, the loss of the oldest segments would look like retention.
+        """
+        fs, paths = self.fs, self.paths
+        self.missing_at_loss = self.list_missing()
+        if not self._synced_next:
+            return
+        for base in self._bases:
+            if fs.status(paths.log(base)) is None and fs.status(paths.index(base)) is None:
+                fs.create(paths.index(base)).close()
+        write_hwm(fs, paths.log_dir, paths.topic, paths.partition, self._synced_next)
 
     def retain(self, below: int) -> RetentionResult:
         """Run one retention pass.
@@ -403,23 +464,25 @@ class PartitionFiles:
         assert active is not None
         size = size_below_offset(self.fs, self.paths, self.extent(), target_base, offset)
         with self._broken_on_error():
-            active.sync_log()
+            self._sync_log(active)
             active.index.fsync()
             # After a crash, a checkpoint above the shortened log would look like a loss.
             paths = self.paths
             replace_hwm_if_present(self.fs, paths.log_dir, paths.topic, paths.partition, offset)
             self._active = None
+            self._guard.release()
             active.close()
             try:
                 drop_tail(
                     self.fs, self.paths, list(later_bases), target_base, size, self._forget_segment
                 )
                 self._active = self._reopen_segment(target_base)
+                self._watch(self._active)
                 self.fs.sync_directory(self.paths.directory)
             finally:  # the remaining segments can still be read after an error
                 status = self.fs.status(self.paths.log(self._bases[-1]))
                 self._active_bytes = status.size if status is not None else 0
-            self._next = offset
+            self._next = self._synced_next = offset
 
     def _forget_segment(self, base: int) -> None:
         """Record that a segment no longer belongs to the log."""

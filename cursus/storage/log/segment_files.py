@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, groupby
 from typing import Final
@@ -203,13 +203,15 @@ class ActiveSegment:
             else:
                 self.log.append(b"".join(pieces))
 
-    def sync_log(self) -> None:
+    def sync_log(self, confirm: Callable[[], None]) -> None:
         """Make all frames durable, and then write their index entries.
 
-        A failed fsync removes the frames, so earlier entries would point past the end of the log.
+        ``confirm`` runs in between. If it or the fsync fails, the frames are removed, so earlier
+        entries would point past the end of the log.
         """
         self.write_out()
         self.log.fsync()
+        confirm()
         if self._entries:
             self._write_entries()
 

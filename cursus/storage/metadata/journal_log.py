@@ -39,7 +39,7 @@ from cursus.storage.disk.executor import Executor
 from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.disk.loop_affinity import require_engine_loop
 from cursus.storage.disk.write_queue import DurableCallback, LogQueue
-from cursus.storage.errors import StoreError
+from cursus.storage.errors import FileLostError, StoreError
 from cursus.storage.metadata.journal_store import (
     JournalStore,
     encode_checked,
@@ -94,6 +94,7 @@ class Journal:
         #: Raises ``storage_not_owned`` for a caller on another event loop.
         self.require_engine_loop = partial(require_engine_loop, loop, executor)
         self._store = store
+        self.guard = store.guard
         self._logged_failure = LoggedFailure()
         #: The number of writes in a row that have failed, and its value at the last :meth:`retry`.
         self._failures = self._failures_at_last_retry = 0
@@ -156,6 +157,8 @@ class Journal:
     @property
     def problem(self) -> str | None:
         """The reason why writes keep failing, or ``None``. A single failure does not count."""
+        if self.guard.is_lost:
+            return str(FileLostError.of(self.guard.path))
         return self._logged_failure.problem if self._failures > 1 else None
 
     @property
@@ -287,6 +290,10 @@ class Journal:
         """
         await self._queue.run_exclusive(self._store.make_durable)
 
+    async def check_files(self) -> None:
+        """Raise :class:`StoreError` if another program has deleted or replaced the journal."""
+        await self._queue.run_exclusive(self._store.check_file)
+
     async def retry(self) -> None:
         """After a failed write, find out whether writes work again. Call this at intervals.
 
@@ -339,7 +346,7 @@ class Journal:
     def abandon_without_writing(self) -> None:
         """Close the file without a write, because another process owns it."""
         self._queue.closed = True
-        self._store.close()
+        self.guard.abandon_without_writing()
 
 
 def _is_unfinished(state: Transaction) -> bool:

@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from itertools import accumulate
 from types import MappingProxyType
 from typing import Final
@@ -53,8 +54,10 @@ from cursus.replay.checks.transactions import (
 from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
 from cursus.storage.disk.durable import FileSystem, WritableFile, discard
 from cursus.storage.disk.failed_syncs import UnsafePaths
+from cursus.storage.disk.file_guard import FileGuard
 from cursus.storage.disk.log_once import LoggedFailure
-from cursus.storage.errors import StoreError, reason
+from cursus.storage.disk.rescue import Rescuer
+from cursus.storage.errors import FileLostError, StoreError, reason
 
 #: If this many superseded frames or bytes exist, the next append compacts the journal first.
 MAX_SUPERSEDED_FRAMES: Final = 256
@@ -92,11 +95,14 @@ class JournalStore:
         clock: TimestampClock,
         expiration_ms: int = DEFAULT_EXPIRATION_MS,
         unsafe_paths: UnsafePaths | None = None,
+        rescuer: Rescuer | None = None,
     ) -> None:
         self._files = files
         self._unsafe_paths = unsafe_paths or UnsafePaths()
         self._log_dir = log_dir
         self._path = os.path.join(log_dir, layout.JOURNAL)
+        #: Closes ``_file``, unless another program has deleted it.
+        self.guard = FileGuard(rescuer or Rescuer(files, log_dir), self._path)
         self._clock = clock
         self._expiration_ms = expiration_ms
         self._states: dict[str, Transaction] = {}
@@ -126,6 +132,7 @@ class JournalStore:
         clock: TimestampClock,
         expiration_ms: int = DEFAULT_EXPIRATION_MS,
         unsafe_paths: UnsafePaths | None = None,
+        rescuer: Rescuer | None = None,
     ) -> JournalStore:
         """Open the journal with the state that was read at startup, or create a new journal.
 
@@ -134,7 +141,12 @@ class JournalStore:
         :class:`StoreError`.
         """
         store = cls(
-            files, log_dir, clock=clock, expiration_ms=expiration_ms, unsafe_paths=unsafe_paths
+            files,
+            log_dir,
+            clock=clock,
+            expiration_ms=expiration_ms,
+            unsafe_paths=unsafe_paths,
+            rescuer=rescuer,
         )
         store._states = {
             name: journal_format.summarize_finished(item)
@@ -146,23 +158,38 @@ class JournalStore:
         store._end = state.size
         try:
             if files.status(store._path) is None:
-                store._file = files.create(store._path)
+                store._use_file(files.create(store._path))
             else:
-                store._file = files.open(store._path)
-                if store._file.size != store._end:
-                    store._file.truncate(store._end)
-                store._file.fsync()
+                file = store._use_file(files.open(store._path))
+                if file.size != store._end:
+                    file.truncate(store._end)
+                file.fsync()
             files.sync_directory(log_dir)
         except OSError as error:
-            store.close()  # an open file would prevent an unmount
+            store.guard.abandon_without_writing()  # an open file would prevent an unmount
             raise _make_unavailable_error("opened", reason(error)) from error
         return store
 
     def close(self) -> None:
-        """Close the file, which is already synced."""
-        file, self._file = self._file, None
-        if file is not None:
-            file.close()
+        """Close the file, which is already synced. If it is lost, save it first."""
+        self._file = None
+        self.guard.close()
+
+    def check_file(self) -> None:
+        """Raise :class:`StoreError` if another program has deleted or replaced the journal."""
+        try:
+            self.guard.check()
+        except FileLostError as error:
+            raise _make_unavailable_error("written", reason(error)) from error
+
+    def _use_file(self, file: WritableFile) -> WritableFile:
+        self._file = file
+        self.guard.watch(file, self._path, self._end)
+        return file
+
+    def _release_file(self, *, after_failure: bool) -> None:
+        self._file = None
+        self.guard.release(after_failure=after_failure)
 
     # -- current state ---------------------------------------------------------------
 
@@ -217,7 +244,7 @@ class JournalStore:
             self._tail_uncertain = True
             written = self._write(items)
         except OSError as error:
-            self.close()
+            self._release_file(after_failure=True)
             self._unsafe_paths.add_if_unsafe(error)
             raise _make_unavailable_error("written", reason(error)) from error
         self._unsafe_paths.mark_repaired(self._path)
@@ -247,6 +274,7 @@ class JournalStore:
         that names the topic. Such a frame would prevent the next startup. Raises
         :class:`StoreError`.
         """
+        self.check_file()
         if self._tail_uncertain or self._rename_uncertain:
             self._rewrite(self._states)
 
@@ -329,9 +357,10 @@ class JournalStore:
 
     def _write(self, items: Iterable[tuple[Transaction, bytes]]) -> list[tuple[Transaction, int]]:
         """Append and sync frames. Return each state to keep, with the length of its frame."""
-        if self._file is None:
-            self._file = self._files.open(self._path)
-        self._truncate_failed_append(self._file)
+        if self._file is None or self.guard.is_lost:
+            self.guard.check()
+        file = self._file or self._use_file(self._files.open(self._path))
+        self._truncate_failed_append(file)
         written = []
         chunk = []
         chunk_bytes = 0
@@ -340,12 +369,13 @@ class JournalStore:
             chunk.append(frame)
             chunk_bytes += len(frame)
             if chunk_bytes >= _CHUNK_BYTES:
-                self._file.append(b"".join(chunk))
+                file.append(b"".join(chunk))
                 chunk = []
                 chunk_bytes = 0
         if chunk:
-            self._file.append(b"".join(chunk))
-        self._file.fsync()
+            file.append(b"".join(chunk))
+        file.fsync()
+        self.guard.confirm_synced()
         return written
 
     def _truncate_failed_append(self, file: WritableFile) -> None:
@@ -359,6 +389,7 @@ class JournalStore:
 
         These states become the current states.
         """
+        self.check_file()
         try:
             lengths = self._replace_file(states)
         except OSError as error:
@@ -377,7 +408,10 @@ class JournalStore:
         self._frame_count = len(lengths)
         self._rename_uncertain = True
         self._tail_uncertain = False
-        self.close()
+        self._release_file(after_failure=False)
+        self.guard.size = self._end
+        with suppress(OSError):  # only an open file can be saved if another program deletes it
+            self._use_file(self._files.open(self._path))
         try:
             self._files.sync_directory(self._log_dir)
         except OSError as error:

@@ -34,6 +34,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any, Final
@@ -43,7 +44,7 @@ from cursus.findings import FormatError
 from cursus.formats.json.canonical import UINT64
 from cursus.formats.metadata import manifest as manifest_format
 from cursus.formats.metadata.manifest import ManifestEncoder, TopicDefinition
-from cursus.storage.disk.durable import FileSystem, discard, write_new
+from cursus.storage.disk.durable import FileStatus, FileSystem, discard, write_new
 from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.errors import StoreError, reason
 from cursus.storage.metadata.topic_directories import TopicDirectories
@@ -104,6 +105,7 @@ class ManifestStore:
         self.durability_warning: str | None = None
         #: Number of durability warnings since startup.
         self.durability_warnings = 0
+        self._own_file = self._read_status()
 
     def sync_earlier_renames(self) -> None:
         """Make sure that renames made by the previous process are durable.
@@ -136,6 +138,27 @@ class ManifestStore:
     def leftover_directories(self) -> frozenset[str]:
         """Deleted topics whose directory still exists."""
         return frozenset(self._leftover)
+
+    def find_epoch(self, topic: str) -> int | None:
+        """Return the lifecycle epoch of a topic, unless it is deleted or being truncated."""
+        definition = self._definitions.get(topic)
+        return None if definition is None or topic in self._pending else definition.lifecycle_epoch
+
+    def is_in_place(self) -> bool:
+        """Does the directory still have this store's manifest? Any thread may call this.
+
+        The content cannot tell, because a topic that is created again gets the same definition.
+        """
+        own, found = self._own_file, self._read_status()
+        if own is None or found is None or found.size != own.size:
+            return False
+        is_same_inode = (found.inode, found.born_ns) == (own.inode, own.born_ns)
+        return found.mtime_ns == own.mtime_ns or (is_same_inode and own.born_ns is not None)
+
+    def _read_status(self) -> FileStatus | None:
+        with suppress(OSError):
+            return self._files.status(os.path.join(self._log_dir, layout.MANIFEST))
+        return None
 
     # -- create, grow, alter -----------------------------------------------------------
 
@@ -368,6 +391,7 @@ class ManifestStore:
             self._failure.log_once(text)
             raise StoreError("manifest_write_failed", text, path=layout.MANIFEST) from error
         self._definitions = dict(definitions)
+        self._own_file = self._read_status()
         try:
             self._files.sync_directory(self._log_dir)
         except OSError as error:

@@ -79,9 +79,10 @@ async def _roll_and_forget(log: PartitionLog) -> bool:
     return log.extent.bases[-1] != before
 
 
-def _sync_the_index(segment: ActiveSegment) -> None:
+def _sync_the_index(segment: ActiveSegment, confirm) -> None:
     segment.write_out()
     segment.index.fsync()
+    confirm()
 
 
 def _continue_after_failure(queue: LogQueue[Any], error: BaseException) -> None:

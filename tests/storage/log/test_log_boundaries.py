@@ -61,7 +61,7 @@ def test_an_index_entry_at_the_end_of_the_log_is_dropped(paths, log_bytes, index
     with closing(create_segment(Durable(), paths, 0, TWO_ENTRIES)) as segment:
         for offset in range(3):
             segment.add(make_frame(offset))
-        segment.sync_log()
+        segment.sync_log(confirm=lambda: None)
         segment.log.truncate(log_bytes)
     with closing(open_segment(Durable(), paths, 0, TWO_ENTRIES)) as segment:
         assert segment.index_used == index_bytes

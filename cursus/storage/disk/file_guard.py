@@ -1,0 +1,129 @@
+"""Notice that another program has deleted, moved or replaced a file to which the engine appends.
+
+Writes and fsyncs of a deleted file succeed, but its data vanishes when it is closed. So each active
+log, the journal and each snapshot file has a :class:`FileGuard`, which its store asks between an
+fsync and the acknowledgement, and before it closes the file. The upkeep asks about idle files.
+
+A file is *lost* if its name no longer leads to it:
+
+* An open file is recognised by its inode. The link count would not do: some file systems have none,
+  NFS renames a deleted file that is open, and a backup with hard links keeps the count above 0.
+* A closed file is recognised by its size, because many shares give it a new inode number.
+
+A lost file stays lost until a restart. If it is open, the guard keeps it open until then, because
+that may be the last copy, and passes it to ``rescue``.
+
+Source: docs/spec/broker.md, section 9.4.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+
+from cursus.storage.disk.durable import WritableFile
+from cursus.storage.disk.open_file import OpenFile
+from cursus.storage.disk.rescue import Rescue, Rescuer
+from cursus.storage.errors import FileLostError
+
+
+class FileGuard:
+    """Watches the name of one file. Only :meth:`is_suspect` may run beside a job of its store.
+
+    ``size`` is the acknowledged size, or ``None`` if the file need not exist yet. ``leave_traces``
+    writes what a later startup check needs to see the loss.
+    """
+
+    def __init__(
+        self,
+        rescuer: Rescuer,
+        path: str,
+        size: int | None = None,
+        leave_traces: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.path = path
+        self.size = size
+        self._rescuer = rescuer
+        self._leave_traces = leave_traces
+        self._file: WritableFile | None = None
+        #: The same file, unless it is from a file system of the program, without descriptors.
+        self._open_file: OpenFile | None = None
+        #: A failed write can leave bytes after ``size``, which the store removes later.
+        self._may_be_longer = False
+        self._rescue: Rescue | None = None
+        self.is_lost = False
+
+    @property
+    def is_open(self) -> bool:
+        """Is the file open?"""
+        return self._file is not None
+
+    def watch(self, file: WritableFile, path: str, size: int) -> None:
+        """Watch a file that the store has just opened, instead of the previous one."""
+        self._file, self.path, self.size = file, path, size
+        self._open_file = OpenFile.of(file, os.path.join(self._rescuer.working_directory, path))
+
+    def confirm_synced(self) -> None:
+        """Permit the store to acknowledge what it has synced. Raises :class:`FileLostError`."""
+        self.check()
+        assert self._file is not None
+        self.size = self._file.size
+
+    def check(self) -> None:
+        """Raise :class:`FileLostError` if the file is lost. The first time, rescue it."""
+        if not self.is_lost:
+            if not self.is_suspect():
+                return
+            self._begin_rescue()
+        raise FileLostError.of(self.path)
+
+    def is_suspect(self) -> bool:
+        """Does the file seem lost? Beside a job, the store's own changes can be the reason."""
+        open_file, size = self._open_file, self.size
+        if open_file is not None and open_file.is_recognisable:
+            return not open_file.has_its_name()
+        if size is None or self._rescuer.has_left_working_directory():
+            return False
+        try:
+            status = self._rescuer.fs.status(self.path)
+        except OSError as error:  # others, such as a denied permission, prove nothing
+            return isinstance(error, NotADirectoryError)
+        if status is None or status.size < size:
+            return True
+        return status.size > size and not (self._may_be_longer or self.is_open)
+
+    def _begin_rescue(self) -> None:
+        self.is_lost = True
+        size = self.size or 0
+        self._rescue = Rescue(self._rescuer, self.path, size, self._open_file, self._leave_traces)
+        # As after a failed fsync, a refused request must not come back with the file.
+        if self._file is not None and self._file.size > size:
+            with suppress(OSError):
+                self._file.truncate(size)
+                self._file.fsync()
+        self._rescue.attempt(is_last=False)
+
+    def release(self, *, after_failure: bool = False) -> None:
+        """Close the file until the store needs it again, unless it is lost."""
+        if self._file is not None and not self.is_lost:
+            self._may_be_longer = after_failure
+            self.abandon_without_writing()
+
+    def close(self) -> None:
+        """Close the file for good. If it is lost, first make sure that it has been saved."""
+        try:
+            if self._file is not None:
+                with suppress(FileLostError):
+                    self.check()
+            if self._rescue is not None and self.is_suspect():  # or it has been moved back
+                self._rescue.attempt(is_last=True)
+        finally:
+            self.abandon_without_writing()
+
+    def abandon_without_writing(self) -> None:
+        """Close the file, even if it is lost."""
+        file = self._file
+        self._file = self._open_file = self._rescue = None
+        if file is not None:
+            file.close()

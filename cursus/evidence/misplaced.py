@@ -48,6 +48,8 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
         return topic is not None and layout.is_topic_name(topic) and evidence.get(topic) is None
     if entry.type != "file":
         return False
+    if layout.parse_rescued_name(entry.path):  # the broker itself has given it this name
+        return True
     if not directory:
         former_name = layout.former_name(name)  # the broker's name from which this one is derived
         if former_name is None or former_name not in _TOP_LEVEL_NAMES:

@@ -11,6 +11,9 @@ For example, somebody has compressed a segment to ``….log.gz``, so a broker mi
    that retention has removed never comes back.
 3. Repeat the startup check with the old names. If it contradicts any of them, revert nothing.
 
+A file that a broker has *rescued* after its deletion needs only the last step, because its name
+proves where it belongs.
+
 ``Evidence`` gives read access to a log directory. A ``Plan`` is the result of its startup check,
 and faults are the findings of that check that show a problem.
 """
@@ -53,6 +56,7 @@ from cursus.replay.interfaces import (
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
+from cursus.replay.survey.rescued import OVERTAKEN, RESCUED
 from cursus.replay.suspects import collect_names, collect_suspects, find_involved_parts
 
 #: The command that unpacks a file in place, by its ending.
@@ -85,6 +89,11 @@ class Rename:
     original: str
     compression: str | None = None
 
+    @property
+    def is_rescued(self) -> bool:
+        """Is this a broker's copy of a file that another program has deleted?"""
+        return layout.parse_rescued_name(self.current_path) is not None
+
 
 @contextmanager
 def with_renames_reverted(
@@ -99,7 +108,9 @@ def with_renames_reverted(
         renames: list[Rename] = []
         is_stopped_current_release = plan.release.age == "current" and not evidence.in_use
         if is_stopped_current_release and (faults := select_faults(plan.findings)):
-            renames = _keep_unambiguous(_find_candidates(evidence, plan, faults), evidence)
+            rescued = _find_rescued(evidence, plan, faults)
+            others = _keep_unambiguous(_find_candidates(evidence, plan, faults), evidence)
+            renames = [*rescued.values(), *(it for it in others if it.original not in rescued)]
         renames, unpacked_paths = _unpack_compressed(evidence, renames, stack)
         if renames:
             view = _RevertedView(evidence, renames, unpacked_paths)
@@ -115,7 +126,8 @@ def with_rotated_logs(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str
     """For each suffix such as ``.1``, yield a view in which those files replace their logs.
 
     logrotate's ``copytruncate`` leaves the beginning of a log in such a file, and the broker
-    continues in the original. So neither is the whole log, and no rename helps.
+    continues in the original. So neither is the whole log, and no rename helps. The rescued logs
+    that a broker has overtaken get such a view too.
     """
     renames_by_suffix = _find_rotated_logs(evidence, plan)
     if unread_suffixes := list(renames_by_suffix)[_MAX_ROTATIONS:]:
@@ -142,13 +154,18 @@ def _find_rotated_logs(evidence: Evidence, plan: Plan) -> dict[str, list[Rename]
     if not faulty_topics or evidence.in_use:
         return {}
     renames_by_suffix: dict[str, list[Rename]] = {}
+    for item in plan.findings:
+        if item.code == OVERTAKEN:
+            original = str(item.detail["original"])
+            suffix = item.path.removeprefix(original)
+            renames_by_suffix.setdefault(suffix, []).append(Rename(item.path, original))
     for entry in evidence.entries:
         folder, _, name = entry.path.rpartition("/")
         if entry.kind not in _UNRECOGNISED_KINDS or folder not in faulty_topics:
             continue
         has_content = entry.type == "file" and entry.size
         name_match = _LOG_NAME.match(name)
-        if not has_content or not name_match or _REMOVED.search(name):
+        if not has_content or not name_match or _is_named_by_broker(entry.path):
             continue
         original = f"{folder}/{name_match[0]}"
         if evidence.get(original) is not None:
@@ -221,6 +238,30 @@ def _find_topics_with(codes: Collection[str], faults: Sequence[Finding], plan: P
 # -- recognising ---------------------------------------------------------------------------
 
 
+def _is_named_by_broker(path: str) -> bool:
+    """Has a broker set this file aside, so that its content alone must not bring it back?"""
+    return bool(_REMOVED.search(os.path.basename(path)) or layout.parse_rescued_name(path))
+
+
+def _find_rescued(evidence: Evidence, plan: Plan, faults: Sequence[Finding]) -> dict[str, Rename]:
+    """Return the renames that put rescued files back, by their original paths."""
+    topics_without_first_segment = _find_topics_with(codes_with(Trait.HEAD_MISSING), faults, plan)
+    renames = {}
+    for item in faults:  # of several copies, the latest is last
+        if item.code == RESCUED and item.detail["fits"]:
+            original = str(item.detail["original"])
+            name = layout.classify(tuple(original.split("/")), directory=False)
+            if name.base is None or _is_segment_needed(
+                evidence,
+                name.topic or "",
+                name.partition or 0,
+                name.base,
+                topics_without_first_segment,
+            ):
+                renames[original] = Rename(item.path, original)
+    return renames
+
+
 def _find_candidates(evidence: Evidence, plan: Plan, faults: Sequence[Finding]) -> Iterator[Rename]:
     """Yield the renames that could explain the ``faults``."""
     faulty_names = _find_faulty_names(faults, plan)
@@ -232,8 +273,8 @@ def _find_candidates(evidence: Evidence, plan: Plan, faults: Sequence[Finding]) 
     misnamed -= set(map(layout.log_of_marker, markers))
     yield from _find_renamed_topics(evidence, plan, faults)
     for entry in evidence.entries:
-        folder, _, name = entry.path.rpartition("/")
-        if entry.type != "file" or _REMOVED.search(name):
+        folder = os.path.dirname(entry.path)
+        if entry.type != "file" or _is_named_by_broker(entry.path):
             continue
         if entry.kind in _UNRECOGNISED_KINDS and not folder:
             yield from _find_renamed_metadata(entry, faulty_names)

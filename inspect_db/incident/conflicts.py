@@ -19,6 +19,7 @@ from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Evidence
+from cursus.replay.survey.rescued import starts_with
 from inspect_db.check.assessment import Impact, Incident
 from inspect_db.check.steps import PlannedStep
 
@@ -33,10 +34,6 @@ _CONFLICT_TAG: Final = re.compile(
 _NUMBERED: Final = re.compile(rf"( \([0-9]+\)| [0-9]+|-[A-Z][\w'’ -]*){_BEFORE_ENDING}")
 #: The kinds of file whose names a broker does not use.
 _STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
-_APPEND_ONLY: Final = frozenset(
-    {FileKind.SEGMENT_LOG, FileKind.JOURNAL, FileKind.AGGREGATE_SNAPSHOTS}
-)
-_CHUNK: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,15 +83,15 @@ def compare_copies(evidence: Evidence, renamed: Collection[str]) -> list[Conflic
             FileClass.AUTHORITATIVE,
             FileClass.CLIENT_DATA,
         }
-        if kind in _APPEND_ONLY:
+        if kind in layout.APPENDED_KINDS:
             for path in paths:
-                contains_longest = _starts_with(evidence, path, longest)
-                if contains_longest and not _starts_with(evidence, longest, path):
+                contains_longest = starts_with(evidence, path, longest)
+                if contains_longest and not starts_with(evidence, longest, path):
                     longest = path
         for path in paths:
             if path == longest:
                 conflicts.append(Conflict(path, original, "longer"))
-            elif is_irreplaceable and not _starts_with(evidence, longest, path):
+            elif is_irreplaceable and not starts_with(evidence, longest, path):
                 conflicts.append(Conflict(path, original, "differs"))
             else:
                 conflicts.append(Conflict(path, original, "spare"))
@@ -159,16 +156,3 @@ def build_step(conflicts: Sequence[Conflict], log_dir: str, target_dir: str | No
 
 def _classify(path: str) -> layout.ParsedName:
     return layout.classify(tuple(path.split("/")), directory=False)
-
-
-def _starts_with(evidence: Evidence, path: str, prefix_path: str) -> bool:
-    """Does one file begin with all bytes of the other? False if either is unreadable."""
-    try:
-        with evidence.open(path) as whole, evidence.open(prefix_path) as part:
-            return all(
-                part.pread(_CHUNK, position)
-                == whole.pread(min(_CHUNK, part.size - position), position)
-                for position in range(0, part.size, _CHUNK)
-            )
-    except OSError:
-        return False

@@ -55,6 +55,7 @@ from cursus.console.progress import stage
 from cursus.console.shell import quote
 from cursus.console.terminal import Command, fits_one_screen, format_quantity
 from cursus.evidence.directory import LogDirectory
+from cursus.evidence.fs.deleted_files import list_deleted_files
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
 from cursus.formats.recovery.incomplete_transactions import NOT_EXAMINED
@@ -214,6 +215,7 @@ def _assess_safely(
             fill_from
             or causes.find_incidents(plan, renames=())
             or conflicts.find_conflict_copies(evidence)
+            or (plan.in_use and list_deleted_files(plan.log_dir))
         ):
             return Assessment(), (), False, Scrub()
         # Imported late, because a healthy directory does not need these modules.

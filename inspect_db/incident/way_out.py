@@ -228,7 +228,12 @@ def build_rename_step(context: CommandContext, renames: Sequence[Rename]) -> Pla
             preparations.append(f"mv -T {context.quote_path(path)} {staged_path}")
         if path + temp_suffix != item.original:
             moves.append(f"mv -T {staged_path} {context.quote_path(item.original)}")
-    return PlannedStep("repair", "Undo the rename.", " && ".join(preparations + moves)).with_notes(
+    command = " && ".join(preparations + moves)
+    if any(item.is_rescued for item in renames):
+        return PlannedStep("repair", "Put back what the broker has saved.", command).with_notes(
+            "before", "Make sure that no program deletes files in the log directory any more."
+        )
+    return PlannedStep("repair", "Undo the rename.", command).with_notes(
         "after", "The startup check then passes."
     )
 

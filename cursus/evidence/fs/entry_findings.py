@@ -155,6 +155,8 @@ class _EntryFindings:
         elif entry.kind is FileKind.UNKNOWN and parent is not FileKind.UNKNOWN:
             if entry.type == "symlink" and layout.is_topic_name(entry.path):
                 return  # another check reports links whose name is a topic name
+            if entry.type == "file" and layout.parse_rescued_name(entry.path):
+                return  # the startup check compares it with the original
             what = "a file of this name" if entry.type == "file" else f"a {type_name(entry.type)}"
             directory, _, name = entry.path.partition("/")
             # ``GUARD`` is the directory that marks an unfinished ``cursus replace``.

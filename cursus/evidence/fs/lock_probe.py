@@ -34,6 +34,15 @@ def is_in_use(log_dir: int) -> bool | None:
         return None
     if not stat.S_ISREG(lock.st_mode):
         return None if stat.S_ISLNK(lock.st_mode) else False
+    holder = find_lock_holder(lock)
+    return None if holder is None else holder >= 0
+
+
+def find_lock_holder(lock: os.stat_result) -> int | None:
+    """Return the ID of the process that has locked a file, -1 if none has, or ``None`` if unknown.
+
+    The ID is 0 if the kernel does not show it.
+    """
     device = f"{os.major(lock.st_dev):02x}:{os.minor(lock.st_dev):02x}"
     try:
         with open(_PROC_LOCKS, encoding="ascii", errors="replace") as locks:
@@ -54,9 +63,9 @@ def is_in_use(log_dir: int) -> bool | None:
         if inode != str(lock.st_ino):
             continue
         if held_device == device:
-            return True
+            return int(fields[4]) if fields[4].isdigit() else 0
         may_be_hidden = True
-    return None if may_be_hidden else False
+    return None if may_be_hidden else -1
 
 
 def is_path_in_use(log_dir: str) -> bool | None:

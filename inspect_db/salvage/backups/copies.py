@@ -1,7 +1,8 @@
 """Open the backups from which a salvage or a verdict can take what a log directory has lost.
 
 Most are passed with ``--fill-from``. Two kinds lie inside the log directory itself: files that a
-log rotation tool has renamed, and a topic directory that somebody has copied under another name.
+log rotation tool has renamed or a broker has rescued, and a topic directory that somebody has
+copied under another name.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ class Backup:
 
     * one that the user has passed, which has a ``source``;
     * a subdirectory ``folder`` of the log directory, which is a copy of ``topic``;
-    * the log directory itself, with rotated files in place of their logs, which has neither.
+    * the log directory itself, with rotated or rescued files in place of their logs, which has
+      neither.
     """
 
     name: str

@@ -186,6 +186,7 @@ class _IntactSegment:
         entry = self.entry
         return (
             ref.size == entry.size
+            and ref.marked_tail is None
             and ref.base == entry.base
             and ref.partition == entry.partition
             and ref.topic == entry.topic

@@ -24,6 +24,7 @@ Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principle
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -43,6 +44,7 @@ from cursus.formats.segment.older_records import A as LAYOUT_A
 from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
 from cursus.replay.batches import ColumnBatch
 from cursus.replay.interfaces import ByteSource, SegmentRef, SegmentScan, Visit
+from cursus.replay.unwritten_blocks import add_marked_tail
 
 DEFAULT_TUNING: Final = Tuning()
 
@@ -77,17 +79,16 @@ def scan_segment(
     ``resume_from`` is an earlier scan of this file that found no problem before its
     ``end_position``. This scan continues there, and returns the result for the whole file. The
     caller guarantees that the earlier bytes and their index entries are unchanged.
+
+    The records from ``ref.marked_tail`` on are neither visited nor counted.
     """
-    return _ColumnScan(
-        source=source,
-        ref=ref,
-        visit=visit,
-        index=index,
-        on_bytes=on_bytes,
-        on_hole=on_hole,
-        tuning=tuning,
-        resume_from=resume_from,
-    ).run()
+    begin = partial(_ColumnScan, source, on_bytes=on_bytes, on_hole=on_hole, tuning=tuning)
+    if ref.marked_tail is None or ref.marked_tail >= ref.size:
+        return begin(ref, visit, index, resume_from=resume_from).run()
+    head = begin(replace(ref, size=ref.marked_tail), visit, index, resume_from=resume_from).run()
+    if head.end != "clean":  # the file has changed since the survey, or cannot be read
+        return replace(head, segment=ref)
+    return add_marked_tail(head, begin(ref, visit=None, index=None, resume_from=head).run())
 
 
 def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:

@@ -1,4 +1,4 @@
-"""List the topics, partitions and segments in a log directory, before any log is read.
+"""List the topics, partitions and segments in a log directory, before the logs are scanned.
 
 This *survey* is the first phase of the startup check. It tells the next phase which segments to
 scan.
@@ -11,7 +11,7 @@ Source: docs/spec/manifest.md, sections 3 and 4; docs/spec/README.md, decisions 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from cursus import layout
@@ -20,6 +20,7 @@ from cursus.replay.survey.guard import find_interrupted_replace
 from cursus.replay.survey.manifest import ManifestReplay, replay_manifest
 from cursus.replay.survey.partition_files import SegmentFiles, SurveyedPartition, survey_partition
 from cursus.replay.survey.topics import TopicsReplay, TopicStorage, check_topics
+from cursus.replay.unwritten_blocks import find_marked_tail
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,21 @@ class Survey:
         for partition in self.partitions:
             yield from partition.segments
 
+    @property
+    def marked_tails(self) -> dict[str, int]:
+        """Where the marked tails begin, by the path of their segment. See ``unwritten_blocks``."""
+        refs = (files.ref for files in self.segments)
+        return {ref.path: ref.marked_tail for ref in refs if ref.marked_tail is not None}
+
+    def with_marked_tails(self, tails: Mapping[str, int]) -> Survey:
+        """Return the survey with exactly these marked tails."""
+
+        def mark(files: SegmentFiles) -> SegmentFiles:
+            return replace(files, ref=replace(files.ref, marked_tail=tails.get(files.ref.path)))
+
+        marked = (replace(it, segments=tuple(map(mark, it.segments))) for it in self.partitions)
+        return replace(self, partitions=tuple(marked))
+
 
 def survey(evidence: Evidence) -> Survey:
     """Read the manifest, and compare it with the names in the log directory."""
@@ -55,7 +71,15 @@ def survey(evidence: Evidence) -> Survey:
         topics = replace(topics, findings=tuple(others))
     ordered = sorted(topics.topics.values(), key=lambda item: item.name == layout.INTERNAL_TOPIC)
     partitions = [item for topic in ordered for item in _survey_topic(evidence, topic)]
-    return Survey(manifest, topics, tuple(partitions))
+    result = Survey(manifest, topics, tuple(partitions))
+    tails = {
+        files.ref.path: position
+        for partition in partitions
+        if partition.is_opened_by_broker
+        for files in partition.segments
+        if (position := find_marked_tail(evidence, files.ref)) is not None
+    }
+    return result.with_marked_tails(tails) if tails else result
 
 
 def _survey_topic(evidence: Evidence, topic: TopicStorage) -> Iterator[SurveyedPartition]:

@@ -61,13 +61,14 @@ class Source(Protocol):
     Any thread may call the methods. Their argument ``copied`` lists the files that the caller has
     just finished reading. They raise ``CutLostError`` if these files have changed since the cut. If
     the directory is itself an unused backup, ``mismatch`` is the first difference from its checksum
-    list.
+    list. ``marked_tails`` has the shorter sizes of files whose end was never written.
     """
 
     broker_is_running: bool
     #: The free space that the broker needs to accept writes, if known.
     min_free_bytes: int | None
     mismatch: Finding | None
+    marked_tails: Mapping[str, int]
     size: int
     non_files: Mapping[str, FileStatus]
 

@@ -54,6 +54,7 @@ from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.host import access, room
 from cursus.host.attributes import Attributes
 from cursus.host.threads import for_each_file
+from cursus.replay.losses import locate_marked_tails
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey import guard
@@ -151,6 +152,8 @@ class Replacement:
         self.left_out: list[str] = []
         #: The entries of the source that are copied.
         self.source_entries: Listing = {}
+        #: The sizes of the copies that leave out a marked tail, because they would lose its mark.
+        self.marked_tails: dict[str, int] = {}
         #: Moves the old files (its ``entries``). It is ``None`` if a rerun starts after step 4.
         self.archive: Archive | None = None
         self._had_lock_file = os.path.lexists(os.path.join(paths.log_dir, layout.LOG_DIR_LOCK))
@@ -244,6 +247,7 @@ class Replacement:
             if not plan.manifest.present:
                 raise ReplaceError(f"{source} has no {layout.MANIFEST}, so it holds no topics")
             self._list_source(directory, plan)
+            self.marked_tails = locate_marked_tails(plan.findings)
 
     def _list_source(self, directory: LogDirectory, plan: Plan) -> None:
         """List the files to copy and to leave out. Refuse a source that cannot be copied."""
@@ -347,7 +351,10 @@ class Replacement:
         present = [path for path in old_files if _should_install(path)]
         return set(present) == set(trees.files_of(self.source_entries)) and all(
             trees.has_same_bytes(
-                f"{paths.source}/{entry}", self.source_entries[entry], f"{paths.log_dir}/{entry}"
+                f"{paths.source}/{entry}",
+                self.source_entries[entry],
+                f"{paths.log_dir}/{entry}",
+                self.marked_tails.get(entry),
             )
             for entry in present
         )
@@ -435,6 +442,13 @@ class Replacement:
         with suppress(OSError, ReplaceError):
             return self._guard.is_armed
         return True
+
+    def list_lost_marks(self) -> list[str]:
+        """Return the old files with a marked tail that are archived as copies, without the mark."""
+        if self.old is None or self.archive is None:
+            return []
+        copied = self.archive.entries_to_copy(rename=self._archives_by_rename)
+        return [path for path in locate_marked_tails(self.old.findings) if path in copied]
 
     def execute(self) -> None:
         """Run the remaining steps. Raises :class:`ReplaceError` and ``OSError``."""
@@ -534,6 +548,7 @@ class Replacement:
                 target,
                 self.new_attributes,
                 report_or_stop,
+                self.marked_tails.get(path),
             )
 
         size = trees.disk_usage(self.source_entries.values())

@@ -44,6 +44,7 @@ from cursus.replay.finding_limits import format_names
 from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.plan import Plan
 from cursus.replay.record_counts import count_readable_records, find_foreign_folders
+from cursus.replay.unwritten_blocks import describe_marked_tails
 from cursus.settings.table import DEFAULTS
 from cursus.user_files import DOCUMENT_BYTES
 
@@ -166,12 +167,23 @@ def describe_steps(replacement: Replacement, *, executing: bool = False) -> Iter
         files = format_quantity(len(trees.files_of(archive.entries)), "file")
         verb = "copy" if replacement.archive_only else "move"
         yield f"The command will {verb} {files} from {paths.log_dir} to {paths.archive}."
+    if marked := replacement.list_lost_marks():
+        yield (
+            f"WARNING: {describe_marked_tails(marked)}. The archive keeps those zeros without the "
+            "mark, so a broker or a recovery could take them for data. `cursus backup` makes a "
+            "copy without them."
+        )
     if replacement.archive_only:
         return
     if empties_log_dir:
         yield f"The command will leave {paths.log_dir} empty."
     elif not executing:
         yield f"The command will copy {paths.source} into {paths.log_dir}."
+    if replacement.marked_tails:
+        yield (
+            f"In {paths.source}, {describe_marked_tails(replacement.marked_tails)}. The command "
+            "will leave out what a broker would remove there at startup."
+        )
     if replacement.ignored_files:
         names = format_names(replacement.ignored_files)
         yield f"The command will leave these unrelated files in place: {names}."

@@ -18,8 +18,9 @@ import errno
 import fcntl
 import os
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from threading import Lock
 from typing import Final, TypeVar
@@ -33,6 +34,7 @@ from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.findings import Finding
 from cursus.host import access
 from cursus.host.attributes import Attributes, DirectChanges
+from cursus.replay.startup import find_marked_tails
 from cursus.storage.disk.cut import Cut, CutLostError
 from cursus.storage.disk.durable import FILE_MODE, FileStatus, real_file_system
 from cursus.storage.errors import reason
@@ -148,13 +150,18 @@ def _open_below(log_dir: str, path: str) -> OpenFile:
             raise
 
 
-def _find_mismatch(log_dir: str) -> Finding | None:
-    """Return the first difference between an unused backup and its checksum list."""
+def _examine(log_dir: str, find: Callable[[LogDirectory], T]) -> T:
+    """Call ``find`` with a directory on which no broker runs."""
     try:
         with LogDirectory.at(log_dir, holds_lock=True) as directory:
-            mismatch = find_first_mismatch(directory)
+            return find(directory)
     except LogDirectoryError as error:
         raise BackupError(str(error)) from error
+
+
+def _find_mismatch(directory: LogDirectory) -> Finding | None:
+    """Return the first difference between an unused backup and its checksum list."""
+    mismatch = find_first_mismatch(directory)
     return mismatch and find_backup_change([mismatch])
 
 
@@ -174,11 +181,20 @@ class _StoppedBrokerSource:
         # Nothing removes files, so the cut need not keep any open.
         self._cut = Cut(real_file_system(), log_dir, descriptors=0, running=False, opener=opener)
         listing = self._cut.list_entries()
-        self.size = sum(status.size for status in listing.values() if status.type == "file")
+        is_backup = is_unused_backup(log_dir)
+        # The copy would lose the mark, and a broker would then serve the zeros.
+        self.marked_tails: Mapping[str, int] = (
+            {} if is_backup else _examine(log_dir, find_marked_tails)
+        )
+        self.size = sum(
+            self.marked_tails.get(path, status.size)
+            for path, status in listing.items()
+            if status.type == "file"
+        )
         self.non_files: Mapping[str, FileStatus] = {
             path: status for path, status in listing.items() if status.type != "file"
         }
-        self.mismatch = _find_mismatch(log_dir) if is_unused_backup(log_dir) else None
+        self.mismatch = _examine(log_dir, _find_mismatch) if is_backup else None
         self._log_dir = log_dir
         self._list_taken = Lock()
 
@@ -190,7 +206,8 @@ class _StoppedBrokerSource:
             needs_old_list = self.mismatch is not None and self._list_taken.acquire(blocking=False)
             return self._open_old_list() if needs_old_list else None
         assert isinstance(entry.content, OpenFile)
-        return SourceFile(entry.path, entry.status, entry.content, log_bytes=None)
+        status = replace(entry.status, size=self.marked_tails.get(entry.path, entry.status.size))
+        return SourceFile(entry.path, status, entry.content, log_bytes=None)
 
     def _open_old_list(self) -> SourceFile | None:
         """Open the existing checksum list, so that it is copied too.
@@ -216,6 +233,7 @@ class _RunningBrokerSource:
 
     def __init__(self, connection: socket.socket, lock: OpenFile) -> None:
         self._connection, self._lock = connection, lock
+        self.marked_tails: Mapping[str, int] = {}  # its start has removed them
         self._exchange_lock = Lock()
         self._failure: Exception | None = None
         # The broker begins unasked: with ``CutStarted``, and then the entries that are not files.

@@ -38,6 +38,7 @@ from cursus.formats.recovery import checksum_list
 from cursus.host.access import Account, permission_advice
 from cursus.host.attributes import Attributes, DirectChanges
 from cursus.host.mounts import archive_warning
+from cursus.replay.unwritten_blocks import describe_marked_tails
 from cursus.storage.disk.cut import CutLostError
 from cursus.storage.disk.durable import DIRECTORY_MODE, FILE_MODE
 from cursus.storage.disk.locks import FileLock, StorageLockedError
@@ -239,6 +240,11 @@ def _list_warnings(log_dir: str, target: str, source: Source, reserve: Reserve |
         warnings.append(reserve.warning)
     if volatile_disk := archive_warning(target, log_dir, "copied files"):
         warnings.append(f"{volatile_disk}. Copy the backup to a persistent disk now")
+    if source.marked_tails:
+        warnings.append(
+            f"{describe_marked_tails(source.marked_tails)}. The backup leaves out what a broker "
+            "would remove there at startup"
+        )
     if mismatch := source.mismatch:
         warnings.append(
             f"{log_dir} differs from its checksum list, although no broker has run on it: "

@@ -152,10 +152,13 @@ def _errors_with_path(path: str) -> Iterator[None]:
         raise
 
 
-def has_same_bytes(path: str, listed_status: os.stat_result, other: str) -> bool:
-    """Is ``other`` a regular file with the same content?"""
+def has_same_bytes(
+    path: str, listed_status: os.stat_result, other: str, size: int | None = None
+) -> bool:
+    """Is ``other`` a regular file with the same content, or with its first ``size`` bytes?"""
+    size = listed_status.st_size if size is None else size
     status = os.lstat(other)
-    if not stat.S_ISREG(status.st_mode) or status.st_size != listed_status.st_size:
+    if not stat.S_ISREG(status.st_mode) or status.st_size != size:
         return False
     with (
         _errors_with_path(path),
@@ -167,9 +170,9 @@ def has_same_bytes(path: str, listed_status: os.stat_result, other: str) -> bool
             # Skip the holes that both have. The original's name decides whether that is safe,
             # because a copy has a temporary one.
             position = min(original.skip_hole_for_copy(position), copy.skip_reported_hole(position))
-            if position >= original.size:
+            if position >= size:
                 break
-            data = original.pread(_CHUNK_BYTES, position)
+            data = original.pread(min(_CHUNK_BYTES, size - position), position)
             if not data or data != copy.pread(_CHUNK_BYTES, position):
                 return False
             position += len(data)
@@ -183,35 +186,40 @@ def copy_file(
     target: str,
     attributes: Attributes[str],
     report_bytes: ReportBytes,
+    size: int | None = None,
 ) -> None:
-    """Copy a file, sync the copy, and compare it with the original.
+    """Copy a file or its first ``size`` bytes, sync the copy, and compare it with the original.
 
     The copy keeps the modification time, and a sparse file stays sparse.
     """
+    size = listed_status.st_size if size is None else size
     with (
         _open_unchanged(path, listed_status) as original,
         _errors_with_path(target),
         disk.create(target) as copy,
     ):
         position = 0
-        while (position := original.skip_hole_for_copy(position)) < original.size:
+        while (position := original.skip_hole_for_copy(position)) < size:
             with _errors_with_path(path):
-                data = original.pread(_CHUNK_BYTES, position)
+                data = original.pread(min(_CHUNK_BYTES, size - position), position)
             if not data:
                 break  # the file has become shorter, which ``_open_unchanged`` reports
             # An index is mostly one hole, which begins inside its first piece.
-            if used_bytes := len(data.rstrip(b"\0")):
+            used_bytes = len(data.rstrip(b"\0"))
+            if position + len(data) == size and not layout.may_skip_holes(path):
+                used_bytes = len(data)  # the zeros that end a record must not look unwritten
+            if used_bytes:
                 if copy.size < position:
                     copy.truncate(position)
                 copy.append(data[:used_bytes])
             position += len(data)
             report_bytes(used_bytes)
-        if copy.size < original.size:
-            copy.truncate(original.size)
+        if copy.size < size:
+            copy.truncate(size)
         attributes.set_time(target, listed_status.st_mtime_ns)
         attributes.set_owner(target)
         copy.fsync()
-    if not has_same_bytes(path, listed_status, target):
+    if not has_same_bytes(path, listed_status, target, size):
         raise ReplaceError(f"{target} differs from {path} after it was copied. Check both disks")
 
 

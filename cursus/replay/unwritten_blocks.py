@@ -20,19 +20,24 @@ Source: docs/spec/README.md, decision 104.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from cursus import layout
+from cursus.console.terminal import format_quantity
 from cursus.findings import FormatError, Lost, finding
 from cursus.formats.metadata import checkpoints
 from cursus.formats.recovery import checksum_list
 from cursus.formats.zero_tail import is_unwritten_append
+from cursus.layout import FileKind
 from cursus.replay.interfaces import ByteSource, Evidence, SegmentRef, SegmentScan
 from cursus.replay.losses import explain_marked_tail
 from cursus.replay.verdicts import startup_step_of_log
 
+#: The kinds of files that can have a marked tail.
+APPENDED_KINDS: Final = {FileKind.SEGMENT_LOG, FileKind.JOURNAL, FileKind.AGGREGATE_SNAPSHOTS}
 TORN_COMMIT: Final = "internal_metadata_tail_truncated"
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_LIST_BYTES: Final = 256 << 20
@@ -96,6 +101,13 @@ def add_marked_tail(head: SegmentScan, rest: SegmentScan) -> SegmentScan:
     refusal = next((item.code for item in rest.findings if item.effect == "refuses"), None)
     findings = (*head.findings, explain_marked_tail(torn, refusal))
     return replace(head, segment=ref, end="torn", findings=findings)
+
+
+def describe_marked_tails(paths: Iterable[str]) -> str:
+    """Begin a message about these files, for a command that copies them."""
+    first, *others = sorted(paths)
+    more = f" and of {format_quantity(len(others), 'other file')}" if others else ""
+    return f"the file system marks the end of {first}{more} as never written"
 
 
 def is_torn(scan: SegmentScan) -> bool:

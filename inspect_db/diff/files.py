@@ -47,6 +47,11 @@ def find_changes(pair: Pair) -> Iterator[Change]:
             description = f"changes from {a} to {b}"
         elif a.size and pair.can_read(path) and _content_differs(pair, path, a, b):
             description = "has the same size, but other content"
+        elif (path in pair.a.marked_tails) != (path in pair.b.marked_tails):
+            description = (
+                f"ends with zeros that only in {'A' if path in pair.a.marked_tails else 'B'} count "
+                "as never written. Copies lose that mark of the file system; use `cursus backup`"
+            )
         else:
             continue
         yield Change("file", {"path": path}, _to_values(a), _to_values(b), f"{path} {description}")

@@ -75,9 +75,9 @@ class _Segment(NamedTuple):
     ref: SegmentRef
 
     @property
-    def identity(self) -> tuple[str, bytes | None]:
-        """The path and the digest, which are equal for identical segments."""
-        return self.path, self.digest
+    def identity(self) -> tuple[str, bytes | None, int | None]:
+        """The path, the digest and the marked tail, which are equal for identical segments."""
+        return self.path, self.digest, self.ref.marked_tail
 
 
 class _UnknownOffsetsError(Exception):
@@ -135,6 +135,7 @@ def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
             gaps_allowed=compacted,
             internal=topic == INTERNAL_TOPIC,
             later_formats=True,
+            marked_tail=side.marked_tails.get(path),
         )
         # Older releases named a segment by its number, and not by its base offset.
         if numbered := parse_numbered_segment(path):

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, cast
 import apsw
 
 from cursus.evidence.directory import LogDirectory
+from cursus.replay.losses import locate_marked_tails
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from cursus.replay.release import Release
 from inspect_db import sources
@@ -56,6 +57,7 @@ class Side:
         self.directory = directory
         # Whether a broker would start, and the findings: what the inspector observed in the files.
         self.judgement = read_judgement(database)
+        self.marked_tails = locate_marked_tails(self.judgement.findings)
         # The tables that a partial input can fill, or ``None`` for a whole log directory.
         self.coverage = coverage_of(database)
         # For a partial input, the first finding says which kind it is.

@@ -31,6 +31,7 @@ from cursus import layout
 from cursus.catalogue import FINDINGS
 from cursus.console.display import keep_mark, mark_payload, safe_text
 from cursus.console.terminal import format_quantity
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.files import EvidenceFile, names_in, open_file
 from cursus.evidence.fs.lock_probe import is_path_in_use
 from cursus.evidence.scan.vectorized import scan_segment
@@ -47,16 +48,21 @@ from cursus.formats.record import MAX_RECORD_BYTES, OLDER_MAX_RECORD_BYTES, Reco
 from cursus.formats.segment import compaction_marker, offset_index, older_records
 from cursus.formats.zero_tail import find_unwritten_blocks, is_unwritten_append
 from cursus.layout import DECODED_KINDS, FileKind
+from cursus.replay import startup
 from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
 from cursus.replay.checks.transactions import report_scan_problem
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.losses import is_marked_tail
 from cursus.replay.survey.numbered import assign_base_offsets
+from cursus.replay.unwritten_blocks import APPENDED_KINDS
 from inspect_db.db.record_reader import read_fully
 from inspect_db.failure import Failure
 
 #: Maximum size in bytes of files that are read all at once, such as checkpoints.
 MAX_WHOLE_FILE: Final = 256 << 20
 _MAX_SHOWN_BYTES: Final = 60
+#: Snapshots are this many levels below the log directory, and no file is deeper.
+_MAX_DEPTH: Final = 3
 #: The profiles of ``scan_journal``, which select the versions that it accepts.
 _CURRENT_JOURNAL_VERSIONS: Final = "A"
 _ALSO_LATER_JOURNAL_VERSIONS: Final = "B"
@@ -207,19 +213,23 @@ def dump(
     with _open(path) as source:
         if start and start >= source.size:
             raise DumpError(f"{path} has only {format_quantity(source.size, 'byte')}")
+        if torn := _find_marked_tail(source, path, kind):
+            source.size = torn.position or 0
         if kind is FileKind.SEGMENT_LOG:
             _dump_segment(source, path, name, filter_and_emit)
         elif kind is FileKind.JOURNAL:
             _dump_journal(source, path, filter_and_emit)
         else:
             _dump_whole_file(source, path, kind, filter_and_emit)
+        if torn:
+            filter_and_emit(replace(torn, path=path.name))
         # A valid checkpoint or index may have no entries.
         needs_rows = kind in {FileKind.SEGMENT_LOG, FileKind.JOURNAL}
         may_be_wrong_kind = kind_is_explicit and problems > 0
         decoded_nothing = source.size > 0 and last_position is None
         if decoded_nothing and not strict and (needs_rows or may_be_wrong_kind):
             raise DumpError(f"{path}: nothing in this file can be read as {kind.value}")
-        if start and not rows:
+        if start and not (rows or torn):
             raise DumpError(
                 f"{path}: nothing begins after byte {last_position}; use --from {last_position}"
             )
@@ -231,6 +241,23 @@ def _open(path: Path) -> EvidenceFile:
         return open_file(str(path))
     except (OSError, ValueError) as error:
         raise DumpError(f"{path}: {getattr(error, 'strerror', None) or error}") from None
+
+
+def _find_marked_tail(source: EvidenceFile, path: Path, kind: FileKind) -> Finding | None:
+    """Return the finding of the verdict if it removes blocks that were never written.
+
+    Any other file can overrule the mark, so the whole log directory is checked if there is one.
+    """
+    with suppress(OSError, LogDirectoryError):
+        if kind not in APPENDED_KINDS or source.written_size() == source.size:
+            return None
+        path = path.resolve()
+        for log_dir in path.parents[:_MAX_DEPTH]:
+            if (log_dir / layout.MANIFEST).exists() or (log_dir / layout.INTERNAL_TOPIC).exists():
+                with LogDirectory.at(str(log_dir)) as evidence:
+                    marked = filter(is_marked_tail, startup.plan(evidence).findings)
+                return next((item for item in marked if log_dir / item.path == path), None)
+    return None
 
 
 # -- kinds ---------------------------------------------------------------------------

@@ -37,7 +37,7 @@ from cursus.evidence.scan.vectorized import DEFAULT_TUNING
 from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.interfaces import Entry, Evidence, RowBatch, SegmentScan
 from cursus.replay.plan import Plan
-from cursus.replay.startup import judge
+from cursus.replay.startup import find_marked_tails, judge
 from cursus.replay.survey.survey import Survey, survey
 from inspect_db.db.database import APPLICATION_ID, SCHEMA_VERSION
 from inspect_db.load.options import BuildOptions, BuildResult, Progress
@@ -171,7 +171,7 @@ class _BuildAttempt:
         """Run a full build."""
         with closing(open_for_writing(self.temp_path)) as connection:
             create_schema(connection)
-            file_survey = survey(self.evidence)
+            file_survey = _survey_for_storing(self.evidence)
             return self._run(connection, file_survey, plan_full_build(self.evidence, file_survey))
 
     def update(self) -> BuildResult:
@@ -181,7 +181,7 @@ class _BuildAttempt:
             copy_database(self.target, self.temp_path),
             closing(open_for_writing(self.temp_path)) as connection,
         ):
-            file_survey = survey(self.evidence)
+            file_survey = _survey_for_storing(self.evidence)
             return self._run(
                 connection, file_survey, plan_update(connection, self.evidence, file_survey)
             )
@@ -300,6 +300,15 @@ class _BuildAttempt:
         tick()
         if self.progress is not None:
             self.progress(self._bytes_scanned, self._bytes_to_scan)
+
+
+def _survey_for_storing(evidence: Evidence) -> Survey:
+    """Survey the directory, without the marked tails that the startup check will overrule.
+
+    That check runs only after the records are stored, which is too late for their rows.
+    """
+    result = survey(evidence)
+    return result.with_marked_tails(find_marked_tails(evidence)) if result.marked_tails else result
 
 
 def _store_scan(writer: Writer, scanned: ScanResult) -> None:

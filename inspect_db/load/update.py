@@ -517,6 +517,7 @@ def can_resume(cached: CachedScan, files: SegmentFiles) -> bool:
         and not old_ref.deleted
         and scan.end in {"clean", "torn", "in_progress"}
         and findings_only_at_end
+        and ref.marked_tail is None  # it may begin before the end of the earlier scan
         and not scan.unreachable  # records after damage
         and not scan.layouts  # record formats of older releases
         and not cached.report.index  # findings about the offset index

@@ -163,6 +163,13 @@ def test_zeros_need_a_checkpoint_that_the_log_reaches(logs, checkpoint):
     assert start(logs) == "record_length_invalid"
 
 
+def test_zeros_after_a_closed_segment_are_damage_because_the_roll_has_synced_it(logs):
+    with run_teller(logs) as teller:
+        teller.storage.partition("audit", 0).roll()
+    append_zeros(logs / AUDIT)
+    assert start(logs) == "record_length_invalid"
+
+
 def by_a_commit(logs):
     hide_frames(logs, "audit", 1)
 

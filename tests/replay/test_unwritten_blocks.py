@@ -156,7 +156,8 @@ def test_the_mark_excuses_no_zeroed_sector_before_it(logs, path):
     cut_power(logs, path)
     zero_from(logs / path, 0)
     mark(logs / path)
-    (logs / "audit/partition_0.hwm").unlink()
+    for proof in ("audit/partition_0.hwm", COMMITS) if path == AUDIT else ():
+        (logs / proof).unlink()
     assert "never written" not in json.dumps(verdict_document(logs))
 
 

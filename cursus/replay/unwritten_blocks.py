@@ -31,13 +31,10 @@ from cursus.findings import FormatError, Lost, finding
 from cursus.formats.metadata import checkpoints
 from cursus.formats.recovery import checksum_list
 from cursus.formats.zero_tail import is_unwritten_append
-from cursus.layout import FileKind
 from cursus.replay.interfaces import ByteSource, Evidence, SegmentRef, SegmentScan
 from cursus.replay.losses import explain_marked_tail
 from cursus.replay.verdicts import startup_step_of_log
 
-#: The kinds of files that can have a marked tail.
-APPENDED_KINDS: Final = {FileKind.SEGMENT_LOG, FileKind.JOURNAL, FileKind.AGGREGATE_SNAPSHOTS}
 TORN_COMMIT: Final = "internal_metadata_tail_truncated"
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_LIST_BYTES: Final = 256 << 20

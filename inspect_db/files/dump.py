@@ -54,7 +54,6 @@ from cursus.replay.checks.transactions import report_scan_problem
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.losses import is_marked_tail
 from cursus.replay.survey.numbered import assign_base_offsets
-from cursus.replay.unwritten_blocks import APPENDED_KINDS
 from inspect_db.db.record_reader import read_fully
 from inspect_db.failure import Failure
 
@@ -249,7 +248,7 @@ def _find_marked_tail(source: EvidenceFile, path: Path, kind: FileKind) -> Findi
     Any other file can overrule the mark, so the whole log directory is checked if there is one.
     """
     with suppress(OSError, LogDirectoryError):
-        if kind not in APPENDED_KINDS or source.written_size() == source.size:
+        if kind not in layout.APPENDED_KINDS or source.written_size() == source.size:
             return None
         path = path.resolve()
         for log_dir in path.parents[:_MAX_DEPTH]:

@@ -19,7 +19,7 @@ from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.findings import Finding
 from cursus.replay.changes.storage_state import PartitionKey
-from cursus.replay.losses import is_unsynced_tail
+from cursus.replay.losses import is_marked_tail, is_unsynced_tail
 from cursus.replay.suspects import (
     StoragePart,
     collect_names,
@@ -52,7 +52,9 @@ class Damage:
         self.findings_by_kind = classification.classify_findings(plan)
         self.faults = classification.select_data_faults(plan)
         # An unsynced tail had no acknowledged commit.
-        suspects = self.name_suspects(it for it in self.faults if not is_unsynced_tail(it))
+        suspects = self.name_suspects(
+            it for it in self.faults if not (is_unsynced_tail(it) or is_marked_tail(it))
+        )
         self.is_offsets_topic_suspect = layout.INTERNAL_TOPIC in suspects
         #: The empty logs of partitions that a crashed broker had created, but not yet declared.
         self.undeclared_logs = [

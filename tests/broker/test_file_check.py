@@ -211,9 +211,10 @@ def test_a_clean_bootstrap_stays_clean(logs, engine, has_new_broker):
 
 @pytest.mark.parametrize("is_noticed", [False, True])
 @pytest.mark.parametrize("truncates", [False, True])
-def test_no_copy_outlives_its_topic(logs, engine, is_noticed, truncates):
+def test_no_copy_outlives_its_topic(logs, engine, caplog, is_noticed, truncates):
     (logs / LOG).unlink()
     engine.after(MINUTE * is_noticed)
+    caplog.clear()
     if truncates:
         engine.storage.truncate_topic("orders", 1)
     else:
@@ -222,6 +223,7 @@ def test_no_copy_outlives_its_topic(logs, engine, is_noticed, truncates):
     publish(engine.storage, 2)
     engine.runtime.close()
     assert list_rescued(logs) == {}
+    assert "another program" not in caplog.text
 
 
 def test_no_topic_ends_while_the_lost_journal_may_refer_to_it(logs, engine):
@@ -251,7 +253,8 @@ def test_a_copy_respects_the_reserve(logs, tmp_path, caplog, monkeypatch):
 def test_closed_segments_that_go_with_the_active_one_are_logged(logs, engine, caplog):
     engine.fill("orders")
     shutil.rmtree(logs / "orders")
-    engine.after(MINUTE)
+    with pytest.raises(StoreError):
+        publish(engine.storage, 2)
     assert re.search(rf"has deleted {logs / LOG} and \d later segments", caplog.text)
 
 

@@ -66,7 +66,9 @@ class FileGuard:
 
     def confirm_synced(self) -> None:
         """Permit the store to acknowledge what it has synced. Raises :class:`FileLostError`."""
-        self.check()
+        # Every write comes here, so the usual case saves the calls of a full check.
+        if self.is_lost or self._open_file is None or not self._open_file.has_its_name():
+            self.check()
         assert self._file is not None
         self.size = self._file.size
 

@@ -40,8 +40,8 @@ A *history* is all that happened to a directory. A recovery or a return to a bac
 in which the same IDs and epochs are used again. A *life* of a topic begins when it is created or
 truncated.
 
-Start with ``history``. It reads nothing unless ``suspects`` finds a log that may have lost a part
-of a transaction. Then ``examination`` takes the steps: ``survey`` reads the ``runs`` of all
+Start with ``history``. It reads nothing unless ``suspects`` finds a log that has both a fault and
+transactions. Then ``examination`` takes the steps: ``survey`` reads the ``runs`` of all
 partitions, and makes the ``comparison`` with the journal. For each such log, ``lost_ranges`` says
 where records are gone, and ``missing_parts`` what the journal has of them. Last, ``records_file``
 writes the incomplete transactions for the application's team. If the journal turns out to be

@@ -36,7 +36,7 @@ _EXPLAINED_CODES: Final = frozenset(
     }
 )
 #: Findings about a file that is left of a lost segment.
-_REMNANT_CODES: Final = frozenset({"compacted_log_missing", "index_without_log"})
+REMNANT_CODES: Final = frozenset({"compacted_log_missing", "index_without_log"})
 
 
 class OffsetGap(msgspec.Struct, frozen=True, order=True):
@@ -85,7 +85,7 @@ def _group_by_partition(plan: Plan) -> dict[PartitionKey, list[Finding]]:
     topics = plan.manifest.by_name.keys() - {layout.INTERNAL_TOPIC}
     grouped = defaultdict(list)
     for item in select_faults(plan.findings):
-        if item.code in _EXPLAINED_CODES or item.code in _REMNANT_CODES:
+        if item.code in _EXPLAINED_CODES or item.code in REMNANT_CODES:
             for topic, number in find_involved_parts([item], plan):
                 if number is not None and topic in topics and (topic, number) in plan.partitions:
                     grouped[topic, number].append(item)
@@ -102,7 +102,7 @@ def _list_lost_ranges(log: CheckedLog, findings: Sequence[Finding]) -> Iterator[
     for item in findings:
         if item.code == "log_head_missing":
             yield 0, log.log_start - 1
-        elif item.code in _REMNANT_CODES:
+        elif item.code in REMNANT_CODES:
             base = _parse_base_offset(item)
             if base < log.log_start:
                 yield base, log.log_start - 1
@@ -123,7 +123,7 @@ def _merge_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def _is_explained_by(item: Finding, ranges: Sequence[tuple[int, int]]) -> bool:
-    if item.code in _REMNANT_CODES:
+    if item.code in REMNANT_CODES:
         return any(first <= _parse_base_offset(item) <= last for first, last in ranges)
     return bool(ranges)
 

@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
+from cursus import layout
 from cursus.console.shell import quote_operands
 from cursus.console.terminal import format_quantity
 from cursus.evidence.fs.files import names_in
@@ -187,9 +188,10 @@ def build_gap_step(
             "compacted topic, so new backups will always fail"
         )
     step = PlannedStep("decide", f"Decide whether to keep the gap in {format_names(topics)}.")
-    step = step.with_notes(
-        "after", f"{duration} their validation, and nightly ones need `--new-series` once."
-    )
+    nightly = "need `--new-series` once"
+    if layout.INTERNAL_TOPIC in topics:  # a series accepts only the gaps of application topics
+        nightly = "stay suspect, even with `--new-series`"
+    step = step.with_notes("after", f"{duration} their validation, and nightly ones {nightly}.")
     if blocked_events:
         return step.with_notes("after", warn_of_blocked_events(blocked_events))
     try:

@@ -62,18 +62,14 @@ class GapClassifier:
         is_incremental_archive: bool,
     ) -> None:
         self._live_segments = {item.ref.base: item for item in segments if not item.ref.deleted}
-        # The holes of each live segment, which are byte ranges without a readable record. A hole's
+        # The holes of each live segment, which are byte ranges without a readable record.
         self._holes_by_base = {
             base: sorted(item.list_holes()) for base, item in self._live_segments.items()
         }
         self._head_can_expire = not is_incremental_archive and _can_head_expire(
             segments, definition, predates_manifests=predates_manifests
         )
-        # Retention can leave a compaction marker behind, but only before the first segment.
-        first_base = min(self._live_segments, default=0)
-        compacted_bases = {
-            entry.base for entry in files.markers if entry.base and entry.base > first_base
-        }
+        compacted_bases = {marker.base or 0 for marker in files.list_markers_of_lost_logs()}
         log_bases = {it.base for it in files.logs + files.deleted}
         #: The base offsets of segments whose log is gone, although other files of them remain.
         self.vanished_bases = {*files.indexes, *compacted_bases} - log_bases

@@ -8,12 +8,15 @@ from pathlib import Path
 import pytest
 from support.broker_process import BrokerProcess
 from support.busy_days import Application
-from support.rides import copy
+from support.ride_accidents import assert_in_order
+from support.rides import bill, copy
 
 from backup.series.nights import Nights, expand, run_printed
 from cursus.backup.replace import replacement
 from cursus.backup.series import checks
 from cursus.cli import storage
+from cursus.formats.record import Record
+from cursus.layout import INTERNAL_TOPIC
 from inspect_db.cli.program import run
 from inspect_db.incident.series_check import compute_verdict
 
@@ -80,6 +83,7 @@ def test_thirty_nights_with_an_accepted_gap_and_then_a_second_loss(nights, shop,
     [
         pytest.param("carts", "cut", (), "offsets 18 to 19", marks=full_size),
         ("prices", "remove", (1, ".log"), "offset 8"),
+        ("prices", "remove", (1, ".*[gx]"), "offset 8"),  # the log and the index, not the marker
         pytest.param("rides", "remove", (0, ".log"), "offsets 0 to 3", marks=full_size),
         pytest.param("carts", "remove", (0,), "offsets 0 to 3", marks=full_size),
         pytest.param("prices", "cut", (), "offsets 18 to 19", marks=full_size),
@@ -120,6 +124,24 @@ def test_an_accepted_gap_hides_no_other_damage(nights, shop, accident, arguments
     getattr(shop, accident)(*arguments)
     assert nights.run() == "suspect"
     assert reason in nights.output
+
+
+@pytest.mark.slow
+def test_the_steps_say_that_no_series_accepts_a_gap_in_the_offsets_topic(nights, shop, capsys):
+    with shop.running() as engine:
+        for _ in range(3):
+            for number in range(4):
+                engine.partition(INTERNAL_TOPIC, number).roll()
+                engine.compact(INTERNAL_TOPIC, number)
+            for ride in engine.publish("rides", 0, [Record(payload=b"ride")] * 3):
+                bill(engine, ride)
+    marker = max(shop.log_dir.glob(f"{INTERNAL_TOPIC}/*.compacted-*"))
+    for suffix in (".log", ".index"):
+        marker.with_suffix("").with_suffix(suffix).unlink()
+    shop.work(0)
+    assert nights.run(new_series=True) == "suspect"
+    run(["verdict", str(shop.log_dir)])
+    assert_in_order(capsys.readouterr().out, "even with `--new-series`", "inspect-db recover")
 
 
 def test_no_new_series_begins_with_a_partition_that_applications_cannot_use(nights, shop):

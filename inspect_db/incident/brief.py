@@ -70,9 +70,9 @@ def arrange(
 
 def _is_journal_in_doubt(judgement: Judgement, assessment: Assessment) -> bool:
     """Is the journal damaged or missing? One of another history has only an incident."""
-    # The findings are from before the renames are reverted, and the transactions from after.
-    has_renames = any(item.kind == "renamed" for item in assessment.incidents)
-    if has_renames and not assessment.incomplete_transactions:
+    # A path proves nothing alone: the journal may only be renamed, or show what another file lacks.
+    # If the salvage doubts it, the list admits unknown transactions in any partition.
+    if all(item.topic for item in assessment.incomplete_transactions):
         return False
     return any(it.path == layout.JOURNAL and may_hide_loss(it) for it in judgement.findings) or any(
         (it.kind, it.path) == ("missing", layout.JOURNAL) for it in assessment.incidents

@@ -1,6 +1,7 @@
 """Without ``--all``, a verdict prints what applies to its incident, in the order of the work."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -204,6 +205,16 @@ def test_a_journal_that_was_only_renamed_is_not_in_doubt(logs, history, show):
     (logs / layout.JOURNAL).rename(logs / f"{layout.JOURNAL}.bak")
     zero_offsets(logs, history)
     assert "`recover` will warn" not in show()
+
+
+def test_a_journal_that_only_shows_the_loss_of_the_offsets_topic_is_not_in_doubt(logs, show):
+    backup = copy(logs, Path("backup"))
+    shutil.rmtree(logs / layout.INTERNAL_TOPIC)
+    manifest = logs / layout.MANIFEST
+    manifest.write_text(manifest.read_text().replace("cleanup_policy", "aleanup_policy", 1))
+    output = show("--fill-from", backup)
+    assert_in_order(output, f"is missing. {layout.JOURNAL}", "inspect-db recover")
+    assert "`recover` will warn" not in output
 
 
 def test_the_doubt_about_the_journal_is_announced_beside_an_unknown_cause(logs, history, show):

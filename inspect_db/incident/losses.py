@@ -34,7 +34,6 @@ from inspect_db.salvage.commit_counts import Commits, count_unwritten
 from inspect_db.salvage.frames import LENGTH_BYTES
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.log_end import explain_unproven_end, find_own_end
-from inspect_db.salvage.problems import list_loss_signs
 
 _MARKER_PRODUCERS: Final = control_record.PRODUCER_PREFIX.decode()
 
@@ -245,7 +244,7 @@ def _preview_salvage(directory: DirectorySalvage, log: Log, loss: Loss) -> Salva
     loss.restored_versions = order.versions
     loss.salvaged_records = salvaged.records
     loss.backup_records = sum(item.records for item in salvaged.filled)
-    loss.loss_signs = tuple(list_loss_signs(salvaged, directory.harmless_problems))
+    loss.loss_signs = tuple(salvaged.list_loss_signs(directory.harmless_problems))
     loss.fill_refusals = salvaged.fill_refusals
     loss.overtaken_aggregates = log.overtaken_aggregates
     loss.refilled_gaps = list(_list_refilled_gaps(log))

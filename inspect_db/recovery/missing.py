@@ -19,7 +19,6 @@ from cursus.formats.recovery.salvage_report import Difference, Report, Salvaged,
 from cursus.replay.finding_limits import format_names
 from inspect_db.check.scrub_result import describe_choice
 from inspect_db.recovery.result import Missing, RecoveredTopic
-from inspect_db.salvage.problems import list_loss_signs
 
 _UNVERIFIED_GROUPS: Final = (
     "The list of consumer groups could not be verified. A group that is not in the report will "
@@ -74,9 +73,7 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
         text = f"The records of {format_quantity(len(gone), 'lost partition')} are missing"
         yield Missing("lost_logs", len(gone), text, tuple(ends))
     # Besides exact gaps, there can be signs of a loss whose size is unknown.
-    # Some problems only say that an old release recorded too little, or that the manifest is lost.
-    harmless = {*report.old_format_limits, *report.manifest_notes}
-    all_signs = (text for item in partitions for text in list_loss_signs(item, harmless))
+    all_signs = (text for it in partitions for text in it.list_loss_signs(report.harmless_problems))
     if signs := tuple(dict.fromkeys(all_signs)):
         text = f"{'More records' if gaps or gone else 'Records'} may be missing"
         if count := sum(item.possibly_committed for item in partitions):

@@ -23,7 +23,7 @@ from inspect_db.check.scrub_result import describe_choice
 from inspect_db.salvage import definitions, later_release
 from inspect_db.salvage.backups.leftovers import Leftover
 from inspect_db.salvage.backups.superseded import describe_superseded
-from inspect_db.salvage.directory import NO_MANIFEST, NOT_SERVED, DirectorySalvage
+from inspect_db.salvage.directory import NO_MANIFEST, NOT_SERVED, DirectorySalvage, LossPlace
 from inspect_db.salvage.leftover_search import list_leftovers
 from inspect_db.salvage.log_end import has_lost_end, warn_of_unproven_gaps
 from inspect_db.salvage.staleness import Staleness
@@ -74,7 +74,6 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
     filled_ranges = {(item.topic, item.partition): item.filled for item in partitions}
     caveats += tuple(directory.warn_of_recreated_topics(filled_ranges.__getitem__))
     notes += caveats
-    backups_replace_manifest = not (directory.has_manifest or directory.topics_without_settings)
     return Report(
         complete=all(item.complete for item in partitions),
         only_topic=only_topic,
@@ -97,7 +96,7 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
         backup_settings_notes=tuple(directory.warn_of_backup_settings()),
         caveats=caveats,
         group_notes=groups.notes,
-        manifest_notes=(NO_MANIFEST,) if backups_replace_manifest else (),
+        manifest_notes=(NO_MANIFEST,) if NO_MANIFEST in directory.harmless_problems else (),
         incomplete_transactions=_list_incomplete_transactions(directory, partitions),
     )
 
@@ -131,27 +130,21 @@ def _select_groups(directory: DirectorySalvage) -> _SavedGroups:
 def _list_incomplete_transactions(
     directory: DirectorySalvage, partitions: Sequence[Salvaged]
 ) -> tuple[IncompleteTransaction, ...]:
-    """List those of the saved partitions. A loss without a place may have hit any other."""
-    saved = {(it.topic, it.partition): it for it in partitions}
-    with_loss = {key: it for key, it in saved.items() if it.shows_loss(directory.harmless_problems)}
-    short_logs = {key for key in saved if key[0] in directory.staleness.topics}
-    # As in the verdict, a restored end is proven only if its partition has no sign of a loss.
-    short_logs.update(
-        key for key, it in with_loss.items() if it.filled and has_lost_end(directory.read_log(key))
-    )
-    if not (with_loss or short_logs):
-        return ()
-    damaged = short_logs | {
-        key
-        for key, item in with_loss.items()
-        if item.lost or item.unread_bytes or item.doubtful or item.possibly_committed
+    losses = {
+        (item.topic, item.partition): _locate_loss(directory, item)
+        for item in partitions
+        if item.shows_loss(directory.harmless_problems)
     }
-    return directory.commit_history.list_incomplete(
-        {*with_loss, *short_logs},
-        damaged=damaged,
-        short_logs=short_logs,
-        may_lack_others=directory.staleness.affects_any_log or not damaged.issuperset(with_loss),
-    )
+    return directory.list_incomplete_transactions(losses) if losses else ()
+
+
+def _locate_loss(directory: DirectorySalvage, item: Salvaged) -> LossPlace:
+    """Say where a partition with a sign of a loss lacks records."""
+    # As in the verdict, a restored end is proven only if its partition has no such sign.
+    if item.filled and has_lost_end(directory.read_log((item.topic, item.partition))):
+        return "end"
+    has_place = item.lost or item.unread_bytes or item.doubtful or item.possibly_committed
+    return "offsets" if has_place else "unknown"
 
 
 def _describe_topic(directory: DirectorySalvage, name: str) -> SavedTopic:

@@ -31,12 +31,13 @@ broker in Go. The field names below are stored in the file, and a reader ignores
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final, Literal
 
 import msgspec
 
+from cursus.console.terminal import format_quantity
 from cursus.formats.json import user_json
 from cursus.formats.metadata.access_risks import Policies, Risk, find_risks, policies_by_topic
 from cursus.formats.metadata.manifest import Policy, TopicDefinition
@@ -187,9 +188,18 @@ class Salvaged(msgspec.Struct, frozen=True):
 
     def shows_loss(self, harmless_problems: Collection[str]) -> bool:
         """Is the partition incomplete for another reason than ``harmless_problems``?"""
-        left_out = self.unread_bytes or self.skipped or self.doubtful or self.undecoded
-        problems = set(self.problems).difference(harmless_problems)
-        return bool(left_out or self.lost or self.unresolved_differences or problems)
+        is_counted = self.has_certain_loss or self.doubtful or self.unresolved_differences
+        return bool(is_counted or list(self.list_loss_signs(harmless_problems)))
+
+    def list_loss_signs(self, harmless_problems: Collection[str]) -> Iterator[str]:
+        """Yield a sentence for each sign of a loss whose size is unknown."""
+        name = f"{self.topic} partition {self.partition}"
+        yield from (text for text in self.problems if text not in harmless_problems)
+        yield from (f"{path} is not a regular file" for path in self.skipped)
+        if self.unread_bytes and not self.lost:
+            yield f"{name} has {format_quantity(self.unread_bytes, 'unreadable byte')}"
+        if self.undecoded and not self.lost:
+            yield f"{name} has {format_quantity(self.undecoded, 'record')} in an unknown format"
 
 
 class SavedTopic(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -343,9 +353,14 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         return self.offsets_replayed or (proven and not self.groups_missing)
 
     @property
+    def harmless_problems(self) -> tuple[str, ...]:
+        """Those ``problems`` of the partitions that the salvage took for no sign of a loss."""
+        return (*self.old_format_limits, *self.manifest_notes)
+
+    @property
     def losses(self) -> tuple[Salvaged, ...]:
         """The partitions with a sign of a loss."""
-        return tuple(item for item in self.partitions if item.shows_loss(self.old_format_limits))
+        return tuple(item for item in self.partitions if item.shows_loss(self.harmless_problems))
 
 
 def encode(report: Report) -> bytes:

@@ -83,7 +83,8 @@ class InAdvice(Exemption):
 
 
 class InBank(Exemption):
-    ENDS_EARLY = "after reused offsets, the seed ends without checking aggregates, table and worker"
+    ENDS_EARLY = "after reused offsets, the seed ends without its second incident"
+    REUSED_TOPIC = "aggregates, table or worker are wrong, after reused offsets in their own topic"
     LOST_HEAD = "lost records need no entry, because retention could have removed them"
     NO_HOLE = "a transaction needs no entry, because its loss has left no hole and no other sign"
     HIDDEN_BUT_COMPLETE = "a recovery is called complete after a loss without a trace"
@@ -95,6 +96,6 @@ class InBank(Exemption):
     ZEROED_STATE = "a wrong snapshot is served, because zeros have hit only its opaque payload"
     ZEROED_DOUBTFUL = "a doubtful record is not in the ledger, because zeros have replaced its end"
     SUPERSEDED_VALUE = "a complete result lacks an old value in the table, but has its latest one"
-    LIKE_EMPTIED = "a complete result lacks a segment that compaction could have removed"
-    COMPACTED_TABLE = "a record of the compacted table is not served after a restart"
+    LIKE_EMPTIED = "a complete result lacks a segment after a compacted one, which has left no file"
+    COMPACTED_TABLE = "a value of the table is not served after a restart, but a later one is"
     SEVERAL_LIVES = "an incident does not count for the quota, because a topic had an earlier life"

@@ -1,6 +1,6 @@
-"""A further accident must not remove the warning about lost records.
+"""A further accident, or the start of a broker, must not remove the warning about lost records.
 
-This invariant needs no broker, so each seed tries many further accidents.
+This invariant follows no recovery steps, so each seed tries many further accidents.
 """
 
 import argparse
@@ -13,11 +13,18 @@ from support.rides import verdict_document
 
 from campaigns.incidents.advice import history
 from campaigns.incidents.advice_invariants import LOST, bounds
-from campaigns.incidents.days import PER_HISTORY
+from campaigns.incidents.days import PER_HISTORY, SETTINGS
 from campaigns.incidents.exemptions import InPairs
-from campaigns.incidents.history import put
-from campaigns.incidents.scenarios import ENDINGS, WEIGHTS, FaultScenario, NoFileError
+from campaigns.incidents.history import copy_of, put
+from campaigns.incidents.scenarios import (
+    ENDINGS,
+    WEIGHTS,
+    FaultScenario,
+    InjectedFault,
+    NoFileError,
+)
 from campaigns.incidents.seeds import Campaign
+from cursus.broker.blocking import BlockingRuntime
 
 #: The accidents that can lose records.
 FIRST = ["copy_while_running", "old_part", "lose", "lose_topic", "zero_records", "zero_events"]
@@ -26,14 +33,26 @@ FURTHER = [
     name
     for name in WEIGHTS
     if name not in {*ENDINGS, "forbid_writing", "fill_disk", "zero_backed_up"}
-]
+] + ["start_broker"]
+
+
+class PairScenario(FaultScenario):
+    def start_broker(self):
+        """This is no accident, but the repairs of a start can remove evidence too."""
+        with tempfile.TemporaryDirectory() as work:
+            put(self.files, Path(work))
+            with BlockingRuntime.start(work, SETTINGS) as runtime:
+                if not runtime.ready:
+                    raise NoFileError
+            self.files = copy_of(Path(work))
+        return InjectedFault("a broker started", (), lambda _: False)
 
 
 def check_seed(result, further=FURTHER):
     """Count the pairs of a seed, and describe each that breaks the invariant."""
     seed = result.seed
     name = FIRST[seed % len(FIRST)]
-    first = FaultScenario(seed, history(seed // PER_HISTORY, False), chosen=[name])
+    first = PairScenario(seed, history(seed // PER_HISTORY, False), chosen=[name])
     result.story.append(first.story)
     with tempfile.TemporaryDirectory() as work:
         backups = [Path(work, f"backup-{number}") for number in range(len(first.copies))]

@@ -141,6 +141,10 @@ class Restart:
     def reuses_offsets(self):
         return bool(self.unproven or self.partly_reused)
 
+    @property
+    def topics_with_reused_offsets(self):
+        return {topic for topic, _ in self.unproven | self.partly_reused}
+
     def select_overwritten(self, offsets):
         """Of the records with these old ``offsets``, return the lost ones that are in no gap."""
         first_reused = {key: self.lost_ends[key].end for key in self.unproven}

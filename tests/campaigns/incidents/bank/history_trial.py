@@ -153,5 +153,4 @@ class HistoryTrial(Trial):
 
     def _must_end_after(self, restart):
         """The ledger can follow reused offsets, unless groups or aggregates depend on them."""
-        reused = restart.unproven | restart.partly_reused
-        return any(topic not in TRANSACTIONAL_TOPICS for topic, _ in reused)
+        return not restart.topics_with_reused_offsets.issubset(TRANSACTIONAL_TOPICS)

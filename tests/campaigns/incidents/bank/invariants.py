@@ -240,10 +240,14 @@ def each_order_is_processed_once(truth, written, view, impact):
 
 
 def the_restart_hides_nothing(truth, restart, ledger, delivered):
-    """Compaction may remove a limit, so only the other topics count. The worker has caught up."""
-    limits = {it for it in (*restart.new_records, *truth.in_backup) if it.topic == "limits"}
-    InBank.COMPACTED_TABLE.applies(limits.difference(delivered))
-    served = limits.union(delivered)
+    """Compaction may remove a limit whose key has a later one. The worker has caught up."""
+    served = set(delivered)
+    table = [it for it in ledger.written if it.topic == "limits"]
+    last_served = {it.key: number for number, it in enumerate(table) if it in served}
+    superseded = {it for number, it in enumerate(table) if number < last_served.get(it.key, 0)}
+    due = {*restart.new_records, *(it for it in truth.in_backup if it[:2] in restart.proven)}
+    InBank.COMPACTED_TABLE.applies((due - served) & superseded)
+    served |= superseded
     yield from restarts.no_new_record_is_hidden(restart, served)
     yield from restarts.a_backup_fills_the_gap(restart, truth.in_backup, served)
     processed = {entry.key for entry in ledger.written if entry.topic == "receipts"}

@@ -52,6 +52,6 @@ def test_a_backup_need_not_restore_superseded_values_of_a_compacted_segment():
 
 
 @pytest.mark.full_size
-def test_a_segment_that_vanishes_after_a_compacted_one_is_a_counted_limit():
+def test_a_restart_does_not_hide_a_segment_of_which_only_the_marker_is_left():
     result = CAMPAIGN.run_seed(87_712)
-    assert (result.violations, "LIKE_EMPTIED" in result.exemptions) == ([], True)
+    assert (result.violations, "LIKE_EMPTIED" in result.exemptions) == ([], False)

@@ -78,7 +78,7 @@ class Trial:
             before = self._run_days(self.work / f"backup-{number}")
             yield from _prefix("before the damage", self._check_before_damage(before))
             yield from _prefix(f"incident {number}", self._run_incident(number, before))
-            if self.has_unprovable_loss:
+            if InBank.ENDS_EARLY.applies(self.has_unprovable_loss and number == 1):
                 return  # the ledger and the store differ in ways that no file shows
 
     def _run_days(self, backup):
@@ -141,6 +141,8 @@ class Trial:
         healthy, healthy_files = read_logs(bank.logs), copy_of(bank.logs)
         damage = self._damage_store()
         intact, lost_heads = IntactFrames(healthy, read_logs(bank.logs)), find_lost_heads(healthy)
+        # Before the restart, which must not remove a trace of such a segment.
+        like_emptied = find_lost_after_compacted(healthy)
         restart = self._restart(healthy_files) if self.restarts else None
         if restart:
             damage.story.append("restarted")
@@ -160,8 +162,6 @@ class Trial:
         bank.ledger.extend_order(before.records)
         self._discount_backups(damage.without_hole.__contains__)
         in_backup = self._choose_backup()
-        # After the restart, which removes a marker that was left of such a segment.
-        like_emptied = find_lost_after_compacted(healthy)
         truth = Truth(
             deepcopy(bank.ledger),
             before,
@@ -232,7 +232,7 @@ class Trial:
         delivered = view.records
         if restart:
             yield from invariants.the_restart_hides_nothing(truth, restart, bank.ledger, delivered)
-            self.has_unprovable_loss = InBank.ENDS_EARLY.applies(self._must_end_after(restart))
+            self.has_unprovable_loss = self._must_end_after(restart)
         yield from _prefix("salvage", self._check_salvage(truth, salvage))
         yield from _check_records(truth, delivered)
         yield from _prefix("verdict", _check_list(truth, delivered, listed))
@@ -250,14 +250,19 @@ class Trial:
         for folder in salvages_of_steps:
             yield from _prefix("steps", file_invariants.check_file(truth, delivered, folder))
         self._count_results(truth, delivered, listed, restart)
-        if self.has_unprovable_loss:
-            return  # groups may skip records, and aggregates may have lost versions
         self.without_first_events = invariants.find_announced_without_first_events(view, steps)
-        yield from self._check_snapshots(view, later)
-        yield from invariants.older_values_are_announced(truth, view, damage.topics, steps)
-        yield from invariants.each_order_is_processed_once(
-            truth, bank.ledger.written, later, verdict["impact"]
-        )
+        violations_by_topic = {
+            "accounts": self._check_snapshots(view, later),
+            "limits": invariants.older_values_are_announced(truth, view, damage.topics, steps),
+            "orders": invariants.each_order_is_processed_once(
+                truth, bank.ledger.written, later, verdict["impact"]
+            ),
+        }
+        reused = restart.topics_with_reused_offsets if restart else ()
+        for topic, violations in violations_by_topic.items():
+            yield from (it for it in violations if not InBank.REUSED_TOPIC.applies(topic in reused))
+        if self.has_unprovable_loss:
+            return  # the quota counts only losses that the files can show
         self._add_totals(truth, invariants.count_transactions(truth, delivered, listed))
         if operator.recovered:
             self.faults.clear()

@@ -23,6 +23,7 @@ SOURCES = (
     "cursus/broker/partition/partition.py",
     "cursus/replay/checks/checkpoints.py",
     "cursus/storage/disk/durable.py",
+    "cursus/storage/disk/failed_syncs.py",
     "cursus/storage/disk/write_queue.py",
     "cursus/storage/log/partition_files.py",
     "cursus/storage/log/partition_log.py",
@@ -73,6 +74,10 @@ SOURCES = (
     "inspect_db/incident/*.py",
     "inspect_db/recovery/*.py",
     "inspect_db/salvage/log_end.py",
+    "inspect_db/salvage/staleness.py",
+    # Which backups a series accepts and deletes
+    "cursus/backup/series/*.py",
+    "cursus/replay/offset_gaps.py",
     # The notes on the result of a query
     "inspect_db/sql/*notes.py",
     "inspect_db/sql/table_limits.py",

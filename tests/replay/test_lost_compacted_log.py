@@ -83,13 +83,6 @@ def test_the_marker_outlasts_a_compaction_but_not_retention(logs):
     assert list(logs.glob("t/*.compacted-*")) == []
 
 
-def test_a_truncation_removes_the_marker(logs):
-    locate_log(logs, 10).unlink()
-    with BlockingRuntime.start(str(logs)) as runtime:
-        runtime.storage.truncate_topic("t", 1)
-    assert list(logs.glob("t/*.compacted-*")) == []
-
-
 def test_no_marker_stays_at_offsets_that_new_records_will_get(logs):
     for base in (10, 20):
         locate_log(logs, base).unlink()

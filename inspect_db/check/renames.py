@@ -12,7 +12,7 @@ For example, somebody has compressed a segment to ``….log.gz``, so a broker mi
 3. Repeat the startup check with the old names. If it contradicts any of them, revert nothing.
 
 A file that a broker has *rescued* after its deletion needs only the last step, because its name
-proves where it belongs.
+proves where it belongs. It comes back even if that step contradicts another file.
 
 ``Evidence`` gives read access to a log directory. A ``Plan`` is the result of its startup check,
 and faults are the findings of that check that show a problem.
@@ -57,7 +57,7 @@ from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey.rescued import OVERTAKEN, RESCUED
-from cursus.replay.suspects import collect_names, collect_suspects, find_involved_parts
+from cursus.replay.suspects import OLDER_PART, collect_names, collect_suspects, find_involved_parts
 
 #: The command that unpacks a file in place, by its ending.
 UNPACK_COMMANDS: Final = {
@@ -112,12 +112,14 @@ def with_renames_reverted(
             others = _keep_unambiguous(_find_candidates(evidence, plan, faults), evidence)
             renames = [*rescued.values(), *(it for it in others if it.original not in rescued)]
         renames, unpacked_paths = _unpack_compressed(evidence, renames, stack)
-        if renames:
+        while renames:
             view = _RevertedView(evidence, renames, unpacked_paths)
             reverted_plan = startup.plan(view, config, plan.as_of)
-            if all(_is_confirmed(item, reverted_plan) for item in renames):
+            confirmed = [item for item in renames if _is_confirmed(item, reverted_plan)]
+            if confirmed == renames:
                 yield view, reverted_plan, tuple(renames)
                 return
+            renames, unpacked_paths = [item for item in confirmed if item.is_rescued], {}
         yield evidence, plan, ()
 
 
@@ -139,11 +141,12 @@ def with_rotated_logs(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str
         )
     with ExitStack() as stack:
         views: list[tuple[str, Evidence, Plan]] = []
-        for candidates in islice(renames_by_suffix.values(), _MAX_ROTATIONS):
+        for suffix, candidates in islice(renames_by_suffix.items(), _MAX_ROTATIONS):
             renames, unpacked_paths = _unpack_compressed(evidence, candidates, stack)
             if renames:
                 view = _RevertedView(evidence, renames, unpacked_paths)
-                name = os.path.join(evidence.log_dir, renames[0].current_path)
+                path = f"*/*.log{suffix}" if len(renames) > 1 else renames[0].current_path
+                name = os.path.join(evidence.log_dir, path)
                 views.append((name, view, startup.plan(view, as_of=plan.as_of)))
         yield views
 
@@ -175,6 +178,11 @@ def _find_rotated_logs(evidence: Evidence, plan: Plan) -> dict[str, list[Rename]
     return renames_by_suffix
 
 
+def is_read_from_rescued_file(evidence: Evidence, path: str) -> bool:
+    """Is this a view that shows a rescued file at ``path``?"""
+    return isinstance(evidence, _RevertedView) and path in evidence.rescued_paths
+
+
 def view_without(evidence: Evidence, gone: Collection[str], renames: Sequence[Rename]) -> Evidence:
     """Return a view without the files in ``gone``, and with ``renames`` reverted."""
     vacated_paths = frozenset(gone)
@@ -199,6 +207,8 @@ def _is_confirmed(rename: Rename, reverted_plan: Plan) -> bool:
     for fault in select_faults(reverted_plan.findings):
         # With a valid name, a damaged offset is as likely as a rename. So no fault may remain.
         if has_valid_name and current_name.topic in _find_faulty_names([fault], reverted_plan):
+            return False
+        if rename.is_rescued and OLDER_PART.get(fault.code) == rename.original:
             return False
         if _contradicts_name(fault, rename.original, reverted_plan):
             return False
@@ -491,6 +501,7 @@ class _RevertedView:
         entries: Sequence[Entry] | None = None,
     ) -> None:
         self._real = evidence
+        self.rescued_paths = {item.original for item in renames if item.is_rescued}
         self.log_dir, self.in_use = evidence.log_dir, evidence.in_use
         self._unpacked_paths = {item.original: path for item, path in unpacked_paths.items()}
         # The real path of each entry that the view shows under another path.

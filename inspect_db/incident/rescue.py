@@ -22,7 +22,7 @@ from cursus.evidence.fs.deleted_files import DeletedFile, list_deleted_files
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
-from cursus.replay.survey.rescued import RESCUED, UNFINISHED
+from cursus.replay.survey.rescued import OVERTAKEN, RESCUED, UNFINISHED
 from inspect_db.bootstrap.cutover import STOP
 from inspect_db.check.assessment import Incident
 from inspect_db.check.steps import PlannedStep, add_notes
@@ -43,12 +43,11 @@ def plan_for_running_broker(
     if not plan.in_use:
         return None
     deleted = list_deleted_files(context.log_dir)
-    rescued = [item for item in plan.findings if item.code == RESCUED]
+    rescued = [item for item in plan.findings if item.code in {RESCUED, OVERTAKEN}]
     if deleted:
         more = f" and {format_quantity(len(deleted) - 1, 'more file')}" if deleted[1:] else ""
         text = f"The broker still has {deleted[0].path}{more} open, which another program deleted"
-        entries = ((item.detail["original"], evidence.get(item.path)) for item in rescued)
-        saved = {(original, entry.size) for original, entry in entries if entry}
+        saved = {(item.detail["original"], item.detail["size"]) for item in rescued}
         unsaved = [it for it in deleted if it.size and (it.path, it.size) not in saved]
         steps = _list_copy_steps(evidence, plan, context, unsaved)
         return (causes.make_incident("missing", text),), steps
@@ -160,7 +159,11 @@ def _offer_to_refill(context: CommandContext, folder: str) -> PlannedStep:
 
 
 def _format_install(copy: str, target: str) -> str:
-    """Fill a placeholder, which has the right owner, and rename it. Both paths are quoted."""
+    """Fill a placeholder, which has the right owner, and rename it. Both paths are quoted.
+
+    The file keeps the time of the copy, or an old journal could replace one that is newer.
+    """
     return (
-        f"dd if={copy} of={target}.tmp bs=1M conv=fsync status=none && mv -T {target}.tmp {target}"
+        f"dd if={copy} of={target}.tmp bs=1M conv=fsync status=none && "
+        f"touch -r {copy} {target}.tmp && mv -T {target}.tmp {target}"
     )

@@ -32,6 +32,7 @@ from cursus.replay.finding_limits import format_names
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import is_exempt_from_retention
 from cursus.replay.plan import Plan
+from cursus.replay.survey.rescued import RESCUED
 from cursus.user_files import read_limited
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.cutover import START, START_APPLICATIONS, STOP
@@ -154,6 +155,8 @@ def build_step_for_archive(*, rebuilds: bool) -> PlannedStep:
 def build_manual_fix_step(context: CommandContext, item: Finding) -> PlannedStep:
     """Return the step for a finding that needs a manual fix."""
     where = item.path or "the log directory"
+    if item.code == RESCUED:
+        return _build_set_aside_step(context, item)
     if "not_regular" in item.code or item.code.endswith("not_directory"):
         return PlannedStep("repair", f"Move {where} out of the log directory.").with_notes(
             "after",
@@ -162,6 +165,27 @@ def build_manual_fix_step(context: CommandContext, item: Finding) -> PlannedStep
         )
     step = PlannedStep("repair", f"Solve the problem with {where}.")
     return step.with_notes("after", context.quote_advice(item))
+
+
+def _build_set_aside_step(context: CommandContext, item: Finding) -> PlannedStep:
+    """Return the step for a rescued file that cannot go back."""
+    step = PlannedStep("repair", f"Move {item.path} out of the log directory, and keep it.")
+    step = step.with_notes(
+        "after",
+        "It no longer fits the other files, so its data does not come back.",
+        "Under its original name, `inspect-db dump` can read it.",
+    )
+    if context.is_from_archive:
+        return step
+    try:
+        folder = context.choose_new_path(
+            "rescued", SpaceNeeded(moved=int(str(item.detail["size"])))
+        )
+    except output_folder.NoOutputDirectory:
+        return step
+    target = os.path.join(folder, str(item.detail["original"]))
+    move = f"mv -bT {context.quote_path(item.path)} {quote(target)}"
+    return replace(step, command=f"mkdir -p {quote(os.path.dirname(target))} && {move}")
 
 
 def warn_of_blocked_events(count: int) -> str:

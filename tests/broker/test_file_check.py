@@ -131,12 +131,14 @@ def test_a_loss_during_the_fsync_is_refused_and_the_earlier_bytes_are_saved(
 
 
 @pytest.mark.parametrize("accident", [delete, put_back_shorter])
-def test_lost_snapshots_do_not_come_back_as_zeros(logs, engine, accident):
+@pytest.mark.parametrize(
+    "use", [snapshot, lambda it, _: it.aggregates("carts", 0).snapshot(b"cart")]
+)
+def test_lost_snapshots_do_not_come_back_as_zeros(logs, engine, caplog, accident, use):
     accident(logs / SNAPSHOTS)
     with pytest.raises(StoreError):
-        engine.storage.aggregates("carts", 0).snapshot(b"cart")
-    with pytest.raises(StoreError, match="another program"):
-        snapshot(engine.storage, 2)
+        use(engine.storage, 2)
+    assert "applications can save their snapshots again" in caplog.text
     assert not engine.storage.partition("carts", 0).writable
 
 

@@ -50,6 +50,7 @@ def report_rescued_files(evidence: Evidence, manifest: ManifestReplay) -> Iterat
                 entry.path,
                 message=f"{text}, but {obstacle}" if obstacle else text,
                 original=original,
+                size=entry.size,
                 fits=not obstacle,
             )
 
@@ -61,15 +62,20 @@ def _find_obstacle(
     definition = manifest.by_name.get(entry.topic or "")
     if definition is not None and definition.lifecycle_epoch != name.epoch:
         return f"its topic is now in another life, with the epoch {definition.lifecycle_epoch}"
-    if evidence.get(name.original) is None:
+    if (present := evidence.get(name.original)) is None:
         return None
-    if not starts_with(evidence, entry.path, name.original):
-        return f"{name.original} now has other contents"
-    # Each start creates a journal. A topic may have been created again since then, and the old
-    # journal would complete its commits there.
-    manifest_file = evidence.get(layout.MANIFEST)
-    is_older = manifest_file is not None and entry.mtime_ns < manifest_file.mtime_ns
-    return "topics have changed since" if is_older and name.original == layout.JOURNAL else None
+    if name.original == layout.JOURNAL:
+        # Each start creates a journal. A topic may have been created again since then, and the old
+        # journal would complete its commits there.
+        manifest_file = evidence.get(layout.MANIFEST)
+        if manifest_file is not None and entry.mtime_ns < manifest_file.mtime_ns:
+            return "topics have changed since"
+        # Compaction rewrites the journal, so an older version need not be a prefix.
+        if present.mtime_ns <= entry.mtime_ns:
+            return None
+    if starts_with(evidence, entry.path, name.original):
+        return None
+    return f"{name.original} now has other contents"
 
 
 def _is_overtaken(evidence: Evidence, original: str) -> bool:

@@ -26,6 +26,7 @@ from typing import Final, Protocol
 from cursus import layout
 from cursus.console.display import safe_text
 from cursus.console.shell import quote
+from cursus.layout import FileKind
 from cursus.storage.disk.durable import FileSystem, discard, set_permissions
 from cursus.storage.disk.free_space import FreeSpaceGuard
 from cursus.storage.disk.open_file import OpenFile, find_working_directory
@@ -87,9 +88,9 @@ class Rescue:
         self._size = size
         self._source = source
         self._leave_traces = leave_traces
-        first, _, rest = path.removeprefix(os.path.join(rescuer.log_dir, "")).partition("/")
-        #: ``None`` for the journal.
-        self._topic = first if rest else None
+        parts = path.removeprefix(os.path.join(rescuer.log_dir, "")).split("/")
+        name = layout.classify(tuple(parts), directory=False)
+        self._kind, self._topic = name.kind, name.topic
         self._saved_as: str | None = None
         self._last_message = ""
 
@@ -118,6 +119,11 @@ class Rescue:
 
     def _advise(self, *, is_last: bool) -> str:
         """Say what the operator can do about a file that was not saved."""
+        if self._source is None and self._kind is FileKind.AGGREGATE_SNAPSHOTS:
+            return (
+                f"{_ADVICE}. If it has none, restart the broker; applications can save their "
+                "snapshots again from the events"
+            )
         if self._source is None or not self._size:
             return f"{_ADVICE}. Pass each backup with --fill-from"
         if is_last:

@@ -38,6 +38,7 @@ from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.suspects import collect_names, find_damaged_parts
+from inspect_db.check.renames import is_read_from_rescued_file
 from inspect_db.salvage import extents
 from inspect_db.salvage.backups.copies import Backup
 from inspect_db.salvage.backups.shared_records import (
@@ -427,7 +428,7 @@ class Comparison:
 
         It may if both manifests declare it, the directory's manifest is up to date, and neither the
         settings nor the groups suggest that the topic was created again. Records that a broker has
-        added after the loss change nothing about that.
+        rescued, or added after the loss, change nothing about that.
         """
         plan = self.plan
         ours = plan.manifest.by_name.get(topic)
@@ -435,7 +436,9 @@ class Comparison:
         if ours is None or theirs is None or topic == layout.INTERNAL_TOPIC:
             return False
         logs = (item.log for key, item in plan.partitions.items() if key[0] == topic)
-        if topic not in self._damaged_topics or not all(map(_was_emptied, logs)):
+        if topic not in self._damaged_topics:
+            return False
+        if not all(_was_emptied(log) or self._begins_with_rescued_segment(log) for log in logs):
             return False
         if any(item.code in codes_with(Trait.STALE_MANIFEST) for item in plan.findings):
             return False
@@ -446,6 +449,9 @@ class Comparison:
         return not (
             foreign or self.was_deleted_since(topic) or any(self._list_registered_again(topic))
         )
+
+    def _begins_with_rescued_segment(self, log: CheckedLog) -> bool:
+        return is_read_from_rescued_file(self._evidence, log.segments[0].segment.path)
 
     def may_be_recreated_unnoticed(self, topic: str) -> bool:
         """Does neither a record nor a group show that the topic has existed since the backup?

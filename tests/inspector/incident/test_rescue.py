@@ -165,6 +165,7 @@ def test_a_spare_copy_raises_no_alarm(site):
 
 
 @pytest.mark.parametrize("obstacle", ["another life", "other contents"])
+@pytest.mark.slow
 def test_a_copy_that_does_not_fit_is_named_and_never_put_back(site, obstacle):
     site.back_up("empty")
     lose(site, FIRST)
@@ -173,18 +174,24 @@ def test_a_copy_that_does_not_fit_is_named_and_never_put_back(site, obstacle):
     site.put_back("empty", "first")
     site.truncate("first") if obstacle == "another life" else site.send("first", ["new"])
     copy.write_bytes(data)
-    document = verdict_document(site.logs)
+    document = site.ask()
     assert obstacle in document["incidents"][0]["text"]
-    assert not any(step["command"] for step in document["way_out"])
+    follow(document)
+    assert b"last" not in (site.logs / FIRST).read_bytes()
+    assert (site.work / "logs-rescued" / FIRST).read_bytes() == data
+    assert verdict_document(site.logs)["incidents"] == []
 
 
+@pytest.mark.slow
 def test_a_journal_does_not_return_after_topics_have_changed(site):
     site.create("second")
     site.run(START)
     transfer(site, 1)
     site.run(f"rm logs/{JOURNAL} && {STOP}")
     site.truncate("first")
-    assert not any(step["command"] for step in verdict_document(site.logs)["way_out"])
+    site.take(site.ask())
+    assert (site.logs / JOURNAL).read_bytes() == b""
+    assert b"teller" in (site.work / "logs-rescued" / JOURNAL).read_bytes()
 
 
 def test_a_copy_from_the_logs_advice_is_asked_for(site):
@@ -197,8 +204,47 @@ def test_a_copy_from_the_logs_advice_is_asked_for(site):
     assert b"last" in (site.logs / FIRST).read_bytes()
 
 
+@pytest.mark.slow
 def test_a_hidden_broker_is_not_stopped_without_a_warning(bank, monkeypatch):
     monkeypatch.setattr(rescue, "list_deleted_files", lambda _: None)
     (bank.logs / FIRST).unlink()
     stop, _ = verdict_document(bank.logs)["way_out"]
     assert stop["text"].startswith("A running broker may have the last copy")
+
+
+def test_a_backup_that_ends_before_the_rescued_segment_still_fills_the_log(site):
+    site.send("first", ["a", "b"])
+    site.back_up("night")
+    site.send("first", ["lost"], roll=True)
+    lose(site, "first")
+    found = figures(verdict_document(site.logs, *site.backups))
+    assert (found["first", "destroyed"][1], found["first", "recoverable"][1]) == (1, 3)
+
+
+@pytest.mark.slow
+def test_a_journal_replaces_one_from_before_its_compaction(site):
+    site.create("second")
+    site.run(START)
+    transfer(site, 1)
+    site.run(f"{STOP} && cp logs/{JOURNAL} older")
+    with site.storage() as storage:
+        storage.compact_journal()
+        latest = (site.logs / JOURNAL).read_bytes()
+        site.run(f"mv older logs/{JOURNAL}")
+    follow(verdict_document(site.logs))
+    assert (site.logs / JOURNAL).read_bytes() == latest
+
+
+@pytest.mark.slow
+def test_an_outdated_journal_neither_returns_nor_keeps_a_log_from_returning(site):
+    site.create("second")
+    for amounts, then in (([1], f"rm logs/{JOURNAL}"), ([2, 4], f"rm logs/{FIRST}")):
+        site.run(START)
+        transfer(site, *amounts)
+        site.run(f"{then} && {STOP}")
+    (site.logs / f"{JOURNAL}.rescued").touch()  # as by `cp -r`
+    latest = (site.logs / JOURNAL).read_bytes()
+    site.take(site.ask())
+    assert (site.logs / JOURNAL).read_bytes() == latest
+    site.take(site.ask())
+    assert read_balances(site) == {"alice": -7, "bob": 7}

@@ -22,8 +22,11 @@ SOURCES = (
     # Durability
     "cursus/broker/partition/partition.py",
     "cursus/replay/checks/checkpoints.py",
+    "cursus/replay/unwritten_blocks.py",
     "cursus/storage/disk/durable.py",
     "cursus/storage/disk/failed_syncs.py",
+    "cursus/storage/disk/file_guard.py",
+    "cursus/storage/disk/rescue.py",
     "cursus/storage/disk/write_queue.py",
     "cursus/storage/log/partition_files.py",
     "cursus/storage/log/partition_log.py",

@@ -14,9 +14,10 @@ from tempfile import TemporaryDirectory
 from campaigns.commands import format_command
 from campaigns.server.guest import boot_guest
 from campaigns.server.image import BUILD, build_root_disk, run_on_host
+from campaigns.server.mounts import MAKE_FILE_SYSTEM
 from campaigns.server.operation import STAGES
-from campaigns.server.sampling import MAKE_FILE_SYSTEM, count_activity, read_ledger, take_states
-from campaigns.server.states import check_state
+from campaigns.server.sampling import count_activity, take_states
+from campaigns.server.states import REFUSED, check_state, find_unwritten_tails
 
 PARTS = ("systemd", *MAKE_FILE_SYSTEM)
 _KEPT_FAILURES = 5
@@ -44,7 +45,7 @@ def run_power_cuts(work: Path, root_disk: Path, file_system: str, count: int) ->
     outcomes: Counter[str] = Counter()
     for state in states:
         try:
-            outcomes[check_state(state / "log_dir", read_ledger(state))] += 1
+            outcomes[check_state(state)] += 1
         except Exception as error:  # also an error of the client, if the broker cannot serve
             outcomes["FAILED"] += 1
             print(f"FAILED {state.name}: {error!r}", flush=True)
@@ -53,6 +54,11 @@ def run_power_cuts(work: Path, root_disk: Path, file_system: str, count: int) ->
                 run_on_host("cp", "-a", state, kept)
                 print(f"  {format_command(f'campaigns.server --state {kept}')}")
     _show_counts(f"{file_system}: a broker on each of {len(states)} states", outcomes)
+    refused = sum(count for name, count in outcomes.items() if name.startswith(REFUSED))
+    marked = sum(bool(find_unwritten_tails(state)) for state in states)
+    show_progress(
+        f"{file_system}: permitted refusals: {refused}; states with unwritten tails: {marked}"
+    )
     assert not outcomes["FAILED"], "some states have failed"
     assert all(activity.values()), "the states lack a kind of activity; take more of them"
 
@@ -89,7 +95,7 @@ def main() -> int:
     parser.add_argument("--state", type=Path, help="only check this kept state, without a guest")
     options = parser.parse_args()
     if options.state:
-        print(check_state(options.state / "log_dir", read_ledger(options.state)))
+        print(check_state(options.state))
         return 0
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"there is no part {min(unknown)}; choose from {', '.join(PARTS)}")

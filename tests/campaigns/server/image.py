@@ -20,10 +20,11 @@ _RELEASE, _PYTHON = "bookworm", "3.11"
 _PACKAGES = "linux-image-cloud-amd64,systemd-sysv,dbus,udev,python3-venv,curl"
 
 
-def run_on_host(*words: object) -> None:
-    """Run a program, and show its output only if it fails."""
+def run_on_host(*words: object) -> str:
+    """Run a program, which must succeed, and return its output."""
     done = subprocess.run(list(map(str, words)), capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{words[0]} has failed:\n{done.stdout}{done.stderr}"
+    return done.stdout
 
 
 def build_root_disk(work: Path) -> Path:

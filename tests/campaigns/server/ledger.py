@@ -9,7 +9,6 @@ nothing from the tests.
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import closing
 
 from cursus.client import Record
 from cursus.client.sync import Client, Consumer, EventStore
@@ -19,11 +18,17 @@ Ledger = defaultdict[str, list[tuple]]
 
 KINDS = ("order", "state", "short", "transaction", "abort", "bill", "commit", "event", "snapshot")
 BILLING_GROUP = "billing"
+LARGE_CART = "large-cart"
 _PADDING = {"orders": 900, "state": 20_000, "short": 20_000}
 
 
 def format_value(topic: str, number: int) -> bytes:
     return b"%d:" % number + b"x" * _PADDING.get(topic, 9)
+
+
+def format_snapshot(key: str, version: int) -> bytes:
+    """Only a snapshot that needs new blocks can end in unwritten ones, so some are large."""
+    return format_value("carts", version) * (1000 if key.startswith(LARGE_CART) else 1)
 
 
 def parse_ledger(text: str) -> Ledger:
@@ -34,10 +39,10 @@ def parse_ledger(text: str) -> Ledger:
     return ledger
 
 
-def check_ledger(address: str, ledger: Ledger, *, has_zeroed_value: bool = False) -> None:
+def check_ledger(address: str, ledger: Ledger) -> None:
     """Raise ``AssertionError`` unless the broker serves all that was acknowledged.
 
-    The other records must be intact too. ``has_zeroed_value`` exempts those of the topic short.
+    All other records and snapshots that it serves must be intact too.
     """
     with Client(address) as client:
         orders = [(it.partition, it.offset, n) for it, n in _read_records(client, "orders")]
@@ -47,20 +52,22 @@ def check_ledger(address: str, ledger: Ledger, *, has_zeroed_value: bool = False
         _check_commits(client, ledger, orders)
         _check_transfers(client, ledger)
         _check_last_values(client, ledger)
-        if ledger["short"]:
-            _check_expiring_records(client, ledger, has_zeroed_value)
+        topics = client.topics()  # the oldest fixtures lack short and bills
+        if ledger["short"] or "short" in topics:
+            _check_expiring_records(client, ledger)
         _check_events(client, ledger)
-        if ledger["bill"]:
+        if ledger["bill"] or "bills" in topics:
             _check_bills(client, ledger, orders)
 
 
 def _read_records(client: Client, topic: str) -> Iterator[tuple[Record, int]]:
-    """Yield each record with its number. Its value must be intact."""
+    """Yield each record with its number. Its value and key must be intact."""
     with Consumer(client, topic, until="end") as records:
         for it in records:
             number = it.value.partition(b":")[0]
             is_intact = number.isdigit() and it.value == format_value(topic, int(number))
             assert is_intact, f"{topic}/{it.partition} has a changed value at offset {it.offset}"
+            assert 0 not in it.key, f"{topic}/{it.partition} has zeros in the key at {it.offset}"
             yield it, int(number)
 
 
@@ -94,32 +101,32 @@ def _check_bills(client: Client, ledger: Ledger, orders: list[tuple]) -> None:
 
 
 def _check_last_values(client: Client, ledger: Ledger) -> None:
-    state = {int(record.key): number for record, number in _read_records(client, "state")}
+    values = [(int(record.key), number) for record, number in _read_records(client, "state")]
+    assert len(set(values)) == len(values), "a value of state exists twice"
+    state = dict(values)
     for key, number in dict(ledger["state"]).items():
         assert state.get(key, -1) >= number, f"the key {key} has lost the value {number}"
 
 
-def _check_expiring_records(client: Client, ledger: Ledger, has_zeroed_value: bool) -> None:
-    sent, kept = [n for (n,) in ledger["short"]], []
-    with closing(_read_records(client, "short")) as records:
-        for _, number in records:
-            if number <= sent[-1]:
-                kept.append(number)
-            if number == sent[-1] and has_zeroed_value:
-                break
+def _check_expiring_records(client: Client, ledger: Ledger) -> None:
+    sent = [n for (n,) in ledger["short"]]
+    kept = [n for n in _read_numbers(client, "short") if sent and n <= sent[-1]]
     assert kept == sent[-len(kept) :], "short lacks other records than its oldest"
 
 
 def _check_events(client: Client, ledger: Ledger) -> None:
     store = EventStore(client, "carts")
-    for key, version in dict(ledger["event"]).items():
+    events, snapshots = dict(ledger["event"]), dict(ledger["snapshot"])
+    served = {record.key.decode() for record, _ in _read_records(client, "carts")}
+    for key in sorted({*served, *events, *snapshots}):
+        version = events.get(key, 0)
         values = [event.value for event in store.read(key, snapshot=False).events]
         expected = [format_value("carts", n + 1) for n in range(max(version, len(values)))]
         assert values == expected, f"{key} does not have its {version} events"
-    for key, version in dict(ledger["snapshot"]).items():
-        found = store.snapshot(key)
+        version, found = snapshots.get(key, 0), store.snapshot(key)
         assert (found.version if found else 0) >= version, f"{key} has lost snapshot {version}"
-        assert found.value == format_value("carts", found.version), f"{key} has a changed snapshot"
+        is_intact = not found or found.value == format_snapshot(key, found.version)
+        assert is_intact, f"{key} has a changed snapshot"
 
 
 if __name__ == "__main__":

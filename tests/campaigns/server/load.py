@@ -9,7 +9,7 @@ import asyncio
 import os
 import sys
 
-from campaigns.server.ledger import BILLING_GROUP, format_value
+from campaigns.server.ledger import BILLING_GROUP, LARGE_CART, format_snapshot, format_value
 from cursus.client import Client, Consumer, EventStore, Producer
 
 MAX_STEPS = 100_000
@@ -89,12 +89,13 @@ async def commit_offsets(client: Client, steps: range) -> None:
 async def append_events(client: Client, steps: range) -> None:
     store = EventStore(client, "carts")
     for step in steps:
-        key, version = f"cart-{step // _EVENTS_PER_CART}", step % _EVENTS_PER_CART + 1
+        cart, version = step // _EVENTS_PER_CART, step % _EVENTS_PER_CART + 1
+        key = f"cart-{cart}" if cart % 2 else f"{LARGE_CART}-{cart}"
         value = format_value("carts", version)
         await store.append(key, value, version=version, event_type="Added")
         note("event", key, version)
         if version % 4 == 0:
-            await store.save_snapshot(key, value, version=version)
+            await store.save_snapshot(key, format_snapshot(key, version), version=version)
             note("snapshot", key, version)
 
 

@@ -2,8 +2,6 @@
 
 A copy of a frozen guest's disk lacks all that is only in the guest's page cache, as after a power
 cut. The guest then continues, which is a hundred times cheaper than a reboot.
-
-A *state* is a folder with ``log_dir``, and with the ledger of that moment in ``acknowledged.txt``.
 """
 
 import hashlib
@@ -25,11 +23,11 @@ from campaigns.server.guest import (
     boot_guest,
 )
 from campaigns.server.image import run_on_host
-from campaigns.server.ledger import KINDS, Ledger, parse_ledger
+from campaigns.server.ledger import KINDS
 from campaigns.server.load import MAX_STEPS
+from campaigns.server.mounts import MAKE_FILE_SYSTEM, mount
+from campaigns.server.states import read_ledger, save_state
 
-#: A small journal and few inodes make a copy of ext4 cheap. All else has its default.
-MAKE_FILE_SYSTEM = {"ext4": "mkfs.ext4 -J size=4 -N 4096", "xfs": "mkfs.xfs"}
 #: The ledger sets the pace, so that the states span several compactions on a slow host too.
 _LINES_PER_STATE = 15
 #: Added to the shipped configuration, so that minutes of load have rolls, retention and compaction.
@@ -39,7 +37,6 @@ log_retention_check_interval_ms: 3000
 log_compaction_check_interval_ms: 2000
 log_min_cleanable_dirty_ratio: 0.1
 """
-_LEDGER = "acknowledged.txt"
 
 
 def take_states(work: Path, root_disk: Path, file_system: str, count: int) -> list[Path]:
@@ -63,10 +60,6 @@ def take_states(work: Path, root_disk: Path, file_system: str, count: int) -> li
         guest.run("systemctl is-active load")
         assert len(states) == count, f"only {len(states)} states differ"
     return list(states.values())
-
-
-def read_ledger(state: Path) -> Ledger:
-    return parse_ledger((state / _LEDGER).read_text())
 
 
 def count_activity(states: list[Path]) -> Counter[str]:
@@ -98,14 +91,12 @@ def _wait_for_lines(guest: Guest, count: int) -> None:
 
 
 def _take_state(guest: Guest, disk: Path, state: Path) -> None:
-    copy, mount = disk.with_name("copy.img"), disk.with_name("mount")
-    state.mkdir()
+    copy = disk.with_name("copy.img")
     with guest.freeze():
         run_on_host("cp", "--sparse=always", disk, copy)
-        (state / _LEDGER).write_text(guest.read_ledger())
-    # The host's kernel replays the journal. The mount ends with its namespace, even after a kill.
-    script = 'mount --mkdir -o loop "$1" "$2"; cp -a --no-preserve=ownership "$2" "$3"; umount "$2"'
-    run_on_host("unshare", "--mount", "sh", "-ec", script, "sh", copy, mount, state / "log_dir")
+        ledger = guest.read_ledger()
+    with mount(disk.with_name("mount"), "-o", "loop", copy) as log_dir:  # this replays the journal
+        save_state(state, log_dir, ledger)
     copy.unlink()
 
 

@@ -1,21 +1,20 @@
 """Start a real broker on a disk state, and compare what it serves with the ledger.
 
+A *state* is a folder with ``log_dir``, the ledger of that moment in ``acknowledged.txt``, and the
+unwritten extents of its files in ``unwritten.json``. So any copy or archive of a state is complete.
+
 The broker must start by itself and report no loss. The exceptions are the tails for which
 docs/spec/README.md, decisions 13 and 34, permit a refusal, and ``crash.tails`` recognises them from
 their bytes. The load changes no topic, so every other refusal is a failure here.
-
-One known fault is counted and does not fail: an unacknowledged record without a key can be served
-with zeros in its value (docs/durability.md). Only the topic short has such records.
+Nothing excuses a wrong byte in what the broker serves.
 """
 
-import fnmatch
 import json
 import os
 import re
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.request import ProxyHandler, build_opener
@@ -24,42 +23,65 @@ from server.running import free_port
 from support.warm_commands import warm_commands
 
 from campaigns.crash.memory import Leaf, Tree
-from campaigns.crash.tails import (
-    RefusedTail,
-    find_zeroed_record,
-    list_false_alarms,
-    list_refused_tails,
-)
+from campaigns.crash.tails import RefusedTail, list_false_alarms, list_refused_tails
 from campaigns.incidents.service import systemctl
+from campaigns.server.extents import Unwritten, find_unwritten, mark_unwritten
 from campaigns.server.image import run_on_host
-from campaigns.server.ledger import Ledger, check_ledger
+from campaigns.server.ledger import Ledger, check_ledger, parse_ledger
 from cursus.broker.machine import this_machine
+from cursus.layout import INTERNAL_TOPIC, JOURNAL
 from cursus.replay import startup
 from cursus.replay.losses import is_unsynced_tail
 
-#: Compares the broker at an address with the ledger.
-_CheckData = Callable[[str], None]
+#: The outcome of a permitted refusal begins with this, and ends with its kind.
+REFUSED = "refused as permitted, and recovered: "
+_LEDGER, _UNWRITTEN = "acknowledged.txt", "unwritten.json"
 
 
-def check_state(log_dir: Path, ledger: Ledger) -> str:
-    """Return how a broker comes back on a copy of ``log_dir``, or raise ``AssertionError``."""
-    tree = _read_tree(log_dir)
-    with this_machine().evidence(str(log_dir)) as evidence:
-        plan = startup.plan(evidence)
-    is_zeroed = any(_has_zeroed_value(tree[it].data) for it in fnmatch.filter(tree, "short/*.log"))
-    check_data = partial(check_ledger, ledger=ledger, has_zeroed_value=is_zeroed)
-    if tails := list(list_refused_tails(tree, plan)):
-        _check_refusal(log_dir, tails, check_data)
-        return f"refused as permitted, and recovered: {tails[0].reason}"
-    with _copy_to_server(log_dir) as server:
+def save_state(state: Path, log_dir: Path, ledger: str) -> None:
+    state.mkdir()
+    (state / _LEDGER).write_text(ledger)
+    (state / _UNWRITTEN).write_text(json.dumps(find_unwritten(log_dir)))
+    run_on_host("cp", "-a", "--no-preserve=ownership", log_dir, state / "log_dir")
+
+
+def read_ledger(state: Path) -> Ledger:
+    return parse_ledger((state / _LEDGER).read_text())
+
+
+def read_unwritten(state: Path) -> Unwritten:
+    return json.loads((state / _UNWRITTEN).read_text())
+
+
+def find_unwritten_tails(state: Path) -> dict[str, int]:
+    """Return where the unwritten blocks begin that end a log, the journal or a snapshot file."""
+    return {
+        name: start
+        for name, (*_, (start, end)) in read_unwritten(state).items()
+        if name.endswith((".log", ".journal", "_snapshots.dat"))
+        if end == (state / "log_dir" / name).stat().st_size
+    }
+
+
+def check_state(state: Path) -> str:
+    """Return how a broker comes back on a copy of ``state``, or raise ``AssertionError``."""
+    tree, ledger = _read_written_bytes(state), read_ledger(state)
+    with _copy_to_server(state) as server:
+        with this_machine().evidence(str(server.log_dir)) as evidence:
+            plan = startup.plan(evidence)
+        if tails := list(list_refused_tails(tree, plan)):
+            _check_refusal(state, tails, ledger)
+            return REFUSED + "; ".join(sorted(set(map(_describe_tail, tails))))
+        refusals = {it.code for it in plan.findings if it.effect == "refuses"}
+        assert not refusals, f"the broker refuses without permission: {sorted(refusals)}"
         server.run("systemctl start cursus")
-        check_data(server.address)
+        check_ledger(server.address, ledger)
         losses = server.list_losses()
     if losses == {"snapshot_zeroed"} and not list_false_alarms(plan, tree):
         return "started, with the permitted warning of zeros in snapshots"
     assert not losses, f"the broker reports a loss: {losses}"
-    if is_zeroed:
-        return "started, but serves an unacknowledged value with zeros (a known fault)"
+    if find_unwritten_tails(state):
+        return "started, and removed unwritten blocks"
     if any(map(is_unsynced_tail, plan.findings)):
         return "started, and removed zeros or a torn commit"
     if plan.verdict == "starts_with_repairs":
@@ -71,44 +93,48 @@ def list_loss_codes(metrics: str) -> set[str]:
     return set(re.findall(r'(?m)^cursus_startup_loss_findings\S*code="(\w+)"', metrics))
 
 
-def _has_zeroed_value(segment: bytes) -> bool:
-    """The load's values have no zeros, and 40 bytes of empty fields follow them."""
-    record = find_zeroed_record(segment)
-    return record is not None and record.is_valid and record.block < record.end - 40
+def _describe_tail(tail: RefusedTail) -> str:
+    owners = {JOURNAL: "the journal", INTERNAL_TOPIC: "the offsets topic"}
+    return f"{tail.reason}, in {owners.get(Path(tail.path).parts[0], 'a log')}"
 
 
-def _check_refusal(log_dir: Path, tails: list[RefusedTail], check_data: _CheckData) -> None:
-    with _copy_to_server(log_dir) as server:
+def _check_refusal(state: Path, tails: list[RefusedTail], ledger: Ledger) -> None:
+    with _copy_to_server(state) as server:
         server.run("systemctl start cursus", expected=1)
         server.run("systemctl stop cursus")
         verdict = server.run("inspect-db verdict logs --config cursus.json --json", expected=5)
         for step in json.loads(verdict)["way_out"]:
             if step["command"]:
                 server.run(step["command"])
-        server.require_all_data(check_data)
+        server.require_all_data(ledger)
     # A permitted refusal must not hide another one.
-    with _copy_to_server(log_dir) as server:
+    with _copy_to_server(state) as server:
         for tail in tails:
-            os.truncate(server.work / "logs" / tail.path, tail.position)
+            os.truncate(server.log_dir / tail.path, tail.position)
         server.run("systemctl start cursus")
-        server.require_all_data(check_data)
+        server.require_all_data(ledger)
 
 
-def _read_tree(log_dir: Path) -> Tree:
-    """Read all files but the offset indexes, which are large and prove nothing about a tail."""
+def _read_written_bytes(state: Path) -> Tree:
+    """Read each file as if it ended before its unwritten tail, which thus permits no refusal.
+
+    This omits the offset indexes, which are large and prove nothing about a tail.
+    """
+    log_dir, ends = state / "log_dir", find_unwritten_tails(state)
     paths = [it for it in log_dir.rglob("*") if it.is_file() and ".index" not in it.name]
-    return {str(path.relative_to(log_dir)): Leaf(path.read_bytes()) for path in paths}
+    files = {str(path.relative_to(log_dir)): path.read_bytes() for path in paths}
+    return {name: Leaf(data[: ends.get(name)]) for name, data in files.items()}
 
 
 class _Server:
     """A shell in which ``systemctl`` controls a broker on ``logs`` in the folder ``work``."""
 
     def __init__(self, work: Path) -> None:
-        self.work = work
+        self.work, self.log_dir = work, work / "logs"
         ports = {f"{name}_port": free_port() for name in ("broker", "health_check", "exporter")}
         self.address = f"127.0.0.1:{ports['broker_port']}"
         self._metrics_url = f"http://127.0.0.1:{ports['exporter_port']}/metrics"
-        settings = {"log_dir": str(work / "logs"), "host": "127.0.0.1", **ports}
+        settings = {"log_dir": str(self.log_dir), "host": "127.0.0.1", **ports}
         settings |= {"storage_min_free_bytes": 0, "storage_min_free_percent": 0}
         (work / "cursus.json").write_text(json.dumps(settings))
         self._environment = os.environ | {
@@ -130,17 +156,18 @@ class _Server:
         with build_opener(ProxyHandler({})).open(self._metrics_url, timeout=60) as response:
             return list_loss_codes(response.read().decode())
 
-    def require_all_data(self, check_data: _CheckData) -> None:
-        check_data(self.address)
+    def require_all_data(self, ledger: Ledger) -> None:
+        check_ledger(self.address, ledger)
         losses = self.list_losses()
         assert not losses, f"the broker reports a loss: {losses}"
 
 
 @contextmanager
-def _copy_to_server(log_dir: Path) -> Iterator[_Server]:
+def _copy_to_server(state: Path) -> Iterator[_Server]:
     with TemporaryDirectory(prefix="cursus-state-") as work:
-        run_on_host("cp", "-a", log_dir, f"{work}/logs")
         server = _Server(Path(work))
+        run_on_host("cp", "-a", state / "log_dir", server.log_dir)
+        mark_unwritten(server.log_dir, read_unwritten(state))
         try:
             yield server
         finally:

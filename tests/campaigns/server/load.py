@@ -86,11 +86,15 @@ async def commit_offsets(client: Client, steps: range) -> None:
             note("commit", "shipping", order.partition, order.offset + 1)
 
 
+def format_cart_key(step: int) -> str:
+    cart = step // _EVENTS_PER_CART
+    return f"cart-{cart}" if cart % 2 else f"{LARGE_CART}-{cart}"
+
+
 async def append_events(client: Client, steps: range) -> None:
     store = EventStore(client, "carts")
     for step in steps:
-        cart, version = step // _EVENTS_PER_CART, step % _EVENTS_PER_CART + 1
-        key = f"cart-{cart}" if cart % 2 else f"{LARGE_CART}-{cart}"
+        key, version = format_cart_key(step), step % _EVENTS_PER_CART + 1
         value = format_value("carts", version)
         await store.append(key, value, version=version, event_type="Added")
         note("event", key, version)

@@ -4,20 +4,17 @@ import ctypes
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
 from pathlib import Path
 
 from campaigns.server.image import run_on_host
 
-#: A small journal and few inodes make a copy of ext4 cheap. All else has its default.
-MAKE_FILE_SYSTEM = {"ext4": "mkfs.ext4 -J size=4 -N 4096", "xfs": "mkfs.xfs"}
+#: A small journal and few inodes make a copy of ext4 cheap. All else is as on a large disk.
+MAKE_FILE_SYSTEM = {"ext4": "mkfs.ext4 -T default -J size=4 -N 4096", "xfs": "mkfs.xfs"}
 _CLONE_NEWNS = 0x20000
 
 
 @contextmanager
 def mount(folder: Path, *arguments: object) -> Iterator[Path]:
-    """Mount at ``folder``. Only children that start after the first mount can see any of them."""
-    _enter_mount_namespace()
     run_on_host("mount", "--mkdir", *arguments, folder)
     try:
         yield folder
@@ -25,9 +22,11 @@ def mount(folder: Path, *arguments: object) -> Iterator[Path]:
         run_on_host("umount", folder)
 
 
-@cache
-def _enter_mount_namespace() -> None:
-    """Its mounts and their loop devices end with its last process."""
+def enter_mount_namespace() -> None:
+    """Let later mounts and their loop devices end with this process and its children.
+
+    Call this first, because a child that already runs will not see those mounts.
+    """
     has_failed = ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNS)  # os.unshare needs 3.12
     assert not has_failed, f"unshare has failed: {os.strerror(ctypes.get_errno())}"
     run_on_host("mount", "--make-rprivate", "/")

@@ -32,9 +32,12 @@ from cursus.broker.machine import this_machine
 from cursus.layout import INTERNAL_TOPIC, JOURNAL
 from cursus.replay import startup
 from cursus.replay.losses import is_unsynced_tail
+from cursus.replay.plan import Plan
 
 #: The outcome of a permitted refusal begins with this, and ends with its kind.
 REFUSED = "refused as permitted, and recovered: "
+#: The endings of the files whose appends the broker syncs before it acknowledges them.
+APPENDED_FILES = (".log", ".journal", "_snapshots.dat")
 _LEDGER, _UNWRITTEN = "acknowledged.txt", "unwritten.json"
 
 
@@ -58,7 +61,7 @@ def find_unwritten_tails(state: Path) -> dict[str, int]:
     return {
         name: start
         for name, (*_, (start, end)) in read_unwritten(state).items()
-        if name.endswith((".log", ".journal", "_snapshots.dat"))
+        if name.endswith(APPENDED_FILES)
         if end == (state / "log_dir" / name).stat().st_size
     }
 
@@ -69,7 +72,7 @@ def check_state(state: Path) -> str:
     with _copy_to_server(state) as server:
         with this_machine().evidence(str(server.log_dir)) as evidence:
             plan = startup.plan(evidence)
-        if tails := list(list_refused_tails(tree, plan)):
+        if tails := _list_permitted_refusals(state, tree, plan):
             _check_refusal(state, tails, ledger)
             return REFUSED + "; ".join(sorted(set(map(_describe_tail, tails))))
         refusals = {it.code for it in plan.findings if it.effect == "refuses"}
@@ -91,6 +94,16 @@ def check_state(state: Path) -> str:
 
 def list_loss_codes(metrics: str) -> set[str]:
     return set(re.findall(r'(?m)^cursus_startup_loss_findings\S*code="(\w+)"', metrics))
+
+
+def _list_permitted_refusals(state: Path, tree: Tree, plan: Plan) -> list[RefusedTail]:
+    """A log with an unwritten tail needs no checkpoint, because the mark is the proof."""
+    marked = find_unwritten_tails(state)
+    return [
+        tail
+        for tail in list_refused_tails(tree, plan)
+        if not (tail.path in marked and tail.reason.endswith("without a checkpoint"))
+    ]
 
 
 def _describe_tail(tail: RefusedTail) -> str:
@@ -126,7 +139,7 @@ def _read_written_bytes(state: Path) -> Tree:
     return {name: Leaf(data[: ends.get(name)]) for name, data in files.items()}
 
 
-class _Server:
+class Server:
     """A shell in which ``systemctl`` controls a broker on ``logs`` in the folder ``work``."""
 
     def __init__(self, work: Path) -> None:
@@ -152,9 +165,16 @@ class _Server:
         assert done.returncode == expected, f"`{command}` exits with {done.returncode}: {output}"
         return done.stdout
 
-    def list_losses(self) -> set[str]:
+    def read_log(self) -> str:
+        """Return what the broker has logged since its last start."""
+        return (self.work / "cursus.json.log").read_text()
+
+    def read_metrics(self) -> str:
         with build_opener(ProxyHandler({})).open(self._metrics_url, timeout=60) as response:
-            return list_loss_codes(response.read().decode())
+            return response.read().decode()
+
+    def list_losses(self) -> set[str]:
+        return list_loss_codes(self.read_metrics())
 
     def require_all_data(self, ledger: Ledger) -> None:
         check_ledger(self.address, ledger)
@@ -163,9 +183,9 @@ class _Server:
 
 
 @contextmanager
-def _copy_to_server(state: Path) -> Iterator[_Server]:
+def _copy_to_server(state: Path) -> Iterator[Server]:
     with TemporaryDirectory(prefix="cursus-state-") as work:
-        server = _Server(Path(work))
+        server = Server(Path(work))
         run_on_host("cp", "-a", state / "log_dir", server.log_dir)
         mark_unwritten(server.log_dir, read_unwritten(state))
         try:

@@ -70,9 +70,10 @@ test-slow: next-datasette
 test-full: next-datasette lint
 	@$(PYTEST) --full-size $(TESTS)
 
-# Boots Debian in qemu, follows deploy/README.md under systemd, and checks 200 power cuts each on ext4
-# and XFS; about 30 minutes of one core. It needs root on Debian 12 (x86-64), but no KVM.
-# PARTS="systemd xfs" runs only these parts, and STATES=1000 takes more states.
+# Lets a real fsync fail on loop devices. Then boots Debian in qemu, follows deploy/README.md under
+# systemd, and checks 200 power cuts each on ext4 and XFS; about 30 minutes of one core. It needs root
+# on Debian 12 (x86-64), but no KVM. The parts are fsync, systemd, ext4 and xfs: PARTS="fsync xfs" runs
+# only these, and STATES=1000 takes more power cuts.
 test-server: setup test-kubernetes
 	@{ command -v qemu-system-x86_64 && command -v mmdebstrap && command -v mkfs.ext4 && \
 		command -v mkfs.xfs; } >/dev/null || { apt-get -qq update && DEBIAN_FRONTEND=noninteractive \

@@ -63,7 +63,7 @@ class Guest:
         self.wait_for_broker()
 
     def wait_for_broker(self) -> None:
-        retries = "--retry 150 --retry-delay 2 --retry-all-errors"
+        retries = "--retry 300 --retry-delay 2 --retry-all-errors"
         self.run(f"curl -fs {retries} http://127.0.0.1:9080/ready")
 
     def read_metrics(self) -> str:

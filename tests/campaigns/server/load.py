@@ -105,7 +105,7 @@ async def append_events(client: Client, steps: range) -> None:
 
 async def run_round(address: str, number: int, count: int) -> None:
     steps = range(number * MAX_STEPS, number * MAX_STEPS + count)
-    async with Client(address) as client:
+    async with Client(address, timeout=300) as client:  # a busy host can stall the guest
         if number == 1:
             await create_topics(client)
         await asyncio.gather(

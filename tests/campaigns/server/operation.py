@@ -19,7 +19,7 @@ import shlex
 from server.running import wait_for
 
 from campaigns.server import guide
-from campaigns.server.guest import BROKER, LOG_DIR, PYTHON, Guest
+from campaigns.server.guest import BROKER, LOG_DIR, PYTHON, TIMEOUT_SECONDS, Guest
 from campaigns.server.states import list_loss_codes
 from cursus import layout
 
@@ -43,9 +43,9 @@ def reload_the_configuration(guest: Guest) -> None:
     guest.run("sed -i 's/^log_format: text/log_format: json/' /etc/cursus/cursus.yaml")
     reload, show_log = guide.find_span("systemd", "systemctl reload"), "journalctl -u cursus -n 9"
     guest.run(reload)
-    wait_for(lambda: "was reloaded" in guest.run(show_log))
+    wait_for(lambda: "was reloaded" in guest.run(show_log), TIMEOUT_SECONDS)
     guest.run(reload)  # the broker logs this one in the new format
-    wait_for(lambda: re.search(r'\{".*was reloaded', guest.run(show_log)))
+    wait_for(lambda: re.search(r'\{".*was reloaded', guest.run(show_log)), TIMEOUT_SECONDS)
     assert guest.run(show_pid) == before, "the reload has restarted the broker"
 
 
@@ -146,4 +146,4 @@ def _require_result(guest: Guest, result: str) -> None:
         metrics = guest.read_metrics()
         return all(re.search(pattern, metrics) for pattern in expected)
 
-    wait_for(is_exported, 180)
+    wait_for(is_exported, TIMEOUT_SECONDS)

@@ -10,7 +10,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator
 
-from cursus.client import Record
+from cursus.client import NotFound, Record
 from cursus.client.sync import Client, Consumer, EventStore
 
 #: For each kind of line, the other words of each line.
@@ -95,7 +95,10 @@ def _check_bills(client: Client, ledger: Ledger, orders: list[tuple]) -> None:
     """Exactly the orders below the group's offsets have a bill, as one transaction writes both."""
     bills = _read_numbers(client, "bills")
     assert {n for (n,) in ledger["bill"]} <= set(bills), "a bill is lost"
-    ends = [client.committed(BILLING_GROUP, "orders", partition) or 0 for partition in (0, 1)]
+    try:
+        ends = [client.committed(BILLING_GROUP, "orders", partition) or 0 for partition in (0, 1)]
+    except NotFound:  # the group has not joined yet, so there may be no bill
+        ends = [0, 0]
     billed = [number for partition, offset, number in orders if offset < ends[partition]]
     assert sorted(bills) == sorted(billed), f"{len(billed)} billed orders have {len(bills)} bills"
 

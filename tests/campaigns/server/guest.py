@@ -103,8 +103,9 @@ def boot_guest(folder: Path, root_disk: Path, data_disk: Path | None = None) -> 
     words += ["-kernel", str(DEBIAN / "vmlinuz"), "-initrd", str(DEBIAN / "initrd.img")]
     words += ["-drive", f"file={root_disk},format=raw,if=virtio,snapshot=on"]
     if data_disk:
-        # A copy reads the host's page cache, so flushing that would change no state.
-        words += ["-drive", f"file={data_disk},format=raw,if=virtio,cache=unsafe"]
+        # A copy reads the host's page cache, so flushing that would change no state. The limit
+        # makes the disk as slow as the emulated processor, so that more states are inside an fsync.
+        words += ["-drive", f"file={data_disk},format=raw,if=virtio,cache=unsafe,iops_wr=50"]
     with subprocess.Popen(words, cwd=folder, stdin=subprocess.DEVNULL) as qemu:
 
         def is_ready() -> bool:

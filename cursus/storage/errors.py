@@ -80,7 +80,7 @@ class FileLostError(OSError):
         """Create the error for the file that was at ``path``."""
         return cls(
             f"another program has deleted, moved or replaced {path}; "
-            "read the broker's log before you stop it"
+            "read the log of the broker before you stop it"
         )
 
 

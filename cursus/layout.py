@@ -7,6 +7,7 @@ The main files are::
     orders/                                     one directory for each topic
       partition_0_segment_<base>.log            records; the base offset has 20 digits
       partition_0_segment_<base>.index          their offset index
+      partition_0_segment_<base>.crc            their checksums, which upstream does not write
       <log name>.compacted-<size>               a marker: a log of this size may skip offsets
       partition_0.hwm, partition_0.producers    checkpoints
       partition_0/                              for event sourcing: the index and the snapshots
@@ -63,7 +64,8 @@ MAX_OFFSET: Final = 2**64 - 1
 class FileClass(StrEnum):
     """The importance of a file for a broker.
 
-    A broker cannot restore ``authoritative`` files, but can rebuild ``derived`` files.
+    A broker cannot restore ``authoritative`` files, but can rebuild ``derived`` files, or do
+    without them.
 
     Source: docs/spec/journal.md, section 8.
     """
@@ -89,6 +91,7 @@ class FileKind(StrEnum):
     TOPIC_DIRECTORY = "topic_directory"
     SEGMENT_LOG = "segment_log"
     SEGMENT_INDEX = "segment_index"
+    SEGMENT_CHECKSUMS = "segment_checksums"
     COMPACTION_MARKER = "compaction_marker"
     COMPACTION_TEMP = "compaction_temp"
     DELETED_LOG = "deleted_log"
@@ -160,11 +163,12 @@ _PERSISTED_LOG: Final = re.compile(r"partition_([+-]?[0-9]+)_segment_.*\.log", r
 _IN_TOPIC: Final = (
     (re.compile(rf"{_SEGMENT}\.log"), FileKind.SEGMENT_LOG),
     (re.compile(rf"{_SEGMENT}\.index"), FileKind.SEGMENT_INDEX),
+    (re.compile(rf"{_SEGMENT}\.crc"), FileKind.SEGMENT_CHECKSUMS),
     (re.compile(rf"{_SEGMENT}\.log\.compacted-{_N}"), FileKind.COMPACTION_MARKER),
     (re.compile(rf"{_SEGMENT}\.log\.deleted"), FileKind.DELETED_LOG),
     (re.compile(rf"{_SEGMENT}\.index\.deleted"), FileKind.DELETED_INDEX),
     (
-        re.compile(rf"{_SEGMENT}\.(?:log|index|log\.compacted-[0-9]+)\.compacting"),
+        re.compile(rf"{_SEGMENT}\.(?:log|index|crc|log\.compacted-[0-9]+)\.compacting"),
         FileKind.COMPACTION_TEMP,
     ),
     (re.compile(rf"partition_{_N}\.hwm"), FileKind.HWM),
@@ -203,6 +207,7 @@ _CLASS_BY_KIND: Final = {
     FileKind.COMPACTION_MARKER: FileClass.AUTHORITATIVE,
     FileKind.LIFECYCLE_EPOCH: FileClass.AUTHORITATIVE,
     FileKind.SEGMENT_INDEX: FileClass.DERIVED,
+    FileKind.SEGMENT_CHECKSUMS: FileClass.DERIVED,
     FileKind.JOURNAL_MANIFEST: FileClass.DERIVED,
     FileKind.HWM: FileClass.DERIVED,
     FileKind.PRODUCERS: FileClass.DERIVED,
@@ -581,6 +586,11 @@ def segment_log(partition: int, base: int) -> str:
 def segment_index(partition: int, base: int) -> str:
     """Return the name of the offset index of a segment."""
     return f"partition_{partition}_segment_{base:020d}.index"
+
+
+def segment_checksums(partition: int, base: int) -> str:
+    """Return the name of the checksum file of a segment."""
+    return f"partition_{partition}_segment_{base:020d}.crc"
 
 
 def compaction_marker(log_name: str, size: int) -> str:

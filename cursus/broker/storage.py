@@ -37,6 +37,7 @@ from cursus.broker.partition.aggregates import PrefetchedDigests
 from cursus.broker.partition.partition import Accepted, Key, Partition
 from cursus.broker.partition.visibility import visibility_after_startup
 from cursus.broker.settings import Settings
+from cursus.broker.startup_checksums import add_slots_of_commits, remove_stale_slots
 from cursus.broker.startup_repairs import StartupRepairer
 from cursus.broker.topics import Topics
 from cursus.findings import Step
@@ -231,7 +232,10 @@ class Storage:
         """Make the file changes of the plan, and open the manifest and the journal, as a job."""
         files = self._cuts.files
         self._refuse_if_locked(plan)
+        remove_stale_slots(files, self.log_dir, plan)
         self._repairer.apply_changes(plan.openings)
+        if self.settings.log.log_record_checksums:
+            add_slots_of_commits(files, self.log_dir, plan)
         self.active_logs = _read_active_logs(self.machine, self.log_dir, self.settings.log, state)
         manifest = ManifestStore(
             files,

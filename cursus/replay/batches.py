@@ -20,10 +20,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+import numpy as np
+
+from cursus.formats.record import encode_frame
 from cursus.formats.segment.columns import (
     RecordColumns,
 )
-from cursus.replay.interfaces import RowBatch, SegmentRef
+from cursus.replay.interfaces import BatchFrames, RowBatch, SegmentRef
 from cursus.replay.rows import completed_transactions, snapshot_runs
 from cursus.replay.rows import records as replay_rows
 from cursus.replay.rows.records import (
@@ -31,6 +34,9 @@ from cursus.replay.rows.records import (
     ScannedRecord,
     iter_scanned_records,
 )
+
+#: The length of the frame, the magic, and the length of the topic.
+_BYTES_BEFORE_TOPIC = 4 + 4 + 2
 
 
 class Batch:
@@ -62,6 +68,15 @@ class Batch:
     def columns(self) -> RecordColumns:
         """Return the records as columns."""
         return replay_rows.columns_of(self._records)
+
+    def frames(self) -> BatchFrames:
+        """Encode the records again. That gives the stored bytes, because there is one encoding."""
+        frames = [encode_frame(item.record) for item in self._records]
+        lengths = np.array([*map(len, frames)], np.int64)
+        positions = np.array([item.position for item in self._records], np.int64)
+        offsets = np.array([item.record.offset for item in self._records], np.uint64)
+        data = np.frombuffer(b"".join(frames), np.uint8)
+        return BatchFrames(data, lengths.cumsum() - lengths, lengths, positions, offsets)
 
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Summarise the batch for the startup check. ``aggregates`` includes the events."""
@@ -133,6 +148,12 @@ class ColumnBatch:
     def columns(self) -> RecordColumns:
         """Return the columns."""
         return self._columns
+
+    def frames(self) -> BatchFrames:
+        """Locate the frames in the read window."""
+        columns = self._columns
+        starts = columns.topic.start - _BYTES_BEFORE_TOPIC
+        return BatchFrames(columns.data, starts, columns.length, columns.position, columns.offset)
 
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Summarise the batch for the startup check. ``aggregates`` includes the events."""

@@ -49,6 +49,7 @@ class LogSettings:
     min_free_bytes: int = 0
     min_free_percent: float = 0
     event_sourcing: bool = False
+    log_record_checksums: bool = DEFAULTS.log_record_checksums
 
     @property
     def policies(self) -> frozenset[str]:

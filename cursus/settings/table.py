@@ -436,6 +436,12 @@ class Config:
         "about backups. If empty, there are none.",
         variable="BACKUP_SERIES_DIR",
     )
+    log_record_checksums: bool = _setting(
+        True,
+        "Write a checksum for each new record, into a .crc file beside its segment. Existing "
+        "checksums are verified even if this is off.",
+        variable="LOG_RECORD_CHECKSUMS",
+    )
 
     @property
     def listens_everywhere(self) -> bool:

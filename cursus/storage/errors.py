@@ -9,7 +9,13 @@ Source: docs/design.md, principle 3; docs/spec/segments.md, sections 8, 11, 15 a
 
 from __future__ import annotations
 
+import errno
+from typing import Final
+
 from cursus.catalogue import look_up_error
+
+#: Errors that come only from opening a file, and never from a write or an fsync.
+DESCRIPTOR_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE})
 
 
 class StoreError(RuntimeError):

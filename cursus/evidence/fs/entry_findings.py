@@ -99,7 +99,8 @@ def report_unreadable(path: str, error: OSError, kind: FileKind | None = None) -
         kind = layout.classify(parts, directory=True).kind
     file_class = layout.file_class(kind)
     effect: Effect = "refuses"
-    if kind is not FileKind.RAFT_DIRECTORY and file_class in _NOT_READ:
+    is_optional = file_class in _NOT_READ or kind is FileKind.SEGMENT_CHECKSUMS
+    if kind is not FileKind.RAFT_DIRECTORY and is_optional:
         effect = "ignores"
     elif error.errno in _NOT_PERMITTED:
         effect = "unknown"  # the broker's account may have the permission that we lack

@@ -116,6 +116,7 @@ def check_partition(surveyed: SurveyedPartition, reports: Sequence[SegmentReport
     live_reports = [item for item in reports if not item.scan.segment.deleted]
     for item in live_reports:
         findings.extend(item.scan.findings)
+        findings.extend(item.changed)
         findings.extend(item.index)
     scans = [item.scan for item in live_reports]
     findings = _explain_swapped_names(

@@ -288,6 +288,10 @@ def _collect_files(
             files.leftovers.append(entry)
             if kind is FileKind.DELETED_LOG and entry.type == "file":
                 files.deleted.append(entry)
+    # A checksum file does not show that a partition exists, because it must raise no alarm.
+    for entry in evidence.children(topic.name):
+        if entry.kind is FileKind.SEGMENT_CHECKSUMS and entry.partition in topic.partitions:
+            topic.partitions[entry.partition].checksums[entry.base or 0] = entry
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ HTTP_CONNECTIONS: Final = 16
 #: Descriptors for the HTTP connections, for the files that the 16 running jobs open, and for the
 #: standard streams, the event loop, the ports, the journal and the process of a compaction.
 RESERVE: Final = 2 * HTTP_CONNECTIONS + 16 * 5 + 32
-#: Maximum number of descriptors for one log: the log file, the index, the lock, and a new file that
-#: is opened before an old file is closed.
+#: Maximum number of descriptors for one log: the log file, the index, the lock, and either the
+#: checksum file or a new file that is opened before an old file is closed.
 _DESCRIPTORS_PER_LOG: Final = 4
 _UNLIMITED: Final = 1 << 20
 
@@ -31,6 +31,11 @@ def limit() -> int:
     """Return how many descriptors the process may have."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return _UNLIMITED if soft == resource.RLIM_INFINITY else soft
+
+
+def can_spare(descriptor: int) -> bool:
+    """May a file stay open only to save time? A new ``descriptor`` has the lowest free number."""
+    return descriptor < limit() // 8
 
 
 def shares(descriptors: int, wanted_clients: int) -> Shares:

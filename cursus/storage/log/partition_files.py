@@ -40,6 +40,7 @@ from cursus.storage.disk.locks import HeldLock, StorageLockedError, TakeLock
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.disk.rescue import Rescuer
 from cursus.storage.errors import (
+    DESCRIPTOR_ERRORS,
     FileLostError,
     OpenFailedError,
     RefusedError,
@@ -47,6 +48,7 @@ from cursus.storage.errors import (
     WriteRefusedError,
     reason,
 )
+from cursus.storage.log.checksum_file import ChecksumWriter, cut_slots
 from cursus.storage.log.compaction import (
     RewrittenSegment,
     remove_empty_segments,
@@ -66,10 +68,8 @@ from cursus.storage.log.segment_files import (
 from cursus.storage.log.truncation import drop_tail, make_writable
 from cursus.storage.log_settings import LogSettings
 
-#: Errors that come only from opening a file, and never from a write or an fsync.
-_DESCRIPTOR_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE})
 #: Errors of opening or creating a file whose cause an operator can remove.
-_RETRYABLE_ERRORS: Final = _DESCRIPTOR_ERRORS | {
+_RETRYABLE_ERRORS: Final = DESCRIPTOR_ERRORS | {
     errno.EACCES,
     errno.ENOMEM,
     errno.ENOSPC,
@@ -139,6 +139,9 @@ class PartitionFiles:
         self._began_ns: int | None = None
         #: The value of ``_next`` at the last successful sync.
         self._synced_next = self._next
+        #: The frames that get their checksums after the next sync.
+        self._unsynced: list[PendingFrames] = []
+        self._checksums = ChecksumWriter(fs, paths)
         self._guard = FileGuard(rescuer, paths.log(self._bases[-1]), state.size, self._leave_traces)
         #: The guards of the active log, and of other files that the same queue writes.
         self.guards = [self._guard]
@@ -203,7 +206,7 @@ class PartitionFiles:
                     )
                 self._active = self._open_or_create_active()
             if not self._synced_since_startup:
-                with self._as_open_failure(_DESCRIPTOR_ERRORS):
+                with self._as_open_failure(DESCRIPTOR_ERRORS):
                     self._sync_after_startup(self._active)
         except BaseException as error:
             active, self._active = self._active, None
@@ -286,6 +289,7 @@ class PartitionFiles:
         self._close_active()
 
     def _close_active(self) -> None:
+        self._checksums.close()
         active = self._active
         if active is None:
             self._release_lock()
@@ -332,6 +336,7 @@ class PartitionFiles:
                 if self._active.is_full_for(batch, limit):
                     self._roll(batch.first)
                 self._active.add(batch)
+                self._unsynced.append(batch)
                 self._next = batch.first + batch.count
             self._sync_log(self._active)
             # If the clock was set back, the age counts from now instead of from the future.
@@ -342,8 +347,11 @@ class PartitionFiles:
             self._close_active()
 
     def _sync_log(self, active: ActiveSegment) -> None:
+        batches, self._unsynced = self._unsynced, []
         active.sync_log(self._guard.confirm_synced)
         self._synced_next = self._next
+        if batches and self.settings.log_record_checksums:
+            self._checksums.append(active.base, batches, int(self._clock() // 1_000_000_000))
 
     def roll(self) -> None:
         """Begin a new segment, unless the active one is empty."""
@@ -361,6 +369,7 @@ class PartitionFiles:
         old = self._active
         assert old is not None
         self._sync_log(old)
+        self._checksums.close()
         old.index.fsync()
         if self._roll_unfinished:
             discard(self.fs, self.paths.log(base))
@@ -368,7 +377,7 @@ class PartitionFiles:
         with self._as_open_failure(_RETRYABLE_ERRORS):
             new = create_segment(self.fs, self.paths, base, self.sizes)
         try:
-            with self._as_open_failure(_DESCRIPTOR_ERRORS):
+            with self._as_open_failure(DESCRIPTOR_ERRORS):
                 self.fs.sync_directory(self.paths.directory)
         except BaseException:
             new.close()
@@ -469,6 +478,9 @@ class PartitionFiles:
             # After a crash, a checkpoint above the shortened log would look like a loss.
             paths = self.paths
             replace_hwm_if_present(self.fs, paths.log_dir, paths.topic, paths.partition, offset)
+            self._checksums.close()
+            for base in (target_base, *later_bases):
+                cut_slots(self.fs, paths, base, offset)
             self._active = None
             self._guard.release()
             active.close()

@@ -12,13 +12,19 @@ Source: docs/spec/segments.md, section 11.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import groupby
+from typing import Final
+
+import numpy as np
 
 from cursus.formats.record import Record
+from cursus.formats.segment.record_checksums import CHANGED, ChecksumFile, Slots
+from cursus.replay.changed_records import RECORD_CHANGED, describe_changed_record
 from cursus.storage.disk.durable import FileSystem, ReadableFile
-from cursus.storage.errors import ReadError
+from cursus.storage.errors import DESCRIPTOR_ERRORS, ReadError
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_reader import (
     Frame,
@@ -27,6 +33,8 @@ from cursus.storage.log.segment_reader import (
     find_scan_start,
     iter_frames,
 )
+
+_CHUNK_BYTES: Final = 256 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +67,8 @@ def read(
     frame if there is one. Offsets that compaction removed are skipped. Raises :class:`ReadError` if
     the log is damaged. The error code says what is wrong. Raises ``OSError`` if a file cannot be
     read.
+
+    The result ends before a changed record. The read fails only if that record comes first.
     """
     result: list[Frame] = []
     bytes_left, next_offset = max_bytes, offset
@@ -66,18 +76,57 @@ def read(
     for base in extent.bases[max(bisect_right(extent.bases, offset) - 1, 0) :]:
         if base >= end or len(result) >= max_records or bytes_left <= 0:
             break
-        for frame in segment_frames(fs, paths, extent, base, next_offset):
-            record = frame.record
-            if record.offset < next_offset:
-                continue  # skip earlier records, and duplicates in overlapping segments
-            if record.offset >= end or len(result) >= max_records:
-                return result
-            bytes_left -= len(frame.data)
-            if bytes_left < 0 and result:
-                return result
-            result.append(frame)
-            next_offset = record.offset + 1
+        frames: list[Frame] = []
+        is_complete = False
+        with open_for_reading(fs, paths, base) as segment:
+            for frame in _iter_from(segment, extent, next_offset):
+                if frame.record.offset < next_offset:
+                    continue  # skip earlier records, and duplicates in overlapping segments
+                bytes_left -= len(frame.data)
+                count = len(result) + len(frames)
+                if frame.record.offset >= end or count >= max_records or (bytes_left < 0 < count):
+                    is_complete = True
+                    break
+                frames.append(frame)
+                next_offset = frame.record.offset + 1
+            changed = find_changed(segment, frames)
+        for row, changed_offset in changed.items():
+            if not (result or row):
+                raise _changed_error(paths, segment, frames[row], changed_offset)
+            return result + frames[:row]
+        result += frames
+        if is_complete:
+            break
     return result
+
+
+def find_changed(segment: OpenSegment, frames: Sequence[Frame]) -> dict[int, int]:
+    """Return the row of each changed frame, with the offset at which it was written."""
+    if segment.checksums is None or not frames:
+        return {}
+    data = b"".join([frame.data for frame in frames])
+    if segment.checksums.confirms(data, frames[0].record.offset, len(frames)):
+        return {}
+    lengths = np.array([len(frame.data) for frame in frames], np.int64)
+    slots = look_up_slots(segment.checksums, frames)
+    states = slots.check(np.frombuffer(data, np.uint8), lengths.cumsum() - lengths, lengths)
+    rows = np.flatnonzero(states == CHANGED).tolist()
+    return {row: slot.offset for row in rows if (slot := slots.at(row))}
+
+
+def look_up_slots(checksums: ChecksumFile, frames: Sequence[Frame]) -> Slots:
+    """Return the slots of frames of one segment."""
+    offsets = np.array([frame.record.offset for frame in frames], np.uint64)
+    return checksums.look_up(offsets, np.array([frame.position for frame in frames], np.int64))
+
+
+def _changed_error(
+    paths: PartitionPaths, segment: OpenSegment, frame: Frame, offset: int
+) -> ReadError:
+    text = describe_changed_record(paths.topic, paths.partition, offset)
+    return ReadError(
+        RECORD_CHANGED, text, path=segment.path, position=frame.position, offset=offset
+    )
 
 
 def records(stored_frames: list[Frame]) -> list[Record]:
@@ -85,17 +134,19 @@ def records(stored_frames: list[Frame]) -> list[Record]:
     return [frame.record for frame in stored_frames]
 
 
-def segment_frames(
-    fs: FileSystem, paths: PartitionPaths, extent: Extent, base: int, offset: int
-) -> Iterator[Frame]:
+def _iter_from(segment: OpenSegment, extent: Extent, offset: int) -> Iterator[Frame]:
     """Yield the frames of one segment, starting at or shortly before ``offset``."""
-    with open_for_reading(fs, paths, base) as segment:
-        is_active = base == extent.bases[-1]
-        size = extent.active_bytes if is_active else segment.log.size
-        allows_gaps = not is_active and base in extent.compacted_bases
-        view = SegmentView(base, size, allows_gaps, is_active)
-        if view.size:
-            yield from iter_frames(segment, view, find_scan_start(segment, view, offset))
+    is_active = segment.base == extent.bases[-1]
+    size = extent.active_bytes if is_active else segment.log.size
+    allows_gaps = not is_active and segment.base in extent.compacted_bases
+    view = SegmentView(segment.base, size, allows_gaps, is_active)
+    return iter_frames(segment, view, find_scan_start(segment, view, offset) if size else 0)
+
+
+def iter_chunks(segment: OpenSegment, extent: Extent) -> Iterator[list[Frame]]:
+    """Yield all frames of a segment, in lists of a size that suits :func:`find_changed`."""
+    frames = _iter_from(segment, extent, segment.base)
+    return (list(chunk) for _, chunk in groupby(frames, lambda it: it.position // _CHUNK_BYTES))
 
 
 def size_below_offset(
@@ -103,25 +154,35 @@ def size_below_offset(
 ) -> int:
     """Return the size of the records below ``offset`` in a segment, in bytes."""
     size = 0
-    for frame in segment_frames(fs, paths, extent, base, base):
-        if frame.record.offset >= offset:
-            break
-        size = frame.position + len(frame.data)
+    with open_for_reading(fs, paths, base) as segment:
+        for frame in _iter_from(segment, extent, base):
+            if frame.record.offset >= offset:
+                break
+            size = frame.position + len(frame.data)
     return size
 
 
 @contextmanager
 def open_for_reading(fs: FileSystem, paths: PartitionPaths, base: int) -> Iterator[OpenSegment]:
-    """Open the log of a segment for reading, and its index if possible."""
-    with fs.open_read(paths.log(base)) as log:
+    """Open the log of a segment for reading, and its checksums and its index if possible."""
+    path = paths.log(base)
+    with fs.open_read(path) as log:
+        slots: ReadableFile | None = None
         index: ReadableFile | None = None
-        with suppress(OSError):  # without an index, a read scans the log
-            index = fs.open_read(paths.index(base))
         try:
-            yield OpenSegment(base, paths.log(base), log, index)
+            slots = fs.open_read(paths.checksums(base))
+        except OSError as error:
+            if error.errno in DESCRIPTOR_ERRORS:
+                raise  # or a busy broker would serve changed records
+        try:
+            with suppress(OSError):  # without an index, a read scans the log
+                index = fs.open_read(paths.index(base))
+            checksums = ChecksumFile(slots.pread, slots.size, base, log.size) if slots else None
+            yield OpenSegment(base, path, log, index, checksums)
         finally:
-            if index is not None:
-                index.close()
+            for file in (slots, index):
+                if file is not None:
+                    file.close()
 
 
 def out_of_range_error(offset: int, earliest: int, latest: int) -> ReadError:

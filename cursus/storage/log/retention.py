@@ -25,7 +25,7 @@ from typing import Final
 
 from cursus import layout
 from cursus.replay.retention_rules import Segment, find_exceeded_limits, has_retention
-from cursus.storage.disk.durable import FILE_MODE, FileSystem
+from cursus.storage.disk.durable import FILE_MODE, FileSystem, discard
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_listing import SegmentListing
 from cursus.storage.log_settings import LogSettings
@@ -135,6 +135,7 @@ def remove_segment(
         raise
     on_removed(base)
     fs.sync_directory(paths.directory)
+    discard(fs, paths.checksums(base))
     for path in markers:
         fs.unlink(path)
     if has_index:

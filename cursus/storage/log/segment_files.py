@@ -60,6 +60,10 @@ class PartitionPaths:
         """Return the path of a segment's index."""
         return self.file(layout.segment_index(self.partition, base))
 
+    def checksums(self, base: int) -> str:
+        """Return the path of a segment's checksum file."""
+        return self.file(layout.segment_checksums(self.partition, base))
+
     def marker(self, base: int, size: int) -> str:
         """Return the path of the compaction marker for a segment whose log has ``size`` bytes."""
         name = layout.segment_log(self.partition, base)

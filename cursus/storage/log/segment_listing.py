@@ -34,9 +34,8 @@ class SegmentListing:
 
     def find_temporaries(self, base: int) -> list[str]:
         """Return the paths that an unfinished compaction of a segment has left."""
-        index = layout.segment_index(self._paths.partition, base)
         log = layout.segment_log(self._paths.partition, base)
-        names = self._find_with_suffix(index) + self._find_with_suffix(log)
+        names = self._find_with_suffix(log.removesuffix(".log"))
         suffix = layout.compacting_file_name("")
         return [self._paths.file(name) for name in names if name.endswith(suffix)]
 

@@ -1,0 +1,52 @@
+"""Bring the checksum files into line with the logs, for ``Storage.open``.
+
+These changes are not a part of the startup plan, because a planned change that fails prevents the
+start, and a checksum file must never do that.
+
+Source: docs/spec/segments.md, section 24.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+
+from cursus import layout
+from cursus.formats.segment.frames import find_complete_frames
+from cursus.formats.segment.record_checksums import SLOT
+from cursus.replay.plan import Plan
+from cursus.storage.disk.durable import FileSystem, discard
+from cursus.storage.log.checksum_file import ChecksumWriter, cut_slots
+from cursus.storage.log.segment_files import PartitionPaths, PendingFrames
+
+
+def remove_stale_slots(fs: FileSystem, log_dir: str, plan: Plan) -> None:
+    """Remove the checksums of absent records, before the plan gives their offsets to new ones."""
+    for (topic, number), partition in plan.partitions.items():
+        log = partition.log
+        if not partition.is_opened_by_broker or log.active is None:
+            continue
+        paths, active = PartitionPaths(log_dir, topic, number), log.active.segment.base
+        bases = {scan.segment.base for scan in log.segments}
+        listing = plan.topics.topics[topic].partitions[number]
+        was_compacted = any(marker.base == active for marker in listing.markers)
+        for base, entry in listing.checksums.items():
+            if base > active:
+                cut_slots(fs, paths, base, base)
+            elif base not in bases:  # a crash or another release has left it
+                discard(fs, os.path.join(log_dir, entry.path))
+            elif base == active and (
+                was_compacted or entry.size > (log.next_offset - base) * SLOT.size
+            ):
+                cut_slots(fs, paths, base, log.next_offset)
+
+
+def add_slots_of_commits(fs: FileSystem, log_dir: str, plan: Plan) -> None:
+    """Give checksums, but no times, to the records that the plan has taken from the journal."""
+    for append in (it for writes in plan.commits for it in writes.appends):
+        name = layout.classify(tuple(append.path.split("/")), directory=False)
+        paths = PartitionPaths(log_dir, name.topic or "", name.partition or 0)
+        frames, first = find_complete_frames(append.data), append.records[0].offset
+        batch = PendingFrames(frames, first, len(frames), len(append.data), batch=True)
+        with closing(ChecksumWriter(fs, paths)) as writer:
+            writer.append(name.base or 0, [batch], second=0)

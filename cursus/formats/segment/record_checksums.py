@@ -1,0 +1,259 @@
+"""The checksum file of a segment, which has a *slot* of 12 bytes for each offset from its base on.
+
+    u32 crc     CRC32C of the frame, continued from the ``crc`` of the slot *before*
+    u32 second  the broker's clock after the record's fsync, or 0 if it is unknown
+    u32 guard   binds the second and both CRCs to the record's offset and length
+
+A record has *changed* only if its guard is right and its CRC is wrong. Without a right guard it is
+*unchecked*, so a missing, torn or damaged checksum file accuses no record. Because the CRC
+continues, one call checks thousands of adjacent frames.
+
+Compaction keeps offsets and frames, so slots stay valid whichever release compacts. This release
+also replaces the file by its *packed* form, which has an *entry* for each remaining record only.
+
+Source: docs/spec/segments.md, section 24.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from io import BytesIO
+from itertools import accumulate, pairwise
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+from google_crc32c import extend
+from numpy.typing import NDArray
+
+from cursus.formats.segment.frames import RecordFrames
+from cursus.formats.segment.text_column import Bytes, Int64s, UInt64s
+
+SLOT: Final = struct.Struct(">III")
+_TWO_SLOTS: Final = struct.Struct(">I8xIII")
+#: The states of a record.
+UNCHECKED, INTACT, CHANGED = range(3)
+States = NDArray[np.int8]
+#: Writing this over a guard makes its record unchecked. The next slot still needs the CRC.
+NO_GUARD: Final = bytes(4)
+
+#: An entry has the offset minus the base, the frame's position, the CRC before, and then the slot.
+_INDEX, _POSITION, _BEFORE, _CRC, _SECOND, _GUARD = _WORDS = range(6)
+_ENTRY_BYTES: Final = 4 * len(_WORDS)
+#: With the size of the log, this is as long as an entry. It is no valid slot.
+_PACKED_MAGIC: Final = b"CURSUS.CRC.PACK1"
+_U32: Final = 0xFFFFFFFF
+_FACTOR: Final = 0x9E3779B97F4A7C15
+#: At most this many slots are read at once, which bounds the memory for scattered offsets.
+_PAGE_SLOTS: Final = 1 << 13
+#: Fewer frames are faster without arrays.
+_MIN_ARRAY_FRAMES: Final = 32
+
+
+def _compute_guard(before: Any, crc: Any, second: Any, offset: Any, length: Any) -> Any:
+    """Work on integers and on arrays of ``uint64``. The last byte is that of ``length``."""
+    mixed = ((((before << 32) | crc) * _FACTOR + offset) * _FACTOR + second) * _FACTOR
+    return (mixed >> 32) & 0xFFFFFE00 | 0x100 | length & 0xFF
+
+
+def encode(
+    frames: Sequence[bytes] | RecordFrames, first: int, before: int, second: int = 0
+) -> tuple[bytes, int]:
+    """Return the slots of frames from the offset ``first`` on, and the CRC of the last one."""
+    second = second if 0 < second <= _U32 else 0
+    if isinstance(frames, RecordFrames):
+        lengths = np.diff(frames.start).tolist()
+        # This keeps only one frame at a time. A list of slices takes twice as long.
+        pieces: Any = map(BytesIO(frames.data.data).read, lengths)
+    else:
+        pieces, lengths = frames, map(len, frames)
+    if (count := len(frames)) < _MIN_ARRAY_FRAMES:
+        data = b""
+        for offset, frame in enumerate(pieces, first):
+            crc = extend(before, frame)
+            data += SLOT.pack(crc, second, _compute_guard(before, crc, second, offset, len(frame)))
+            before = crc
+        return data, before
+    crcs = np.fromiter(accumulate(pieces, extend, initial=before), np.uint64, count + 1)
+    sizes = np.diff(frames.start) if isinstance(frames, RecordFrames) else np.array([*lengths])
+    offsets = np.arange(count, dtype=np.uint64) + np.uint64(first)
+    slots = np.empty((count, 3), ">u4")
+    slots[:, 0], slots[:, 1] = crcs[1:], second
+    slots[:, 2] = _compute_guard(crcs[:-1], crcs[1:], second, offsets, sizes.astype(np.uint64))
+    return slots.tobytes(), int(crcs[-1])
+
+
+def encode_packed_header(log_bytes: int) -> bytes:
+    """Return the start of the packed file for a log of this size."""
+    return _PACKED_MAGIC + log_bytes.to_bytes(8)
+
+
+class Slot(NamedTuple):
+    """A slot with a right guard. ``offset`` is the one with which its record was written."""
+
+    offset: int
+    before: int
+    crc: int
+    second: int
+    guard: int
+
+    def check(self, frame: bytes) -> int:
+        """Return the state of a frame, which may be the stored one or a copy."""
+        if (self.guard ^ len(frame)) & 0xFF:
+            return UNCHECKED
+        return INTACT if extend(self.before, frame) == self.crc else CHANGED
+
+
+@dataclass(frozen=True, slots=True)
+class Slots:
+    """The slots of some offsets. ``words`` has a column for each: its entry, or the guard 0."""
+
+    base: int
+    words: UInt64s
+
+    @property
+    def count(self) -> int:
+        """The number of offsets that have a slot."""
+        return int(np.count_nonzero(self.words[_GUARD]))
+
+    def at(self, row: int) -> Slot | None:
+        """Return the slot of one offset, or ``None`` if it has none."""
+        index, _, before, crc, second, guard = self.words[:, row].tolist()
+        return Slot(self.base + index, before, crc, second, guard) if guard else None
+
+    def check(self, data: Bytes, starts: Int64s, lengths: Int64s) -> States:
+        """Return the state of each frame in ``data``, which has one for each of the offsets."""
+        before, crc, guard = self.words[_BEFORE], self.words[_CRC], self.words[_GUARD]
+        has_slot = guard & 0x1FF == lengths.astype(np.uint64) & 0xFF | 0x100
+        states: States = has_slot.astype(np.int8)  # INTACT or UNCHECKED
+        if not has_slot.any():
+            return states
+        if extend(int(before[0]), data[starts[0] : starts[-1] + lengths[-1]]) == crc[-1]:
+            return states
+        rows = np.flatnonzero(has_slot)
+        first, ends = starts[0], starts[rows] + lengths[rows]
+        slices = map(slice, (starts[rows] - first).tolist(), (ends - first).tolist())
+        frames = map(data[first : ends[-1]].tobytes().__getitem__, slices)
+        found = np.fromiter(map(extend, before[rows].tolist(), frames), np.uint64, len(rows))
+        states[rows[found != crc[rows]]] = CHANGED
+        return states
+
+    def encode_entries(self, positions: Int64s) -> bytes:
+        """Return the entries of a packed file, for frames that move to these ``positions``."""
+        entries = self.words.T.astype(">u4")
+        entries[:, _POSITION] = positions & _U32
+        return bytes(entries[entries[:, _GUARD] != 0].tobytes())
+
+
+class ChecksumFile:
+    """Reads a checksum file of ``size`` bytes, in either form. What it cannot read is unchecked.
+
+    ``pread`` takes a length and a position. ``base`` and ``log_bytes`` describe the segment.
+    """
+
+    def __init__(
+        self, pread: Callable[[int, int], bytes], size: int, base: int, log_bytes: int = 0
+    ) -> None:
+        self._pread, self._size, self._base = pread, size, base
+        header = self._read(_ENTRY_BYTES, 0)
+        self.is_packed = header.startswith(_PACKED_MAGIC)
+        #: The positions are outdated if another release has compacted the log since.
+        self._has_positions = header == encode_packed_header(log_bytes)
+
+    def _read(self, length: int, position: int) -> bytes:
+        """Read bytes, with zeros before the start of the file and after its end."""
+        if position < 0:
+            return bytes(-position) + self._read(length + position, 0)
+        try:
+            data = self._pread(length, position) if position < self._size else b""
+        except OSError:
+            data = b""
+        return data.ljust(length, b"\0")
+
+    def read_crc_before(self, offset: int) -> int:
+        """Return the CRC from which that of ``offset`` continues, unless the file is packed."""
+        return int.from_bytes(self._read(4, (max(offset - self._base, 0) - 1) * SLOT.size))
+
+    def confirms(self, data: bytes | Bytes, first: int, count: int) -> bool:
+        """Quickly prove that ``count`` adjacent frames are intact. False proves nothing."""
+        return bool(
+            extend(self.read_crc_before(first), data) == self.read_crc_before(first + count)
+        )
+
+    def find(self, offset: int, position: int | None = None) -> Slot | None:
+        """Return the slot of one offset, or ``None``. See :meth:`look_up` for ``position``."""
+        if self.is_packed or offset < self._base:
+            positions = None if position is None else np.array([position])
+            return self.look_up(np.array([offset], np.uint64), positions).at(0)
+        data = self._read(_TWO_SLOTS.size, (offset - self._base - 1) * SLOT.size)
+        before, crc, second, guard = _TWO_SLOTS.unpack(data)
+        is_right = guard == _compute_guard(before, crc, second, offset, guard)
+        return Slot(offset, before, crc, second, guard) if is_right else None
+
+    def look_up(self, offsets: UInt64s, positions: Int64s | None = None) -> Slots:
+        """Return the slots of these offsets. It is fastest if they ascend.
+
+        In a compacted log, a changed offset can look like one that is permitted. With their
+        ``positions`` in the log, such records get the slots of their original offsets.
+        """
+        indexes = np.minimum(offsets - np.uint64(self._base), _U32)
+        pages = indexes // _PAGE_SLOTS
+        borders = [0, *(np.flatnonzero(pages[1:] != pages[:-1]) + 1).tolist(), len(offsets)]
+        words = np.empty((len(_WORDS), len(offsets)), np.uint64)
+        for begin, end in pairwise(borders) if len(offsets) else ():
+            wanted, found = indexes[begin:end], words[:, begin:end]
+            page = self._read_page(int(wanted.min()), int(wanted.max()))
+            if np.array_equal(page[_INDEX], wanted):
+                found[:] = page
+                continue
+            page = page[:, page[_GUARD] != 0] if page[_GUARD].any() else page[:, :1]
+            rows = np.searchsorted(page[_INDEX], wanted)
+            found[:] = page.take(rows, axis=1, mode="clip")
+            found[:, found[_INDEX] != wanted] = 0
+            if positions is not None and self._has_positions and not found[_GUARD].all():
+                for neighbours in (page.take(it, axis=1, mode="clip") for it in (rows - 1, rows)):
+                    is_here = neighbours[_POSITION] == positions[begin:end] & _U32
+                    np.copyto(found, neighbours, where=is_here & (found[_GUARD] == 0))
+        return Slots(self._base, words)
+
+    def _read_page(self, low: int, high: int) -> UInt64s:
+        """Return the entries from the index ``low`` to ``high``, and clear their wrong guards."""
+        if self.is_packed:  # with one more entry at each end
+            first = max(self._find_entry(low) - 1, 1)
+            count = min(max(self._find_entry(high + 1) - first, 0), _PAGE_SLOTS + 1) + 1
+            data = self._read(count * _ENTRY_BYTES, first * _ENTRY_BYTES)
+            page = np.frombuffer(data, ">u4").reshape(count, -1).T.astype(np.uint64, order="C")
+        else:
+            data = self._read((high - low + 2) * SLOT.size, (low - 1) * SLOT.size)
+            slots = np.frombuffer(data, ">u4").reshape(-1, 3).T
+            page = np.zeros((len(_WORDS), high - low + 1), np.uint64)
+            page[_INDEX] = np.arange(low, high + 1)
+            page[_BEFORE], page[_CRC:] = slots[0, :-1], slots[:, 1:]
+        index, _, before, crc, second, guard = page
+        guard *= guard == _compute_guard(before, crc, second, index + np.uint64(self._base), guard)
+        return page
+
+    def _find_entry(self, index: int) -> int:
+        """Return the number of the first entry from ``index`` on. The header is number 0."""
+        positions = range(0, self._size, _ENTRY_BYTES)
+        return bisect_left(positions, index, 1, key=lambda it: int.from_bytes(self._read(4, it)))
+
+    def locate_guard(self, offset: int) -> int:
+        """Return the position in the file of the guard of a :class:`Slot`'s offset."""
+        index = offset - self._base
+        if self.is_packed:
+            return (self._find_entry(index) + 1) * _ENTRY_BYTES - len(NO_GUARD)
+        return (index + 1) * SLOT.size - len(NO_GUARD)
+
+    def iter_without_times(self) -> Iterator[bytes]:
+        """Yield the content of a file that is not packed, with the same checksums and no times."""
+        count = self._size // SLOT.size
+        for low in range(0, count, _PAGE_SLOTS):
+            page = self._read_page(low, min(low + _PAGE_SLOTS, count) - 1)
+            index, _, before, crc, second, guard = page
+            second[:] = 0
+            offsets = index + np.uint64(self._base)
+            guard[:] = _compute_guard(before, crc, second, offsets, guard) * (guard != 0)
+            yield page[_CRC:].T.astype(">u4").tobytes()

@@ -26,7 +26,7 @@ groups:
 
       - alert: CursusDataMissing
         expr: >-
-          sum without (code) (cursus_startup_loss_findings) > 0
+          sum without (code) (cursus_startup_loss_findings{code!="record_changed"}) > 0
         labels: {severity: critical}
         annotations:
           summary: >-
@@ -36,6 +36,19 @@ groups:
             Save the warning that the broker logged at startup. Stop the applications and the
             broker. Then run `inspect-db verdict LOG_DIR`, with `--fill-from BACKUP` if you have a
             backup, and follow its steps. A restart can end this alert, but brings no data back.
+
+      - alert: CursusRecordChanged
+        expr: >-
+          cursus_partition_changed_records > 0
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            A record has changed on disk in topic {{ $labels.topic }}, partition
+            {{ $labels.partition }}.
+          description: >-
+            The record does not match its checksum, so consumers fail when they reach it. Run
+            `inspect-db verdict LOG_DIR`, with `--fill-from BACKUP` if you have a backup, and follow
+            its steps. Check the disk and the memory of the machine too.
 
       - alert: CursusPartitionBlocked
         expr: >-

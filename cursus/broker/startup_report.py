@@ -22,6 +22,7 @@ from cursus.console.name_lists import format_names
 from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from cursus.findings import Finding
+from cursus.replay.changed_records import CHANGED_ADVICE, RECORD_CHANGED
 from cursus.replay.losses import find_signs_of_loss, is_unsynced_tail, select_faults
 from cursus.replay.openings import Opening, Write
 from cursus.replay.plan import Plan
@@ -139,7 +140,12 @@ def report_check(plan: Plan, seconds: float) -> None:
 
 def report_startup(plan: Plan) -> None:
     """Log the losses and the changes, after the broker has carried out ``plan``."""
-    if losses := find_losses(plan):
+    losses = find_losses(plan)
+    if changed := [item for item in losses if item.code == RECORD_CHANGED]:
+        examples = [*map(_describe_finding, changed[:_MAX_EXAMPLES])]
+        found = "\n".join(_format_examples(RECORD_CHANGED, examples, len(changed)))
+        _logger.error("the broker has started, but data has changed\n%s\n%s", found, CHANGED_ADVICE)
+    if losses := [item for item in losses if item.code != RECORD_CHANGED]:
         _logger.warning("%s", "\n".join(_format_losses(plan, losses)))
     elif plan.openings and not plan.holds_nothing and _logger.isEnabledFor(logging.INFO):
         lines = ["the broker has made these changes at startup; no action is needed"]

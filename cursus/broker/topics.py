@@ -160,6 +160,13 @@ class Topics:
         visibility = self._find_visibility(key)
         return visibility is not None and visibility.is_blocked(journal_state_of)
 
+    def count_changed_records(self, key: Key) -> int:
+        """Count the records that are known to have changed, without opening any files."""
+        if partition := self._partitions.get(key):
+            return len(partition.log.list_changed_offsets())
+        state = self._log_states.get(key)
+        return len(state.changed_offsets) if state else 0
+
     def _find_visibility(self, key: Key) -> Visibility | None:
         partition = self._partitions.get(key)
         return self._visibility.get(key) if partition is None else partition.visibility

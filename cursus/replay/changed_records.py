@@ -8,7 +8,7 @@ Source: docs/spec/segments.md, section 24.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Final
@@ -23,12 +23,26 @@ from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentS
 from cursus.replay.verdicts import startup_step_of_log
 
 RECORD_CHANGED: Final = "record_changed"
+#: What a running broker logs after the names of changed records.
+CHANGED_ADVICE: Final = (
+    "The broker does not serve a changed record, so consumers fail when they reach it. Run "
+    "`inspect-db verdict` with --config, and with --fill-from for each backup, and follow its steps"
+)
 
 
 def describe_changed_record(topic: str, partition: int, offset: int) -> str:
     """Name a changed record, for a finding or the error of a read."""
     where = f"offset {offset} of topic {topic}, partition {partition},"
     return f"the record at {where} has changed since it was written"
+
+
+def index_by_offset(findings: Iterable[Finding]) -> dict[int, Finding]:
+    """Return those findings of one partition that name a changed record, by its offset."""
+    return {
+        offset: item
+        for item in findings
+        if item.code == RECORD_CHANGED and isinstance(offset := item.detail.get("offset"), int)
+    }
 
 
 @contextmanager

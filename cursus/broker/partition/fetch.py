@@ -117,9 +117,20 @@ async def fetch(
             hidden_rows = _find_hidden_rows(decoded, visibility, journal_state_of, hwm)
             if len(hidden_rows) < len(decoded.frames):
                 visible_buffers.append(_without_rows(decoded.frames, hidden_rows))
+        if not decoded_buffers and last_stable < hwm:
+            await _fail_if_held_by_changed_record(partition, journal_state_of, last_stable)
         # If all records were hidden, read on.
         if visible_buffers or not decoded_buffers:
             return Fetched(visible_buffers, offset)
+
+
+async def _fail_if_held_by_changed_record(
+    partition: Partition, journal_state_of: Decide, last_stable: int
+) -> None:
+    """A changed record can leave a transaction undecided. Its consumers must not wait for ever."""
+    later = [offset for offset in partition.log.list_changed_offsets() if offset >= last_stable]
+    if later and partition.visibility.is_blocked(journal_state_of):
+        await partition.log.read(later[0], max_records=1)
 
 
 def _read_and_decode(

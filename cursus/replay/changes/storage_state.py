@@ -62,6 +62,8 @@ class LogState:
     producers: dict[str, ProducerEntry] = field(default_factory=dict)
     forgotten_producers: frozenset[str] = frozenset()
     has_unsaved_producers: bool = field(default=False, compare=False)
+    #: The records that do not match their checksums.
+    changed_offsets: frozenset[int] = frozenset()
 
     @classmethod
     def of(
@@ -95,6 +97,7 @@ class LogState:
                 scan.segment.base for scan in log.segments if scan.segment.gaps_allowed
             ),
             next_offset=log.next_offset,
+            changed_offsets=log.changed_offsets,
             size=active.segment.size if log.torn_tail is None else log.torn_tail.position,
             hwm=hwm,
             producers=producers,

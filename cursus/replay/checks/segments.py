@@ -27,6 +27,7 @@ from cursus.console.terminal import format_range
 from cursus.findings import Finding, Lost, Step, finding
 from cursus.formats.segment.compaction_marker import is_valid_next_offset
 from cursus.formats.segment.older_records import OlderLayout
+from cursus.replay.changed_records import index_by_offset
 from cursus.replay.checks.older_offsets import check_older_offsets, has_older_segments
 from cursus.replay.interfaces import SegmentScan
 from cursus.replay.scan import SegmentReport
@@ -97,6 +98,11 @@ class CheckedLog:
     def gap(self) -> Finding | None:
         """The first finding about missing offsets between two segments, or ``None``."""
         return next((item for item in self.findings if item.code == "segment_offsets_gap"), None)
+
+    @property
+    def changed_offsets(self) -> frozenset[int]:
+        """The offsets of the changed records that have a finding of their own."""
+        return frozenset(index_by_offset(self.findings))
 
     @property
     def was_compacted(self) -> bool:

@@ -23,7 +23,7 @@ from __future__ import annotations
 import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any, Final
 
@@ -383,6 +383,17 @@ class TransactionIndex:
             for it in (*journal.superseded, *journal.transactions.values())
             if it.created_at > own.updated_at
         )
+
+
+def drop_changed_markers(batch: RowBatch, changed: Iterable[Finding]) -> RowBatch:
+    """Leave out the changed markers that would hide the records of their transactions."""
+    positions = {item.position for item in changed}
+    rows = (
+        row
+        for row in batch.transactions
+        if not (isinstance(row, MarkerRow) and row.position in positions and row.kind != b"commit")
+    )
+    return replace(batch, transactions=tuple(rows))
 
 
 #: Looks up a transactional ID and epoch in the journal. Returns its state and coordinator epoch.

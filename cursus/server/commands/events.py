@@ -237,6 +237,8 @@ async def _read_events(
             if _count_records(blocks) == len(offsets):
                 break
         if max_events is None and _count_records(blocks) < len(offsets):
+            # If the events end before a changed one, this raises the error that says so.
+            await events.read(None, offsets[_count_records(blocks) :][:1], max_bytes=1)
             raise _too_many_events_error()
         require_readable(services, call.session, partition)
         if snapshot is not None:

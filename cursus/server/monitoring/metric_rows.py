@@ -77,6 +77,8 @@ class Rows:
     partitions: list[Row] = field(default_factory=list)
     #: Only the partitions whose read-committed consumers are blocked.
     blocked: list[Row] = field(default_factory=list)
+    #: Only the partitions with changed records.
+    changed: list[Row] = field(default_factory=list)
     groups: list[Row] = field(default_factory=list)
     #: Two rows for each group, for the states ``stable`` and ``empty``. The current one has a 1.
     states: list[Row] = field(default_factory=list)
@@ -92,6 +94,7 @@ class Rows:
         for column, name in enumerate(_PARTITION_GAUGES, 1):
             yield f"cursus_partition_{name}", self.partitions, column
         yield "cursus_partition_blocked", self.blocked, 1
+        yield "cursus_partition_changed_records", self.changed, 1
         for column, name in enumerate(_GROUP_GAUGES, 1):
             yield f"cursus_consumer_group_{name}", self.groups, column
         yield "cursus_consumer_group_state", self.states, 1
@@ -129,6 +132,8 @@ async def collect_rows(storage: Storage, services: Services | None) -> Rows:
             rows.partitions.append((labels, *topics.offsets(key)))
             if topics.is_blocked(key, storage.decision):
                 rows.blocked.append((labels, 1))
+            if changed := topics.count_changed_records(key):
+                rows.changed.append((labels, changed))
         if yielder.should_pause:
             await yielder.pause()
     match_topics = _create_matcher(tuple(topics.definitions))

@@ -47,8 +47,9 @@ from cursus.wire.frame import Command
 METRICS: Final[Mapping[str, str]] = {
     "cursus_broker_ready": "1 when /ready answers 200.",
     "cursus_startup_loss_findings": "Findings of the last start that mean or can mean missing "
-    "data, by topic and code. The topic is empty for other files, such as the transaction journal. "
-    "The values stay until the next start. There is no series without such a finding.",
+    "or changed data, by topic and code. The topic is empty for other files, such as the "
+    "transaction journal. The values stay until the next start. There is no series without such a "
+    "finding.",
     "cursus_topic_metadata_restored_topics": "Topics that the last start restored.",
     "cursus_topic_metadata_manifest_load_failure": "1 when the last start refused the manifest "
     "or the topics.",
@@ -73,6 +74,8 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_partition_high_watermark": "Offset up to which consumers can read.",
     "cursus_partition_blocked": "1 while read-committed consumers cannot read past a transaction, "
     "because its marker is lost or contradicts the journal. Other partitions have no series.",
+    "cursus_partition_changed_records": "Records that do not match their checksums, as far as the "
+    "last start, reads and compactions have found them. Other partitions have no series.",
     "cursus_consumer_group_members": "Members of a group.",
     "cursus_consumer_group_generation": "Generation of a group. Each rebalance increases it.",
     "cursus_consumer_group_assigned_partitions": "Partitions that are assigned to a member.",

@@ -52,6 +52,8 @@ def read_settings(settings: Mapping[str, Any], known: Collection[str]) -> dict[s
 def _read_setting(key: str, given: Any) -> Any:
     if key == "event_sourcing":
         return given
+    if key == "log_record_checksums":
+        return None if given is None else read_flag(key, given)
     if key == "log_cleanup_policy":
         return _read_text(key, given)
     if key in STARTUP_LIMITS:
@@ -80,13 +82,16 @@ def read_log_settings(log: LogSettings, topic_defaults: Mapping[str, Any]) -> Lo
     """Convert the numbers of settings that a program has built, and warn of unusable values."""
     if not hasattr(log, "log_index_size_bytes"):
         raise argument_error("log", log, "LogSettings")
-    converted = {}
+    converted: dict[str, Any] = {}
     for item in fields(LogSettings):
         key, given = item.name, getattr(log, item.name)
         if key in {"log_cleanup_policy", "event_sourcing"}:
             topic_key = key.removeprefix("log_")
             if given and given != item.default and topic_key not in (topic_defaults or ()):
                 warn_unused(key, f"in LogSettings; pass {topic_key} to create_topic()")
+        elif key == "log_record_checksums":
+            if (flag := given is None or read_flag(key, given)) is not given:
+                converted[key] = flag
         elif key in (*_RETENTION_LIMITS, "log_segment_roll_ms") and not hasattr(given, "__float__"):
             # To convert it could begin to delete records, also because of another limit.
             warn(key, given, "a number", "the maintenance that needs it will fail")

@@ -30,6 +30,7 @@ SERIES = {
     "cursus_broker_ready": ("", "1x30", "0x30"),
     "cursus_startup_loss_findings": ('topic="t",code="c"', "_x30", "1x30"),
     "cursus_partition_blocked": ('topic="t",partition="0"', "_x30", "1x30"),
+    "cursus_partition_changed_records": ('topic="t",partition="0"', "_x30", "1x30"),
     "cursus_storage_unwritable_partitions": ("", "0x30", "1x30"),
     "cursus_storage_unsafe_paths": ("", "0x30", "1x30"),
     "cursus_storage_filesystem_headroom_ready": ("", "1x30", "1x30"),
@@ -147,6 +148,17 @@ def test_a_gap_raises_the_alert_at_every_start(tmp_path: Path) -> None:
         page = scrape_after_start(log_dir)
         assert 'cursus_startup_loss_findings{code="segment_offsets_gap",topic="orders"} 1.0' in page
         require_alerts(tmp_path, page, {"CursusDataMissing"})
+
+
+@needs_promtool
+def test_a_changed_record_raises_only_its_own_alert(tmp_path: Path) -> None:
+    log_dir = tmp_path / "logs"
+    run_process(log_dir, lambda p: asyncio.to_thread(commit_a_transaction, p.config.broker_port))
+    log = segment(log_dir, 0)
+    log.write_bytes(log.read_bytes().replace(b"\0\0\0\1x", b"\0\0\0\1y", 1))
+    page = scrape_after_start(log_dir)
+    assert 'cursus_partition_changed_records{partition="0",topic="orders"} 1.0' in page
+    require_alerts(tmp_path, page, {"CursusRecordChanged"})
 
 
 @needs_promtool

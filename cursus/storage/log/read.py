@@ -79,16 +79,26 @@ def read(
         frames: list[Frame] = []
         is_complete = False
         with open_for_reading(fs, paths, base) as segment:
-            for frame in _iter_from(segment, extent, next_offset):
-                if frame.record.offset < next_offset:
-                    continue  # skip earlier records, and duplicates in overlapping segments
-                bytes_left -= len(frame.data)
-                count = len(result) + len(frames)
-                if frame.record.offset >= end or count >= max_records or (bytes_left < 0 < count):
-                    is_complete = True
-                    break
-                frames.append(frame)
-                next_offset = frame.record.offset + 1
+            try:
+                for frame in _iter_from(segment, extent, next_offset):
+                    if frame.record.offset < next_offset:
+                        continue  # skip earlier records, and duplicates in overlapping segments
+                    bytes_left -= len(frame.data)
+                    count = len(result) + len(frames)
+                    if (
+                        frame.record.offset >= end
+                        or count >= max_records
+                        or (bytes_left < 0 < count)
+                    ):
+                        is_complete = True
+                        break
+                    frames.append(frame)
+                    next_offset = frame.record.offset + 1
+            except ReadError:
+                # Without checksums, the damage may have begun in the records before it.
+                if segment.checksums is None or not (result or frames):
+                    raise
+                is_complete = True
             changed = find_changed(segment, frames)
         for row, changed_offset in changed.items():
             if not (result or row):

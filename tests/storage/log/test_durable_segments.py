@@ -35,7 +35,7 @@ def watch(tmp_path, monkeypatch):
 
 
 def test_a_segment_is_durable_before_the_next_whose_name_is_before_its_records(tmp_path, watch):
-    with open_three_segments(tmp_path):
+    with open_three_segments(tmp_path, log_record_checksums=False):  # which are never synced
         assert watch.unsynced_before("create", log_at(2)) == set()
         assert watch.unsynced_before("write", log_at(2), "orders") == set()
         assert watch.unsynced() == {index_at(4)}
@@ -54,7 +54,8 @@ def test_the_copies_of_a_compaction_are_durable_before_they_get_their_names(tmp_
         log.compact()
     # The copy gets the time of its original after the sync. Losing that time loses no record.
     assert watch.unsynced_before("rename", "orders/*", "*00.*") == {
-        f"{log_at(0)}.compacting (attributes)"
+        f"{log_at(0)}.compacting (attributes)",
+        f"orders/{layout.segment_checksums(0, 0)}",
     }
     assert watch.unsynced_before("rename", log_at(0), "orders") == set()
 

@@ -229,6 +229,8 @@ def test_a_damaged_closed_segment_fails_the_read_that_meets_it(tmp_path: Path) -
         data = bytearray(path.read_bytes())
         data[4] ^= 0xFF
         path.write_bytes(data)
+        assert len(store.read(0)) == store.segments[1]
+        path.with_suffix(".crc").unlink()
         assert store.read(0, end=store.segments[1])
         with pytest.raises(ReadError) as refused:
             store.read(0)
@@ -720,8 +722,8 @@ def test_the_free_space_guard_refuses_and_grants_again(tmp_path: Path) -> None:
     with open_log(tmp_path, settings, fs=space, clock=clock) as store:
         granted, refused = appended_until(store, value(0), WriteRefusedError)
         assert refused.code == "insufficient_disk_space"
-        # 10,000 free, 9,000 have to stay: frames of 102 bytes and 16 for an index entry.
-        assert granted == 8
+        # 10,000 free, 9,000 have to stay: a frame has 102 bytes, an index entry 16, a slot 12.
+        assert granted == 7
         assert (space.asked, store.leo, store.writable) == (1, granted, True)
         with pytest.raises(WriteRefusedError):
             store.enqueue([value(0)])

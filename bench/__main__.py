@@ -47,6 +47,7 @@ GROUPS: Final = (
     "bad_day",
     "backup",
     "fleet",
+    "checksums",
 )
 
 

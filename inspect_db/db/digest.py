@@ -42,6 +42,8 @@ _ROW_NUMBERS: Final = {"finding_id", "action_id", "gap_id", "index_finding_id"}
 #: whether a broker would expire a transaction depends on the time of the build.
 _ROW_FILTERS: Final = {
     "findings": f"code not in ({', '.join(map(repr, sorted(codes_with(Trait.NOT_IN_DIGEST))))})",
+    # These files are optional, and have the time of each append.
+    "files": "kind <> 'segment_checksums'",
     "recovery_actions": "kind <> 'expire_transaction'",
 }
 

@@ -1,6 +1,6 @@
 """Find the files that differ between the two sides of ``inspect-db diff``, by their digests.
 
-Times, owners, modes, lock files and checksum lists are ignored.
+Times, owners, modes, lock files, checksum lists and the checksum files of segments are ignored.
 
 A *side* is one input, A or B. A *note* records what could not be compared.
 """
@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from cursus.console.terminal import format_quantity
+from cursus.layout import FileKind, classify
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.load.scan.digests import Blocks, read_blocks
@@ -68,6 +69,10 @@ def _read_files(pair: Pair, side: Side) -> dict[str, _File]:
         "select path, changed, type, iif(type = 'file', size, 0), content, file_id from files "
         "where not ((class = 'lock' or kind = 'checksum_list') and type = 'file')"
     ):
+        # The name decides, because this kind is unknown in the database of an earlier release.
+        name = classify(tuple(from_name(path).split("/")), directory=False)
+        if name.kind is FileKind.SEGMENT_CHECKSUMS:
+            continue
         files[from_name(path)] = _File(*values)
         if changed and pair.can_read(from_name(path)):
             pair.note_not_compared(

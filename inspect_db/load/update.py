@@ -11,7 +11,7 @@ each segment that ``survey`` lists in one of three classes::
 A file counts as unchanged if its type, device, inode, size, modification time and change time are
 the same. Programs cannot set the change time. A file with the same size but other differences, for
 example a copy or a restored backup, also counts as unchanged if its digests are the same. Segments
-that have changed are scanned again.
+that have changed, or whose index or checksum file has, are scanned again.
 
 Most other tables are emptied. :mod:`inspect_db.load.pipeline` fills them again from all scans, old
 and new, so an update has the same result as a full build. There are two exceptions. The tables of
@@ -35,11 +35,12 @@ from typing import Any, Final, cast
 
 import apsw
 
-from cursus import __version__
+from cursus import __version__, layout
 from cursus.evidence.directory import LogDirectory
+from cursus.formats.segment.record_checksums import SLOT
 from cursus.host.threads import FileThreads
 from cursus.replay.index_check import index_prefix
-from cursus.replay.interfaces import Entry
+from cursus.replay.interfaces import Entry, SegmentRef
 from cursus.replay.scan import digest_of_entries
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import Survey
@@ -118,7 +119,11 @@ def plan_full_build(evidence: LogDirectory, survey: Survey) -> ScanPlan:
 def _scan_task(evidence: LogDirectory, ids: dict[str, int], files: SegmentFiles) -> ScanTask:
     entry = evidence.get(files.ref.path)
     assert entry is not None
-    return ScanTask(ids[entry.path], files, entry)
+    return ScanTask(ids[entry.path], files, entry, checksums=evidence.get(_checksums_of(files.ref)))
+
+
+def _checksums_of(ref: SegmentRef) -> str:
+    return layout.topic_file(ref.topic, layout.segment_checksums(ref.partition, ref.base))
 
 
 @contextmanager
@@ -384,12 +389,34 @@ class _OldDatabase:
             return None
 
     def _is_scan_valid(self, cached: CachedScan, task: ScanTask) -> bool:
-        """Are the segment and its index unchanged, and does :func:`is_scan_reusable` hold?"""
+        """Are the files of the segment unchanged, and does :func:`is_scan_reusable` hold?"""
         return (
             is_scan_reusable(cached, task.files)
             and self._is_unchanged(task.entry)
             and (task.files.index is None or self._is_unchanged(task.files.index))
+            and self._has_same_checksums(task)
         )
+
+    def _has_same_checksums(self, task: ScanTask) -> bool:
+        """Is the checksum file of the segment unchanged, or still absent?"""
+        old = self.files.get(_checksums_of(task.files.ref))
+        if old is None or task.checksums is None:
+            return old is None and task.checksums is None
+        # Without a digest, the last build could not read the file.
+        return old.digests.content is not None and self._is_unchanged(task.checksums)
+
+    def _needs_recheck(self, cached: CachedScan, task: ScanTask) -> bool:
+        """Must the old records of a grown segment be compared with their checksums again?"""
+        if cached.report.changed:
+            return True  # the limit of findings applies to the old and the new ones together
+        if self._has_same_checksums(task):
+            return False
+        old = self.files.get(_checksums_of(task.files.ref))
+        if old is None or old.changed_during_build or task.checksums is None:
+            return True
+        # A running broker writes a slot after its record, so the last ones may have been absent.
+        was_behind = old.size < cached.report.scan.record_count * SLOT.size
+        return was_behind or self._verify_prefix(task.checksums, 0) is None
 
     def _may_resume(self, cached: CachedScan, task: ScanTask) -> bool:
         """Has the segment grown, with its old index entries intact, and does ``can_resume`` hold?
@@ -406,6 +433,7 @@ class _OldDatabase:
         self, grown: Sequence[tuple[CachedScan, ScanTask]]
     ) -> Iterator[ScanTask]:
         """Add the point from which to continue to each segment that only had records appended."""
+        rechecked = {task.file_id for cached, task in grown if self._needs_recheck(cached, task)}
         # Most of the time of a small update goes into the digests, which do not hold the GIL.
         threads = FileThreads(_DIGEST_THREADS)
         try:
@@ -423,7 +451,11 @@ class _OldDatabase:
                     (task.file_id,),
                 ).fetchall()
                 point = ResumePoint(
-                    cached.report.scan, prefix_digests, cached.summary, int(str(batches))
+                    cached.report.scan,
+                    prefix_digests,
+                    cached.summary,
+                    int(str(batches)),
+                    needs_recheck=task.file_id in rechecked,
                 )
                 yield replace(task, resume=point)
         finally:

@@ -73,7 +73,8 @@ def describe_archiving(location: Location, archive: Unpacked) -> Archived:
 
 def _is_relevant(parts: tuple[str, ...], *, directory: bool) -> bool:
     kind = layout.classify(parts, directory=directory).kind
-    return kind is not FileKind.UNKNOWN and layout.file_class(kind) not in _IRRELEVANT
+    is_optional = kind in {FileKind.UNKNOWN, FileKind.SEGMENT_CHECKSUMS}
+    return not is_optional and layout.file_class(kind) not in _IRRELEVANT
 
 
 def _walk_mtimes(root: str) -> Iterator[tuple[str, dict[str, int]]]:

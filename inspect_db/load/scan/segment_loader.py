@@ -14,14 +14,16 @@ rows get null instead.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import apsw
 import msgspec
 import numpy as np
 
+from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.columns import RecordColumns
+from cursus.replay.changed_records import ChangedRecords, open_checksums
 from cursus.replay.interfaces import Entry, RecordBatch, SegmentScan
 from cursus.replay.rows import records as replay_rows
 from cursus.replay.scan import SegmentReport, scan_segment
@@ -44,12 +46,14 @@ class ResumePoint:
     in the earlier scan.
 
     ``batches`` is the number of rows that the segment already has in ``_batches``.
+    ``needs_recheck`` says that the skipped records must be compared with their checksums again.
     """
 
     scan: SegmentScan
     known_digests: tuple[bytes, ...]
     summary: Summary
     batches: int
+    needs_recheck: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +64,7 @@ class ScanTask:
     files: SegmentFiles
     entry: Entry
     resume: ResumePoint | None = None
+    checksums: Entry | None = None
 
     @property
     def bytes(self) -> int:
@@ -164,7 +169,18 @@ class SegmentLoader:
             lambda batch: self._store_batch(task, batch, summariser),
             resume.scan if resume is not None else None,
         )
+        if resume is not None and resume.needs_recheck:
+            report = self._recheck(report)
         return ScanResult(task, report, summariser.close(), self.evidence.blocks)
+
+    def _recheck(self, report: SegmentReport) -> SegmentReport:
+        """Compare all records with their checksums. Without rows and digests, that is fast."""
+        ref = report.scan.segment
+        with open_checksums(self.evidence, ref) as file:
+            records = ChangedRecords(file, ref)
+            LogDirectory.scan(self.evidence, ref, records.visit)
+        scan = replace(report.scan, checked_records=records.checked)
+        return replace(report, scan=scan, changed=records.list_findings(scan))
 
     def _store_batch(self, task: ScanTask, batch: RecordBatch, summariser: _Summariser) -> None:
         if not len(batch):

@@ -89,7 +89,7 @@ class _Worker:
 
     def scan(self, task: ScanTask) -> None:
         """Scan one segment, and send its progress, its shards and its result to the parent."""
-        entries = [task.entry, *([task.files.index] if task.files.index is not None else [])]
+        entries = filter(None, (task.entry, task.files.index, task.checksums))
         options = self.setup.options
         with DigestingDirectory.at(self.setup.log_dir, walk=False) as evidence:
             # Use the parent's directory entries, so that a file that was replaced since is

@@ -111,6 +111,8 @@ def command(
         print_message(f"Its verdict is {startup_check.verdict}.")
     if incomplete_tables := result.omissions:
         tables = format_quantity(len(incomplete_tables), "table")
-        print_message(f"note: data is missing from {tables}; see the table exports")
+        has_changes = any(item.code == "record_changed" for item in startup_check.findings)
+        problem = "has changed or is incomplete in" if has_changes else "is missing from"
+        print_message(f"note: data {problem} {tables}; see the table exports")
     if unreadable_files := result.unreadable_reason:
         raise Failure(f"the export is incomplete: {unreadable_files}")

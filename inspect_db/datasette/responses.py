@@ -43,6 +43,7 @@ from inspect_db.pages import (
 )
 from inspect_db.pages.legacy_keys import add_old_keys
 from inspect_db.pages.pagination import ListOptions, ParameterError
+from inspect_db.pages.records.changed_records import RecordChanges
 from inspect_db.pages.suggestions import find_similar_names
 from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.default_group import find_unused_group
@@ -198,6 +199,7 @@ class Page:
             changed=self.url_with,
             asked=self.query,
             lacks_manifest=cache(lambda: is_manifest_missing(self.connection)),
+            record_changes=cache(lambda: RecordChanges(self.connection)),
             unused_group=cache(lambda: find_unused_group(self.connection)),
             from_reports=cache(lambda: is_built_from_reports(self.connection)),
             **more,

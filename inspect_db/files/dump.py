@@ -14,7 +14,8 @@ It also reads the formats of older and later releases of upstream Cursus, the or
 Each line of ``--jsonl`` is an object with ``position``, ``length``, ``type``, ``reachable``, and
 the fields of that type. Bytes that are not UTF-8 are written as ``{"hex": "…"}``. A line of type
 ``finding`` has the same fields as in ``verdict --json``. The ``offset`` of a record is null if it
-is unknown, as in release 0.1.0 after a loss.
+is unknown, as in release 0.1.0 after a loss. A record that does not match its checksum also has
+``"changed": true``.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -46,9 +47,11 @@ from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import MAX_RECORD_BYTES, OLDER_MAX_RECORD_BYTES, Record, decode
 from cursus.formats.segment import compaction_marker, offset_index, older_records
+from cursus.formats.segment.record_checksums import CHANGED, ChecksumFile
 from cursus.formats.zero_tail import find_unwritten_blocks, is_unwritten_append
 from cursus.layout import DECODED_KINDS, FileKind
 from cursus.replay import startup
+from cursus.replay.changed_records import ChangedRecords, check_batch
 from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
 from cursus.replay.checks.transactions import report_scan_problem
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
@@ -170,6 +173,11 @@ def detect_file_kind(path: Path) -> tuple[FileKind, layout.ParsedName]:
             kind = FileKind.SEGMENT_LOG
         if kind in DECODED_KINDS:
             return kind, classified
+        if kind is FileKind.SEGMENT_CHECKSUMS:
+            raise DumpError(
+                f"{path} has only the checksums of a segment. To see which records do not match "
+                f"them, dump {path.with_suffix('.log').name}"
+            )
     if layout.is_earliest_log(name):
         raise DumpError(f"{path}: an older release wrote this log, in a format that is not known")
     known = ", ".join(kind.value for kind in DECODED_KINDS)
@@ -195,17 +203,19 @@ def dump(
     else:
         name = layout.classify((path.absolute().parent.name, path.name), directory=False)
     problems = rows = 0
+    is_after_change = False
     last_position: int | None = None
 
     def filter_and_emit(item: Row | Finding) -> None:
-        nonlocal problems, rows, last_position
+        nonlocal problems, rows, last_position, is_after_change
         if isinstance(item, Finding):
             if item.severity != "info":
                 problems += 1
         else:
             last_position = item.position
-            if last_position < start or (strict and not item.reachable):
+            if last_position < start or (strict and (is_after_change or not item.reachable)):
                 return
+            is_after_change |= "changed" in item.values
             rows += 1
         emit(item)
 
@@ -268,15 +278,29 @@ def _dump_segment(source: EvidenceFile, path: Path, name: layout.ParsedName, emi
         ref = _identify_by_first_record(source, ref)
 
     def visit(batch: RecordBatch) -> None:
-        for item in batch:
+        changes.visit(batch)
+        can_check = len(batch) and not batch.has_older_format
+        states = check_batch(checksums, batch)[0] if checksums and can_check else None
+        for row, item in enumerate(batch):
             values = _record_values(item.record)
+            if states is not None and states[row] == CHANGED:
+                values = {"changed": True} | values
             if batch.estimated:
                 values["offset"] = None
             if ref.internal:
                 values |= _decode_consumer_record(item.record)
             emit(Row(item.position, item.length, "record", values, batch.reachable))
 
-    for item in scan_segment(source, ref, visit).findings:
+    with ExitStack() as stack:
+        checksums = None
+        if name.kind is FileKind.SEGMENT_LOG:
+            with suppress(DumpError):  # the records are then unchecked
+                file_name = layout.segment_checksums(ref.partition, ref.base)
+                file = stack.enter_context(_open(path.with_name(file_name)))
+                checksums = ChecksumFile(file.pread, file.size, ref.base, ref.size)
+        changes = ChangedRecords(checksums, ref)
+        scan = scan_segment(source, ref, visit)
+    for item in (*changes.list_findings(scan), *scan.findings):
         emit(_explain_possible_tail(source, item, is_log=True) if ref.active else item)
 
 

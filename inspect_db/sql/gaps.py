@@ -26,6 +26,7 @@ from cursus.console.display import safe_text
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import find_backup_change
 from cursus.findings import Finding
+from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.losses import SIGN_CODES, find_signs_of_loss
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.schema import schema_objects
@@ -92,13 +93,15 @@ class Gap:
     """A problem that leaves ``tables`` incomplete.
 
     ``is_unreadable`` is set if the data may well exist, but could not be read. ``topic`` is set if
-    the problem is in the directory of one topic.
+    the problem is in the directory of one topic. ``is_changed`` is set if the rows are there, but
+    come from a changed record.
     """
 
     tables: Tables
     reason: str
     is_unreadable: bool = False
     topic: str | None = None
+    is_changed: bool = False
 
     @property
     def lost_data_noun(self) -> str:
@@ -185,7 +188,10 @@ def _unreadable_gaps(
         if finding.code == "file_unreadable" and finding.effect != "ignores"  # such as lost+found
     }
     refused = {finding.path for finding in findings if finding.effect == "refuses"}
-    links = connection.execute(f"select path, class from \"{schema}\".files where type = 'symlink'")
+    links = connection.execute(
+        f'select path, class from "{schema}".files '
+        "where type = 'symlink' and kind <> 'segment_checksums'"
+    )
     for stored, class_ in links:
         path = from_name(stored)
         # A link matters only where a broker reads a file: original data, or data derived from it.
@@ -237,7 +243,8 @@ def _finding_gaps(findings: Sequence[Finding]) -> Iterator[Gap]:
         topic = _topic_of(finding.path)
         if finding.code == "committed_offset_out_of_range":  # the commit shows what a log has lost
             topic = str(finding.detail.get("topic", topic))
-        yield Gap(tables, f"{finding.code} in {_describe_path(finding.path)}", topic=topic)
+        reason = f"{finding.code} in {_describe_path(finding.path)}"
+        yield Gap(tables, reason, topic=topic, is_changed=finding.code == RECORD_CHANGED)
 
 
 def _damage_gaps(connection: SqlConnection, schema: str) -> Iterator[Gap]:

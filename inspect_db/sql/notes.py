@@ -320,7 +320,10 @@ def notes_on_damage(
     *,
     only_unreadable: bool = False,
 ) -> tuple[str, ...]:
-    """The notes on data that a statement would have read, but that is lost or unreadable."""
+    """The notes on data that a statement would have read, but that is lost or unreadable.
+
+    Changed records get a note of their own, because their rows are there.
+    """
     messages = []
     for schema, tables in tables_by_schema.items():
         all_gaps = gaps.find_gaps(connection, schema)
@@ -331,14 +334,21 @@ def notes_on_damage(
             for gap in all_gaps
             if gap.affects(tables, topic) and (gap.is_unreadable or not only_unreadable)
         ]
-        if relevant_gaps:
-            contents, *others = {gap.lost_data_noun for gap in relevant_gaps}
+        prefix = "" if schema == "main" else f"{schema}: "
+        if losses := [gap for gap in relevant_gaps if not gap.is_changed]:
+            contents, *others = {gap.lost_data_noun for gap in losses}
             note = (
                 f"this list may be incomplete. It may be missing {'data' if others else contents}, "
-                f"because of a problem in the log directory: {gaps.summarise_gaps(relevant_gaps)}. "
+                f"because of a problem in the log directory: {gaps.summarise_gaps(losses)}. "
                 "See the query findings_by_code."
             )
-            messages.append(IncompleteNote(note if schema == "main" else f"{schema}: {note}"))
+            messages.append(IncompleteNote(prefix + note))
+        if changes := [gap for gap in relevant_gaps if gap.is_changed]:
+            note = (
+                "this result may be wrong, because records have changed since they were written: "
+                f"{gaps.summarise_gaps(changes)}. The table findings names them."
+            )
+            messages.append(IncompleteNote(prefix + note))
     return tuple(messages)
 
 

@@ -42,7 +42,7 @@ from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 
 #: Number of rows in each short list of the first page.
 _TOP_ROWS: Final = 5
-_STARTS_DESPITE_LOSS: Final = (HEADLINES["starts_with_damage"], DOUBTFUL)
+_STARTS_DESPITE_LOSS: Final = (HEADLINES["starts_with_damage"][0], DOUBTFUL[0])
 
 
 def build_overview(connection: SqlConnection) -> JsonObject:
@@ -80,7 +80,7 @@ def build_overview(connection: SqlConnection) -> JsonObject:
         "clean": not is_partial
         and word.startswith("STARTS CLEAN")
         and _needs_only_a_start(assessment),
-        "starts_despite_loss": (word, sentence) in _STARTS_DESPITE_LOSS,
+        "starts_despite_loss": word in _STARTS_DESPITE_LOSS,
         "release": read_release(connection).notice or None,
         **incidents.describe_assessment(connection, assessment),
         **_read_list_or_nulls("damaged_logs", lambda: incidents.list_damaged_logs(connection)),

@@ -14,7 +14,8 @@ import click
 #: The commands of each program. They are spelled out, because ``cursus`` must not import the
 #: inspector. Commands that two programs have are omitted.
 _COMMANDS_BY_PROGRAM: Final = {
-    "cursus": "aggregate backup consume group offset perf ping produce replace restore topic txn",
+    "cursus": "aggregate backup consume group keep-record offset perf ping produce replace "
+    "restore topic txn",
     "inspect-db": "bootstrap-check bootstrap-plan build diff digest dump export findings fixture "
     "fleet inventory metadata queries query recover salvage shell verdict watch",
     "cursus-storage": "consumer-metadata manifest orphan",

@@ -36,6 +36,7 @@ TASKS: Final = {
     "Backup and repair": {
         "backup": "Back up a log directory, even while its broker runs.",
         "replace": "Restore a backup, or install a recovered log directory.",
+        "keep-record": "Let the broker serve a record that has changed on disk.",
     },
     "Advanced": {
         "restore": "Load salvaged records into a new broker.",
@@ -50,6 +51,7 @@ _INTERRUPTED, _PIPE_CLOSED = 130, 141
 
 def _load(name: str) -> click.Command:
     require_unix(f"`cursus {name}`", click.ClickException)
+    name = name.replace("-", "_")
     command: click.Command = getattr(import_module(f"cursus.cli.{name}"), name)
     return command
 

@@ -26,6 +26,7 @@ from cursus.console.terminal import format_quantity, format_range
 from cursus.findings import STEP_NAMES, Finding, Lost
 from cursus.formats import timestamps
 from cursus.replay import partial
+from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.losses import SIGN_CODES, find_signs_of_loss
 from cursus.replay.openings import Action
 from cursus.replay.release import Release, is_only_about_format
@@ -62,6 +63,10 @@ DOUBTFUL: Final = (
     "STARTS, BUT DATA MAY BE MISSING",
     "a broker starts without repairs, but some files point to data that it will not serve.",
 )
+CHANGED: Final = (
+    "STARTS WITH DAMAGE",
+    "a broker starts, but does not serve records that have changed.",
+)
 _LEAVES_GAP: Final = (
     "STARTS WITH REPAIRS",
     "a broker starts, but a log has lost records at its end, so new records follow a gap.",
@@ -72,7 +77,7 @@ PARTIAL: Final = ("UNDETERMINED", "the evidence is only a part of a log director
 # Codes which say that the input is only a part of a log directory.
 _PARTIAL_INPUT_CODES: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS, partial.INCREMENTAL})
 #: The codes of all findings that :func:`headline` looks at.
-HEADLINE_CODES: Final = SIGN_CODES | _PARTIAL_INPUT_CODES
+HEADLINE_CODES: Final = SIGN_CODES | _PARTIAL_INPUT_CODES | {RECORD_CHANGED}
 STEP_TITLES: Final = {step: name.replace("_", " ") for step, name in STEP_NAMES.items()}
 _OUTCOMES: Final[Mapping[str, str]] = {
     "passed": "passed",
@@ -122,8 +127,20 @@ def headline(
         return PARTIAL
     if verdict == "starts_with_repairs" and any("continues_at" in it.detail for it in findings):
         return _LEAVES_GAP
+    if verdict == "starts_with_damage" and any(it.code == RECORD_CHANGED for it in findings):
+        return CHANGED
     doubtful = verdict == "starts_clean" and (may_lack_data or find_signs_of_loss(findings))
     return DOUBTFUL if doubtful else HEADLINES[verdict]
+
+
+def describe_keeping(topic: str) -> str:
+    """Say what follows from ``cursus keep-record`` in this topic."""
+    if topic == layout.INTERNAL_TOPIC:
+        return (
+            "The broker will trust the changed bytes, so a group may skip or reprocess records. "
+            "Check the groups with `cursus offset get` before you start their consumers."
+        )
+    return "Consumers will get the changed bytes, without a warning."
 
 
 def format_location(item: Finding, *, length: bool = True) -> str:
@@ -229,8 +246,8 @@ def summarize_findings(result: CheckResult) -> Iterator[str]:
     release, cause = Release.of(result.findings), result.first_cause
     yield from _format_never_stored(release)
     signs = find_signs_of_loss(result.findings)
-    # Notes (severity "info") are omitted, unless they suggest a loss or have this code. Nothing but
-    # a checksum mismatch can show that a payload in a backup has changed.
+    # Notes (severity "info") are omitted, unless they suggest a loss or have this code. Nothing else
+    # can show that an unchecked record in a backup has changed.
     checksum_code = "backup_checksum_mismatch"
     items = [
         item for item in result.findings if item.severity != "info" or item.code == checksum_code

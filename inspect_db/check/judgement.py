@@ -77,6 +77,9 @@ class Judgement:
     behind_copy: bool = False
     #: The result of comparing every record with the backups.
     scrub: Scrub = field(default_factory=Scrub, hash=False)
+    #: How many readable records have a checksum, and how many have none. No database stores this.
+    checked_records: int | None = None
+    unchecked_records: int | None = None
 
     @classmethod
     def of(cls, plan: Plan) -> Judgement:

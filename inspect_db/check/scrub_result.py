@@ -1,7 +1,7 @@
 """The result of a scrub, and the sentences that describe it.
 
-A scrub compares every record of a directory with the backups that the user has passed. Records have
-no checksum, so only a scrub finds changed payloads and keys that are missing from a compacted log.
+A scrub compares every record of a directory with the backups that the user has passed. Only a scrub
+finds changes in records without a checksum, and keys that are missing from a compacted log.
 
 A *salvage* saves the readable records for a recovery. A difference is ``replaced`` if the salvage
 takes the backup's record instead of the directory's.

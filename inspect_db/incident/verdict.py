@@ -10,7 +10,7 @@
 
 The JSON format is stable::
 
-    {"log_dir", "as_of", "verdict", "in_use", "release",
+    {"log_dir", "as_of", "verdict", "in_use", "release", "checked_records", "unchecked_records",
      "steps": [{"step", "name", "outcome", "findings": […]}],
      "actions": [{"step", "kind", "path", "position", "message",
                   "files": [{"path", "keeps", "written", "sha256", "size"}]}],
@@ -167,8 +167,11 @@ def assess_plan(
             *offers,
             *retention.warn_of_overdue_segments(evidence, plan, settings),
         )
+    scans = [scan for item in plan.partitions.values() for scan in item.log.segments]
     judgement = replace(
         Judgement.of(plan),
+        checked_records=sum(it.checked_records for it in scans),
+        unchecked_records=sum(it.record_count - it.checked_records for it in scans),
         assessment=assessment,
         offers=offers,
         behind_copy=behind_backup,
@@ -323,6 +326,8 @@ def verdict_json(judgement: Judgement | Plan) -> dict[str, Any]:
         "verdict": judgement.verdict,
         "in_use": judgement.in_use,
         "release": Release.of(judgement.findings).age,
+        "checked_records": judgement.checked_records,
+        "unchecked_records": judgement.unchecked_records,
         "steps": [
             {
                 "step": step.step,
@@ -399,6 +404,9 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
     yield from verdict_text.format_opening(
         judgement, may_lack_data=judgement.data_may_be_missing, is_brief=is_brief
     )
+    if checked := judgement.checked_records:
+        total = checked + (judgement.unchecked_records or 0)
+        yield f"  checksums cover {checked:,} of {format_quantity(total, 'record')}"
     if assessment is not None:
         yield from _format_assessed(judgement, assessment, everything=everything)
         return

@@ -1,0 +1,119 @@
+"""Make changed records unchecked, so that a broker serves them. For ``cursus keep-record``.
+
+Source: docs/spec/segments.md, section 24.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from bisect import bisect_left
+from collections.abc import Sequence
+
+from cursus import layout
+from cursus.backup.sources import is_unused_backup
+from cursus.evidence.changed_offsets import scan_for_changes
+from cursus.evidence.directory import LogDirectory
+from cursus.formats.segment.record_checksums import NO_GUARD, ChecksumFile
+from cursus.replay.changed_records import open_checksums
+from cursus.replay.interfaces import SegmentRef
+from cursus.replay.startup import survey
+from cursus.storage.disk.durable import FileSystem, discard, find_descriptor, set_permissions
+from cursus.storage.disk.locks import lock_log_directory
+
+_CHUNK_BYTES = 1 << 20
+
+
+class KeepError(Exception):
+    """The records were not kept. The message is for the user."""
+
+
+def keep_records(
+    fs: FileSystem, log_dir: str, topic: str, partition: int, wanted: Sequence[range]
+) -> int:
+    """Durably make the changed records in these ranges of offsets unchecked, and count them.
+
+    Raises :class:`KeepError`, ``StorageLockedError``, ``LogDirectoryError`` and ``OSError``.
+    """
+    if is_unused_backup(log_dir):
+        raise KeepError(
+            f"{log_dir} is a backup, which must stay as it is. Restore it with `cursus replace`, "
+            "and keep the record in the broker's log directory"
+        )
+    with LogDirectory.at(log_dir) as evidence:  # a wrong directory must not get a lock file
+        owner = os.stat(os.path.join(log_dir, _list_segments(evidence, topic, partition)[0].path))
+        had_lock = evidence.get(layout.LOG_DIR_LOCK) is not None
+    with lock_log_directory(log_dir) as lock:
+        if not had_lock and os.geteuid() == 0:  # the broker could not open a lock file of root
+            os.lchown(lock.path, owner.st_uid, owner.st_gid)
+        with LogDirectory.at(log_dir, holds_lock=True) as evidence:
+            selected = _select(evidence, _list_segments(evidence, topic, partition), wanted)
+        for ref, offsets in selected:
+            _clear_guards(fs, os.path.join(log_dir, _locate_checksums(ref)), ref.base, offsets)
+        # Also without a change, because an earlier run may have been interrupted here.
+        fs.sync_directory(os.path.join(log_dir, topic))
+    return sum(len(offsets) for _, offsets in selected)
+
+
+def _list_segments(evidence: LogDirectory, topic: str, partition: int) -> list[SegmentRef]:
+    refs = (files.ref for files in survey(evidence).segments if not files.ref.deleted)
+    if found := [it for it in refs if (it.topic, it.partition) == (topic, partition)]:
+        return found
+    raise KeepError(f"{evidence.log_dir} has no readable log of {topic}/{partition}")
+
+
+def _locate_checksums(ref: SegmentRef) -> str:
+    return layout.topic_file(ref.topic, layout.segment_checksums(ref.partition, ref.base))
+
+
+def _select(
+    evidence: LogDirectory, refs: Sequence[SegmentRef], wanted: Sequence[range]
+) -> list[tuple[SegmentRef, list[int]]]:
+    """Find the changed records. A range needs one, or must begin with an unchecked record."""
+    selected, unmatched = [], set(wanted)
+    ends = [*(it.base for it in refs[1:]), layout.MAX_OFFSET]
+    for ref, end in zip(refs, ends, strict=True):
+        if not (spans := [it for it in wanted if it.start < end and it.stop > ref.base]):
+            continue
+        for path in filter(evidence.get, (ref.path, _locate_checksums(ref))):
+            with evidence.open(path):  # the broker may be able to read what this account cannot
+                pass
+        scan, changed = scan_for_changes(evidence, ref)
+        offsets: set[int] = set()
+        with open_checksums(evidence, ref) as file:
+            for span in spans:
+                found = changed[bisect_left(changed, span.start) : bisect_left(changed, span.stop)]
+                offsets.update(found)
+                is_in_log = ref.base <= span.start < scan.expected_next
+                if found or (is_in_log and not (file and file.find(span.start))):
+                    unmatched.discard(span)
+        if offsets:
+            selected.append((ref, sorted(offsets)))
+    if unmatched:
+        raise KeepError(
+            f"{ref.topic}/{ref.partition} has no changed record at offset "
+            f"{min(it.start for it in unmatched)}, so no record was kept. "
+            "`inspect-db findings` lists the changed records"
+        )
+    return selected
+
+
+def _clear_guards(fs: FileSystem, path: str, base: int, offsets: Sequence[int]) -> None:
+    """Replace the file, because it may be read-only, or a copy may have a hard link to it."""
+    status, temporary = os.lstat(path), f"{path}.compacting"  # a broker removes such a leftover
+    discard(fs, temporary)
+    try:
+        with fs.open_read(path) as source, fs.create(temporary) as target:
+            set_permissions(fs, target, status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
+            if os.fstat(find_descriptor(target)).st_uid != status.st_uid:
+                raise KeepError(f"run this command as the owner of {path}, or as root")
+            for position in range(0, source.size, _CHUNK_BYTES):
+                target.append(source.pread(_CHUNK_BYTES, position))
+            file = ChecksumFile(source.pread, source.size, base)
+            for offset in offsets:
+                target.overwrite(file.locate_guard(offset), NO_GUARD)
+            target.fsync()
+        fs.rename(temporary, path)
+    except BaseException:
+        discard(fs, temporary)
+        raise

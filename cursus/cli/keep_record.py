@@ -1,0 +1,56 @@
+"""``cursus keep-record``: accept records that no longer match their checksums."""
+
+from __future__ import annotations
+
+import re
+
+import click
+
+from cursus.backup.keep_records import KeepError, keep_records
+from cursus.console.display import safe_line
+from cursus.console.terminal import format_quantity
+from cursus.evidence.directory import LogDirectoryError
+from cursus.replay.verdict_text import describe_keeping
+from cursus.storage.disk.durable import real_file_system
+from cursus.storage.disk.locks import StorageLockedError
+
+
+@click.command("keep-record")
+@click.argument("log_dir", type=click.Path())
+@click.argument("topic")
+@click.argument("partition", type=click.IntRange(0))
+@click.argument("offsets", metavar="OFFSET...", nargs=-1, required=True)
+def keep_record(log_dir: str, topic: str, partition: int, offsets: tuple[str, ...]) -> None:
+    """Let the broker serve a record that has changed on disk.
+
+    Consumers then get the changed bytes. The command discards the checksum of only that record,
+    and you cannot undo that. So first run `inspect-db verdict` with your backups, which may have
+    the original. An OFFSET of the form FIRST-LAST means every changed record in that range.
+
+    Stop the broker first. Run the command as the broker's account or as root.
+
+    \b
+    Example:
+      cursus keep-record /var/lib/cursus orders 0 618
+    """
+    wanted = [*map(_parse_range, offsets)]
+    try:
+        count = keep_records(real_file_system(), log_dir, topic, partition, wanted)
+    except StorageLockedError:
+        text = f"a broker or another command is using {log_dir}. Stop it first"
+        raise click.ClickException(safe_line(text)) from None
+    except (KeepError, LogDirectoryError, OSError) as error:
+        raise click.ClickException(safe_line(str(error))) from None
+    if not count:
+        click.echo("Nothing to do: these offsets are already unchecked.")
+        return
+    click.echo(f"Kept {format_quantity(count, 'changed record')} of {topic}/{partition}.")
+    click.echo(describe_keeping(topic))
+    click.echo("Run `inspect-db verdict` again before you start the broker.")
+
+
+def _parse_range(text: str) -> range:
+    match = re.fullmatch(r"([0-9]{1,20})(?:-([0-9]{1,20}))?", text)
+    if match and (offsets := range(int(match[1]), int(match[2] or match[1]) + 1)):
+        return offsets
+    raise click.UsageError(f"{text!r} is neither an offset nor a range such as 600-699")

@@ -56,7 +56,18 @@ def list_missing(
 def _list_missing_records(report: Report) -> Iterator[Missing]:
     """The records that the salvage lacks, may lack or distrusts."""
     partitions = report.partitions
-    if gaps := [(item, gap) for item in partitions for gap in item.lost]:
+    changed = [
+        f"{_name_partition(it)}, old offset {offset}"
+        for it in partitions
+        for offset in sorted(it.changed_without_copy)
+    ]
+    if changed:
+        text = (
+            f"Left out {format_quantity(len(changed), 'changed record')}, because no copy matches "
+            "the checksum. Later records now have lower offsets"
+        )
+        yield Missing("changed", len(changed), text, tuple(changed))
+    if gaps := [(item, gap) for item in partitions for gap in item.lost_apart_from_changed]:
         count = sum(gap.last - gap.first + 1 for _, gap in gaps)
         ranges = [
             f"{_name_partition(it)}, {format_range('old offset', gap.first, gap.last)}"
@@ -96,7 +107,7 @@ def _list_differing_records(report: Report) -> Iterator[Missing]:
     differing_files = {(it.topic, it.partition): it.differing_file for it in report.partitions}
     details = []
     for item in report.differences:
-        if not item.replaced:
+        if item.is_unresolved:
             file = differing_files.get((item.topic, item.partition))
             details.append(f"{_name_partition(item)}, old {describe_choice(item, file)}")
     if count := len(details):

@@ -6,7 +6,8 @@ damaged part of a file, in deleted segments and in older formats. It is complete
 the directory shows a loss. Nothing is written to the log directory.
 
 Start with ``run``, and then ``directory``. For each partition, ``log`` finds the records and gaps,
-``backfill`` fills gaps from backups, ``overtaken`` takes back what conflicts with newer records,
+``originals`` replaces the records that fail their checksums, ``backfill`` fills gaps from backups,
+``overtaken`` takes back what conflicts with newer records,
 ``backups.scrub`` compares the records with the backups, and ``partition`` writes the lines.
 ``log_end`` and ``staleness`` decide whether more may be lost than the gaps show, and ``groups``
 which consumer offsets are provably exact. ``report`` sums it up.

@@ -41,11 +41,13 @@ class Extent(NamedTuple):
     #: are restored. These are versioned events, aborted records, and control records other than
     #: markers.
     needs_decoding: bool
+    #: Each record matches a checksum.
+    checked: bool
 
 
 # The NumPy type of each field of ``Extent``, in order. ``?`` is a boolean.
 EXTENT_DTYPE: Final = np.dtype(
-    list(zip(Extent._fields, ("u8", "u4", "i8", "i4", "i4", "u4", *"?????"), strict=True))
+    list(zip(Extent._fields, ("u8", "u4", "i8", "i4", "i4", "u4", *"??????"), strict=True))
 )
 Extents = NDArray[np.void]
 Mask = NDArray[np.bool_]
@@ -109,6 +111,13 @@ def list_offset_spans(extents: Extents) -> list[tuple[int, int]]:
     return [(start, end + 1) for start, end in zip(starts, ends, strict=True)]
 
 
+def list_unchecked_ranges(extents: Extents) -> list[tuple[int, int]]:
+    """The first and last offset of each run of unchecked records, which gaps do not interrupt."""
+    borders = np.flatnonzero(np.diff(extents["checked"], prepend=True, append=True))
+    first, last = extents["offset"][borders[::2]], get_last_offsets(extents)[borders[1::2] - 1]
+    return list(zip(first.tolist(), last.tolist(), strict=True))
+
+
 def find_common_spans(one: Extents, other: Extents) -> list[tuple[int, int]]:
     """The start and stop of each run of offsets that both have."""
     shared_spans = []
@@ -151,8 +160,8 @@ def merge_adjacent(extents: Extents, *, older_release: bool) -> Extents:
     if older_release:
         mergeable &= extents["marker_count"] == 0
     merges_with_next = position[1:] == (position + length)[:-1]
-    merges_with_next &= extents["segment"][1:] == extents["segment"][:-1]
-    merges_with_next &= extents["estimated"][1:] == extents["estimated"][:-1]
+    for name in ("segment", "estimated", "checked"):
+        merges_with_next &= extents[name][1:] == extents[name][:-1]
     merges_with_next &= mergeable[1:] & mergeable[:-1]
     in_order = continues_previous(extents)
     if older_release and not in_order.all():

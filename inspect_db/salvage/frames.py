@@ -3,8 +3,8 @@
 ``log`` creates a :class:`Segment` for each file of a partition. A *frame* is a record with its
 length field, and an *extent* is a byte range of frames with consecutive offsets.
 
-A record with a wrong checksum is treated as unreadable. But most formats have no checksum, so a
-corrupt record can still decode. It is marked as *doubtful*, and is not restored, if
+A corrupt record can still decode. It is marked as *doubtful*, and is not restored, if the segment's
+checksum file shows that it has changed. A record that this file does not cover is doubtful if
 
 * it names another topic or partition than its file,
 * its offset fits neither the record before it nor the record after it (for older releases, see
@@ -30,7 +30,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import reduce
-from itertools import groupby
+from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
@@ -49,10 +49,12 @@ from cursus.formats.segment.later_records import (
     decode,
     record_length,
 )
+from cursus.formats.segment.record_checksums import CHANGED, INTACT, Slot
 from cursus.formats.segment.versions import decode_any
 from cursus.layout import MAX_OFFSET
 from cursus.replay import release
 from cursus.replay.batches import Batch
+from cursus.replay.changed_records import check_batch, open_checksums
 from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.losses import is_unwritten_tail
 from cursus.replay.rows.records import ScannedRecord
@@ -92,6 +94,13 @@ class Hole(NamedTuple):
     length: int
 
 
+class ChangedFrame(NamedTuple):
+    """A record that fails its checksum. Only ``slot`` is sure to have its true offset."""
+
+    extent: Extent
+    slot: Slot
+
+
 class Readable(Protocol):
     """The open bytes of a segment."""
 
@@ -120,6 +129,7 @@ class Segment:
     ``ref`` describes the file, and ``number`` is its index in the log. The constructor does all the
     work: it scans the file, recovers records from the holes, and marks the doubtful ones.
     ``startup_scan`` is the result of the startup check for this file, which can save a search.
+    Without ``verify``, the checksum file is ignored.
     """
 
     def __init__(
@@ -131,6 +141,7 @@ class Segment:
         *,
         older_release: bool,
         startup_scan: SegmentScan | None,
+        verify: bool = True,
     ) -> None:
         if startup_scan is not None and any(map(is_unwritten_tail, startup_scan.findings)):
             ref = replace(ref, size=startup_scan.end_position)  # these zeros never held a record
@@ -147,22 +158,56 @@ class Segment:
         #: The extents that were found, but are not in ``extents`` yet.
         self._pending_extents: list[Extents] = []
         self.extents = NO_EXTENTS
-        self.scan = self._scan(startup_scan)
-        self._merge_pending()
-        if self.scan.end in {"torn", "damaged"}:
-            try:
-                with evidence.open(ref.path) as source:
-                    self._examine_holes(Window(source, ref.size))
-            except (FormatError, ShortReadError) as error:
-                raise _changed_file_error(ref) from error
+        #: The slot of each record that fails its checksum, by position.
+        self.failed_slots: dict[int, Slot] = {}
+        with open_checksums(evidence, ref) as checksums:
+            self._checksums = checksums if verify else None
+            self.scan = self._scan(startup_scan)
+            self._merge_pending()
+            if self.scan.end in {"torn", "damaged"}:
+                try:
+                    with evidence.open(ref.path) as source:
+                        self._examine_holes(Window(source, ref.size))
+                except (FormatError, ShortReadError) as error:
+                    raise _changed_file_error(ref) from error
         if self.scan.findings:
             self._doubt_offsets(hwm)
+            self._trust_checked_records()
         self.extents = merge_adjacent(self.extents, older_release=older_release)
+        #: The holes that consist of changed records. Beside other damage, they are a part of that.
+        self.changed = dict(self._find_changed_frames()) if self.failed_slots else {}
         hole_bytes = ref.size - int(self.extents["length"].sum()) - self._undecoded_bytes
         self.unread_bytes = 0 if self.scan.end == "in_progress" else hole_bytes
 
     def list_holes(self) -> Iterator[Hole]:
-        """The parts of the file between its good records."""
+        """The parts of the file between its good records. A changed record is one by itself."""
+        for hole in self._list_whole_holes():
+            if hole not in self.changed:
+                yield hole
+            for extent, slot in self.changed.get(hole, ()):
+                yield Hole(slot.offset, slot.offset + 1, False, extent.position, extent.length)
+
+    def _find_changed_frames(self) -> Iterator[tuple[Hole, list[ChangedFrame]]]:
+        failed = self.extents[np.isin(self.extents["position"], list(self.failed_slots))]
+        for hole in self._list_whole_holes():
+            bounds = np.searchsorted(
+                failed["position"], [hole.position, hole.position + hole.length]
+            )
+            extents = list(map(Extent._make, failed[slice(*bounds)].tolist()))
+            slots = [self.failed_slots[it.position] for it in extents]
+            # A record with a wrong offset was compared with the slot of another one.
+            offsets = hole.start_offset - 1, *map(_OFFSET, slots), hole.stop_offset
+            is_in_order = all(one < other for one, other in pairwise(offsets))
+            if is_in_order and sum(it.length for it in extents) == hole.length:
+                yield hole, list(map(ChangedFrame, extents, slots))
+
+    def _trust_checked_records(self) -> None:
+        """Clear the doubt about records that match their checksums, except for stray duplicates."""
+        rows = np.flatnonzero(self.extents["checked"])
+        rows = rows[np.argsort(self.extents["offset"][rows], kind="stable")]
+        self.extents["doubtful"][rows] &= overlaps_another(self.extents[rows])
+
+    def _list_whole_holes(self) -> Iterator[Hole]:
         good = self.extents[~self.extents["doubtful"]]
         last = get_last_offsets(good)
         for index, position, end in _find_holes(good, self.ref.size):
@@ -248,6 +293,14 @@ class Segment:
             columns.partition == self.ref.partition
         )
         extents["doubtful"] = ~is_own_partition
+        if self._checksums and len(batch) and not batch.has_older_format:
+            states, slots = check_batch(self._checksums, batch)
+            # Both files of a segment can have been copied from another partition.
+            extents["checked"] = is_own_partition & (states == INTACT)
+            for row in np.flatnonzero(states == CHANGED).tolist():
+                if slot := slots.at(row):
+                    extents["doubtful"][row] = True
+                    self.failed_slots[int(columns.position[row])] = slot
         present = (columns.text(name).is_nonempty for name in _TRANSACTION_FIELDS)
         extents["transactional"] = reduce(np.logical_or, present)
         extents["needs_decoding"] = (

@@ -7,6 +7,7 @@ The reason tells the user whether records were lost. It depends on where the off
     before the first segment         expired if retention can apply, or else missing
     in a segment whose log is gone   missing
     in unreadable bytes              damaged, or later_release for a newer record format
+    in a changed record              damaged, as a gap of its own
     elsewhere in a segment           compacted if the segment is, or else missing
 
 Source: docs/spec/segments.md, sections 12 and 13.
@@ -15,7 +16,7 @@ Source: docs/spec/segments.md, sections 12 and 13.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 
@@ -58,6 +59,7 @@ class GapClassifier:
         files: PartitionListing,
         definition: TopicDefinition | None,
         *,
+        changed: Collection[int],
         predates_manifests: bool,
         is_incremental_archive: bool,
     ) -> None:
@@ -74,6 +76,7 @@ class GapClassifier:
         #: The base offsets of segments whose log is gone, although other files of them remain.
         self.vanished_bases = {*files.indexes, *compacted_bases} - log_bases
         self.segment_bases = sorted({*self._live_segments, *self.vanished_bases})
+        self._borders = sorted({*self.segment_bases, *changed, *(it + 1 for it in changed)})
 
     def find_gaps(self, extents: Extents, end: int) -> Iterator[Gap]:
         """Yield the gaps from 0 up to ``end``. ``extents`` are ordered by offset.
@@ -94,12 +97,12 @@ class GapClassifier:
             yield from self._explain_range(int(last[-1]) + 1, end)
 
     def _explain_range(self, start: int, stop: int) -> Iterator[Gap]:
-        """Split a range at the base offsets of segments, and yield each part with its reason."""
+        """Split a range at segments and changed records, and yield each part with its reason."""
         while start < stop:
-            next_index = bisect_right(self.segment_bases, start)
-            border = min([stop, *self.segment_bases[next_index : next_index + 1]])
+            next_border = bisect_right(self._borders, start)
+            border = min([stop, *self._borders[next_border : next_border + 1]])
             reason: Reason = "expired" if self._head_can_expire else "missing"
-            if next_index:
+            if next_index := bisect_right(self.segment_bases, start):
                 reason = self._find_reason(self.segment_bases[next_index - 1], start)
             yield Gap(start, border - 1, reason)
             start = border

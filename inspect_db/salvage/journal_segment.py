@@ -41,6 +41,7 @@ class JournalSegment:
         extents["position"] = np.cumsum(extents["length"]) - extents["length"]
         extents["marker_count"] = [record.is_control for record in records]
         extents["transactional"] = True
+        extents["checked"] = True  # by the checksums of the journal's frames
         extents["needs_decoding"] = [bool(record.aggregate_version) for record in records]
 
     def open(self) -> AbstractContextManager[Readable]:

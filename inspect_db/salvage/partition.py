@@ -48,7 +48,7 @@ from cursus.replay.losses import is_unwritten_tail
 from inspect_db.check.scrub_result import Scrub, describe_loss
 from inspect_db.salvage import blocks, output
 from inspect_db.salvage.commits.history import CommitHistory
-from inspect_db.salvage.extents import Extent, Extents
+from inspect_db.salvage.extents import Extent, Extents, list_unchecked_ranges
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.snapshots import drop_withdrawn, find_doubtful_positions
 
@@ -182,6 +182,8 @@ class PartitionSalvage:
             lost_keys=tuple(self._log.lost_keys),
             replaced_file=paths.get(_REPLACED),
             differing_file=paths.get(_DIFFERING),
+            changed=self._log.list_changed(),
+            unchecked=tuple(list_unchecked_ranges(self._log.trusted_extents)),
         )
 
     # -- lines -----------------------------------------------------------------------------

@@ -12,7 +12,7 @@ tells it which topics and groups to create, and tells the operator what was lost
     conflicting/TOPIC-N.jsonl     records with the offset of another, different record
     doubtful/TOPIC-N.jsonl        records that may be wrong
     doubtful-snapshots/TOPIC-N.jsonl
-    replaced/TOPIC-N.jsonl        records of the directory whose place a backup's record has taken
+    replaced/TOPIC-N.jsonl        records of the directory whose place a copy has taken
     differing/TOPIC-N.jsonl       records of a backup that differ, and that were not chosen
 
 A file of records exists only if it has lines. Releases that wrote no report wrote the same files.
@@ -78,7 +78,18 @@ class FilledRange(msgspec.Struct, frozen=True):
     origin: str
 
 
-class Difference(msgspec.Struct, frozen=True):
+class ChangedRecord(msgspec.Struct, frozen=True):
+    """A record that does not match its checksum.
+
+    ``origin`` is the backup or the journal whose copy matches, and was saved instead. Without one,
+    the offset is a ``damaged`` gap, because earlier releases cannot read another reason.
+    """
+
+    offset: int
+    origin: str | None
+
+
+class Difference(msgspec.Struct, frozen=True, omit_defaults=True):
     """A record that has different content in the directory and in a backup."""
 
     topic: str
@@ -91,8 +102,15 @@ class Difference(msgspec.Struct, frozen=True):
     backup_path: str = msgspec.field(name="copy")
     #: True if the salvage has saved the backup's record instead of the directory's.
     replaced: bool
-    #: If ``replaced`` is false: why the salvage could not decide which record is right.
+    #: If ``replaced`` is false: why the salvage has kept the directory's record.
     reason: str | None
+    #: True if a checksum proves the directory's record.
+    backup_is_wrong: bool = False
+
+    @property
+    def is_unresolved(self) -> bool:
+        """Does nothing show which record is right?"""
+        return not (self.replaced or self.backup_is_wrong)
 
 
 class LostKeys(msgspec.Struct, frozen=True):
@@ -165,11 +183,26 @@ class Salvaged(msgspec.Struct, frozen=True):
     differing_file: str | None = None
     #: If all segments are gone: the end that a group or an index shows, beyond the saved records.
     lost_log_end: int | None = None
+    changed: tuple[ChangedRecord, ...] = ()
+    #: The first and last offset of each range whose records had no checksum where they were found.
+    #: It is ``None`` in the report of an earlier release, which has checked nothing.
+    unchecked: tuple[tuple[int, int], ...] | None = None
+
+    @property
+    def changed_without_copy(self) -> set[int]:
+        """The offsets of the changed records that are left out."""
+        return {item.offset for item in self.changed if item.origin is None}
+
+    @property
+    def lost_apart_from_changed(self) -> tuple[Gap, ...]:
+        """The ``lost`` gaps, except those of changed records."""
+        changed = self.changed_without_copy
+        return tuple(gap for gap in self.lost if gap.first not in changed)
 
     @property
     def unresolved_differences(self) -> tuple[Difference, ...]:
         """The differences from a backup for which nothing shows which record is right."""
-        return tuple(item for item in self.differences if not item.replaced)
+        return tuple(item for item in self.differences if item.is_unresolved)
 
     @property
     def lost(self) -> tuple[Gap, ...]:

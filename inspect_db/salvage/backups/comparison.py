@@ -143,6 +143,8 @@ class Comparison:
         # A foreign record has another size or sender, which damage does not explain.
         if any(change.looks_like_other_record for change in run.changes):
             return False
+        if all(change.fails_checksum for change in run.changes):
+            return True
         # Once any log has diverged, only bytes overwritten with zeros still count as damage.
         if self.has_diverged and not all(change.zeroed for change in run.changes):
             return False

@@ -36,7 +36,7 @@ def find_lost_records(
     shows, and offsets before its start, are filled from backups in an earlier step.
     ``read_filled_log`` returns the log after that step.
     """
-    own_side, _ = comparison.list_sides(key)
+    own_side, backup_side = comparison.list_sides(key)
     shared = comparison.compare(key)
     # ``unseen_keys`` maps each candidate key to its last offset in the backup. A record that
     # compaction never removes is listed under its offset instead of its key.
@@ -70,6 +70,7 @@ def find_lost_records(
         if not candidates:
             return {}
     absent_offsets = set(offsets[~is_in_log].tolist())
+    absent_offsets.difference_update(backup_side.partition.log.changed_offsets)  # unknown keys
     log = read_filled_log(key)
     # A later value can also be among the records that were taken from backups.
     for _, record in log.read_records(log.select_backup_extents()):

@@ -1,6 +1,8 @@
 """Compare a log directory with its backups, and choose the right version of each differing record.
 
-Records have no checksums, so only a second copy reveals changed bytes, as in the scrub of a
+A record's checksum decides if it has one (see ``originals``).
+
+Without a checksum, only a second copy reveals changed bytes, as in the scrub of a
 mirrored disk. A durable record never changes. If one differs between equal records, it is therefore
 damaged on one side::
 
@@ -46,6 +48,7 @@ from cursus import layout
 from cursus.evidence.checksums import is_verified, may_fail_checksum
 from cursus.formats.record import Record
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER, Difference, LostKeys
+from cursus.formats.segment.record_checksums import Slot
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import select_faults
 from inspect_db.check.scrub_result import Compared, Scrub
@@ -55,6 +58,7 @@ from inspect_db.salvage.backups.lost_keys import find_lost_records
 from inspect_db.salvage.backups.shared_records import ENOUGH_ANCHORS, Change, ChangeRun
 from inspect_db.salvage.backups.snapshots import compare_snapshots
 from inspect_db.salvage.log import Log
+from inspect_db.salvage.originals import is_original, list_replacements
 from inspect_db.salvage.transactions import Journal
 
 _TEXT_FIELDS: Final = ("payload", "key", "event_type", "metadata", "producer_id")
@@ -64,6 +68,7 @@ _UNLESS_DOUBTFUL: Final = (
     " (but if the transaction journal contradicts this record, consumers do not get it, and only "
     "doubtful/ in the salvage has it)"
 )
+_BACKUP_IS_WRONG: Final = "it matches its checksum, so the backup's is wrong"
 _OTHER_HISTORY: Final = "the directory may have been restored or recovered since the backup"
 
 
@@ -90,8 +95,12 @@ def scrub(
     for key in sorted(key for key in keys if only in {None, key[0]} or key[0] == _INTERNAL):
         # Only a backup whose log begins like ours has comparable records.
         comparable = [comparison for comparison in comparisons if comparison.can_reveal_damage(key)]
+        differences: list[Difference] = []
+        if comparisons[0].plan.partitions[key].log.changed_offsets:
+            differences += list_replacements(read_filled_log(key))
         if any(comparison.compare(key).runs for comparison in comparable):
-            result.differences += _decide_differences(key, comparable, journal)
+            differences += _decide_differences(key, comparable, journal)
+        result.differences += sorted(differences, key=lambda item: item.offset)
         lost = {
             comparison: records
             for comparison in comparable
@@ -121,10 +130,13 @@ class _Witness(NamedTuple):
     changes: Mapping[int, tuple[Change, ChangeRun]]
     #: The reason why no record of this log of the backup may be chosen.
     doubt: str | None
+    #: The offsets at which its records match their checksums, and the checksums that they fail.
+    checked: set[int]
+    failed: Mapping[int, Slot]
 
     def has_vote(self, offset: int) -> bool:
         """Does this backup's version count? Not if its file fails the backup's checksums."""
-        if offset in self.changes:
+        if offset in self.changes and offset not in self.failed:
             path = self.changes[offset][0].backup_path
             return not may_fail_checksum(self.comparison.backup.plan.findings, path)
         return offset in self.records
@@ -145,8 +157,20 @@ def _decide_differences(
         _read_witness(comparison, log, offsets, by_offset)
         for comparison, by_offset in zip(comparisons, changes, strict=True)
     ]
+    checked, failed = log.select_checked(offsets), log.collect_failed_slots()
     for offset in offsets:
-        yield _choose_version(key, offset, own_records.get(offset), witnesses, journal)
+        if (ours := own_records.get(offset)) is None and offset in failed:
+            continue  # it is never kept, and only its original can replace it
+        choice = _choose_version(key, offset, ours, witnesses, journal)
+        slots = (it.failed[offset] for it in witnesses if offset in it.failed)
+        if offset in checked or (ours and any(is_original(ours, slot) for slot in slots)):
+            # If both match their checksums, a broker has written both.
+            is_wrong = not any(offset in it.checked and offset in it.changes for it in witnesses)
+            reason = _BACKUP_IS_WRONG if is_wrong else _OTHER_HISTORY
+            choice = structs.replace(
+                choice, replaced=False, reason=reason, backup_is_wrong=is_wrong
+            )
+        yield choice
 
 
 def _read_witness(
@@ -158,9 +182,12 @@ def _read_witness(
     """Read a backup's records at ``offsets``, up to where its history diverges from ours."""
     diverged_at = comparison.compare(own_log.key).diverged_at
     comparable_offsets = [it for it in offsets if not diverged_at or it < diverged_at]
-    records = comparison.backup.read_log(own_log.key).find_records(comparable_offsets)
+    log = comparison.backup.read_log(own_log.key)
+    records = log.find_records(comparable_offsets)
     doubt = _find_doubt_about_log(comparison, own_log) if changes else None
-    return _Witness(comparison, records, changes, doubt)
+    return _Witness(
+        comparison, records, changes, doubt, log.select_checked(offsets), log.collect_failed_slots()
+    )
 
 
 def _choose_version(
@@ -207,6 +234,8 @@ def _find_doubt(
     comparison, theirs = witness.comparison, witness.records.get(offset)
     backup = comparison.backup
     change, run = witness.changes[offset]
+    if theirs is None and offset in witness.failed:
+        return "the backup's record does not match its checksum"
     if not _is_proven_by_journal(journal, key, ours, theirs):
         if may_fail_checksum(backup.plan.findings, change.backup_path):
             return "the backup's file differs from its checksum list"

@@ -110,11 +110,18 @@ class Change(NamedTuple):
     zeroed: bool
     one_byte: bool
     same_producer: bool | None
+    #: One of the two records does not match the checksum beside it.
+    fails_checksum: bool = False
+
+    @property
+    def is_damage(self) -> bool:
+        """Is it certain that no other history has caused the difference?"""
+        return self.zeroed or self.fails_checksum
 
     @property
     def looks_like_damage(self) -> bool:
         """Does the difference itself look like damage?"""
-        return self.zeroed or self.one_byte
+        return self.is_damage or self.one_byte
 
     @property
     def looks_like_other_record(self) -> bool:
@@ -134,7 +141,7 @@ class ChangeRun:
         """Unless enough anchors follow, is this the beginning of another history?"""
         if any(item.looks_like_other_record for item in self.changes):
             return True
-        if self.anchors_after or all(item.zeroed for item in self.changes):
+        if self.anchors_after or all(item.is_damage for item in self.changes):
             return False
         # The log ends with this run. Only one record with a sign of damage can still be damage.
         if len(self.changes) > 1:
@@ -197,7 +204,7 @@ class SharedRecords:
             confirmed_runs -= 1
         changes = [item for run in self.runs for item in run.changes]
         # Zeros, or an unchanged producer and sequence, explain a change as damage.
-        unexplained = sum(not (item.zeroed or item.same_producer) for item in changes)
+        unexplained = sum(not (item.is_damage or item.same_producer) for item in changes)
         if unexplained > self.anchors or len(changes) > _MOST_CHANGES:
             confirmed_runs = 0  # too different for damage, so diverged from the first change on
         elif not (
@@ -337,6 +344,7 @@ def _read_any_chunks(side: Side, scan: SegmentScan, first_byte: int) -> Iterator
         hwm=hwm,
         older_release=bool(log.layouts),
         startup_scan=scan,
+        verify=False,  # changed records are compared too, as in the fast path
     )
     # An extent is a byte range whose records have consecutive offsets.
     extents = segment.extents[~(segment.extents["doubtful"] | segment.extents["estimated"])]
@@ -439,9 +447,10 @@ def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
         backup_chunks = _note_keys(read_chunks(theirs, unexpired_scans), backup_keys)
     # Walk through the chunks of both logs in offset order, and compare those that overlap.
     change_count, gave_up = 0, False
+    changed = {*log.changed_offsets, *theirs.partition.log.changed_offsets}
     for own_chunk, backup_chunk in _pair_chunks(own_chunks, backup_chunks):
         add_equal_segments(int(max(own_chunk.offsets[0], backup_chunk.offsets[0])))
-        change_count += _compare_chunks(own_chunk, backup_chunk, shared)
+        change_count += _compare_chunks(own_chunk, backup_chunk, shared, changed)
         if gave_up := change_count > _MOST_CHANGES or _has_overlong_run(shared):
             break
     else:
@@ -528,7 +537,10 @@ def _pair_chunks(
 
 
 def _compare_chunks(
-    own_chunk: RecordChunk, backup_chunk: RecordChunk, shared: SharedRecords
+    own_chunk: RecordChunk,
+    backup_chunk: RecordChunk,
+    shared: SharedRecords,
+    changed: Collection[int],
 ) -> int:
     """Add the shared records to ``shared``, and return the number of those that differ."""
     offsets, own_indexes, backup_indexes = np.intersect1d(
@@ -566,7 +578,7 @@ def _compare_chunks(
             position=position,
             their_path=backup_chunk.path,
         )
-        shared.add_change(change)
+        shared.add_change(change._replace(fails_checksum=change.offset in changed))
         shared.compared += bool(is_data[index])
         next_index, change_count = index + 1, change_count + 1
     add_anchors(len(offsets))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 
 from cursus.console.progress import stage
 from cursus.findings import FormatError
+from cursus.formats.segment.record_checksums import CHANGED
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
@@ -23,7 +25,10 @@ from inspect_db.salvage.commits.runs import insert_runs, iter_runs, select_runs
 from inspect_db.salvage.commits.survey import Survey
 from inspect_db.salvage.commits.suspects import Suspects
 from inspect_db.salvage.commits.witness import JournalWitness
+from inspect_db.salvage.extents import covers_offsets
+from inspect_db.salvage.journal_segment import JournalSegment
 from inspect_db.salvage.log import Log
+from inspect_db.salvage.originals import check_copies
 from inspect_db.salvage.overtaken import withdraw_overtaken_copies
 from inspect_db.salvage.transactions import Decisions, Entry, Journal
 
@@ -149,6 +154,11 @@ def _fill_from_journal(
     """Add the copies whose place is proven to a log, and to its runs in the survey."""
     try:
         if not (records := place_copies(log, parts, vanished, is_serial=survey.is_serial)):
+            return
+        copies = JournalSegment(log.key, records)
+        wrong = check_copies(log, [copies], copies.extents)[CHANGED]
+        is_wrong = covers_offsets(wrong, copies.extents["offset"])
+        if not (records := list(compress(records, ~is_wrong))):
             return
         log.add_journal_records(records)
     except FormatError:

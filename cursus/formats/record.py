@@ -31,8 +31,8 @@ A segment file is a sequence of frames without header, footer or gaps::
     ---------------------------------------------------------------
     80 bytes when every field is empty
 
-A record has no timestamp. It also has no checksum, so no reader can detect a changed byte inside a
-value. Text fields are bytes. The codec does not check whether they are valid UTF-8 or have a valid
+A record contains no timestamp and no checksum. ``record_checksums`` keeps both in a separate file.
+Text fields are bytes. The codec does not check whether they are valid UTF-8 or have a valid
 value. :mod:`cursus.formats.segment.versions` reads the formats of other upstream releases.
 
 *Upstream* is the original Cursus broker, which is written in Go. The *tail* of a record is all

@@ -78,12 +78,16 @@ class ChangedRecords:
         """Check the next records."""
         if self._file is None or batch.has_older_format or not len(batch):
             return
+        frames = batch.frames()
+        data = frames.data[frames.starts[0] : frames.starts[-1] + frames.lengths[-1]]
+        first = int(frames.offsets[0])
+        if batch.reachable and self._file.confirms(data, first, len(batch)):
+            self.checked += self._file.count_slots(first, len(batch))
+            return
         states, slots = check_batch(self._file, batch)
         if batch.reachable:
             self.checked += int(np.count_nonzero(states))
-        if states.max() != CHANGED:
-            return
-        rows, frames = np.flatnonzero(states == CHANGED).tolist(), batch.frames()
+        rows = np.flatnonzero(states == CHANGED).tolist()
         self._count += len(rows)
         for row in rows[: MAX_FINDINGS + 1 - len(self._findings)]:
             slot = slots.at(row)

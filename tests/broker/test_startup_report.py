@@ -157,9 +157,9 @@ def test_no_finding_of_the_catalogue_brings_advice_for_before_a_start(
     codes = FINDINGS.keys() - {"committed_transaction_missing_in_log"}
     findings = [finding(code, "a", effect="data_missing", topic="a", partition=0) for code in codes]
     report_startup(replace(plan, findings=tuple(findings)))
-    (text,) = warnings(caplog)
+    changed, text = warnings(caplog)
     assert "\n  log_head_missing\n" in text
-    assert BEFORE_A_START.findall(text) == []
+    assert BEFORE_A_START.findall(changed + text) == []
 
 
 def test_every_kind_of_change_has_a_text() -> None:

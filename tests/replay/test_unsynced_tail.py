@@ -319,6 +319,8 @@ def test_a_valid_record_that_ends_in_zeros_stays_because_it_may_be_acknowledged(
     zero_from(path, 4096)
     set_checkpoint(logs, str(path), 0)
     (logs / "once/partition_0.producers").unlink()
+    assert start(logs) == ["record_changed"]
+    path.with_suffix(".crc").unlink()  # a record gets its slot only after its fsync
     assert start(logs) == []
     with run_teller(logs) as teller:
         teller.storage.publish("once", 0, [record])  # a retry counts as a duplicate

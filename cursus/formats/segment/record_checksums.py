@@ -54,8 +54,14 @@ _MIN_ARRAY_FRAMES: Final = 32
 
 def _compute_guard(before: Any, crc: Any, second: Any, offset: Any, length: Any) -> Any:
     """Work on integers and on arrays of ``uint64``. The last byte is that of ``length``."""
-    mixed = ((((before << 32) | crc) * _FACTOR + offset) * _FACTOR + second) * _FACTOR
-    return (mixed >> 32) & 0xFFFFFE00 | 0x100 | length & 0xFF
+    mixed = before << 32
+    for term in (crc, offset, second):  # in place, because a new array costs more than its sum
+        mixed += term
+        mixed *= _FACTOR
+    mixed >>= 32
+    mixed &= 0xFFFFFE00
+    mixed |= length & 0xFF | 0x100
+    return mixed
 
 
 def encode(
@@ -174,13 +180,32 @@ class ChecksumFile:
 
     def read_crc_before(self, offset: int) -> int:
         """Return the CRC from which that of ``offset`` continues, unless the file is packed."""
-        return int.from_bytes(self._read(4, (max(offset - self._base, 0) - 1) * SLOT.size))
+        return int.from_bytes(self._read(4, (offset - self._base - 1) * SLOT.size))
 
     def confirms(self, data: bytes | Bytes, first: int, count: int) -> bool:
         """Quickly prove that ``count`` adjacent frames are intact. False proves nothing."""
-        return bool(
-            extend(self.read_crc_before(first), data) == self.read_crc_before(first + count)
-        )
+        if self.is_packed or first < self._base:
+            return False
+        if count == 1:  # one read is enough, which matters for events
+            slots = self._read(_TWO_SLOTS.size, (first - self._base - 1) * SLOT.size)
+            before, crc, _, _ = _TWO_SLOTS.unpack(slots)
+        else:
+            before, crc = self.read_crc_before(first), self.read_crc_before(first + count)
+        return bool(extend(before, data) == crc)
+
+    def count_slots(self, first: int, count: int) -> int:
+        """Count the right guards of consecutive offsets in a file that is not packed."""
+        data = self._read((count + 1) * SLOT.size, (first - self._base - 1) * SLOT.size)
+        if count < _MIN_ARRAY_FRAMES:
+            pairs = enumerate(pairwise(SLOT.iter_unpack(data)), first)
+            return sum(
+                guard == _compute_guard(before, crc, second, offset, guard)
+                for offset, ((before, _, _), (crc, second, guard)) in pairs
+            )
+        crcs, seconds, guards = np.frombuffer(data, ">u4").astype(np.uint64).reshape(-1, 3).T
+        offsets = np.arange(count, dtype=np.uint64) + np.uint64(first)
+        expected = _compute_guard(crcs[:-1], crcs[1:], seconds[1:], offsets, guards[1:])
+        return int(np.count_nonzero(guards[1:] == expected))
 
     def find(self, offset: int, position: int | None = None) -> Slot | None:
         """Return the slot of one offset, or ``None``. See :meth:`look_up` for ``position``."""

@@ -35,7 +35,7 @@ class SegmentListing:
     def find_temporaries(self, base: int) -> list[str]:
         """Return the paths that an unfinished compaction of a segment has left."""
         log = layout.segment_log(self._paths.partition, base)
-        names = self._find_with_suffix(log.removesuffix(".log"))
+        names = self._find_with_suffix(log.rpartition(".")[0])
         suffix = layout.compacting_file_name("")
         return [self._paths.file(name) for name in names if name.endswith(suffix)]
 

@@ -291,9 +291,7 @@ def test_registration_succeeds_if_the_internal_topic_cannot_grow(tmp_path: Path)
     storage = Storage(tmp_path, recorder)
     for number in range(49):
         storage.register("t", f"g{number}", 1)
-    recorder.fail_at = (
-        len(recorder.operations) + 2
-    )  # behind the write and fsync of the registration
+    recorder.fail_at = len(recorder.operations) + 3  # behind the registration and its checksum
     assert storage.register("t", "fiftieth", 1)
     assert recorder.failed
     assert storage.storage.inner.lifecycle.growth_warning is not None

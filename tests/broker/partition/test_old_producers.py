@@ -145,7 +145,7 @@ def test_empty_compacted_segments_are_removed_unless_they_explain_a_gap(tmp_path
         assert [it.offset for it in log.records(1)] == [2, 6]
     names = [it.name for it in tmp_path.glob("prices/*segment*")]
     bases = [layout.classify(("prices", name), directory=False).base for name in names]
-    assert sorted(bases) == [0, 0, 0, 2, 2, 3, 3, 3, 6, 6, 7, 7]
+    assert sorted(bases) == [0, 0, 0, 0, 2, 2, 2, 3, 3, 3, 3, 6, 6, 6, 7, 7]
     assert_starts_clean(tmp_path)
 
 
@@ -162,7 +162,7 @@ def test_power_loss_while_empty_segments_are_removed_loses_no_record():
     system, disk = MemoryFileSystem(tree, clock=recording.NOON), Disk(MemoryFileSystem(tree).root)
     with started(system) as runtime:
         runtime.storage.run(runtime.storage.partition("prices", 0).inner.remove_empty_segments())
-    assert sum(event.kind == "unlink" for event in system.trace) == 9
+    assert sum(event.kind == "unlink" for event in system.trace) == 12
     for event in system.trace:
         disk.take(event)
         if event.kind != "unlink":

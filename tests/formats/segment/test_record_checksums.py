@@ -61,6 +61,9 @@ def test_a_large_batch_gets_the_slots_of_single_records():
         singles += slot
     for batch in (frames, find_complete_frames(b"".join(frames))):
         assert encode(batch, first, 7, 99) == (singles, crc)
+    slots, _ = encode(frames, 1000, 0)
+    file = open_bytes(slots[:24] + bytes(4) + slots[28:])  # two guards depend on this CRC
+    assert (file.count_slots(1000, 10), file.count_slots(1001, 200)) == (8, 97)
 
 
 def test_only_the_changed_record_is_accused():

@@ -279,6 +279,11 @@ files as a crash or as retention: records above the last high-watermark checkpoi
 segments together with their indexes. To find such a loss, pass a backup to `inspect-db verdict`
 with `--fill-from`.
 
+`CursusRecordChanged` fires when a start, a read or a compaction finds a record that does not match
+its checksum. A record that changes after it was read is usually found by the nightly backup.
+The alert ends when you [recover or keep the record](runbook.md#a-record-has-changed), or when
+retention removes it.
+
 `CursusPartitionBlocked` ends after a recovery, or when the topic is truncated or deleted. If
 retention removes the records of the transaction, the consumers stay blocked until you restart the
 broker.

@@ -34,7 +34,7 @@ from typing import TypeVar
 
 from campaigns.crash.faults import FaultExamination, faults
 from campaigns.crash.harness import Examination, Report
-from campaigns.crash.model import State, crash_states, fingerprint
+from campaigns.crash.model import State, crash_states, fingerprint, omit_checksums
 from campaigns.crash.random_workloads import random_workload
 from campaigns.crash.recording import Recording, Workload, record
 from campaigns.crash.restarts import SEQUENCES, RestartExamination
@@ -99,7 +99,7 @@ class _Counting(Examination):
         self.seen: set[bytes] = set()
 
     def _examine(self, state: State, *, nested: bool) -> None:
-        key = fingerprint(state.tree)
+        key = fingerprint(omit_checksums(state.tree))
         if key not in self.seen:
             self.seen.add(key)
             super()._examine(state, nested=nested)
@@ -232,6 +232,7 @@ class Campaign:
             ("refusals", report.refusals),
         ):
             print(f"{title}: " + ", ".join(f"{k} {v}" for k, v in sorted(counter.items())))
+        print(f"records with a checksum: {report.checked_records}")
         print(f"remedies carried out: {report.remedies}")
         print(f"violations: {report.invariants.total()} {dict(report.invariants)}")
         for task in self.failed:

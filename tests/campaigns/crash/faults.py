@@ -11,7 +11,8 @@ is checked against the invariants of ``harness.py``. What is expected:
 
 * acknowledged, before the error or behind it: there;
 * raised, and something was written: of no known outcome; one of its stages, whole;
-* raised, and nothing was written (refused): not there.
+* raised, and nothing was written (refused): not there;
+* only one operation on a checksum file has failed: nothing is raised.
 
 So behind an error more than one world is possible. An acknowledgement that could
 not have been given in one of them rules that one out: whoever acknowledges a commit
@@ -35,7 +36,7 @@ from itertools import islice
 
 from campaigns.crash.harness import Examination, Report
 from campaigns.crash.memory import ROOT, Event, MemoryFileSystem, ShortWriteError, Tree
-from campaigns.crash.model import Disk, State, crash_states, fingerprint
+from campaigns.crash.model import Disk, State, crash_states, fingerprint, is_checksum_file
 from campaigns.crash.operations import (
     NO_MANIFEST,
     OUT_OF_RANGE,
@@ -113,6 +114,7 @@ class FailingDisk:
         self.trace: Sequence[Event] = ()
         #: Events that had happened when the fault came.
         self.met: int | None = None
+        self.failed_paths: list[str] = []
 
     def __call__(self, effect: Effect) -> None:
         if not self.armed:
@@ -126,6 +128,7 @@ class FailingDisk:
             or (count > fault.at + fault.twice and not fault.lasting)
         ):
             return
+        self.failed_paths.append(effect.path)
         if self.met is None:
             self.met = len(self.trace)
         if effect.kind == "write" and fault.part is not None and count == fault.at:
@@ -404,6 +407,11 @@ def run(
     expected, broken = Expected([begun.current]), list[str]()
     for operation in workload.operations:
         violation, done = run_step(begun, operation, expected)
+        if not done and isinstance(operation, Delete | Truncate):
+            # These must remove every file, or a later record could meet an old checksum.
+            disk.failed_paths.append(operation.name)
+        if not done and [*map(is_checksum_file, disk.failed_paths)] == [True]:
+            violation = violation or "a checksum file has failed the request"
         if violation is None and not done and fault is not None and fault.again:
             violation, _ = run_step(begun, operation, expected)
         if violation is not None:
@@ -470,12 +478,15 @@ def faults(effects: Sequence[Effect], *, every: int = 1, first: int = 0) -> Iter
 
     Each operation gets a transient error, a permanent error and a full disk. A write also gets
     three lengths of a short write, and an fsync also fails together with the removal of its bytes.
+    The many writes to checksum files get one fault each.
     """
     rng = random.Random(len(effects))
     count = 0
     for at, effect in enumerate(effects, 1):
         kinds = [Fault(at), Fault(at, lasting=True), Fault(at, again=True)]
-        if effect.kind == "write" and len(effect.data) > 1:
+        if effect.kind in {"create", "write"} and is_checksum_file(effect.path):
+            kinds = [Fault(at, errno.ENOSPC, rng.choice([None, rng.randrange(256)]))]
+        elif effect.kind == "write" and len(effect.data) > 1:
             kinds += [Fault(at, errno.ENOSPC, 0), Fault(at, errno.ENOSPC, 255, lasting=True)]
             kinds += [Fault(at, errno.EIO, rng.randrange(256))]
         elif effect.kind in {"create", "mkdir", "truncate"}:

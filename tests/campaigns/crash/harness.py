@@ -10,7 +10,7 @@ and the *stages* of an operation are the worlds that it passes through (``world.
    way may cause (docs/spec/README.md, decision 34), leaves every byte as it was, and after the
    documented remedy it starts and the first two invariants hold. It also refuses exactly the
    unsynced tails that ``tails.py`` lists, and all invariants hold without them. No checkpoint is
-   ahead of its log, and no start reports a loss.
+   ahead of its log, and no start reports a loss or a changed record.
 4. *foreseen*: the inspector's verdict before the start is what the start did,
    and every file that changed is named by an action or is a derived one.
 5. *settled*: a second start finds nothing to do and changes nothing.
@@ -39,7 +39,13 @@ from campaigns.crash.model import Disk, State, crash_states, fingerprint
 from campaigns.crash.operations import NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
 from campaigns.crash.recording import NOON, SETTINGS, Recording, Wrap, machine
 from campaigns.crash.sample import Sampler
-from campaigns.crash.tails import cut_tails, list_false_alarms, list_refused_tails
+from campaigns.crash.tails import (
+    count_checked_records,
+    cut_tails,
+    list_changed_records,
+    list_false_alarms,
+    list_refused_tails,
+)
 from campaigns.crash.world import Fact, Group, RecoveredWorld, Topic, difference, record_content
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -129,6 +135,7 @@ class Report:
     violations: list[str] = field(default_factory=list)
     invariants: Counter[str] = field(default_factory=Counter)
     remedies: int = 0
+    checked_records: int = 0
 
     def violate(self, invariant: str, text: str) -> None:
         self.invariants[invariant] += 1
@@ -143,6 +150,7 @@ class Report:
         self.violations += other.violations
         self.invariants += other.invariants
         self.remedies += other.remedies
+        self.checked_records += other.checked_records
 
 
 class Examination:
@@ -199,6 +207,10 @@ class Examination:
             report.verdicts[verdict.verdict] += 1
             if any(item.hwm.is_ahead_of_log for item in verdict.partitions.values()):
                 report.violate("starts", f"{self._where(state)}: a checkpoint shows a lost end")
+            if changed := list_changed_records(verdict):
+                report.violate("starts", f"{self._where(state)}: {changed[0].message}")
+                return
+            report.checked_records += count_checked_records(verdict)
             if report.states % INSPECTED == 0:
                 self._inspect(state, base, verdict, machine(system).moment())
             if runtime.diagnostics is not None:
@@ -278,7 +290,7 @@ class Examination:
             if runtime.diagnostics is not None:
                 text = f"the second start refuses: {runtime.diagnostics.code}"
                 self.report.violate("settled", f"{self._where(state)}: {text}")
-            elif found == "starts_with_repairs" or actions:
+            elif found == "starts_with_repairs" or actions or list_changed_records(runtime.plan):
                 text = f"the second start finds {found} {actions}"
                 self.report.violate("settled", f"{self._where(state)}: {text}")
             elif system.tree() != tree:
@@ -402,11 +414,11 @@ class Examination:
 
 
 def _derived(changed: set[str]) -> set[str]:
-    """Return the files that startup may repair without reporting it: indexes, an empty journal."""
+    """Return what startup may repair in silence: indexes, checksums, an empty journal."""
     found = set()
     for path in changed:
         kind = layout.classify(tuple(path.split("/")), directory=False).kind
-        if kind in {FileKind.SEGMENT_INDEX, FileKind.JOURNAL}:
+        if kind in {FileKind.SEGMENT_INDEX, FileKind.SEGMENT_CHECKSUMS, FileKind.JOURNAL}:
             found.add(path)
     return found
 

@@ -5,7 +5,7 @@ The workloads run with one caller and a fixed clock. To record the list of diges
     cd tests && python -m campaigns.crash.left_files > campaigns/crash/left_files.txt
 
 The engine may order its work as it likes. The specification fixes the bytes that it leaves after
-an orderly shutdown, so the list must stay the same.
+an orderly shutdown, so the list must stay the same. It omits the checksum files.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from campaigns.crash.memory import replay_trace
+from campaigns.crash.model import omit_checksums
 from campaigns.crash.random_workloads import random_workload
 from campaigns.crash.recording import Workload, record
 from campaigns.crash.workloads import WORKLOADS
@@ -33,7 +34,8 @@ def list_files_after(workload: Workload) -> list[str]:
     """Run a workload, shut down in order, and describe what is there: one line a file."""
     recording = record(workload)
     lines = []
-    for path, leaf in sorted(replay_trace(recording.base, recording.trace).tree().items()):
+    tree = replay_trace(recording.base, recording.trace).tree()
+    for path, leaf in sorted(omit_checksums(tree).items()):
         description = "directory"
         if leaf is not None:
             description = (

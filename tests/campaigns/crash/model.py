@@ -24,12 +24,14 @@ The model, event by event of :class:`campaigns.crash.memory.Event`:
   no name durable.
 * **Moments.** A crash comes after any event, so every prefix of the trace is a
   start of states: with everything pending kept, everything lost, and mixtures.
+* **Checksum files** are hardly ever synced, so their variants would outnumber all other
+  states. They get no states of their own: each state draws what it keeps of them.
 
 Limits, and why they are there:
 
 * Bytes that were durable never change.
 * Unwritten blocks are left out where a record or a snapshot stays valid with them.
-  Neither has a checksum, so the engine serves the zeros (docs/durability.md).
+  Neither has a checksum before its fsync, so the engine serves the zeros (docs/durability.md).
   The other states with unwritten blocks keep all else that is pending.
 * Renames between directories are not modelled: the engine has none.
 * Modes and times of files are kept or lost with the bytes around them; those
@@ -43,7 +45,7 @@ import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, reduce
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from campaigns.crash.memory import ROOT_INODE, Directory, Event, Leaf, Tree
@@ -58,6 +60,10 @@ BLOCK: Final = 4096
 Contents = frozenset[tuple[str, bytes | None]]
 
 
+def is_checksum_file(path: str) -> bool:
+    return path.endswith(".crc")
+
+
 @dataclass(slots=True)
 class _File:
     """The durable content of a file, and its pending operations."""
@@ -68,6 +74,7 @@ class _File:
     kept: list[Leaf] = field(default_factory=list)
     #: So many pending operations were there when an fsync failed.
     dropped: int = 0
+    has_checksums: bool = False
 
     def __post_init__(self) -> None:
         self.kept = [self.durable]
@@ -89,6 +96,17 @@ class _File:
 
     def sync_failed(self) -> None:
         self.dropped = len(self.pending)
+
+    @property
+    def riskiest(self) -> int:
+        """The pending operation whose loss harms most: the first, or the last cut of checksums."""
+        cuts = (at for at, event in enumerate(self.pending) if event.kind == "truncate")
+        return max(cuts, default=0) if self.has_checksums else 0
+
+    def draw(self, rng: random.Random) -> Leaf:
+        """Return one of the :meth:`choices`. Only the checksums that are kept can be stale."""
+        at = rng.choice([-1, -1, self.riskiest, None])
+        return rng.choice(self.choices(rng, 1)) if at is None else self.kept[at]
 
     def choices(self, rng: random.Random, tears: int) -> list[Leaf]:
         """Everything kept first, nothing kept last, in between prefixes, tears and zeros.
@@ -173,7 +191,8 @@ class _Directory:
 
     def choices(self, rng: random.Random, more: int) -> list[dict[str, int]]:
         """Everything kept first, nothing kept last; prefixes, and other subsets between."""
-        count = len(self.pending)
+        varied = self.list_varied()
+        count = len(varied)
         subsets: dict[tuple[int, ...], None] = {}
         for k in range(count, -1, -1):
             subsets[tuple(range(k))] = None
@@ -187,9 +206,23 @@ class _Directory:
             for _ in range(more):
                 mask = rng.getrandbits(count)
                 subsets[tuple(at for at in range(count) if mask >> at & 1)] = None
-        nothing = subsets.pop((), None)
-        found = [self.names(kept) for kept in subsets]
-        return [*found, self.names(())] if nothing is None else found
+        del subsets[()]
+        return [self.names(varied[at] for at in kept) for kept in (*subsets, ())]
+
+    def list_varied(self) -> list[int]:
+        """The pending operations, except for those that name a checksum file."""
+        return [at for at, event in enumerate(self.pending) if not is_checksum_file(event.name)]
+
+    def add_checksums(self, names: Mapping[str, int], rng: random.Random) -> dict[str, int]:
+        """Apply most of the other pending operations to one of the :meth:`choices`."""
+        found = dict(names)
+        for event in self.pending:
+            if is_checksum_file(event.name) and rng.random() < 0.7:
+                if event.kind == "create":
+                    found.setdefault(event.name, event.child)  # a packed file may have its place
+                else:
+                    found.pop(event.name, None)
+        return found
 
 
 class Disk:
@@ -209,7 +242,8 @@ class Disk:
                     waiting.append(found)
                 else:
                     self.files[found.number] = _File(
-                        Leaf(bytes(found.data), found.mode, found.mtime_ns)
+                        Leaf(bytes(found.data), found.mode, found.mtime_ns),
+                        has_checksums=is_checksum_file(name),
                     )
 
     def take(self, event: Event) -> None:
@@ -225,7 +259,7 @@ class Disk:
             self.directories[event.inode].sync()
         elif kind != "mark":
             if kind == "create":
-                self.files[event.child] = _File()
+                self.files[event.child] = _File(has_checksums=is_checksum_file(event.name))
             elif kind == "mkdir":
                 self.directories[event.child] = _Directory()
             self.directories[event.inode].pending.append(event)
@@ -233,14 +267,33 @@ class Disk:
     # -- states ------------------------------------------------------------------------
 
     def states(self, rng: random.Random, *, tears: int = 2, mixtures: int = 4) -> Iterator[Tree]:
-        """Trees that a crash at this moment could leave; the same one may come twice."""
-        yield from map(self._tree, self._choices(rng, tears, mixtures))
+        """Trees that a crash at this moment could leave; the same one may come twice.
+
+        The first one keeps all that is pending, and the second one nothing.
+        """
+        yield self.tree_without(None)
+        yield self._tree(_Choice({}, {}))
+        yield from self._draw_checksums(islice(self._choices(rng, tears, mixtures), 2, None), rng)
 
     def shuffled(self, rng: random.Random) -> Iterator[Tree]:
         """Some of them in random order, each made when it is asked for."""
         choices = list(self._choices(rng, 1, 6))
         rng.shuffle(choices)
-        yield from map(self._tree, choices)
+        yield from self._draw_checksums(choices, rng)
+
+    def _draw_checksums(self, choices: Iterable[_Choice], other: random.Random) -> Iterator[Tree]:
+        """Complete each choice. This takes no number from ``other``, which decides the rest."""
+        rng = random.Random(hash(other.getstate()[1]))
+        files = {n: it for n, it in self.files.items() if it.pending and it.has_checksums}
+        # Drawing is slow, and most choices repeat an earlier state.
+        drawn = [{n: it.draw(rng) for n, it in files.items()} for _ in range(3)]
+        for choice in choices:
+            names = {
+                number: it.add_checksums(choice.names.get(number, it.durable), rng)
+                for number, it in self.directories.items()
+                if it.pending
+            }
+            yield self._tree(_Choice({**choice.files, **rng.choice(drawn)}, names))
 
     def list_unwritten_blocks(self) -> Iterator[Tree]:
         """For each file that has grown into a further block, the tree with zeros from there on."""
@@ -255,9 +308,9 @@ class Disk:
                         yield {**tree, path: leaf}
 
     def list_losable(self) -> list[Event]:
-        """The first pending operation of each file, and each pending operation on a name."""
-        firsts = [file.pending[0] for file in self.files.values() if file.pending]
-        return firsts + [event for it in self.directories.values() for event in it.pending]
+        """The riskiest pending operation of each file, and each pending operation on a name."""
+        in_files = [file.pending[file.riskiest] for file in self.files.values() if file.pending]
+        return in_files + [event for it in self.directories.values() for event in it.pending]
 
     def tree_without(self, lost: Event | None, *, tear: bool = False, zeros: bool = False) -> Tree:
         """The tree that keeps all but one of :meth:`list_losable`.
@@ -267,12 +320,13 @@ class Disk:
         """
         files = {number: file.kept[-1] for number, file in self.files.items() if file.pending}
         if lost is not None and lost.inode in files:
-            files[lost.inode] = durable = self.files[lost.inode].durable
+            file = self.files[lost.inode]
+            files[lost.inode] = durable = file.kept[file.riskiest]
             if tear and lost.kind == "write":
                 half = replace(lost, data=lost.data[: (len(lost.data) - 1) // 2])
                 files[lost.inode] = _apply(durable, half)
             elif zeros:
-                files[lost.inode] = next(iter(self.files[lost.inode].list_zeroed(0)), durable)
+                files[lost.inode] = next(iter(file.list_zeroed(0)), durable)
         names = {
             number: it.names(at for at, event in enumerate(it.pending) if event is not lost)
             for number, it in self.directories.items()
@@ -281,13 +335,19 @@ class Disk:
         return self._tree(_Choice(files, names))
 
     def _choices(self, rng: random.Random, tears: int, mixtures: int) -> Iterator[_Choice]:
-        """What a crash may leave of everything that is pending.
+        """What a crash may leave of everything that is pending, except for checksum files.
 
         All kept, all lost; each pending object varied on its own, once against a
         background of all kept and once of all lost; ``mixtures`` random ones.
         """
-        files = {n: f.choices(rng, tears) for n, f in self.files.items() if f.pending}
-        names = {n: d.choices(rng, mixtures) for n, d in self.directories.items() if d.pending}
+        files = {
+            n: f.choices(rng, tears)
+            for n, f in self.files.items()
+            if f.pending and not f.has_checksums
+        }
+        names = {
+            n: d.choices(rng, mixtures) for n, d in self.directories.items() if d.list_varied()
+        }
         kept = _Choice({n: c[0] for n, c in files.items()}, {n: c[0] for n, c in names.items()})
         lost = _Choice({n: c[-1] for n, c in files.items()}, {n: c[-1] for n, c in names.items()})
         yield kept
@@ -347,6 +407,10 @@ class _Choice:
 def list_contents(tree: Tree) -> Contents:
     """Equal for trees of equal names and bytes; modes and times do not count."""
     return frozenset([(path, leaf and leaf.data) for path, leaf in tree.items()])
+
+
+def omit_checksums(tree: Tree) -> Tree:
+    return {path: leaf for path, leaf in tree.items() if not is_checksum_file(path)}
 
 
 def fingerprint(tree: Tree) -> bytes:
@@ -415,7 +479,7 @@ def crash_states(
         recent = []
         trees = disk.states(rng, tears=tears, mixtures=mixtures)
         for tree in chain(trees, disk.list_unwritten_blocks()):
-            key = list_contents(tree)
+            key = list_contents(omit_checksums(tree))
             state = found.get(key)
             if state is None:
                 found[key] = State(tree, [moment])

@@ -19,6 +19,7 @@ from unittest.mock import patch
 from msgspec import structs
 
 from campaigns.crash.memory import ROOT
+from campaigns.crash.model import is_checksum_file
 from campaigns.crash.recording import Wrap
 from cursus import layout
 from cursus.broker.coordinator.group_offsets import Groups
@@ -459,6 +460,18 @@ MUTANTS: Final = {
         "released-producers",
         DATA_INVARIANTS,
         patched=lambda: patch("cursus.replay.checks.producers._compacted_end", lambda _: 0),
+    ),
+    "checksums-not-cut": Mutant(
+        "the engine drops the tail of a log, and keeps its checksums",
+        "reused-offsets",
+        invariants("starts"),
+        patched=lambda: patch("cursus.storage.log.partition_files.cut_slots"),
+    ),
+    "cut-of-checksums-not-synced": Mutant(
+        "the engine reuses offsets before the removal of their checksums is durable",
+        "reused-offsets",
+        invariants("starts"),
+        wrap=forgets("fsync", is_checksum_file),
     ),
     "tail-not-cut": Mutant(
         "the engine does not remove a torn tail at startup",

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from campaigns.crash.memory import Event, Tree
-from campaigns.crash.model import Disk, State, fingerprint, list_contents
+from campaigns.crash.model import Disk, State, fingerprint, is_checksum_file, list_contents
 from campaigns.crash.recording import Recording
 
 SYNCS = frozenset({"fsync", "sync_directory"})
@@ -127,6 +127,8 @@ def _find_late_losses(
             is_overtaken,
             any(it.kind in SYNCS for it in later),
         )
+        if lost.kind in {"create", "write"} and {*map(is_checksum_file, kind.paths)} == {True}:
+            kind = _LossKind(lost.kind, ("checksums",))  # the engine builds nothing on them
         if kind.paths:
             losses[kind].append(State(tree, [moment]))
         if kind.paths and lost.kind == "write":

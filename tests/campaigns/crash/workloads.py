@@ -452,6 +452,19 @@ def queued() -> Workload:
     )
 
 
+def reused_offsets() -> Workload:
+    """Other records of the same length get dropped offsets, so a stale checksum accuses them."""
+
+    def send(letter: str, count: int) -> list[Operation]:
+        return [publish("orders", 0, letter * 90) for _ in range(count)]
+
+    return Workload(
+        "reused-offsets",
+        (DropTail("orders", 0, 1), *send("b", 4), DropTail("orders", 0, 4), *send("c", 1)),
+        before=(ORDERS, *send("a", 5)),
+    )
+
+
 def compacted_retention() -> Workload:
     """Segments with holes, each with the marker that allows them, leave the log."""
 
@@ -592,5 +605,6 @@ WORKLOADS: Final = {
         released_producers,
         snapshot_rewrites,
         blocks,
+        reused_offsets,
     )
 }

@@ -59,7 +59,7 @@ def fail_after_a_changed_byte(guest: Guest) -> None:
     (good,) = _list_backups(guest)
     _run_load(guest, 3)  # the repair must keep these records, which no good backup has
     segment = f"{LOG_DIR}/orders/{layout.segment_log(0, 0)}"
-    # This byte is in the first payload, so only the comparison with a backup can notice it.
+    # This byte is in the first payload, so only its checksum or a backup can notice it.
     guest.run(f"printf y | dd of={segment} bs=1 seek=500 conv=notrunc status=none")
     guest.run(*guide.find_block("Nightly backups", "systemctl start"), allowed=(1,))
     guest.run(guide.find_span(_FAILURES, "is-failed"))

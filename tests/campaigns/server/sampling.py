@@ -76,6 +76,8 @@ def count_activity(states: list[Path]) -> Counter[str]:
     counts["segments rolled"] = count_absent("*/*.log", states[0])
     counts["segments compacted"] = count_absent("state/*.compacted-*[0-9]", states[0])
     counts["segments expired"] = count_absent("short/*.log", states[-1])
+    checksums = (it.glob("log_dir/*/*.crc") for it in states)
+    counts["states with checksums"] = sum(any(any(f.read_bytes()) for f in it) for it in checksums)
     compacting = [it for it in states if list_names("state/*.compacting", [it])]
     counts["states inside a compaction"] = len(compacting)
     return counts

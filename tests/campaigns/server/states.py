@@ -23,7 +23,12 @@ from server.running import free_port
 from support.warm_commands import warm_commands
 
 from campaigns.crash.memory import Leaf, Tree
-from campaigns.crash.tails import RefusedTail, list_false_alarms, list_refused_tails
+from campaigns.crash.tails import (
+    RefusedTail,
+    list_changed_records,
+    list_false_alarms,
+    list_refused_tails,
+)
 from campaigns.incidents.service import systemctl
 from campaigns.server.extents import Unwritten, find_unwritten, mark_unwritten
 from campaigns.server.image import run_on_host
@@ -72,6 +77,8 @@ def check_state(state: Path) -> str:
     with _copy_to_server(state) as server:
         with this_machine().evidence(str(server.log_dir)) as evidence:
             plan = startup.plan(evidence)
+        changed = list_changed_records(plan)
+        assert not changed, f"a false alarm: {changed[0].message}"
         if tails := _list_permitted_refusals(state, tree, plan):
             _check_refusal(state, tails, ledger)
             return REFUSED + "; ".join(sorted(set(map(_describe_tail, tails))))
@@ -93,7 +100,10 @@ def check_state(state: Path) -> str:
 
 
 def list_loss_codes(metrics: str) -> set[str]:
-    return set(re.findall(r'(?m)^cursus_startup_loss_findings\S*code="(\w+)"', metrics))
+    """Include the changed records that a read has met since the start."""
+    codes = set(re.findall(r'(?m)^cursus_startup_loss_findings\S*code="(\w+)"', metrics))
+    is_changed = re.search(r"(?m)^cursus_partition_changed_records\S* [1-9]", metrics)
+    return codes | {"record_changed"} if is_changed else codes
 
 
 def _list_permitted_refusals(state: Path, tree: Tree, plan: Plan) -> list[RefusedTail]:

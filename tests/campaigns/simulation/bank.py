@@ -26,7 +26,7 @@ from unittest.mock import patch
 
 from campaigns.crash.harness import write_tree
 from campaigns.crash.memory import ROOT, MemoryFileSystem, Tree
-from campaigns.crash.tails import list_refused_tails
+from campaigns.crash.tails import list_changed_records, list_refused_tails
 from campaigns.simulation.applications import ClientEndpoint
 from campaigns.simulation.bank_audit import (
     BankLedger,
@@ -108,6 +108,8 @@ class Machine:
         self.report.history.append(f"{self.host.time:.4f} {what}")
 
     def _observe(self, operation: Operation) -> None:
+        if not self._dark and self.host.take_checksums(operation, may_fail=self.listens):
+            return
         self.power -= 1
         self.failure -= 1
         if self.power == 0:
@@ -144,6 +146,8 @@ class Machine:
                 self.install(tree)
             executor, found = self._new_life(), self.host.disk.tree()
             runtime = await Runtime.start(ROOT, self.settings, self.host.machine(), door=executor)
+            changed = list_changed_records(runtime.plan)
+            check_invariant("starts", not changed, f"a false alarm: {changed}")
             if runtime.storage is not None:
                 break
             assert runtime.diagnostics is not None

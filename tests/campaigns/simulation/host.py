@@ -3,7 +3,8 @@
 Time is virtual: it goes on when nothing is left to do now. File jobs take a random while,
 several run side by side, and their effects appear at their beginning or at their end. The
 disk is the in-memory file system of the crash harness. Power goes at any of its operations,
-and an fsync or a write may fail.
+and an fsync or a write may fail. Appends to checksum files fail apart from that schedule, and
+excuse no failed request.
 
 When the power is gone, so are the loop and the disk: what still runs of the old program
 (``finally`` blocks of dead coroutines) can touch nothing.
@@ -21,7 +22,7 @@ from typing import Any
 
 from campaigns.crash.evidence import MemoryEvidence
 from campaigns.crash.memory import MemoryFileSystem, Tree
-from campaigns.crash.model import Disk
+from campaigns.crash.model import Disk, is_checksum_file
 from campaigns.crash.recording import NOON
 from cursus.broker.machine import Machine
 from cursus.storage.blocking_loop import CallersLoop
@@ -76,6 +77,7 @@ class SimulatedHost:
         self.loop = CallersLoop(lambda: self.time, self._pass)
         self.loop.set_exception_handler(self._unhandled)
         self.errors: list[str] = []
+        self._checksum_rng = random.Random(hash(self.rng.getstate()[1]))
 
     def now_ns(self) -> int:
         """The clock of the machine."""
@@ -89,9 +91,19 @@ class SimulatedHost:
         if not self.dead:
             self.errors.append(f"{context.get('message')}: {context.get('exception')!r}")
 
+    def take_checksums(self, operation: Operation, *, may_fail: bool) -> bool:
+        """Return whether this is an append of checksums, and let a few of those fail."""
+        is_append = operation.kind in {"create", "write"} and is_checksum_file(operation.path)
+        if is_append and may_fail and self._checksum_rng.random() < 0.01:
+            self.counts["failed append of checksums"] += 1
+            raise OSError(errno.EIO, os.strerror(errno.EIO), operation.path)
+        return is_append
+
     def _observe(self, operation: Operation) -> None:
         if self.dead:
             raise PowerLossError
+        if self.take_checksums(operation, may_fail=self.armed and bool(self.accidents.failures)):
+            return
         self.operations += 1
         if self.operations == self.accidents.power:
             self.counts["power lost"] += 1

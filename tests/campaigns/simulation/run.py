@@ -26,7 +26,7 @@ from campaigns.crash.harness import _without_undeclared_partitions
 from campaigns.crash.memory import ROOT, Tree
 from campaigns.crash.operations import NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
 from campaigns.crash.recording import SETTINGS
-from campaigns.crash.tails import cut_tails, list_refused_tails
+from campaigns.crash.tails import cut_tails, list_changed_records, list_refused_tails
 from campaigns.simulation.clients import CHURN, PATIENCE, TOPICS, Clients
 from campaigns.simulation.host import FaultSchedule, SimulatedHost
 from campaigns.simulation.ledger import (
@@ -135,6 +135,8 @@ class Simulation:
         """Run one boot. Returns the runtime if it has refused to start."""
         machine = host.machine()
         runtime = await Runtime.start(ROOT, BUSY, machine, door=host.executor)
+        changed = list_changed_records(runtime.plan)
+        check_invariant("starts", not changed, f"a false alarm: {changed}")
         if runtime.storage is None:
             assert runtime.diagnostics is not None
             if not host.failed:

@@ -89,6 +89,24 @@ def log_bytes(path: str, listing: Mapping[str, FileStatus]) -> int | None:
     return log.size if log is not None else None
 
 
+def is_checksum_file(path: str) -> bool:
+    """Is this the checksum file of a segment, whose faults must not fail a backup?"""
+    name = layout.classify(tuple(path.split("/")), directory=False)
+    return name.kind is FileKind.SEGMENT_CHECKSUMS
+
+
+def _read_entry(entry: SourceFile, start: int, end: int) -> Iterator[tuple[int, bytes]]:
+    """Like :func:`read_chunks`, but with zeros, which are no checksums, for unreadable ones."""
+    for position in range(start, end, _CHUNK_BYTES):
+        stop = min(position + _CHUNK_BYTES, end)
+        try:
+            yield from read_chunks(entry.file, position, stop, entry.log_bytes)
+        except OSError:
+            if not is_checksum_file(entry.path):
+                raise
+            yield position, bytes(stop - position)
+
+
 def read_chunks(
     file: ReadableFile, start: int, end: int, log_size: int | None
 ) -> Iterator[tuple[int, bytes]]:
@@ -221,7 +239,7 @@ class Copier:
                 # A hole is not written, but the checksum includes its zeros.
                 for zero_bytes in zeros(start - position):
                     hash_and_count(zero_bytes)
-                for piece_start, data in read_chunks(entry.file, start, end, entry.log_bytes):
+                for piece_start, data in _read_entry(entry, start, end):
                     hash_and_count(data)
                     self._before_write()
                     copy.seek(piece_start)

@@ -255,6 +255,17 @@ def _list_notes(plan: Plan) -> Iterator[str]:
         "note: records get new offsets, and their retention begins again; "
         "producer IDs and transactional IDs are not carried over"
     )
+    entries = (
+        it.log.report_entry
+        for topic in plan.topics
+        for it in topic.partitions
+        if it.log.record_count
+    )
+    if any(entry is None or entry.unchecked != () for entry in entries):
+        yield (
+            "note: records without a checksum get one, even if they have changed before; only "
+            "`inspect-db recover` can keep them unchecked"
+        )
     yield from (f"left out: {text}" for text in plan.left_out)
 
 

@@ -30,7 +30,7 @@ from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.interfaces import Evidence, SegmentRef, SegmentScan, Visit
 from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.plan import Plan
-from cursus.replay.verdict_text import HEADLINES, format_location
+from cursus.replay.verdict_text import format_location, headline
 
 #: What the inventory reports for a gap, the second until a record follows the gap. If there is
 #: another cause, the plan reports it too.
@@ -144,7 +144,7 @@ def _find_startup_problem(plan: Plan) -> tuple[str, str] | None:
     """Return a problem if a broker would not start, or if data may be missing."""
     if plan.verdict not in {"starts_clean", "starts_with_repairs"}:
         code, text = _as_problem(plan.first_cause) or (plan.verdict, "see `inspect-db verdict`")
-        _, explanation = HEADLINES[plan.verdict]
+        _, explanation = headline(plan.verdict, plan.findings)
         return code, f"{explanation.rstrip('.')}: {text}"
     return _as_problem(next(iter(find_signs_of_loss(plan.findings)), None))
 

@@ -99,6 +99,8 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
             f"Left out {format_quantity(count, 'record')} whose content or place is uncertain, "
             "which the salvage keeps"
         )
+        if changed:
+            text += ". This includes the changed ones"
         yield Missing("doubtful", count, text, tuple(files))
 
 

@@ -40,6 +40,7 @@ INHERITED_SETTINGS: Final = (
     "log_segment_bytes",
     "log_index_size_bytes",
     "log_index_interval_bytes",
+    "log_record_checksums",
     "log_cleanup_policy",
     "log_retention_hours",
     "log_retention_bytes",

@@ -41,7 +41,7 @@ from inspect_db import sources
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.definitions import derive_expectations
 from inspect_db.check import classification
-from inspect_db.check.scrub_result import describe_repairs
+from inspect_db.check.scrub_result import describe_choice, describe_repairs
 from inspect_db.check.steps import PlannedStep, add_notes, to_rows
 from inspect_db.failure import Failure
 from inspect_db.incident import applications
@@ -141,7 +141,7 @@ def _build(
     restore_plan = _restore(request, source, staging, broker, salvage_report)
 
     with stage("validating the new directory"):
-        finalise.seal(staging.log_dir)
+        finalise.seal(staging.log_dir, restore_plan)
         topics, groups = finalise.verify_and_count(staging.log_dir, restore_plan)
     warnings = _hand_over_directory(staging, source, paths.new_dir)
     _write_offset_files(staging, paths, salvage_report, restore_plan)
@@ -419,6 +419,8 @@ def _list_notes(salvage_report: Report, restore_plan: restore.Plan) -> Iterator[
         unfilled = (it for it in item.fill_refusals if item.lost or not is_about_expiry(it))
         yield from (f"{name}: {text}" for text in unfilled)
         yield from (f"{name}: {text}" for text in describe_repairs(item))
+        proven = (it for it in item.differences if it.backup_is_wrong)
+        yield from (f"{name}: {describe_choice(it, item.differing_file)}" for it in proven)
         for part in item.filled:
             yield f"{name}: {format_range('offset', part.first, part.last)} came from {part.origin}"
     if count := sum(item.from_journal for item in salvage_report.partitions):

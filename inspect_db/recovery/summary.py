@@ -29,13 +29,15 @@ _MOST_DETAILS: Final = 3
 #: The kinds of loss that concern records. ``doubtful`` ones may be corrupt, ``left_out`` ones were
 #: saved but not restored, and ``differing`` ones have another version in a backup.
 _RECORD_KINDS: Final = frozenset(
-    {"lost", "lost_logs", "possibly_lost", "doubtful", "left_out", "differing"}
+    {"changed", "lost", "lost_logs", "possibly_lost", "doubtful", "left_out", "differing"}
 )
 #: Groups have lost their exact offsets (``positions``), or whole ``groups`` may be lost.
 _OFFSET_KINDS: Final = frozenset({"positions", "groups"})
 _METADATA_KINDS: Final = _OFFSET_KINDS | {"settings"}
 #: The other kinds are doubts: a group without proven offsets may never have had any.
-_CERTAIN_KINDS: Final = frozenset({"lost", "lost_logs", "doubtful", "left_out", "settings"})
+_CERTAIN_KINDS: Final = frozenset(
+    {"changed", "lost", "lost_logs", "doubtful", "left_out", "settings"}
+)
 
 
 class _Layout(NamedTuple):
@@ -91,6 +93,8 @@ def _choose_headline(result: RecoveryReport) -> str:
         return "RECOVERED"
     if all(item.kind == "differing" for item in result.missing):
         return "RECOVERED, BUT RECORDS MAY BE WRONG"
+    if {item.kind for item in result.missing} - {"doubtful"} == {"changed"}:
+        return "RECOVERED, BUT RECORDS HAVE CHANGED"
     if all(item.kind in _OFFSET_KINDS for item in result.missing):
         return "RECOVERED, BUT CHECK THE CONSUMER OFFSETS"
     if any(item.kind in _CERTAIN_KINDS for item in result.missing):

@@ -50,7 +50,7 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
     """The report about the saved partitions."""
     plan, only_topic = directory.plan, directory.only_topic
     topics = sorted({item.topic for item in partitions})
-    commits = [it for it in definitions.list_last_commits(plan) if only_topic in {None, it.topic}]
+    commits = [it for it in _list_last_commits(directory) if only_topic in {None, it.topic}]
     notes = _list_notes(directory, partitions, commits)
     only_in_backups = list_leftovers(directory, after_filling=True, read_logs=False)
     notes += [str(item) for item in only_in_backups if item.was_removed_on_purpose]
@@ -99,6 +99,19 @@ def build_report(directory: DirectorySalvage, partitions: Sequence[Salvaged]) ->
         manifest_notes=(NO_MANIFEST,) if NO_MANIFEST in directory.harmless_problems else (),
         incomplete_transactions=_list_incomplete_transactions(directory, partitions),
     )
+
+
+def _list_last_commits(directory: DirectorySalvage) -> list[LastCommit]:
+    """The startup check has replayed changed commits too, unlike the rebuilding of the groups."""
+    if not any(
+        it.log.internal and it.log.changed_offsets for it in directory.plan.partitions.values()
+    ):
+        return definitions.list_last_commits(directory.plan)
+    return [
+        LastCommit(item.group.group, *key, offset, versioned=True)
+        for item in directory.consumers.own_positions.last_epochs
+        for key, offset in sorted(item.group.offsets_by_partition().items())
+    ]
 
 
 def _select_groups(directory: DirectorySalvage) -> _SavedGroups:

@@ -10,6 +10,7 @@ Both checks list gaps in offsets separately, because only ``decisions`` knows wh
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.inventory import InventoryError
 from cursus.findings import FormatError
 from cursus.host.processes import start_child
+from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.losses import find_signs_of_loss
 from cursus.replay.offset_gaps import OffsetGap, separate_gaps
 from cursus.storage.errors import reason
@@ -50,6 +52,9 @@ def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) ->
         compared=max((item["compared"] for item in document["comparisons"]), default=0),
         removed_topics=tuple(
             sorted({it["topic"] for it in offers if it["kind"] in {"absent", "truncated"}})
+        ),
+        wrong_backups=tuple(
+            sorted({it["copy"] for it in document["differences"] if it.get("backup_is_wrong")})
         ),
     )
 
@@ -112,8 +117,19 @@ def request_verdict(
 
 
 def _count_changes(document: Document) -> int:
-    """Count the records and snapshots that differ. Several backups can show the same one."""
-    differences = (*document["differences"], *document["snapshot_differences"])
+    """Count the records and snapshots that differ, and about which no checksum decides.
+
+    Several backups can show the same one.
+    """
+    locate = itemgetter("topic", "partition", "offset")
+    details = (it["detail"] for it in document["findings"] if it["code"] == RECORD_CHANGED)
+    changed = {locate(it) for it in details if "offset" in it}
+    records = (
+        it
+        for it in document["differences"]
+        if not (it.get("backup_is_wrong") or locate(it) in changed)
+    )
+    differences = (*records, *document["snapshot_differences"])
     return len({(item["path"], item["position"]) for item in differences})
 
 
@@ -138,7 +154,7 @@ def _list_reasons(document: Document) -> Iterator[str]:
             f"{item['path']}: {message}" if message and item["kind"] == "unknown" else item["text"]
         )
     for item in document["differences"]:
-        if not item["replaced"]:
+        if not (item["replaced"] or item.get("backup_is_wrong")):
             yield (
                 f"The record at offset {item['offset']} of {item['topic']}/{item['partition']} "
                 f"differs from {item['copy']}. Either can be wrong, because {item['reason']}"

@@ -27,13 +27,15 @@ class Check(NamedTuple):
     outcome: Outcome
     reasons: tuple[str, ...] = ()
     gaps: tuple[OffsetGap, ...] = ()
-    #: The number of records and snapshots that differ from the last good backup.
+    #: The number of unchecked records and of snapshots that differ from the last good backup.
     changed: int = 0
     lacks_records: bool = False
     #: The number of records that were compared with the last good backup.
     compared: int = 0
     #: The topics that were deleted or truncated since then.
     removed_topics: tuple[str, ...] = ()
+    #: The earlier backups with a record that a checksum proves wrong.
+    wrong_backups: tuple[str, ...] = ()
 
 
 class Restorable(NamedTuple):

@@ -1,0 +1,58 @@
+"""Make the checksum files of a recovered directory say no more than those of its sources.
+
+The private broker has given every record a checksum and the time of the recovery. But a checksum
+must not vouch for bytes that nothing has checked, and that time is not the record's.
+
+Source: docs/spec/segments.md, section 24.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import chain, groupby, islice, repeat
+from operator import attrgetter
+
+import numpy as np
+
+from cursus import layout, restore
+from cursus.formats.segment.record_checksums import NO_GUARD, SLOT, ChecksumFile
+from cursus.replay.interfaces import Entry
+from cursus.restore.source import SavedLog
+
+
+def rewrite_slots(log_dir: str, entries: Sequence[Entry], restore_plan: restore.Plan) -> None:
+    """Remove all times, and the guards of the records that were unchecked. The caller syncs.
+
+    The files are changed in place, because an interrupted recovery starts with a new directory.
+    """
+    saved = {(log.topic, log.partition): log for log in restore_plan.salvage.logs}
+    files = [entry for entry in entries if entry.kind is layout.FileKind.SEGMENT_CHECKSUMS]
+    # The files of a partition follow each other in the order of their offsets.
+    for (topic, partition), group in groupby(files, attrgetter("topic", "partition")):
+        log = saved.get((topic, partition))
+        unchecked = chain(_iter_unchecked(log) if log else (), repeat(False))
+        next_offset = 0
+        for entry in group:
+            base = entry.base or 0
+            deque(islice(unchecked, base - next_offset), maxlen=0)  # records without a slot
+            next_offset = base + entry.size // SLOT.size
+            with open(os.path.join(log_dir, entry.path), "r+b") as file:
+                checksums = ChecksumFile(partial(os.pread, file.fileno()), entry.size, base)
+                for page in map(bytearray, checksums.iter_without_times()):
+                    slots = np.frombuffer(page, np.uint8).reshape(-1, SLOT.size)
+                    slots[np.fromiter(unchecked, np.bool_, len(slots)), -len(NO_GUARD) :] = 0
+                    file.write(page)
+
+
+def _iter_unchecked(log: SavedLog) -> Iterator[bool]:
+    """For each new offset from 0 on, say whether its record was unchecked. The rest were not."""
+    ranges = log.report_entry.unchecked if log.report_entry else None
+    assert ranges is not None  # this release has just written the report
+    borders = [border for first, last in ranges for border in (first, last + 1)]
+    # The n-th line that was sent has the new offset n, and names the old one.
+    for block in log.read_sendable_blocks() if ranges else ():
+        yield from [old is None or bisect_right(borders, old) % 2 == 1 for old in block.offsets]

@@ -64,6 +64,12 @@ PARTS = (
         sample="--faults 2 --sample 200 --seed {seed} --jobs 1",
     ),
     Part(
+        "flips",
+        "campaigns.flips.campaign",
+        full="--count 1200 --jobs {jobs}",
+        sample="--first {seed} --count 60 --jobs 1",
+    ),
+    Part(
         "fuzz/contradictions",
         "pytest tests/campaigns/contradictions/test_contradictions.py",
         full="--contradictions 100000 -n {jobs}",

@@ -45,21 +45,23 @@ from campaigns.incidents.witnesses import BackupFaultScenario
 RECORDS = ("lost", "recoverable", "missing_versions")
 GROUPS = ("read_again", "never_read")
 MACHINE = ("permissions", "space")
+#: This offer is an alternative to the steps, and does not follow them.
+KEEP = "keep_record"
 #: The quota of the incidents with a trace whose causes the verdict names.
 MIN_NAMED = 0.9
 
 
-@lru_cache(maxsize=2)
-def history(number, recovered=False):
+@lru_cache(maxsize=4)
+def history(number, recovered=False, checksums=False):
     with tempfile.TemporaryDirectory() as name:
         if recovered:
-            return recover_and_run_days(number, history(number, False), Path(name))
-        return run_days(number, Path(name) / "logs")
+            return recover_and_run_days(number, history(number, False, checksums), Path(name))
+        return run_days(number, Path(name) / "logs", checksums)
 
 
-def scenario_for_seed(seed, only=WEIGHTS):
+def scenario_for_seed(seed, only=WEIGHTS, checksums=False):
     """Return the fault scenario of a seed. Its ``story`` describes the injected faults."""
-    days = history(seed // PER_HISTORY, is_at(AFTER_A_RECOVERY, seed, only))
+    days = history(seed // PER_HISTORY, is_at(AFTER_A_RECOVERY, seed, only), checksums)
     if restarts.is_restarted(seed):
         return restarts.RestartScenario(seed, days)
     return (
@@ -69,9 +71,9 @@ def scenario_for_seed(seed, only=WEIGHTS):
     )
 
 
-def check_seed(result, show=False, only=WEIGHTS):
+def check_seed(result, show=False, only=WEIGHTS, checksums=False):
     """Yield the violations of a seed. ``only`` limits its accidents."""
-    scenario, counts = scenario_for_seed(result.seed, only), result.counts
+    scenario, counts = scenario_for_seed(result.seed, only, checksums), result.counts
     result.story.append(scenario.story)
     counts["incidents"] += 1
     counts["after a recovery"] += bool(scenario.earlier)
@@ -86,6 +88,25 @@ def check_seed(result, show=False, only=WEIGHTS):
             (work := Path(name, "again")).mkdir()
             operator = Operator(work, scenario)
         yield from _check(scenario, operator, counts)
+        if scenario.uncopied and counts["changed records left out"]:
+            (work := Path(name, "keeping")).mkdir()
+            yield from _check_keeping(scenario, Operator(work, scenario))
+
+
+def _check_keeping(scenario, operator):
+    """The other way out keeps the changed records, and must cost no record."""
+    offers = [it for it in json.loads(operator.verdict())["offers"] if it["kind"] == KEEP]
+    if not offers:
+        yield "the steps leave out a changed record, and do not offer to keep it"
+        return
+    operator.take_all(offers)
+    operator.take_all(json.loads(operator.verdict())["way_out"])
+    operator.run("inspect-db verdict logs --config cursus.json --strict")
+    outcome = resume_application(operator.logs, scenario.ledger)
+    kept = {it.entry: it.changed_entry for it in scenario.uncopied}
+    due = {it if it in outcome.served else kept.get(it, it) for it in scenario.ledger.records}
+    if wrong := due ^ set(outcome.served):
+        yield f"after keep-record, {len(wrong)} records are wrong, such as {min(wrong)}"
 
 
 def _find_doubted_deletion(scenario, operator):
@@ -171,7 +192,7 @@ def _check(scenario, operator, counts):
         yield from step_invariants.both_lists_have_the_same_numbers(verdict, operator.recovered)
         yield from access_invariants.a_result_names_what_it_opens(scenario, operator.recovered)
     counts.update(filter(None, [operator.killed]))
-    offers = [item for item in verdict["offers"] if item["kind"] not in MACHINE]
+    offers = [item for item in verdict["offers"] if item["kind"] not in {*MACHINE, KEEP}]
     counts.update(f"offers: {item['kind']}" for item in verdict["offers"])
     # Some offers change the broker's data, and the way out is judged without them.
     if changing := any(changes_the_broker(item["command"] or "") for item in offers):
@@ -242,6 +263,7 @@ CAMPAIGN = Campaign(
     default_count=500,
     per_history=PER_HISTORY,
     measure_ratios=measure_ratios,
+    has_both_stores=True,
 )
 run = CAMPAIGN.run
 

@@ -19,7 +19,7 @@ from inspect_db.fleet.board import Task, examine
 from inspect_db.load.options import BuildOptions
 from inspect_db.salvage import salvage_with_report
 
-LOST = ("destroyed", "left_out", "possibly_missing")
+LOST = ("destroyed", "changed", "left_out", "possibly_missing")
 _EVERYTHING = (None, None, None)
 
 
@@ -248,6 +248,13 @@ def each_bound_is_true(scenario, outcome, impact, measures):
             continue
         if measure == "read_again" and scope[0] is None and not low:
             continue  # it is about each group, and ``the_impact_is_true`` compares these
+        if measure == "destroyed":  # the ledger cannot tell these from the records that changed
+            changed = (it for it in impact if it["measure"] == "changed")
+            high += sum(
+                bounds(it)[1]
+                for it in changed
+                if _covers(scope[1:], (it["topic"], it["partition"]))
+            )
         count, lost = true.count(measure, scope), true.count("lost", scope)
         is_too_high = true.falls_below(low, "lost" if measure == "destroyed" else measure, scope)
         if true.exceeds(high, measure, scope) or is_too_high:

@@ -21,9 +21,9 @@ PER_HISTORY = 20
 NOBODY = 65534
 
 
-def check_seed(result):
+def check_seed(result, checksums=False):
     """Count the outcome of a seed. Its invariants are assertions, so no violation is returned."""
-    history, healthy = _make_history(result.seed // PER_HISTORY)
+    history, healthy = _make_history(result.seed // PER_HISTORY, checksums)
     incident = Incident(result.seed, history)
     result.story += incident.story
     with tempfile.TemporaryDirectory() as name:
@@ -31,15 +31,15 @@ def check_seed(result):
     return ()
 
 
-@lru_cache(maxsize=1)
-def _make_history(number):
+@lru_cache(maxsize=2)
+def _make_history(number, checksums):
     with tempfile.TemporaryDirectory() as name:
-        return _healthy(number, Path(name))
+        return _healthy(number, Path(name), checksums)
 
 
-def _healthy(number, work):
+def _healthy(number, work, checksums):
     """Without an accident, the verdict is clean, and the salvage is what a broker serves."""
-    history = run_workload(number, work / "logs")
+    history = run_workload(number, work / "logs", checksums)
     shutil.rmtree(work / "logs")
     put(history.files, work / "logs")
     found = salvage(str(work / "logs"), str(work / "saved"))
@@ -65,7 +65,7 @@ def _check(incident, healthy, work):
     invariants.visible_losses_are_reported(incident, healthy, saved, complete)
     if not all(complete.values()):
         doubtful = invariants.lines_in(work / "saved/doubtful") if "CLEAN" in headline else {}
-        invariants.a_loss_is_not_called_clean(found, headline, doubtful)
+        invariants.a_loss_is_not_called_clean(incident, found, headline, doubtful)
         return f"incomplete, {headline}"
     served = invariants.served_from(logs)
     if served is not None:
@@ -100,6 +100,7 @@ CAMPAIGN = Campaign(
     [*InSalvage],
     default_count=2000,
     per_history=PER_HISTORY,
+    has_both_stores=True,
 )
 run = CAMPAIGN.run
 

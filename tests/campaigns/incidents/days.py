@@ -25,8 +25,6 @@ from cursus.storage.log.compaction import compact_copies
 from cursus.storage.log_settings import LogSettings
 
 OFFSETS, JOURNAL = "__consumer_offsets", "__transaction_state.journal"
-#: Small offset indexes, because the printed commands copy and compare every byte.
-SETTINGS = Settings(log=LogSettings(log_index_size_bytes=512))
 #: Consecutive seeds share a history.
 PER_HISTORY = 25
 #: From this seed on, a history has large values and more compacted segments, and every other
@@ -34,6 +32,11 @@ PER_HISTORY = 25
 WITNESSED_FROM = 1_000_000
 #: In an aged history, the days that have passed since each stop. Records expire after seven.
 AGES = (10, 3)
+
+
+def make_settings(checksums: bool) -> Settings:
+    """The offset indexes are small, because the printed commands copy and compare every byte."""
+    return Settings(log=LogSettings(log_index_size_bytes=512, log_record_checksums=checksums))
 
 
 class CrashImage(NamedTuple):
@@ -59,6 +62,11 @@ class Days:
     moments: list[CrashImage] = field(default_factory=list)
     earlier: list[CrashImage] = field(default_factory=list)
     aged: bool = False
+    checksums: bool = True
+
+    @property
+    def settings(self) -> Settings:
+        return make_settings(self.checksums)
 
     def set_times(self, files: Files, root: Path, now: int):
         """In an aged history, give each file the time of the first stop that had these bytes."""
@@ -98,17 +106,18 @@ class Recorder:
                 ledger, in_commit = application.ledger, in_commit or write[0] == JOURNAL
 
 
-def run_days(seed: int, root: Path, earlier=(), ledger=None) -> Days:
+def run_days(seed: int, root: Path, checksums: bool, earlier=(), ledger=None) -> Days:
     """With ``earlier`` days, ``root`` is their recovery, and holds the records of ``ledger``."""
     rng = random.Random(f"days {seed}" + " again" * bool(earlier))
     witnessed = seed * PER_HISTORY >= WITNESSED_FROM
-    days, recorder = Days(earlier=list(earlier), aged=witnessed and seed % 2 == 1), Recorder(root)
+    days = Days(earlier=list(earlier), aged=witnessed and seed % 2 == 1, checksums=checksums)
+    recorder = Recorder(root)
     machine = replace(this_machine(Durable(recorder.observe)), compact=compact_copies)
     app = Application(None, rng, ledger or Ledger(), serial=1_000 * bool(earlier))
     for day in range(3):
         if day == 2:
             days.set_times(days.stops[1].files, root, int(time.time()))
-        with BlockingRuntime.start(str(root), SETTINGS, machine) as runtime:
+        with BlockingRuntime.start(str(root), days.settings, machine) as runtime:
             app.storage = runtime.storage
             app.set_up()
             if days.aged and day:
@@ -124,11 +133,11 @@ def run_days(seed: int, root: Path, earlier=(), ledger=None) -> Days:
     return days
 
 
-def run_broker_on(start: CrashImage, rng, work) -> CrashImage:
+def run_broker_on(start: CrashImage, settings: Settings, rng, work) -> CrashImage:
     """What a broker makes of a directory while ``work`` gets the application."""
     with tempfile.TemporaryDirectory() as name:
         put(start.files, Path(name))
-        with BlockingRuntime.start(name, SETTINGS) as runtime:
+        with BlockingRuntime.start(name, settings) as runtime:
             work(app := Application(runtime.storage, rng, start.ledger, serial=5_000))
         return CrashImage(copy_of(Path(name)), app.ledger)
 

@@ -3,7 +3,8 @@
 An invariant asks ``EXEMPTION.applies(condition)``, if possible only after it has found what would
 otherwise be a violation. A campaign prints in how many seeds each of its exemptions has applied.
 
-Before you add one, show that no bytes distinguish the case from a harmless history.
+Before you add one, show that no bytes distinguish the case from a harmless history. So none may
+excuse the wrong bytes of a record that has a checksum (``stores.py``).
 """
 
 from enum import Enum
@@ -39,6 +40,10 @@ class InSalvage(Exemption):
     ZEROED_SNAPSHOT = "a wrong snapshot is saved as good, because the zeros end inside it"
     ZEROED_BUT_CLEAN = "the verdict is clean, because only a salvage compares values"
     INVISIBLE_LOSS = "a partition is called complete, because no name or checkpoint shows its loss"
+
+
+class InFlips(Exemption):
+    REPORTED_GAP = "a reader passes a gap, because the start has cut the log and reported that loss"
 
 
 class InPairs(Exemption):

@@ -1,7 +1,7 @@
 """Run a seeded workload on a real engine, and keep a ledger of what it acknowledged.
 
 The salvage campaign (``campaign.py``) injects faults into the resulting files. The engine has its
-default settings.
+default settings, but may write no checksums.
 """
 
 import os
@@ -12,9 +12,11 @@ from pathlib import Path
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
+from cursus.broker.settings import Settings
 from cursus.formats.metadata.journal import Message, StagedRecord
 from cursus.formats.record import Record
 from cursus.storage.log.compaction import compact_copies
+from cursus.storage.log_settings import LogSettings
 
 TOPICS = {
     "orders": {"partitions": 2},
@@ -61,11 +63,12 @@ def put(files: Files, root: Path) -> None:
             file.truncate(size)
 
 
-def run_workload(seed: int, root: Path) -> History:
+def run_workload(seed: int, root: Path, checksums: bool = False) -> History:
     """Run a workload in ``root``. A third of the histories end without a shutdown."""
     rng, history = random.Random(f"history {seed}"), History()
     machine = replace(this_machine(), compact=compact_copies)
-    with BlockingRuntime.start(str(root), machine=machine) as runtime:
+    settings = Settings(log=LogSettings(log_record_checksums=checksums))
+    with BlockingRuntime.start(str(root), settings, machine) as runtime:
         storage = runtime.storage
         work = Workload(rng, storage, history)
         for name, definition in TOPICS.items():

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from campaigns.incidents.exemptions import InSalvage
 from campaigns.incidents.history import PARTITIONS
+from campaigns.incidents.stores import is_checked
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.partition.fetch import fetch
 from cursus.formats.record import decode
@@ -75,8 +76,16 @@ def good_records_were_acknowledged(incident, saved, snapshots):
         assert not any(entry[3] + bytes(14) in data for data, _ in incident.files.values()), entry
 
 
+def _has_checksum(incident, entry, offset):
+    files = {name: it for name, it in incident.files.items() if name not in incident.unreadable}
+    logs = (it for it in incident.zeroed if it.startswith(f"{entry[0]}/partition_{entry[1]}_"))
+    return any(is_checked(files, log, offset) for log in logs if log.endswith(".log"))
+
+
 def _undetectable(incident, entry, offset):
     """Did the zeros end inside the record? This is `record value` of docs/recovery-contract.md."""
+    if _has_checksum(incident, entry, offset):
+        return False
     topic = entry[0].encode()
     head = b"CDM2" + struct.pack(f">H{len(topic)}sIQ", len(topic), topic, entry[1], offset)
     for name in incident.zeroed & incident.files.keys():
@@ -107,7 +116,7 @@ def _shown(files, topic, partition, offset):
     """Do the file names and the high watermark prove that the offset should have a record?"""
     stem = f"{topic}/partition_{partition}"
     named = (re.fullmatch(rf"{stem}_segment_(\d+)\..*", name) for name in files)
-    bases = {int(match[1]) for match in named if match and "compacted" not in match[0]}
+    bases = {int(match[1]) for match in named if match and not re.search("compacted|crc", match[0])}
     if not any(name.startswith(stem) and name.endswith(".log") for name in files):
         return True
     if offset < min(bases):
@@ -121,10 +130,11 @@ def _shown(files, topic, partition, offset):
     return offset < max(*bases, int(hwm) if hwm.isdigit() else 0)
 
 
-def a_loss_is_not_called_clean(found, headline, doubtful):
+def a_loss_is_not_called_clean(incident, found, headline, doubtful):
     """The one exception is `record value`: only a salvage compares values with the journal."""
     changed = [entry for entry, offset in doubtful.items() if offset is not None]
     zeroed = changed and all(b"\0" in entry[3] for entry in changed)
+    zeroed = zeroed and not any(_has_checksum(incident, it, doubtful[it]) for it in changed)
     # The journal's copy of such a record has no offset, and adds one problem to its partition.
     copies = Counter(entry[:2] for entry, offset in doubtful.items() if offset is None)
     zeroed = zeroed and copies <= Counter(entry[:2] for entry in changed)

@@ -13,7 +13,7 @@ from support.rides import verdict_document
 
 from campaigns.incidents.advice import history
 from campaigns.incidents.advice_invariants import LOST, bounds
-from campaigns.incidents.days import PER_HISTORY, SETTINGS
+from campaigns.incidents.days import PER_HISTORY
 from campaigns.incidents.exemptions import InPairs
 from campaigns.incidents.history import copy_of, put
 from campaigns.incidents.scenarios import (
@@ -41,18 +41,18 @@ class PairScenario(FaultScenario):
         """This is no accident, but the repairs of a start can remove evidence too."""
         with tempfile.TemporaryDirectory() as work:
             put(self.files, Path(work))
-            with BlockingRuntime.start(work, SETTINGS) as runtime:
+            with BlockingRuntime.start(work, self.days.settings) as runtime:
                 if not runtime.ready:
                     raise NoFileError
             self.files = copy_of(Path(work))
         return InjectedFault("a broker started", (), lambda _: False)
 
 
-def check_seed(result, further=FURTHER):
+def check_seed(result, further=FURTHER, checksums=False):
     """Count the pairs of a seed, and describe each that breaks the invariant."""
     seed = result.seed
     name = FIRST[seed % len(FIRST)]
-    first = PairScenario(seed, history(seed // PER_HISTORY, False), chosen=[name])
+    first = PairScenario(seed, history(seed // PER_HISTORY, False, checksums), chosen=[name])
     result.story.append(first.story)
     with tempfile.TemporaryDirectory() as work:
         backups = [Path(work, f"backup-{number}") for number in range(len(first.copies))]
@@ -109,7 +109,13 @@ def _still_shows(first, both, place):
     return bool(shown) and shown <= after.mentioned(*place)
 
 
-CAMPAIGN = Campaign("campaigns.incidents.pairs", check_seed, [*InPairs], per_history=PER_HISTORY)
+CAMPAIGN = Campaign(
+    "campaigns.incidents.pairs",
+    check_seed,
+    [*InPairs],
+    per_history=PER_HISTORY,
+    has_both_stores=True,
+)
 run = CAMPAIGN.run
 
 if __name__ == "__main__":

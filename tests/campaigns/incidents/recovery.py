@@ -26,7 +26,7 @@ from server.running import free_port
 from support.warm_commands import warm_commands
 
 from campaigns.incidents.application import AGGREGATES, GROUPS, Application, Entry
-from campaigns.incidents.days import OFFSETS, SETTINGS, Days, run_days
+from campaigns.incidents.days import OFFSETS, Days, make_settings, run_days
 from campaigns.incidents.history import copy_of, put
 from campaigns.incidents.invariants import MANIFEST
 from campaigns.incidents.scenarios import FaultScenario
@@ -68,6 +68,8 @@ class Operator:
         settings |= {"log_dir": str(self.logs), "host": "127.0.0.1"}
         settings |= {"log_index_size_bytes": 1 << 20}
         settings |= {"storage_min_free_bytes": 0, "storage_min_free_percent": 0}
+        if not getattr(scenario.days, "checksums", True):
+            settings["log_record_checksums"] = False
         self.settings = settings
         # To a broker, a disk is full when its reserve is all that is left.
         self.configure(storage_min_free_bytes=scenario.full << 60)
@@ -290,14 +292,18 @@ def recover_and_run_days(seed: int, days: Days, work: Path) -> Days:
     operator = Operator(work, scenario)
     result = operator.run(f"inspect-db recover {operator.evidence} -o new --allow-missing --json")
     operator.follow(json.loads(result)["steps"])
+    for path in () if days.checksums else operator.logs.glob("*/*.crc"):
+        path.unlink()
     # The new log has neither markers nor gaps.
     offsets = defaultdict(count)
     records = {entry: next(offsets[entry[:2]]) for entry in scenario.ledger.records}
-    return run_days(seed, operator.logs, days.stops, replace(scenario.ledger, records=records))
+    return run_days(
+        seed, operator.logs, days.checksums, days.stops, replace(scenario.ledger, records=records)
+    )
 
 
 def resume_application(logs: Path, ledger) -> Outcome:
-    with BlockingRuntime.start(str(logs), SETTINGS) as runtime:
+    with BlockingRuntime.start(str(logs), make_settings(checksums=True)) as runtime:
         assert runtime.storage, f"the broker refuses after the way out: {runtime.diagnostics}"
         app = Application(runtime.storage, random.Random(0), ledger, serial=10_000)
         places = [where for where in app.storage.partitions if where[0] != OFFSETS]

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from campaigns.incidents import traces
 from campaigns.incidents.application import GROUPS, Application
-from campaigns.incidents.days import OFFSETS, SETTINGS, WITNESSED_FROM, list_work
+from campaigns.incidents.days import OFFSETS, WITNESSED_FROM, list_work
 from campaigns.incidents.exemptions import AfterRestart
 from campaigns.incidents.hidden import Hit
 from campaigns.incidents.history import copy_of, put
@@ -290,7 +290,7 @@ class RestartScenario(FaultScenario):
         self.restart = None
         with tempfile.TemporaryDirectory() as name:
             put(self.files, Path(name))
-            with BlockingRuntime.start(name, SETTINGS) as runtime:
+            with BlockingRuntime.start(name, self.days.settings) as runtime:
                 if runtime.storage is not None:
                     self._run_application(runtime.storage)
             if self.restart:

@@ -155,6 +155,8 @@ class FaultScenario:
 
     #: The records whose bytes have changed silently, in the directory or in a backup.
     changes = ()
+    #: Those of the directory that fail their checksums, and of which no backup has a good copy.
+    uncopied = ()
     #: The records of a compacted topic that only a backup shows as lost, the removed records that
     #: an accident has put back, and the orphans that the operator wants back.
     lost_keys = revived = wanted_back = frozenset()
@@ -371,7 +373,9 @@ class FaultScenario:
                 app.expire("clicks", 0)
 
         self.go_on(self.days.stops[2], evening)
-        newer = run_broker_on(CrashImage(self.files, self.ledger), self.rng, work)
+        newer = run_broker_on(
+            CrashImage(self.files, self.ledger), self.days.settings, self.rng, work
+        )
         self.older, self.ledger, self.copies = self.ledger, newer.ledger, [newer]
         self.frames |= traces.frames_by_value(newer.files)
         story = "went back one day beside the newer disk" + ", where records expired" * expires
@@ -411,7 +415,7 @@ class FaultScenario:
         return harmless_fault(story, "on purpose", harmless=True)
 
     def go_on(self, start, work):
-        self.files, self.ledger, *_ = run_broker_on(start, self.rng, work)
+        self.files, self.ledger, *_ = run_broker_on(start, self.days.settings, self.rng, work)
         self.frames |= traces.frames_by_value(self.files)
 
     # -- parts from a backup ---------------------------------------------------------------

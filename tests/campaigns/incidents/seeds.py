@@ -2,6 +2,9 @@
 
 A failing seed does not stop a run. A *quota* limits a share of all seeds, such as that of unnamed
 causes. A sample can miss a quota by chance, so quotas apply only from ``WHOLE_RUN`` seeds on.
+
+On the command line, each seed draws whether its store has record checksums. A test gets a store
+without them unless it passes ``checksums=True``, so its seed keeps its incident.
 """
 
 import argparse
@@ -17,6 +20,7 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from campaigns.incidents.exemptions import Exemption, take_applied
+from campaigns.incidents.stores import draw_checksums
 
 WHOLE_RUN = 300
 
@@ -48,16 +52,23 @@ class Campaign:
     per_history: int = 1
     #: Gets the total counts. Yields a line for each ratio, and whether its quota is met.
     measure_ratios: Callable[[Counter], Iterable[tuple[str, bool]]] | None = None
+    #: Does ``check_seed`` take the option ``checksums``?
+    has_both_stores: bool = False
 
     def run_seed(self, seed: int, **options) -> Result:
         """An exception is a violation too."""
         result, violations = Result(seed), []
+        if "checksums" in options and options["checksums"] is None:
+            options["checksums"] = draw_checksums(seed)
         take_applied()
         try:
             violations += self.check_seed(result, **options)
         except Exception as error:
             place = traceback.extract_tb(error.__traceback__)[-1]
             violations.append(f"{error!r:.900} at {Path(place.filename).name}:{place.lineno}")
+        if options.get("checksums"):
+            result.story.append("with checksums")
+            result.counts["stores with checksums"] += 1
         result.violations, result.exemptions = list(dict.fromkeys(violations)), take_applied()
         return result
 
@@ -74,11 +85,17 @@ class Campaign:
         parser.add_argument("seeds", type=int, nargs="*", help="instead of --first and --count")
         parser.add_argument("--jobs", type=int, default=2, help="the number of processes")
         parser.add_argument("--log", type=Path, help="append each result, and skip its seeds")
+        if self.has_both_stores:
+            action = argparse.BooleanOptionalAction
+            parser.add_argument("--checksums", action=action, help="by default, each seed draws")
         options = vars(parser.parse_args(arguments))
         first, count, chosen = map(options.pop, ("first", "count", "seeds"))
         results = list(self._collect_results(chosen or range(first, first + count), **options))
         meets_quotas = self._print_totals(results)
         command = f"cd tests && python -m {self.module}"
+        command += {None: "", True: " --checksums", False: " --no-checksums"}[
+            options.get("checksums")
+        ]
         failures = [
             f"FAILED seed {seed}: {command} --first {seed} --count 1"
             for seed in sorted(it.seed for it in results if it.violations)

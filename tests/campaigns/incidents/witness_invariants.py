@@ -67,6 +67,7 @@ class Witnesses:
         """
         return any(
             change.entry.topic == topic
+            and not change.is_checked
             and self.differs(change)
             and not self.is_between_equals(change)
             and not self._fails_checksum(change)
@@ -93,6 +94,8 @@ class Witnesses:
         """Do the rules take the backup's record? ``None`` if they permit both answers."""
         place, others = _place(change), self.others(change)
         versions = {records[place] for records, _ in others}
+        if change.is_checked:
+            return self.own[place] == change.bad and change.good in versions
         sealed = [layout.CHECKSUM_LIST in files for _, files in others]
         rotten = self.scenario.has_rotten_backup
         if versions == {change.good} != {self.own[place]} and self.is_in_last_transaction(change):
@@ -109,13 +112,22 @@ def each_difference_is_reported(witnesses, verdict, operator, counts):
     """Only a difference at the end of a backup may be taken for another history."""
     listed = {(it["topic"], it["partition"], it["offset"]): it for it in verdict["differences"]}
     due = {_place(it): it for it in witnesses.changes if witnesses.differs(it)}
-    InAdvice.NO_WITNESS.applies(len(due) < len(witnesses.changes))
+    InAdvice.NO_WITNESS.applies(
+        any(not it.is_checked and _place(it) not in due for it in witnesses.changes)
+    )
+    reported = {it["path"] for it in verdict["findings"] if it["code"] == "record_changed"}
+    for change in witnesses.changes:
+        is_due = change.is_checked and witnesses.own[_place(change)] == change.bad
+        if is_due and change.path not in reported:
+            yield f"the changed record {_place(change)} has no finding"
     for place, change in due.items():
         counts["differences"] += 1
         if (found := listed.get(place)) is None:
             offered = any(it["topic"] in {None, place[0]} for it in verdict["offers"])
             is_last = not witnesses.is_between_equals(change)
-            if not InAdvice.DIFFERENCE_AT_THE_END.applies(is_last and offered):
+            if not InAdvice.DIFFERENCE_AT_THE_END.applies(
+                is_last and offered and not change.is_checked
+            ):
                 yield f"the difference at {place} is not reported"
             continue
         if (found["path"], found["position"]) != (change.path, change.position):
@@ -125,7 +137,9 @@ def each_difference_is_reported(witnesses, verdict, operator, counts):
             yield f"the rules choose otherwise at {place}: {found}"
     # Zeroed sectors can end inside a value, and then they are a true difference.
     zeroed = {it.story.split()[1] for it in witnesses.scenario.accidents if "zeroed" in it.story}
-    further = (it for at, it in listed.items() if at not in due)
+    # The journal's copy of a checked record differs from it too.
+    known = {*due, *map(_place, witnesses.scenario.uncopied)}
+    further = (it for at, it in listed.items() if at not in known)
     if false := [it for it in further if not InAdvice.ZEROED_FILE.applies(it["path"] in zeroed)]:
         yield f"reports a difference in a record that has not changed: {false[0]}"
     if listed or verdict["lost_keys"]:
@@ -167,7 +181,13 @@ def the_chosen_records_are_served(witnesses, verdict, operator, counts):
         place = _place(change)
         replaced = place in listed and listed[place]["replaced"]
         had, versions = witnesses.own[place], {change.good, change.bad}
+        if change in witnesses.scenario.uncopied:
+            if _content(change.bad) in found:
+                yield f"the way out serves the changed record {place}"
+            counts["changed records left out"] += _content(change.good) not in found
+            continue
         (due,) = versions - {had} if replaced else {had}
+        due = change.good if change.is_checked else due
         if {it for it in versions if _content(it) in found} != {due}:
             yield f"the way out does not serve the {'other' if replaced else 'own'} {place}"
         if replaced and place not in kept:
@@ -180,17 +200,15 @@ def the_chosen_records_are_served(witnesses, verdict, operator, counts):
 
 def as_written(scenario, outcome, logs):
     """Return the outcome with the changed records as first written, to compare with the ledger."""
-    written = {
-        it.entry._replace(key=it.bad.key.decode(), value=it.bad.payload.decode()): it.entry
-        for it in scenario.changes
-    }
+    unchecked = [it for it in scenario.changes if not it.is_checked]
+    written = {it.changed_entry: it.entry for it in unchecked}
 
     def restore(entries):
         return [written.get(entry, entry) for entry in entries]
 
     received = {group: restore(entries) for group, entries in outcome.received.items()}
     found = _contents_of(logs) if written else ()
-    changed = frozenset(it.entry for it in scenario.changes if _content(it.bad) in found)
+    changed = frozenset(it.entry for it in unchecked if _content(it.bad) in found)
     InAdvice.CHANGED_RECORD_SERVED.applies(changed)
     served, received = restore(outcome.served), outcome.received | received
     return replace(outcome, served=served, received=received, changed=changed)

@@ -23,6 +23,7 @@ from campaigns.incidents.scenarios import (
     NoFileError,
     harmless_fault,
 )
+from campaigns.incidents.stores import is_checked
 from cursus import layout
 from cursus.formats.record import Record, decode
 
@@ -65,6 +66,12 @@ class Change(NamedTuple):
     good: Record
     bad: Record
     zeroed: bool
+    #: Has the directory a checksum for this record?
+    is_checked: bool
+
+    @property
+    def changed_entry(self) -> Entry:
+        return self.entry._replace(key=self.bad.key.decode(), value=self.bad.payload.decode())
 
 
 def records_in(files):
@@ -107,6 +114,14 @@ class BackupFaultScenario(FaultScenario):
         self.copies = [self._back_up(it, not self.older.records, other) for it in self.copies]
         self.named = self.copies + [it._replace(files=seal(it.files)) for it in self.earlier[:1]]
         other.shuffle(self.named)
+        self.uncopied = [it for it in self.changes if it.is_checked and not self._has_good(it)]
+        for change in self.uncopied:  # the steps leave it out, so it counts as damage
+            self.accidents = [it._replace(harmless=False) for it in self.accidents]
+            self.unmoved[change.path] = self.files[change.path]
+
+    def _has_good(self, change):
+        frame, everywhere = self.frames[change.entry.value], [self.files, *self.backups]
+        return any(frame in data for files in everywhere for data, _ in files.values())
 
     def _back_up(self, stop, is_backup, rng):
         """One backup in eight is a plain copy, without checksums."""
@@ -170,8 +185,9 @@ class BackupFaultScenario(FaultScenario):
             at = frame.index(b"Moved", stop_of_value) + rng.randrange(5)
         new = bytes(length) if length > 1 else bytes([frame[at] ^ 1 << rng.randrange(5)])
         bad = frame[:at] + new + frame[at + length :]
-        records = (decode(it, 4) for it in (frame, bad))
-        self.changes.append(Change(entry, paths[0], start + at, *records, length > 1))
+        records = [decode(it, 4) for it in (frame, bad)]
+        checked = is_checked(self.files, paths[0], records[0].offset)
+        self.changes.append(Change(entry, paths[0], start + at, *records, length > 1, checked))
 
         def edit(files):
             for name, (data, size) in files.items():

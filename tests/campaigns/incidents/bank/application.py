@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from campaigns.incidents.application import Entry
 from campaigns.incidents.bank.ledger import Commit, Ledger
-from campaigns.incidents.days import SETTINGS
+from campaigns.incidents.days import make_settings
 from campaigns.incidents.invariants import consume_all
 from campaigns.incidents.restarts import tolerate_explained_errors
 from cursus.broker.blocking import BlockingRuntime
@@ -58,8 +58,11 @@ def apply_events(state: str, events) -> str:
 
 
 class Bank:
-    def __init__(self, logs: Path, rng: random.Random, *, reuses_ids: bool, first_serial=0):
+    def __init__(
+        self, logs: Path, rng: random.Random, *, reuses_ids: bool, checksums: bool, first_serial=0
+    ):
         self.logs, self.rng, self.reuses_ids = logs, rng, reuses_ids
+        self.checksums = checksums
         self.tellers = rng.choice([1, 1, 2, 3])
         #: Do the tellers commit at the same time, so that their records can interleave?
         self.is_concurrent = self.tellers > 1 and rng.random() < 0.5
@@ -73,7 +76,9 @@ class Bank:
         machine = replace(this_machine(), compact=compact_copies)
         with (
             patch("os.fsync", lambda _: None),  # the power never fails here
-            BlockingRuntime.start(str(self.logs), SETTINGS, machine) as runtime,
+            BlockingRuntime.start(
+                str(self.logs), make_settings(self.checksums), machine
+            ) as runtime,
         ):
             assert runtime.storage, f"the broker refuses to start: {runtime.diagnostics}"
             self.storage = runtime.storage

@@ -10,14 +10,14 @@ from campaigns.incidents.exemptions import AfterRestart, InBank
 from campaigns.incidents.seeds import Campaign
 
 
-def check_seed(result, keep: Path | None = None):
+def check_seed(result, keep: Path | None = None, checksums=False):
     """Yield the violations of a seed. Its files stay in ``keep``, if given."""
     seed = result.seed
     with tempfile.TemporaryDirectory() as name:
         work = keep.resolve() / str(seed) if keep else Path(name) / "work"
         work.mkdir(parents=True)
         trial = (HistoryTrial if seed >= FIRST_SEED else Trial)(
-            seed, work, keeps_evidence=bool(keep)
+            seed, work, keeps_evidence=bool(keep), checksums=checksums
         )
         result.story, result.counts = trial.story, trial.counts
         yield from trial.run()
@@ -36,6 +36,7 @@ CAMPAIGN = Campaign(
     check_seed,
     [*InBank, *AfterRestart],
     measure_ratios=measure_ratios,
+    has_both_stores=True,
 )
 
 if __name__ == "__main__":

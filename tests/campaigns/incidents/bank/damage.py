@@ -68,6 +68,7 @@ class Damage:
         self._remove(path)
         if self.rng.random() < 0.5:
             self._remove(path.with_suffix(".index"))
+            path.with_suffix(".crc").unlink(missing_ok=True)
 
     def zero_journal(self):
         self._zero(self.logs / JOURNAL, 1)

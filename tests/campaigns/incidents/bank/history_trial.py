@@ -29,8 +29,8 @@ _PLANS = {
 
 
 class HistoryTrial(Trial):
-    def __init__(self, seed, work, *, keeps_evidence):
-        super().__init__(seed, work, keeps_evidence=keeps_evidence)
+    def __init__(self, seed, work, **options):
+        super().__init__(seed, work, **options)
         # Only a reused ID has superseded frames, so these seeds seldom have unique IDs.
         self.bank.reuses_ids, self.bank.charges_fees = seed % 6 != 5, True
         self.story = [f"{'reused' if self.bank.reuses_ids else 'unique'} IDs"]
@@ -132,6 +132,7 @@ class HistoryTrial(Trial):
             self.work / f"another bank at {self.last_backup.name}",
             self.rng,
             reuses_ids=self.bank.reuses_ids,
+            checksums=self.bank.checksums,
             first_serial=1_000_000,
         )
         with other.running():

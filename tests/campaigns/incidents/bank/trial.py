@@ -9,6 +9,7 @@ from collections import Counter
 from contextlib import closing
 from copy import deepcopy
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -35,11 +36,11 @@ LIST = "incomplete_transactions"
 SECTORS = "zeroed sectors and reused IDs"
 MAX_RATIO = 2
 #: The operator begins with an empty directory, which the bank fills.
-_NO_FILES = SimpleNamespace(
+_NO_FILES = partial(
+    SimpleNamespace,
     files={},
     interruption=(None, False, 0),
     older=SimpleNamespace(records=()),
-    days=Days(),
     named=(),
     full=False,
     forbidden=None,
@@ -55,11 +56,13 @@ class Trial:
     Releases are compared on these seeds, so no change may alter what they draw from ``rng``.
     """
 
-    def __init__(self, seed: int, work: Path, *, keeps_evidence: bool):
+    def __init__(self, seed: int, work: Path, *, keeps_evidence: bool, checksums: bool):
         self.rng, self.work = random.Random(f"bank {seed}"), work
         self.keeps_evidence = keeps_evidence
-        self.operator = Operator(work, _NO_FILES)
-        self.bank = Bank(self.operator.logs, self.rng, reuses_ids=seed % 3 != 2)
+        self.operator = Operator(work, _NO_FILES(days=Days(checksums=checksums)))
+        self.bank = Bank(
+            self.operator.logs, self.rng, reuses_ids=seed % 3 != 2, checksums=checksums
+        )
         self.story = [f"{'reused' if self.bank.reuses_ids else 'unique'} IDs"]
         self.counts = Counter()
         self.restarts = seed % 2 == 0

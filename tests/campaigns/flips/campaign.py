@@ -1,0 +1,161 @@
+"""Flip a bit in a log, or in every sixth seed, replace a sector by zeros or by stale data.
+
+In a third of the seeds, this happens under a running broker. Then come a verdict and a new start.
+
+*noticed*    the strict verdict fails
+*unchanged*  a reader receives only records of the ledger, and groups keep their offsets
+*complete*   a reader skips no record, and stops early only with an error
+
+A record that only its checksum shows as changed must not hold back the records before it.
+"""
+
+import argparse
+import asyncio
+import json
+import logging
+import random
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from functools import lru_cache
+from io import BytesIO, TextIOWrapper
+from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
+
+from server.running import RunningBroker
+
+from campaigns.flips.store import READERS, TOPICS, Store, connect, fill_store, start_broker
+from campaigns.incidents.exemptions import InFlips
+from campaigns.incidents.history import put
+from campaigns.incidents.seeds import Campaign, Result
+from campaigns.incidents.traces import frames
+from cursus.formats.record import decode
+from cursus.layout import INTERNAL_TOPIC
+from inspect_db.cli.program import run
+
+PER_STORE = 100
+SECTOR = 512
+
+
+class Damage(NamedTuple):
+    """``offsets`` has the records that differ when the log ``path`` gets the content ``data``."""
+
+    kind: str
+    topic: str
+    path: str
+    position: int
+    data: bytes
+    offsets: list[int]
+
+    def apply(self, log_dir: Path) -> None:
+        with (log_dir / self.path).open("r+b") as file:
+            file.write(self.data)
+
+
+def draw_damage(store: Store, seed: int, rng: random.Random) -> Damage:
+    """Draw the record first, or nearly every flip would hit a large value."""
+    kind = {5: "zeroed sector", 11: "stale sector"}.get(seed % 12, "flipped bit")
+    topic = rng.choice([*TOPICS, INTERNAL_TOPIC])
+    logs = {it: data for it, (data, _) in store.files.items() if it.endswith(".log") and data}
+    while True:
+        path = rng.choice([it for it in logs if it.startswith(f"{topic}/")])
+        old, spans = logs[path], list(frames(logs[path]))
+        at = rng.randrange(*rng.choice(spans))
+        if kind == "flipped bit":
+            part = bytes([old[at] ^ 1 << rng.randrange(8)])
+        else:
+            at, part = at - at % SECTOR, bytes(SECTOR)
+        if kind == "stale sector":
+            other = rng.choice([it for name, it in store.old_logs if name.startswith(topic) and it])
+            start = at if at < len(other) else rng.randrange(0, len(other), SECTOR)
+            part = other[start : start + SECTOR].ljust(SECTOR, b"\0")
+        new = (old[:at] + part + old[at + len(part) :])[: len(old)]
+        if offsets := [decode(old, a + 4, z).offset for a, z in spans if old[a:z] != new[a:z]]:
+            return Damage(kind, topic, path, at, new, offsets)
+
+
+@lru_cache(maxsize=1)
+def _make_store(number: int) -> Store:
+    with tempfile.TemporaryDirectory() as name:
+        store = asyncio.run(fill_store(Path(name, "first"), random.Random(f"store {number}")))
+        put(store.files, Path(name, "copy"))
+        assert _run_strict_verdict(Path(name, "copy"))[0] == 0, "a healthy store fails the verdict"
+        return store
+
+
+def _run_strict_verdict(log_dir: Path) -> tuple[int, dict]:
+    with redirect_stdout(TextIOWrapper(BytesIO(), write_through=True)) as output:
+        status = run(["verdict", str(log_dir), "--strict", "--json"])
+    text = output.buffer.getvalue().decode()
+    assert "Because of a bug" not in text, "the assessment has raised an exception"
+    return status, json.loads(text)
+
+
+def check_seed(result: Result) -> Iterator[str]:
+    """Yield the violations of a seed."""
+    rng, counts = random.Random(f"flip {result.seed}"), result.counts
+    # The power never fails here.
+    with patch("os.fsync", lambda _: None), tempfile.TemporaryDirectory() as name:
+        store, log_dir = _make_store(result.seed // PER_STORE), Path(name, "logs")
+        damage = draw_damage(store, result.seed, rng)
+        result.story.append(f"{damage.kind} in {damage.path} at {damage.position}")
+        result.story.append(f"offsets {damage.offsets}")
+        counts.update([f"damage: {damage.kind}", f"topic: {damage.topic}"])
+        put(store.files, log_dir)
+        if rng.randrange(3) == 0:
+            counts["under a running broker"] += 1
+            with start_broker(log_dir) as broker:
+                damage.apply(log_dir)
+                found = asyncio.run(_check_reads(broker, store, damage, counts, set()))
+            yield from (f"under a running broker, {text}" for text in found)
+        else:
+            damage.apply(log_dir)
+        status, verdict = _run_strict_verdict(log_dir)
+        counts[f"verdict: {verdict['verdict']}"] += 1
+        if status not in {4, 5}:
+            yield f"the strict verdict exits with {status}"
+        if verdict["verdict"] != "refuses":
+            codes = {item["code"] for item in verdict["findings"]}
+            with start_broker(log_dir) as broker:
+                found = asyncio.run(_check_reads(broker, store, damage, counts, codes))
+            yield from (f"{text}, with {sorted(codes)}" for text in found)
+
+
+async def _check_reads(
+    broker: RunningBroker, store: Store, damage: Damage, counts: Counter, codes: set[str]
+) -> list[str]:
+    """Read from the start, and from around the damage. ``codes`` has the findings of the start."""
+    violations, first = [], damage.offsets[0]
+    async with connect(broker, random.Random(0)) as client:
+        for group, offset in store.offsets.items():
+            if (found := await client.committed(group, "plain", 0)) != offset:
+                violations.append(f"the group {group} is at {found}, and not at {offset}")
+        for reader in (it for it in READERS if it.topic == damage.topic):
+            for start in {0} if reader.aggregate else {0, first, damage.offsets[-1] + 1}:
+                due = [it for it in store.served[reader] if it.offset >= start]
+                records, error = await reader.read(client, start)
+                counts["reads that fail" if error else "reads that succeed"] += 1
+                missed = [it.offset for it in due if it not in records]
+                who = f"{reader} from {start}"
+                if wrong := [it for it in records if it not in due]:
+                    violations.append(f"{who} receives a changed record at {wrong[0].offset}")
+                elif records != due[: len(records)] or (missed and not error):
+                    is_cut = "hwm_checkpoint_ahead_of_log" in codes and min(missed, default=-1) >= first
+                    if not InFlips.REPORTED_GAP.applies(is_cut):
+                        violations.append(f"{who} silently misses {missed}")
+                elif codes == {"record_changed"} and not reader.aggregate:
+                    denied = [it for it in missed if it < first or start > damage.offsets[-1]]
+                    violations += [f"{who} is denied the intact record {it}" for it in denied[:1]]
+    return violations
+
+
+CAMPAIGN = Campaign(
+    "campaigns.flips.campaign", check_seed, [*InFlips], default_count=1200, per_history=PER_STORE
+)
+
+if __name__ in {"__main__", "__mp_main__"}:
+    logging.disable()  # the broker's reports of the damage would bury the results
+if __name__ == "__main__":
+    raise SystemExit(CAMPAIGN.main(argparse.ArgumentParser(description=__doc__)))

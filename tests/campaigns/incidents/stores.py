@@ -1,0 +1,36 @@
+"""Stores with and without record checksums. Those of upstream and of old releases have none.
+
+This module reads checksum files by docs/spec/segments.md, section 24, without the product's code.
+"""
+
+import random
+import struct
+
+_FACTOR = 0x9E3779B97F4A7C15
+
+
+def draw_checksums(seed: int) -> bool:
+    """Does this seed have a store with checksums? This is independent of its other draws."""
+    return random.Random(f"checksums {seed}").random() < 0.5
+
+
+def without_checksums(files):
+    return {name: file for name, file in files.items() if not name.endswith(".crc")}
+
+
+def is_checked(files, log: str, offset: int) -> bool:
+    """Has this offset of the segment ``log`` a slot with a right guard?"""
+    stem = log.removesuffix(".log")
+    data, index = files.get(f"{stem}.crc", [b""])[0], offset - int(stem[-20:])
+    if data.startswith(b"CURSUS.CRC.PACK1"):
+        entries = struct.iter_unpack(">6I", data[24 : len(data) // 24 * 24])
+        slots = [entry[2:] for entry in entries if entry[0] == index]
+    elif 0 <= index < len(data) // 12:
+        slots = [struct.unpack_from(">I8x3I", bytes(12) + data, 12 * index)]
+    else:
+        return False
+    for before, crc, second, guard in slots:
+        mixed = (((before << 32 | crc) * _FACTOR + offset) * _FACTOR + second) * _FACTOR % 2**64
+        if guard >> 8 == mixed >> 40 | 1:
+            return True
+    return False

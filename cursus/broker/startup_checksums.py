@@ -8,7 +8,7 @@ Source: docs/spec/segments.md, section 24.
 
 from __future__ import annotations
 
-import os
+import logging
 from contextlib import closing
 
 from cursus import layout
@@ -16,8 +16,12 @@ from cursus.formats.segment.frames import find_complete_frames
 from cursus.formats.segment.record_checksums import SLOT
 from cursus.replay.plan import Plan
 from cursus.storage.disk.durable import FileSystem, discard
+from cursus.storage.disk.failed_syncs import SyncFailedError
+from cursus.storage.errors import reason
 from cursus.storage.log.checksum_file import ChecksumWriter, cut_slots
 from cursus.storage.log.segment_files import PartitionPaths, PendingFrames
+
+_logger = logging.getLogger("cursus.broker.startup")
 
 
 def remove_stale_slots(fs: FileSystem, log_dir: str, plan: Plan) -> None:
@@ -31,14 +35,21 @@ def remove_stale_slots(fs: FileSystem, log_dir: str, plan: Plan) -> None:
         listing = plan.topics.topics[topic].partitions[number]
         was_compacted = any(marker.base == active for marker in listing.markers)
         for base, entry in listing.checksums.items():
-            if base > active:
-                cut_slots(fs, paths, base, base)
+            has_more = was_compacted or entry.size > (log.next_offset - base) * SLOT.size
+            if base > active or (base == active and has_more):
+                _try_to_cut(fs, paths, base, log.next_offset if base == active else base)
             elif base not in bases:  # a crash or another release has left it
-                discard(fs, os.path.join(log_dir, entry.path))
-            elif base == active and (
-                was_compacted or entry.size > (log.next_offset - base) * SLOT.size
-            ):
-                cut_slots(fs, paths, base, log.next_offset)
+                discard(fs, paths.checksums(base))
+
+
+def _try_to_cut(fs: FileSystem, paths: PartitionPaths, base: int, end: int) -> None:
+    try:
+        cut_slots(fs, paths, base, end)
+    except SyncFailedError:
+        raise  # it was the directory's, so the names of the logs are in doubt too
+    except OSError as error:
+        text = "cannot remove outdated checksums from %s: %s. Delete this file"
+        _logger.warning(text, paths.checksums(base), reason(error))
 
 
 def add_slots_of_commits(fs: FileSystem, log_dir: str, plan: Plan) -> None:

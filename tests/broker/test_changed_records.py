@@ -310,3 +310,14 @@ def test_a_changed_record_prevents_the_start_if_it_decides_a_group(tmp_path, old
         assert runtime.plan.first_cause.code == "record_changed"
         assert (runtime.storage is not None) == runtime.plan.consumers.status.ready == starts
         assert not starts or runtime.storage.groups["g"].offsets == {"t": {0: 22}}
+
+
+def test_slots_that_cannot_be_removed_prevent_a_truncation_but_no_start(tmp_path, caplog):
+    write(tmp_path, values(0, 1))
+    os.truncate(tmp_path / CRC, 36)
+    world = ManualMachine()
+    world.fails = lambda it: it.path.endswith(".crc")
+    with start(tmp_path, ON, world.machine) as runtime, pytest.raises((StoreError, OSError)):
+        runtime.storage.partition("t", 0).truncate(1)
+    assert "Delete this file" in caplog.text
+    assert check(tmp_path)[1] == 2

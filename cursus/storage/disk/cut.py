@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from threading import Lock, local
 from typing import Any, Final, Literal, Self
@@ -38,6 +38,7 @@ from typing import Any, Final, Literal, Self
 from cursus import layout
 from cursus.layout import FileClass, FileKind
 from cursus.storage.disk.durable import (
+    FILE_MODE,
     FileStatus,
     FileSystem,
     ReadableFile,
@@ -47,7 +48,7 @@ from cursus.storage.disk.durable import (
 )
 from cursus.storage.disk.executor import DoneCallback, Executor, Job
 from cursus.storage.disk.failed_syncs import SyncFailedError, UnsafePaths
-from cursus.storage.errors import reason
+from cursus.storage.errors import DESCRIPTOR_ERRORS, reason
 
 #: A replaced file of at most this size is kept in memory. Checkpoints are replaced four times a
 #: second, and there can be more of them than descriptors.
@@ -158,7 +159,10 @@ class Cut:
                 elif isinstance(change, Truncation) and change.new_size < status.size:
                     self._preserve(path, status.size, in_place=True)
             except OSError as error:
-                self._end_cut(f"the broker could not keep {path}: {reason(error)}")
+                if _may_stay_empty(path, error) and self._statuses.get(path):
+                    self._preserved[path] = b""
+                else:
+                    self._end_cut(f"the broker could not keep {path}: {reason(error)}")
 
     def _record_status(self, path: str) -> FileStatus | None:
         """Return the status of a path in the cut. The first call records it."""
@@ -272,10 +276,17 @@ class Cut:
                     self._free_descriptors += 1
             else:
                 path, _ = self._remaining.popitem()
-                content = self._open_file(self._root + path)
+                try:
+                    content = self._open_file(self._root + path)
+                except OSError as error:
+                    if not _may_stay_empty(path, error):
+                        raise
+                    content = b""
             self._taken.add(path)
             status = self._statuses[path]
             assert status is not None
+            if content == b"" and _is_checksum_file(path):
+                status = replace(status, size=0, mode=FILE_MODE)
             return CutFile(path, status, content)
 
     def confirm_copied(self, paths: Collection[str]) -> None:
@@ -290,6 +301,16 @@ class Cut:
     def _require_not_lost(self) -> None:
         if self.end_reason is not None:
             raise CutLostError(self.end_reason)
+
+
+def _is_checksum_file(path: str) -> bool:
+    name = layout.classify(tuple(path.split("/")), directory=False)
+    return name.kind is FileKind.SEGMENT_CHECKSUMS
+
+
+def _may_stay_empty(path: str, error: OSError) -> bool:
+    """May the copy of this unreadable file be empty? Its records are unchecked either way."""
+    return _is_checksum_file(path) and error.errno not in DESCRIPTOR_ERRORS
 
 
 def _is_deleted_but_open(path: str, status: FileStatus) -> bool:

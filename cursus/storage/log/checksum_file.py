@@ -2,7 +2,7 @@
 
 A record's *slot* is computed from memory, written after the record's fsync, and never synced. So a
 crash can lose slots, but cannot leave one for a record that is gone. Before an offset is used
-again, its slot must be removed durably. The files are derived, so no error here fails a request.
+again, its slot must be removed durably. The files are derived, so no append here fails a request.
 
 Source: docs/spec/segments.md, section 24.
 """
@@ -85,7 +85,10 @@ class ChecksumWriter:
 
 
 def cut_slots(fs: FileSystem, paths: PartitionPaths, base: int, end: int) -> None:
-    """Durably remove a segment's slots from the offset ``end`` on, or else its whole file."""
+    """Durably remove a segment's slots from the offset ``end`` on, or else its whole file.
+
+    Raises ``OSError`` if both fail.
+    """
     path, size = paths.checksums(base), (end - base) * SLOT.size
     with suppress(OSError):
         if (status := fs.status(path)) is None or status.type != "file":
@@ -98,9 +101,5 @@ def cut_slots(fs: FileSystem, paths: PartitionPaths, base: int, end: int) -> Non
                 file.truncate(min(size, file.size))
                 file.fsync()
             return
-    try:
-        fs.unlink(path)
-    except OSError as error:
-        _logger.warning("cannot remove the outdated %s: %s. Delete it", path, reason(error))
-    else:
-        fs.sync_directory(paths.directory)
+    fs.unlink(path)
+    fs.sync_directory(paths.directory)

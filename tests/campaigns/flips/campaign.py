@@ -142,7 +142,9 @@ async def _check_reads(
                 if wrong := [it for it in records if it not in due]:
                     violations.append(f"{who} receives a changed record at {wrong[0].offset}")
                 elif records != due[: len(records)] or (missed and not error):
-                    is_cut = "hwm_checkpoint_ahead_of_log" in codes and min(missed, default=-1) >= first
+                    is_cut = (
+                        "hwm_checkpoint_ahead_of_log" in codes and min(missed, default=-1) >= first
+                    )
                     if not InFlips.REPORTED_GAP.applies(is_cut):
                         violations.append(f"{who} silently misses {missed}")
                 elif codes == {"record_changed"} and not reader.aggregate:

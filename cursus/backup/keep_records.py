@@ -10,13 +10,14 @@ import stat
 from bisect import bisect_left
 from collections.abc import Sequence
 
+import numpy as np
+
 from cursus import layout
 from cursus.backup.sources import is_unused_backup
-from cursus.evidence.changed_offsets import scan_for_changes
 from cursus.evidence.directory import LogDirectory
-from cursus.formats.segment.record_checksums import NO_GUARD, ChecksumFile
-from cursus.replay.changed_records import open_checksums
-from cursus.replay.interfaces import SegmentRef
+from cursus.formats.segment.record_checksums import CHANGED, NO_GUARD, ChecksumFile
+from cursus.replay.changed_records import check_batch, open_checksums
+from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.startup import survey
 from cursus.storage.disk.durable import FileSystem, discard, find_descriptor, set_permissions
 from cursus.storage.disk.locks import lock_log_directory
@@ -78,7 +79,7 @@ def _select(
         for path in filter(evidence.get, (ref.path, _locate_checksums(ref))):
             with evidence.open(path):  # the broker may be able to read what this account cannot
                 pass
-        scan, changed = scan_for_changes(evidence, ref)
+        scan, changed = _scan_for_changes(evidence, ref)
         offsets: set[int] = set()
         with open_checksums(evidence, ref) as file:
             for span in spans:
@@ -96,6 +97,24 @@ def _select(
             "`inspect-db findings` lists the changed records"
         )
     return selected
+
+
+def _scan_for_changes(evidence: LogDirectory, ref: SegmentRef) -> tuple[SegmentScan, list[int]]:
+    """Return the scan, and all changed offsets. The startup check names only the first ones."""
+    by_position: dict[int | None, int] = {}
+    with open_checksums(evidence, ref) as file:
+
+        def visit(batch: RecordBatch) -> None:
+            if file is not None and len(batch) and not batch.has_older_format:
+                (states, slots), positions = check_batch(file, batch), batch.frames().positions
+                for row in np.flatnonzero(states == CHANGED).tolist():
+                    if slot := slots.at(row):
+                        by_position[int(positions[row])] = slot.offset
+
+        scan = evidence.scan(ref, visit)
+    for item in scan.findings:  # a record with a wrong offset was compared with another's slot
+        by_position.pop(item.position, None)
+    return scan, sorted(set(by_position.values()))
 
 
 def _clear_guards(fs: FileSystem, path: str, base: int, offsets: Sequence[int]) -> None:

@@ -35,6 +35,7 @@ _HEAD_BYTES: Final = 1 << 20
 _MAX_CANDIDATES: Final = 8
 _LOG_SUFFIX: Final = os.path.splitext(layout.segment_log(0, 0))[1]
 _INDEX_SUFFIX: Final = os.path.splitext(layout.segment_index(0, 0))[1]
+_CHECKSUMS_SUFFIX: Final = os.path.splitext(layout.segment_checksums(0, 0))[1]
 _TOP_LEVEL_NAMES: Final = {layout.MANIFEST, layout.JOURNAL}
 #: No record has the length 0.
 _ZERO_LENGTH: Final = bytes(4)
@@ -55,9 +56,9 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
         if former_name is None or former_name not in _TOP_LEVEL_NAMES:
             return False
         return entry.size > 0 and _is_missing_or_empty(evidence, former_name)
-    # An index has no records to recognise it by, so it counts as renamed if its log does.
-    if name.endswith(_INDEX_SUFFIX):
-        log = evidence.get(entry.path.removesuffix(_INDEX_SUFFIX) + _LOG_SUFFIX)
+    # These have no records to recognise them by, so they count as renamed if their log does.
+    if name.endswith((_INDEX_SUFFIX, _CHECKSUMS_SUFFIX)):
+        log = evidence.get(entry.path.rpartition(".")[0] + _LOG_SUFFIX)
         return log is not None and was_renamed(evidence, log)
     return _is_renamed_log(evidence, entry.path)
 

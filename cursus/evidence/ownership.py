@@ -53,6 +53,7 @@ _LOG_KINDS: Final = frozenset(
 _HEAD_BYTES: Final = 1 << 16
 #: Maximum number of entries that are listed as reasons not to empty the directory.
 _MAX_LISTED_PATHS: Final = 20
+_DISPENSABLE: Final = ". You can delete it, which only leaves its records unchecked"
 _UNRECOGNISED: Final = "is not recognised as Cursus storage"
 
 
@@ -209,7 +210,10 @@ def _has_our_content(evidence: Evidence, children: Sequence[Entry]) -> bool:
     """
     files = [child for child in children if child.type == "file" and child.size]
     return any(_is_valid(evidence, child) for child in files) or all(
-        _is_unused_index(evidence, child) or _is_ignored(child) for child in files
+        child.kind is FileKind.SEGMENT_CHECKSUMS
+        or _is_unused_index(evidence, child)
+        or _is_ignored(child)
+        for child in files
     )
 
 
@@ -326,7 +330,8 @@ def find_unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str
                 with evidence.open(entry.path):
                     pass
             except UnreadableError as error:
-                yield entry.path, error.finding.message
+                advice = _DISPENSABLE if entry.kind is FileKind.SEGMENT_CHECKSUMS else ""
+                yield entry.path, error.finding.message + advice
 
 
 def _read_only_directories(evidence: Evidence, owners: Ownership) -> list[str]:

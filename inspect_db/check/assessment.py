@@ -29,6 +29,7 @@ Kind = Literal[
 ]
 Measure = Literal[
     "destroyed",  # lost before the known end of a log
+    "changed",  # they do not match their checksums, so a restore does not send them
     "left_out",  # intact, but a restore does not send them
     "recoverable",  # the recovery steps bring them back
     "possibly_missing",  # for example, those that may have followed the known end
@@ -67,8 +68,8 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_loss(self) -> bool:
-        """Does this figure count records that are lost, or may be?"""
-        return self.measure in {"destroyed", "possibly_missing"}
+        """Does this figure count records whose original is lost, or may be?"""
+        return self.measure in {"destroyed", "changed", "possibly_missing"}
 
     @property
     def is_about_a_topic(self) -> bool:

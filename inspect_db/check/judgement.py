@@ -119,7 +119,7 @@ class Judgement:
     @property
     def data_may_be_missing(self) -> bool:
         """Do the files point to data that a broker would not serve?"""
-        if self.behind_copy or self.scrub.has_findings:
+        if self.behind_copy or self.scrub.doubts_directory:
             return True
         if self.assessment is not None and self.assessment.impact:
             return True

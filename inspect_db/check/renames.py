@@ -42,6 +42,7 @@ from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import Finding, FormatError
 from cursus.formats.metadata import checkpoints
 from cursus.formats.segment.offset_index import IndexPrefix
+from cursus.formats.segment.record_checksums import ChecksumFile
 from cursus.layout import FileKind
 from cursus.replay import startup
 from cursus.replay.interfaces import (
@@ -324,7 +325,7 @@ def _find_renamed_metadata(entry: Entry, faulty_names: set[str]) -> Iterator[Ren
 def _find_renamed_log(
     evidence: Evidence, entry: Entry, topics_without_first_segment: Collection[str]
 ) -> Iterator[Rename]:
-    """Yield the renames of a log and its index, if its first record belongs under another name."""
+    """Yield the renames of a segment's files, if its first record belongs under another name."""
     topic, _, name = entry.path.rpartition("/")
     name_match = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
     located_record = first_record(evidence, entry.path)
@@ -355,6 +356,11 @@ def _find_renamed_log(
     current_index = entry.path.removesuffix(".log") + ".index"
     if entry.path.endswith(".log") and evidence.get(current_index) is not None:
         yield Rename(current_index, index)
+    # If only the logs were swapped, this file has no slot for the record, and must stay.
+    current_checksums = entry.path.removesuffix(".log") + ".crc"
+    with suppress(OSError), evidence.open(current_checksums) as source:
+        if ChecksumFile(source.pread, source.size, base).find(first.offset):
+            yield Rename(current_checksums, log.removesuffix(".log") + ".crc")
 
 
 def _is_empty_log(evidence: Evidence, path: str, original: str) -> bool:

@@ -78,6 +78,12 @@ class Scrub:
         return bool(self.differences or self.lost_keys or self.snapshot_differences)
 
     @property
+    def doubts_directory(self) -> bool:
+        """Is there a finding for which no checksum blames the backup?"""
+        differs = any(not item.backup_is_wrong for item in self.differences)
+        return bool(differs or self.lost_keys or self.snapshot_differences)
+
+    @property
     def repaired(self) -> set[PartitionKey]:
         """The partitions in which a recovery takes a record from a backup."""
         replaced = {(item.topic, item.partition) for item in self.differences if item.replaced}

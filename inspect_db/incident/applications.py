@@ -32,7 +32,7 @@ REUSED_VERSIONS: Final = (
     "New events reuse those versions, so rebuild projections that store versions."
 )
 KEEP_LATER_EVENTS: Final = (
-    "The recovered directory lacks the events after a lost one. To keep them, follow "
+    "The recovered directory ends each aggregate at its first gap. To keep later events, follow "
     '"Keep the events after a lost one" in docs/salvage.md instead of installing that directory.'
 )
 _BACKUPS_FAIL: Final = (

@@ -11,6 +11,7 @@ here.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Final
@@ -18,6 +19,8 @@ from typing import Final
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.findings import Finding
+from cursus.formats.recovery.salvage_report import ChangedRecord
+from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import is_marked_tail, is_unsynced_tail
 from cursus.replay.suspects import (
@@ -118,6 +121,19 @@ class Damage:
                     self.salvage, key, self._journal_commits, stale=topic in stale_topics
                 )
         return losses
+
+    @cached_property
+    def changed(self) -> dict[PartitionKey, Sequence[ChangedRecord]]:
+        """The records that do not match their checksums, each with the origin of its copy."""
+        findings = (item for item in self.faults if item.code == RECORD_CHANGED)
+        parts = find_involved_parts(findings, self.plan)
+        keys = (key for key in self.plan.partitions if key in parts and not self.is_orphan(key[0]))
+        return {key: self.salvage.read_log(key).list_changed() for key in keys}
+
+    @cached_property
+    def changed_without_copy(self) -> Counter[PartitionKey]:
+        """How many of them a recovery leaves out."""
+        return Counter(key for key, items in self.changed.items() for it in items if not it.origin)
 
     @cached_property
     def _journal_commits(self) -> commit_counts.Commits:

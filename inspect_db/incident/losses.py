@@ -126,13 +126,13 @@ class Loss:
 
     def count_destroyed(self, start: int = 0) -> Count:
         """The lost records from the offset ``start`` up to ``end``."""
+        return self.count_records_among(self.count_hole_offsets(start))
+
+    def count_records_among(self, offsets: int) -> Count:
+        """The application records among this many offsets of the holes."""
         all_offsets = self.count_hole_offsets()
-        offsets_from_start = self.count_hole_offsets(start)
         most_markers = all_offsets if self.markers.high is None else self.markers.high
-        return Count(
-            max(0, offsets_from_start - most_markers),
-            min(offsets_from_start, all_offsets - self.markers.low),
-        )
+        return Count(max(0, offsets - most_markers), min(offsets, all_offsets - self.markers.low))
 
     def count_passed(self, group: str, offset: int) -> Count:
         """The restored records that a group may have passed as a gap, to reach ``offset``.

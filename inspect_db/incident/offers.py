@@ -48,7 +48,7 @@ from inspect_db.salvage.backups.superseded import describe_superseded
 from inspect_db.salvage.leftover_search import count_shared_head, list_leftovers
 
 _SEND: Final = "`cursus produce --jsonl -f FILE`"
-_LOSS_MEASURES: Final = frozenset({"destroyed", "left_out", "possibly_missing"})
+_LOSS_MEASURES: Final = frozenset({"destroyed", "changed", "left_out", "possibly_missing"})
 _SAVE_RECORDS: Final = "Save the records that only a backup has."
 #: The first sentence of an optional step, if it is not ``_SAVE_RECORDS``.
 _ACTIONS: Final = {

@@ -459,7 +459,8 @@ def _format_assessed(
         everything=everything,
         host_fixes=host_fixes,
         before_steps=before_steps,
-        damaged=judgement.verdict == "starts_with_damage",
+        damaged=verdict_text.headline(judgement.verdict, judgement.findings)
+        == verdict_text.HEADLINES["starts_with_damage"],
         notes=notes,
         hides_findings=not explains_all and findings != judgement.findings,
     )
@@ -518,7 +519,7 @@ def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator
         yield from (f"  {safe_text(line)}" for line in shown)
         if len(lines) > len(shown):
             yield f"  … and {len(lines) - len(shown):,} more (--all shows them)"
-    if any(not it.replaced and it.topic != layout.INTERNAL_TOPIC for it in scrub.differences):
+    if any(it.is_unresolved and it.topic != layout.INTERNAL_TOPIC for it in scrub.differences):
         yield (
             "  Where a recovery keeps the directory's record, only the application can tell which "
             "version is right. This command saves both:"

@@ -125,6 +125,9 @@ SUGGEST_BACKUP: Final = PlannedStep(
     "If you have one, run `inspect-db verdict` again with `--fill-from BACKUP` before you "
     "continue.",
 )
+SUGGEST_ORIGINALS: Final = replace(
+    SUGGEST_BACKUP, action="Look for a backup from before the change."
+)
 RECOVERY_DRAWBACKS: Final = (
     "A recovery renumbers the records, and does not bring the lost ones back."
 )

@@ -40,8 +40,12 @@ def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) ->
     outcome = Outcome.PASSED
     if document["verdict"] == "undetermined":
         outcome = Outcome.NO_RESULT
-    elif document["verdict"] == "refuses" or document["data_may_be_missing"]:
-        outcome = Outcome.DAMAGE
+    elif (
+        document["verdict"] == "refuses"
+        or document["data_may_be_missing"]
+        or document["differences"]
+    ):
+        outcome = Outcome.DAMAGE  # even if only a backup is wrong, because its disk may be failing
     offers = document["offers"]
     return Check(
         outcome,
@@ -52,9 +56,6 @@ def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) ->
         compared=max((item["compared"] for item in document["comparisons"]), default=0),
         removed_topics=tuple(
             sorted({it["topic"] for it in offers if it["kind"] in {"absent", "truncated"}})
-        ),
-        wrong_backups=tuple(
-            sorted({it["copy"] for it in document["differences"] if it.get("backup_is_wrong")})
         ),
     )
 
@@ -154,7 +155,13 @@ def _list_reasons(document: Document) -> Iterator[str]:
             f"{item['path']}: {message}" if message and item["kind"] == "unknown" else item["text"]
         )
     for item in document["differences"]:
-        if not (item["replaced"] or item.get("backup_is_wrong")):
+        if item.get("backup_is_wrong"):
+            yield (
+                f"The record at offset {item['offset']} of {item['topic']}/{item['partition']} "
+                f"has changed in {item['copy']}. The log directory's is right, so check the disk "
+                "of the backups"
+            )
+        elif not item["replaced"]:
             yield (
                 f"The record at offset {item['offset']} of {item['topic']}/{item['partition']} "
                 f"differs from {item['copy']}. Either can be wrong, because {item['reason']}"

@@ -34,8 +34,6 @@ class Check(NamedTuple):
     compared: int = 0
     #: The topics that were deleted or truncated since then.
     removed_topics: tuple[str, ...] = ()
-    #: The earlier backups with a record that a checksum proves wrong.
-    wrong_backups: tuple[str, ...] = ()
 
 
 class Restorable(NamedTuple):

@@ -56,11 +56,7 @@ def format_success(
     if references:
         records = format_quantity(sum(check.compared for check in checks), "record")
         names = " and ".join(item.name for item in references)
-        wrong = [name for check in checks for name in check.wrong_backups]
-        yield f"Compared {records} with {names}{'' if wrong else ', and none differs'}."
-        yield from (
-            f"Records have changed in {it}. Do not restore it, and check its disk." for it in wrong
-        )
+        yield f"Compared {records} with {names}, and none differs."
     else:
         yield "The series has no earlier good backup to compare with."
     if gaps:

@@ -44,6 +44,12 @@ def shop(five_days, nights):
     return application
 
 
+@pytest.fixture
+def without_checksums(shop):
+    for path in shop.log_dir.glob("*/*.crc"):
+        path.unlink()
+
+
 def lose_end(shop, topic):
     """Lose the last two records of a topic, and let a broker continue after a gap."""
     shop.cut(topic)
@@ -112,7 +118,7 @@ def test_a_gap_stays_accepted_after_a_crash_and_more_work(
     [
         ("cut", ("rides", -2, 1), "rides/0 has a gap at offsets 17 to 19"),
         ("remove", ("rides", 0), "rides/0 begins later than in"),
-        ("change", (b"ride 1-1", b"ride 9-1"), "offset 1 of rides/0 has changed"),
+        ("change", (b"ride 1-1", b"ride 9-1"), "changed on disk: rides/0 at offset 1"),
         ("remove", ("prices", 1), "prices/0 is missing the last value of 1 key"),
     ],
 )
@@ -187,6 +193,7 @@ def test_a_second_loss_comes_back_from_a_suspect_backup(nights, shop, new_series
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_checksums")
 def test_a_changed_payload_comes_back_from_the_last_good_backup_alone(nights, shop):
     nights.run(30)
     shop.change(b"ride 1-1", b"ride 9-1")
@@ -200,6 +207,7 @@ def test_a_changed_payload_comes_back_from_the_last_good_backup_alone(nights, sh
 
 
 @full_size
+@pytest.mark.usefixtures("without_checksums")
 def test_a_change_and_a_later_loss_are_repaired_together(nights, shop):
     nights.run()
     shop.change(b"ride 1-1", b"ride 9-1")
@@ -233,6 +241,7 @@ def test_the_retention_of_a_variable_reaches_a_repair_without_that_variable(nigh
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_checksums")
 def test_a_damaged_last_backup_needs_a_new_series(nights, shop):
     nights.run()
     shop.change(b"ride 1-1", b"ride 9-1", nights.folder / expand("1"))
@@ -252,3 +261,38 @@ def test_a_deleted_topic_passes_and_is_named_but_an_emptied_directory_fails(nigh
     shop.log_dir.rename("unmounted")
     shop.work(0)
     assert (nights.run(keep=1), nights.names()) == ("suspect", "1 2 3.suspect")
+
+
+@pytest.mark.slow
+def test_a_change_before_the_first_backup_fails_until_the_record_is_kept(nights, shop):
+    shop.change(b"ride 1-1", b"ride 9-1")
+    assert nights.run() == "suspect"
+    assert "changed on disk: rides/0 at offset 1" in nights.output
+    assert not re.search("missing|lost|lack", nights.output)
+    run_printed(f"cursus keep-record {shop.log_dir} rides 0 1")
+    # An earlier release would have graded this backup as good.
+    (nights.folder / expand("1.suspect")).rename(nights.folder / expand("1"))
+    assert nights.run() == "good", nights.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_kept", [pytest.param(False, marks=full_size), True])
+def test_the_original_comes_back_even_after_the_record_was_kept(nights, shop, is_kept):
+    nights.run()
+    shop.change(b"ride 1-1", b"ride 9-1")
+    assert nights.run() == "suspect"
+    if is_kept:
+        run_printed(f"cursus keep-record {shop.log_dir} rides 0 1")
+        assert nights.run(new_series=True) == "good"
+        assert "another version of 1 record" in nights.output
+    assert len(nights.list_commands()) == 1
+    nights.repair()
+    assert shop.read("rides") == shop.ledger["rides"]
+
+
+@pytest.mark.slow
+def test_a_checksum_shows_that_the_last_backup_is_the_wrong_one(nights, shop):
+    nights.run()
+    shop.change(b"ride 1-1", b"ride 9-1", nights.folder / expand("1"))
+    assert nights.run() == "suspect"
+    assert "has changed in /backups/1. The log directory's is right" in nights.output

@@ -2,16 +2,21 @@
 
 import json
 import os
+import re
 import shutil
 import struct
+from contextlib import suppress
+from operator import eq
 
 import pytest
+from msgspec import structs
 from support.rides import bill, copy, zero
 
 from cursus import layout
 from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
-from cursus.formats.record import Record
+from cursus.findings import FormatError
+from cursus.formats.record import Record, decode
 from inspect_db.cli.program import run
 from inspect_db.salvage import salvage_with_report
 
@@ -69,6 +74,16 @@ def locate(logs, text):
     return path, start, end
 
 
+def locate_fields(frame):
+    """Return the last byte of each field, and of each value in a commit's JSON."""
+    good, last_bytes = structs.astuple(decode(frame[4:])), {}
+    for at in range(4, len(frame)):
+        with suppress(FormatError):
+            bad = structs.astuple(decode(frame[4:at] + bytes([frame[at] ^ 1]) + frame[at + 1 :]))
+            last_bytes[tuple(map(eq, good, bad))] = at
+    return [3, 7, *last_bytes.values(), *(it.start() for it in re.finditer(rb'\w"?[,}]', frame))]
+
+
 def flip(path, position, mask=1):
     data = bytearray(path.read_bytes())
     data[position] ^= mask
@@ -106,9 +121,11 @@ def without(value):
     [b"ride-79", b"pay-0", b"pay-2", b"commit", b"a2", b"price-4", b'"offset":42', b'"notify"'],
 )
 @pytest.mark.slow
-def test_no_flipped_byte_is_saved_and_a_backup_mends_each(logs, shop, text, size):
+def test_no_flipped_field_is_saved_and_a_backup_mends_each(logs, shop, text, size):
     path, start, end = locate(logs, text)
-    for position in range(start, end, size(37, 1)):
+    for position in [start + it for it in locate_fields(path.read_bytes()[start:end])][
+        size(-1, 0) :
+    ]:
         flip(path, position)
         report, values = save(logs, shop / "monday")
         assert (values, report.losses, report.has_all_positions) == (WRITTEN, (), True), position

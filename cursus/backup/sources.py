@@ -201,6 +201,8 @@ class _StoppedBrokerSource:
     def take(self, copied: Sequence[str]) -> SourceFile | None:
         self.confirm(copied)
         entry = self._cut.take()
+        while entry is not None and entry.content == b"":  # a checksum file that cannot be opened
+            entry = self._cut.take()
         if entry is None:
             # The lock is never released, so exactly one thread gets the list.
             needs_old_list = self.mismatch is not None and self._list_taken.acquire(blocking=False)

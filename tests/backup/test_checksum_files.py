@@ -4,6 +4,7 @@ import errno
 import os
 
 import pytest
+from server.running import RunningBroker
 from support.broker_process import BrokerProcess
 
 from cursus.backup.channel import OpenFile
@@ -51,3 +52,16 @@ def test_a_faulty_checksum_file_fails_no_backup(logs, tmp_path, monkeypatch, fau
         monkeypatch.setattr(OpenFile, fault, fail_for_checksums)
     assert not back_up(str(logs), str(tmp_path / "backup"), lambda *_: None).left_out
     assert storage.main(["backup", "validate", "--log-dir", str(tmp_path / "backup")]) == 0
+
+
+@pytest.mark.slow
+def test_a_running_broker_need_not_be_able_to_open_a_checksum_file(logs, tmp_path, monkeypatch):
+    def deny_checksums(path, *arguments, real=os.open, **options):
+        if str(path) == str(logs / CRC):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return real(path, *arguments, **options)
+
+    with RunningBroker(logs):
+        monkeypatch.setattr(os, "open", deny_checksums)
+        assert back_up(str(logs), str(tmp_path / "backup")).running
+    assert (tmp_path / "backup" / CRC).read_bytes() == b""

@@ -10,6 +10,7 @@ from support.broker_process import BrokerProcess
 from support.busy_days import Application
 from support.ride_accidents import assert_in_order
 from support.rides import bill, copy
+from support.unchecked_stores import remove_checksums
 
 from backup.series.nights import Nights, expand, run_printed
 from cursus.backup.replace import replacement
@@ -46,8 +47,7 @@ def shop(five_days, nights):
 
 @pytest.fixture
 def without_checksums(shop):
-    for path in shop.log_dir.glob("*/*.crc"):
-        path.unlink()
+    remove_checksums(shop.log_dir)
 
 
 def lose_end(shop, topic):

@@ -15,6 +15,7 @@ from support.rides import (  # noqa: F401
     kinds,
     logs,
 )
+from support.unchecked_stores import remove_checksums
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -108,7 +109,7 @@ def test_strict_passes_after_a_deliberate_removal(directory, backup, verdict, re
 
 def test_strict_fails_for_a_changed_backup_until_a_broker_has_run(directory, tmp_path, verdict):
     saved = tmp_path / "saved"
-    shutil.copytree(directory, saved, ignore=shutil.ignore_patterns("*.lock", "*.index"))
+    shutil.copytree(directory, saved, ignore=shutil.ignore_patterns("*.lock", "*.index", "*.crc"))
     sums = f"find . -type f -exec sha256sum {{}} + > ../sums && mv ../sums {layout.CHECKSUM_LIST}"
     subprocess.run(["sh", "-c", sums], cwd=saved, check=True)
     assert verdict(saved)["answer"] == CLEAN
@@ -165,6 +166,7 @@ def test_without_retention_a_removed_first_segment_is_filled(directory, backup, 
 
 
 def test_a_copy_without_a_shared_record_still_shows_the_loss(directory, backup, verdict, for_ever):
+    remove_checksums(directory)  # which would prove the backup's records
     remove(directory, FIRST, SECOND)
     found = verdict(directory, "--fill-from", backup, *for_ever)
     assert (found["answer"], kinds(found)) == (DOUBTFUL, ["missing"])

@@ -13,6 +13,7 @@ import pytest
 from campaigns.incidents import history
 from msgspec.structs import replace
 from server.running import RunningBroker
+from support.unchecked_stores import remove_checksums
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -233,6 +234,7 @@ def test_an_earlier_life_of_the_topic_fills_nothing(ledger, logs, change, reason
             for number, value in enumerate(ledger.values["gps"][:10]):
                 producer.put("gps", value, key=f"k{number}")
     destroy(logs / "gps" / layout.segment_log(0, 0), 4, 5)
+    remove_checksums(logs)
     report, values = save(logs, ledger.root / "backup")
     assert (len(values["gps"]), get_partition(report, "gps").filled) == (8, ())
     assert reason in get_partition(report, "gps").fill_refusals[0]

@@ -1,4 +1,4 @@
-"""A backup as a second witness: changed bytes and lost keys, compared with what was written."""
+"""A backup as a second witness for a store without checksums: changed bytes and lost keys."""
 
 import json
 import os
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.rides import bill, copy, verdict_document
+from support.unchecked_stores import NO_CHECKSUMS
 
 from cursus import layout
 from cursus.backup.staging import back_up
@@ -27,7 +28,7 @@ def order(number):
 
 
 def publish(logs, topic, records):
-    with BlockingRuntime.start(str(logs)) as runtime:
+    with BlockingRuntime.start(str(logs), NO_CHECKSUMS) as runtime:
         runtime.storage.publish(topic, 0, records)
 
 
@@ -40,7 +41,7 @@ def make_backup(logs, target):
 def shop(tmp_path_factory):
     """Each segment of ``prices`` has two rare keys, and values of a key that is always updated."""
     root = tmp_path_factory.mktemp("shop")
-    with BlockingRuntime.start(str(root / "logs")) as runtime:
+    with BlockingRuntime.start(str(root / "logs"), NO_CHECKSUMS) as runtime:
         storage = runtime.storage
         storage.create_topic("orders", {"partitions": 1})
         storage.create_topic("prices", {"partitions": 1, "cleanup_policy": "compact"})
@@ -56,7 +57,7 @@ def shop(tmp_path_factory):
             storage.publish("prices", 0, [Record(key=it, payload=b"%d" % segment) for it in keys])
             storage.partition("prices", 0).roll()
     make_backup(root / "logs", root / "monday")
-    with BlockingRuntime.start(str(root / "logs")) as runtime:
+    with BlockingRuntime.start(str(root / "logs"), NO_CHECKSUMS) as runtime:
         later = [Record(payload=order(it)) for it in range(BACKED_UP, WRITTEN)]
         runtime.storage.publish("orders", 0, later)
         assert runtime.storage.compact("prices", 0).records_removed == 4 * 70 - 1
@@ -147,7 +148,7 @@ def test_zeros_a_changed_key_and_a_hole_beside_them_are_all_repaired(logs, monda
 
 def test_a_changed_commit_is_replaced(logs, monday, tmp_path):
     number = partition_of(offset_key("billing", "orders"), 4)
-    with BlockingRuntime.start(str(logs)) as runtime:
+    with BlockingRuntime.start(str(logs), NO_CHECKSUMS) as runtime:
         runtime.storage.commit_offsets("billing", "orders", {0: 50})
         # An equal record must follow in the same partition.
         names = (f"group-{it}" for it in range(99))
@@ -233,7 +234,7 @@ PAYMENTS = f"payments/{layout.segment_log(0, 0)}"
 def paid(tmp_path):
     """Three transactions with one payment each. The journal keeps the last, with a checksum."""
     logs, count = tmp_path / "logs", 3
-    with BlockingRuntime.start(str(logs)) as runtime:
+    with BlockingRuntime.start(str(logs), NO_CHECKSUMS) as runtime:
         for topic in ("rides", "payments"):
             runtime.storage.create_topic(topic, {"partitions": 1})
         runtime.storage.publish("rides", 0, [Record(payload=b"ride")] * count)
@@ -279,7 +280,7 @@ def test_keys_written_to_another_history_are_not_lost(logs, monday, tmp_path):
     publish(logs, "prices", [Record(key=it, payload=b"old") for it in (b"one", b"two", b"three")])
     tuesday = make_backup(logs, tmp_path / "tuesday")
     shutil.rmtree(logs)
-    with BlockingRuntime.start(str(copy(monday, logs))) as runtime:
+    with BlockingRuntime.start(str(copy(monday, logs)), NO_CHECKSUMS) as runtime:
         runtime.storage.publish("prices", 0, [Record(key=b"busy", payload=b"the new value")] * 3)
         runtime.storage.partition("prices", 0).roll()
         runtime.storage.compact("prices", 0)
@@ -312,7 +313,7 @@ def test_a_restored_backup_that_has_continued_is_no_damage(logs, monday, tmp_pat
 
 @pytest.mark.slow
 def test_records_larger_than_a_read_window_are_compared(logs, tmp_path):
-    with BlockingRuntime.start(str(logs)) as runtime:
+    with BlockingRuntime.start(str(logs), NO_CHECKSUMS) as runtime:
         runtime.storage.publish("orders", 0, [Record(payload=b"x" * (5 << 20))])
         runtime.storage.publish("orders", 0, [Record(payload=order(it)) for it in (116, 117)])
     tuesday = make_backup(logs, tmp_path / "tuesday")
@@ -371,6 +372,6 @@ def test_a_recovery_says_what_it_has_chosen(logs, monday, tmp_path, capsys):
     (kept,) = json.loads((tmp_path / "new-report.json").read_text())["missing"]
     assert (kept["kind"], kept["count"]) == ("differing", 1)
     assert "old offset 109 differs" in kept["details"][0]
-    with BlockingRuntime.start(str(tmp_path / "new")) as runtime:
+    with BlockingRuntime.start(str(tmp_path / "new"), NO_CHECKSUMS) as runtime:
         values = [record.payload for record in runtime.storage.partition("orders", 0).records()]
     assert [it for it in range(WRITTEN) if values[it] != order(it)] == [BACKED_UP - 1]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.rides import copy, kinds, verdict_document
+from support.unchecked_stores import remove_checksums
 
 from cursus import layout
 from cursus.backup.staging import back_up
@@ -111,6 +112,7 @@ def test_the_steps_warn_of_snapshots_of_version_0(logs):
 
 
 def test_events_from_a_backup_do_not_revive_a_stale_snapshot(logs):
+    remove_checksums(logs)  # which would reject the backup's event
     (logs / FILE).write_bytes(encode("a3=30 c3=30"))
     os.truncate(logs / LOG, (logs / LOG).stat().st_size // 9 * 8)
     continued = copy(logs, logs.with_name("continued"))

@@ -46,7 +46,13 @@ def find_first_mismatch(evidence: Evidence) -> Finding | None:
     if evidence.get(layout.CHECKSUM_LIST) is None:
         return None
     with closing(_find_mismatches(evidence)) as mismatches:
-        return _summarize(evidence, mismatches)
+        return _summarize(evidence, filter(_matters, mismatches))
+
+
+def _matters(mismatch: Finding) -> bool:
+    """A damaged or deleted checksum file of a segment only leaves its records unchecked."""
+    name = layout.classify(tuple(mismatch.path.split("/")), directory=False)
+    return name.kind is not layout.FileKind.SEGMENT_CHECKSUMS
 
 
 def _summarize(evidence: Evidence, mismatches: Iterator[Finding]) -> Finding | None:

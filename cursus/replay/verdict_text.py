@@ -215,8 +215,9 @@ def _announce_blocked_consumers(result: CheckResult, *, may_lack_data: bool) -> 
             contradicted.add(f"{log.topic}/{log.partition}")
     places = [f"{name} at offset {offset}" for name, offset in sorted(offsets.items())]
     places += sorted(contradicted.difference(offsets))
+    has_changed = any(item.code == RECORD_CHANGED for item in result.findings)
     faults = [
-        *(["is lost"] if offsets else []),
+        *(["cannot be matched" if has_changed else "is lost"] if offsets else []),
         *(["contradicts the journal"] if contradicted else []),
     ]
     if places:

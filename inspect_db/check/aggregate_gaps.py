@@ -11,7 +11,7 @@ index* is the file that lists each event by key hash and version.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -24,6 +24,7 @@ from cursus.replay.plan import Partition, Plan
 from cursus.replay.rows.records import aggregate_events
 
 _CHUNK = 1 << 20
+Places = Collection[tuple[str, int | None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +64,11 @@ class _VersionRange:
     position: int
 
 
-def find_gaps(evidence: Evidence, plan: Plan) -> Iterator[PartitionGaps]:
-    """Yield the gaps of each event-sourcing partition that has an error or a warning."""
+def find_gaps(evidence: Evidence, plan: Plan, ignored: Places = ()) -> Iterator[PartitionGaps]:
+    """Yield the gaps of each event-sourcing partition that has an error or a warning.
+
+    The events at the ``ignored`` paths and positions count as unreadable.
+    """
     for partition in plan.partitions.values():
         parts = (partition.log, partition.hwm, partition.aggregates)
         has_problem = any(item.severity != "info" for part in parts for item in part.findings)
@@ -72,14 +76,14 @@ def find_gaps(evidence: Evidence, plan: Plan) -> Iterator[PartitionGaps]:
             # While a broker runs, the index can be ahead of the scan. Other releases maintain the
             # index differently.
             trust_index = not plan.in_use and plan.release.age == "current"
-            yield _find_partition_gaps(evidence, partition, trust_index=trust_index)
+            yield _find_partition_gaps(evidence, partition, ignored, trust_index=trust_index)
 
 
 def _find_partition_gaps(
-    evidence: Evidence, partition: Partition, *, trust_index: bool
+    evidence: Evidence, partition: Partition, ignored: Places, *, trust_index: bool
 ) -> PartitionGaps:
     log = partition.log
-    ranges_by_key = _read_version_ranges(evidence, partition)
+    ranges_by_key = _read_version_ranges(evidence, partition, ignored)
     recorded_versions = (
         _read_recorded_versions(evidence, partition, list(ranges_by_key)) if trust_index else {}
     )
@@ -112,7 +116,7 @@ def _find_partition_gaps(
 
 
 def _read_version_ranges(
-    evidence: Evidence, partition: Partition
+    evidence: Evidence, partition: Partition, ignored: Places
 ) -> dict[bytes, list[_VersionRange]]:
     """Return the ranges of consecutive versions of each key, in the order of the log."""
     ranges_by_key: dict[bytes, list[_VersionRange]] = defaultdict(list)
@@ -123,6 +127,8 @@ def _read_version_ranges(
         events = aggregate_events(batch.columns())
         columns = (events.key.tolist(), events.version.tolist(), events.position.tolist())
         for key_index, version, position in zip(*columns, strict=True):
+            if ignored and (batch.segment.path, position) in ignored:
+                continue
             ranges = ranges_by_key[events.keys[key_index]]
             if ranges and ranges[-1].last + 1 == version:
                 ranges[-1].last = version

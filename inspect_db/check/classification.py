@@ -22,6 +22,7 @@ from cursus.catalogue import INCIDENTS, Trait, codes_with
 from cursus.findings import WORSE_THAN_A_CRASH, Finding
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS
 from cursus.replay import release
+from cursus.replay.changed_records import RECORD_CHANGED
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
@@ -179,6 +180,11 @@ def find_live_archive(plan: Plan) -> Finding | None:
 def find_zeroed_snapshots(plan: Plan) -> list[Finding]:
     """Return the findings about zeros in snapshot files."""
     return [item for item in plan.findings if item.code == "snapshot_zeroed"]
+
+
+def locate_changed_records(plan: Plan) -> set[tuple[str, int | None]]:
+    """Return their paths and positions. Another finding at such a place follows from the change."""
+    return {(item.path, item.position) for item in plan.findings if item.code == RECORD_CHANGED}
 
 
 def was_running(plan: Plan) -> bool:

@@ -20,6 +20,7 @@ from cursus.formats.recovery.salvage_report import Report
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.finding_limits import format_names
 from inspect_db.check import aggregate_gaps
+from inspect_db.check.classification import locate_changed_records
 from inspect_db.check.transaction_text import advise_on_incomplete
 from inspect_db.incident.losses import Loss, count_loss
 from inspect_db.salvage import DirectorySalvage
@@ -55,7 +56,8 @@ class _Rollback(NamedTuple):
 def find_lost_versions(salvage: DirectorySalvage, keys: Collection[PartitionKey]) -> LostVersions:
     """Find the versions that any file shows, and that the logs of these partitions lack."""
     versions = {}
-    for result in aggregate_gaps.find_gaps(salvage.evidence, salvage.plan) if keys else ():
+    changed = locate_changed_records(salvage.plan)  # their keys and versions prove nothing
+    for result in aggregate_gaps.find_gaps(salvage.evidence, salvage.plan, changed) if keys else ():
         if (key := (result.topic, result.partition)) in keys:
             gaps = sorted(result.gaps, key=lambda gap: gap.last)
             # Zeroed bytes can overwrite the end of a key, which then looks like another aggregate.

@@ -401,12 +401,16 @@ def _format_report(judgement: Judgement, *, everything: bool) -> Iterator[str]:
     # A lack of disk space comes even before the headline.
     yield from host_checks.announce_shortage(judgement.offers)
     is_brief = not everything and assessment is not None and text.has_full_procedure(assessment)
-    yield from verdict_text.format_opening(
+    *opening, about_check = verdict_text.format_opening(
         judgement, may_lack_data=judgement.data_may_be_missing, is_brief=is_brief
     )
+    yield from opening
     if checked := judgement.checked_records:
         total = checked + (judgement.unchecked_records or 0)
-        yield f"  checksums cover {checked:,} of {format_quantity(total, 'record')}"
+        coverage = f"checksums cover {checked:,} of {format_quantity(total, 'record')}"
+        yield from [f"{about_check}; {coverage}"] if is_brief else [about_check, f"  {coverage}"]
+    else:
+        yield about_check
     if assessment is not None:
         yield from _format_assessed(judgement, assessment, everything=everything)
         return

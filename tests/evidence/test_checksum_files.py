@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from cursus import layout
+from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage as storage_cli
 from cursus.evidence.ownership import classify_ownership
@@ -15,7 +16,7 @@ from cursus.host.access import Account
 from inspect_db.check.judgement import open_and_check
 from inspect_db.cli.program import run
 
-STEM = "orders/partition_0_segment_00000000000000000000"
+STEM = "orders/partition_0_segment_00000000000000000003"
 
 
 @pytest.fixture
@@ -72,13 +73,22 @@ def test_nothing_in_their_place_is_an_alarm(logs, capsys, make):
     assert verdict["unchecked_records"] == 3
 
 
+def test_a_backup_stays_valid_without_them(logs, tmp_path):
+    backup = tmp_path / "backup"
+    back_up(str(logs), str(backup))
+    deleted, damaged, *_ = backup.glob("*/*.crc")
+    deleted.unlink()
+    damaged.write_bytes(b"x" * 36)
+    assert storage_cli.main(["backup", "validate", "--log-dir", str(backup)]) == 0
+
+
 def test_the_broker_needs_no_access_to_them(logs, capsys, monkeypatch):
     monkeypatch.setattr(Account, "has_access", lambda _, path, __: not path.endswith(".crc"))
     assert ask(logs, capsys)[1]["offers"] == []
 
 
 @pytest.mark.parametrize("endings", ["log index", "log index crc"])
-@pytest.mark.parametrize("other", ["orders/old", STEM[:-1] + "3"])
+@pytest.mark.parametrize("other", ["orders/old", STEM[:-1] + "0"])
 def test_renamed_segments_get_their_own_checksums_back(logs, capsys, endings, other):
     for ending in endings.split():
         moved = (logs / f"{STEM}.{ending}").rename("aside")

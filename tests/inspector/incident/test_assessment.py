@@ -46,7 +46,7 @@ def test_nothing_has_happened_to_a_healthy_directory(logs, capsys):
     document = verdict_document(logs)
     assert (document["incidents"], document["impact"], document["way_out"]) == ([], [], [])
     assert run(["verdict", str(logs)]) == 0
-    assert len(capsys.readouterr().out.splitlines()) == 4
+    assert len(capsys.readouterr().out.splitlines()) == 5
     assert run(["verdict", str(logs), "--fill-from", "nowhere"]) == 1
 
 

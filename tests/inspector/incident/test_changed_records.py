@@ -84,6 +84,7 @@ def test_keeping_is_not_offered_for_an_event_with_a_changed_version(site, show):
     change(site, "carts", path.read_bytes()[start:stop], wrong)
     text = show()
     assert "leaves out 1 changed record" in text
+    assert "goes back from version 5 to 1" in text
     assert "keep-record" not in text
 
 

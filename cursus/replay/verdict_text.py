@@ -247,8 +247,8 @@ def summarize_findings(result: CheckResult) -> Iterator[str]:
     release, cause = Release.of(result.findings), result.first_cause
     yield from _format_never_stored(release)
     signs = find_signs_of_loss(result.findings)
-    # Notes (severity "info") are omitted, unless they suggest a loss or have this code. Nothing else
-    # can show that an unchecked record in a backup has changed.
+    # Notes (severity "info") are omitted, unless they suggest a loss or have this code. Nothing
+    # else can show that an unchecked record in a backup has changed.
     checksum_code = "backup_checksum_mismatch"
     items = [
         item for item in result.findings if item.severity != "info" or item.code == checksum_code

@@ -109,7 +109,8 @@ def test_the_json_has_the_documented_shape(name: str, verdict: str, tmp_path: Pa
     assert result.stderr == ""
     document = json.loads(result.stdout)
     assert list(document) == [
-        "log_dir", "as_of", "verdict", "in_use", "release", "steps", "actions", "findings",
+        "log_dir", "as_of", "verdict", "in_use", "release", "checked_records", "unchecked_records",
+        "steps", "actions", "findings",
         "comparisons", "differences", "lost_keys", "snapshot_comparisons", "snapshot_differences",
         "incidents", "impact", "way_out", "incomplete_transactions",
         "data_may_be_missing", "offers",

@@ -4,7 +4,6 @@ import errno
 import os
 
 import pytest
-from server.running import RunningBroker
 from support.broker_process import BrokerProcess
 
 from cursus.backup.channel import OpenFile
@@ -55,13 +54,19 @@ def test_a_faulty_checksum_file_fails_no_backup(logs, tmp_path, monkeypatch, fau
 
 
 @pytest.mark.slow
-def test_a_running_broker_need_not_be_able_to_open_a_checksum_file(logs, tmp_path, monkeypatch):
-    def deny_checksums(path, *arguments, real=os.open, **options):
-        if str(path) == str(logs / CRC):
-            raise PermissionError(errno.EACCES, "Permission denied")
-        return real(path, *arguments, **options)
-
-    with RunningBroker(logs):
-        monkeypatch.setattr(os, "open", deny_checksums)
+def test_a_running_broker_need_not_be_able_to_open_a_checksum_file(logs, tmp_path):
+    program = """
+import os
+from cursus.cli.main import run
+def deny_checksums(path, *arguments, real=os.open, **options):
+    if str(path).endswith(".crc"):
+        raise PermissionError(13, "Permission denied")
+    return real(path, *arguments, **options)
+os.open = deny_checksums
+run()
+"""
+    broker = BrokerProcess(logs)
+    broker.program = ["-c", program]
+    with broker:
         assert back_up(str(logs), str(tmp_path / "backup")).running
     assert (tmp_path / "backup" / CRC).read_bytes() == b""

@@ -9,8 +9,8 @@ Both checks list gaps in offsets separately, because only ``decisions`` knows wh
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -122,16 +122,13 @@ def _count_changes(document: Document) -> int:
 
     Several backups can show the same one.
     """
-    locate = itemgetter("topic", "partition", "offset")
-    details = (it["detail"] for it in document["findings"] if it["code"] == RECORD_CHANGED)
-    changed = {locate(it) for it in details if "offset" in it}
-    records = (
-        it
-        for it in document["differences"]
-        if not (it.get("backup_is_wrong") or locate(it) in changed)
-    )
-    differences = (*records, *document["snapshot_differences"])
-    return len({(item["path"], item["position"]) for item in differences})
+    changed: dict[str, list[range]] = defaultdict(list)
+    for it in document["findings"]:
+        if it["code"] == RECORD_CHANGED and it["length"]:
+            changed[it["path"]].append(range(it["position"], it["position"] + it["length"]))
+    differences = (*document["differences"], *document["snapshot_differences"])
+    places = {(it["path"], it["position"]) for it in differences if not it.get("backup_is_wrong")}
+    return sum(not any(position in it for it in changed[path]) for path, position in places)
 
 
 def _lacks_records(document: Document) -> bool:

@@ -58,7 +58,7 @@ create table impact ( -- The records that are lost or redelivered after the reco
     partition integer, -- Number of the partition; null for a figure of a group, which covers the whole topic.
     group_name any, -- Name of the group. With `read_again` and `never_read`, null means every group.
     aggregate any, -- Key of the aggregate, for `missing_versions`.
-    measure text not null, -- `destroyed`, `left_out`, `recoverable`, `possibly_missing`, `read_again`, `never_read`, or `missing_versions`.
+    measure text not null, -- `destroyed`, `changed`, `left_out`, `recoverable`, `possibly_missing`, `read_again`, `never_read`, or `missing_versions`.
     records any, -- Number of records or versions; null if it is unknown.
     precision text not null -- `exact`, `at_least`, `at_most`, or `unknown`.
 ) strict;

@@ -193,7 +193,7 @@ def test_pages_and_notes_say_changed(store, tmp_path, capsys):
     assert "any of its fields can be wrong" in site.page(marked[0][0])
     for page in ("", "/topics", "/topic/orders"):
         assert "2 changed records" in site.page(f"/-/cursus/a{page}")
-    assert "is missing" not in site.page("/-/cursus/a/findings")
+    assert "is missing" not in site.page("/-/cursus/a") + site.page("/-/cursus/a/findings")
     notes = run(capsys, "query", database, "--sql", "select count(*) from records")[2]
     assert "records have changed" in notes
     assert "may be missing" not in notes

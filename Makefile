@@ -18,7 +18,7 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2
 	echo "Cursus needs Python 3.11 or later, but $(PYTHON) is $$found." >&2; \
 	echo 'Name another one, for example: make $(MAKECMDGOALS) PYTHON=python3.11' >&2; exit 1; }
 
-.PHONY: setup demo browse test quick test-slow test-full test-server test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns fuzz incidents crash simulate programs soak survive bench dependencies clean
+.PHONY: setup demo browse test quick test-slow test-full test-server test-kubernetes next-datasette coverage mutants test-deps lint docs site campaigns flips fuzz incidents crash simulate programs soak survive bench dependencies clean
 
 # Two runs of pip must not change one environment at the same time.
 .NOTPARALLEL:
@@ -164,6 +164,10 @@ $(VENV)/site/.ready: constraints.txt | $(VENV)/site/bin/pip
 # command that repeats each failure. The durations are for two cores.
 campaigns: setup
 	@$(CAMPAIGN) --sample $(if $(SEED),--seed $(SEED)) $(PARTS)
+
+# 1,000 flipped bits and 200 zeroed or stale sectors in the logs of a real broker; minutes.
+flips: setup
+	@$(CAMPAIGN) flips
 
 # A million mutations of log directories, and a hundred thousand directories whose parts
 # contradict each other; three hours. CONTRADICTIONS=N starts another number of them.

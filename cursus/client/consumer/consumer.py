@@ -218,6 +218,7 @@ class Consumer:
         )
         self._commit_requested = asyncio.Event()
         self._error: BaseException | None = None
+        self._error_after_page: BrokerFailed | None = None
         #: The tasks that commit offsets and look for new partitions.
         self._tasks: list[asyncio.Task[None]] = []
         #: The number of partitions that the topic had at the last refresh.
@@ -590,7 +591,16 @@ class Consumer:
     def _start_fetcher(self, partition: int, position: int, end: int | None) -> None:
         state = self._partition_states[partition] = PartitionState(partition, position, end)
         state.last_response_time = asyncio.get_running_loop().time()
-        self._fetchers[partition] = self._spawn_task(self._fetcher.fetch(state))
+        self._fetchers[partition] = self._spawn_task(self._fetch(state))
+
+    async def _fetch(self, state: PartitionState) -> None:
+        """Fetch a partition. If the broker cannot read on, the buffered records come first."""
+        try:
+            await self._fetcher.fetch(state)
+        except BrokerFailed as error:
+            await state.wait_for_capacity(1)
+            self._error_after_page = error
+            self._state_changed.set()
 
     # -- records ---------------------------------------------------------------------------
 
@@ -707,6 +717,9 @@ class Consumer:
                 raise self._error
             if self.cursor.has_records:
                 return True
+            if self._error_after_page is not None:
+                self._fail(self._error_after_page)
+                continue
             if (state := self._next_ready_partition()) is not None:
                 state.open_page()
                 self.cursor.partition_state = state

@@ -222,9 +222,14 @@ class StreamSource:
         payload = await self._client.shared.resolve_names(payload, deadline)
         self._connection = await self._client.connect(deadline)
         self.reconnected = True
-        return self._decode_frame(
-            await self._connection.ask(Command.STREAM, payload, deadline), offset
-        )
+        frame = await self._connection.ask(Command.STREAM, payload, deadline)
+        try:
+            return self._decode_frame(frame, offset)
+        except Unavailable as error:
+            if error.code == "error":  # a stream gives no reason, but a poll does
+                fields = {**self._fields, "offset": offset, "batch": 1, "generation": 0}
+                await self._client.ask(Command.CONSUME, fields)
+            raise
 
     def _decode_frame(self, frame: bytes, offset: int) -> FetchedPage | None:
         """Return the records of a frame, or ``None`` for a keep-alive. The last frame raises."""

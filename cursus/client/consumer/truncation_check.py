@@ -22,7 +22,7 @@ from typing import Final
 from cursus.client.batches import FetchedPage, Fingerprint
 from cursus.client.client import Client
 from cursus.client.consumer.partition_state import PartitionState
-from cursus.client.errors import Conflict, NotFound
+from cursus.client.errors import BrokerFailed, Conflict, NotFound
 from cursus.client.network import responses
 from cursus.wire.frame import Command
 
@@ -98,7 +98,7 @@ class TruncationCheck:
         return last if last is not None and last.offset == offset else None
 
     async def peek(self, partition: int, offset: int, count: int) -> FetchedPage | None:
-        """Return up to ``count`` records, also markers, or ``None`` if the offset is gone."""
+        """Return up to ``count`` records, also markers, or ``None`` if they cannot be read."""
         fields: dict[str, object] = {"topic": self._topic, "partition": partition, "offset": offset}
         fields |= {"group": self._group_name, "member": self._group_name, "generation": 0}
         fields |= {"isolation": "read_uncommitted", "batch": count}
@@ -107,4 +107,7 @@ class TruncationCheck:
         except Conflict as error:
             if error.code != "OFFSET_OUT_OF_RANGE":
                 raise
-            return None
+        except BrokerFailed as error:  # only a fetch that needs this record must fail
+            if error.code != "command_failed":
+                raise
+        return None

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 
@@ -19,62 +19,46 @@ from cursus import layout
 from cursus.findings import Finding
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.metadata import aggregate_files
+from cursus.formats.record import Record
 from cursus.layout import FileKind
 from cursus.replay.changed_records import index_by_offset
 from cursus.replay.interfaces import ByteSource, Evidence, RowBatch, SegmentRef
-from cursus.replay.rows.records import AggregateEvents
+from cursus.replay.rows.records import ScannedRecord, aggregate_events_from_records
 
 _CHUNK_BYTES: Final = 1 << 20
 
 
-class _Event(NamedTuple):
-    position: int
-    length: int
-    offset: int
-    version: int
-    key: bytes
-
-
 def correct_events(
     evidence: Evidence, ref: SegmentRef, batches: Sequence[RowBatch], changed: Sequence[Finding]
-) -> RowBatch | None:
-    """Return all events of a segment, or ``None`` if the index cannot tell the ``changed`` ones."""
+) -> list[RowBatch] | None:
+    """Return the events of a segment, or ``None`` if the index cannot tell the ``changed`` ones."""
     by_offset = index_by_offset(changed)
-    indexed = _read_indexed_events(evidence, ref, by_offset)
-    if indexed is None or len(by_offset) < len(changed):
+    pending = _read_indexed_events(evidence, ref, by_offset)
+    if pending is None or len(by_offset) < len(changed):
         return None
-    numbers: dict[bytes, int] = {}
+    positions, parts = {item.position for item in changed}, []
+    for events in (batch.aggregates for batch in batches if len(batch.aggregates)):
+        due = [it for it in pending if it.position <= events.position[-1]]
+        del pending[: len(due)]
+        if due or not positions.isdisjoint(events.position.tolist()):
+            columns = (events.position, events.length, events.offset, events.version, events.key)
+            for *numbers, key in zip(*(it.tolist() for it in columns), strict=True):
+                if numbers[0] not in positions:
+                    due.append(_make_event(events.keys[key], *numbers))
+            events = aggregate_events_from_records(sorted(due, key=lambda it: it.position))
+        parts.append(events)
+    parts.append(aggregate_events_from_records(pending))
+    return [RowBatch(ref, True, len(it), consumers=None, aggregates=it) for it in parts]
 
-    def number_keys(keys: Sequence[bytes]) -> list[int]:
-        return [numbers.setdefault(key, len(numbers)) for key in keys]
 
-    # Each table has a row for each event, with the fields of ``_Event``.
-    rows = [(*event[:-1], *number_keys([event.key])) for event in indexed]
-    tables = [np.array(rows, np.uint64).reshape(-1, len(_Event._fields))]
-    for it in (batch.aggregates for batch in batches if len(batch.aggregates)):
-        columns = (
-            it.position,
-            it.length,
-            it.offset,
-            it.version,
-            np.take(number_keys(it.keys), it.key),
-        )
-        table = np.column_stack([column.astype(np.uint64) for column in columns])
-        tables.append(table[~np.isin(it.position, [item.position or 0 for item in changed])])
-    table = np.concatenate(tables)
-    position, length, offset, version, key = table[np.argsort(table[:, 0])].T
-    # Keys are listed in the order of their first events, and a wrong key must not stay.
-    names, used = list(numbers), dict.fromkeys(key.tolist())
-    codes = np.zeros(len(names), np.int64)
-    codes[list(used)] = range(len(used))
-    keys = tuple(names[number] for number in used)
-    events = AggregateEvents(keys, codes[key], version, offset, position, length)
-    return RowBatch(ref, reachable=True, count=len(events), consumers=None, aggregates=events)
+def _make_event(key: bytes, position: int, length: int, offset: int, version: int) -> ScannedRecord:
+    record = Record(key=key, offset=offset, aggregate_version=version)
+    return ScannedRecord(position, length, record)
 
 
 def _read_indexed_events(
     evidence: Evidence, ref: SegmentRef, changed: dict[int, Finding]
-) -> list[_Event] | None:
+) -> list[ScannedRecord] | None:
     """Return the events among the changed records, if the index reaches all of them."""
     index_path, keys_path = (
         layout.aggregate_path(ref.topic, ref.partition, kind)
@@ -92,7 +76,7 @@ def _read_indexed_events(
             if offsets.max(initial=0) >= last and len(entries):
                 names = _find_keys(keys, {entry[0] for entry in found})
                 events = [
-                    _Event(it.position or 0, it.length or 0, offset, version, names[key_hash])
+                    _make_event(names[key_hash], it.position or 0, it.length or 0, offset, version)
                     for key_hash, version, offset, _ in found
                     if key_hash in names and (it := changed[offset])
                 ]

@@ -19,6 +19,7 @@ from support.rides import (
     verdict_document,
     zero,
 )
+from support.unchecked_stores import remove_checksums
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -103,6 +104,7 @@ def test_a_copy_of_the_consumer_metadata_restores_lost_offsets(logs):
 
 
 def test_a_diverged_copy_fills_nothing_after_the_parting(logs, tmp_path):
+    remove_checksums(logs)
     other = copy(logs / "rides", logs / "rides.bak") / ACTIVE.partition("/")[2]
     other.write_bytes(other.read_bytes().replace(b"ride-2", b"RIDE-2"))
     zero(logs / ACTIVE, 4, 5)

@@ -21,6 +21,7 @@ from support.rides import (
     work,
     zero,
 )
+from support.unchecked_stores import remove_checksums
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -252,6 +253,10 @@ def test_the_verdict_gets_the_first_segment_if_a_recovery_would(logs, backup, ti
 def test_deleted_segments_are_a_loss_although_no_shared_record_is_left(logs, backup):
     week = {"log_retention_hours": 168}
     remove(logs, FIRST, SECOND)
+    # The checksum files that are left prove that the backup has the same records.
+    report, rides = save(logs, backup, settings=week)
+    assert (report.complete, len(rides)) == (True, 30)
+    remove_checksums(logs)
     with sources.open_source(str(logs)) as source:
         judged = verdict.check_and_assess(source, settings=week, fill_from=[str(backup)])
     assert (judged.data_may_be_missing, bool(judged.assessment.recovery_steps)) == (True, True)

@@ -11,6 +11,7 @@ from contextlib import closing
 import pytest
 from support.browse_help import Site
 from support.rides import FIRST, copy, verdict_document, zero
+from support.unchecked_stores import remove_checksums
 
 import inspect_db
 from cursus import layout
@@ -139,6 +140,7 @@ def test_no_answer_contradicts_the_ledger(tmp_path, seed):
 
 
 def test_one_changed_byte_is_no_copy_even_without_payloads(logs):
+    remove_checksums(logs)
     log = copy(logs / "rides", logs / "spare") / FIRST.partition("/")[2]
     log.write_bytes(log.read_bytes().replace(b"ride-3", b"ride-x"))
     copy(logs / "payments", logs / "with-markers")

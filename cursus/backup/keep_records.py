@@ -18,7 +18,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.record_checksums import CHANGED, NO_GUARD, ChecksumFile
 from cursus.replay.changed_records import check_batch, open_checksums
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
-from cursus.replay.startup import survey
+from cursus.replay.survey.survey import survey
 from cursus.storage.disk.durable import FileSystem, discard, find_descriptor, set_permissions
 from cursus.storage.disk.locks import lock_log_directory
 

@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 from server.running import wait_for
 from support.broker_process import BrokerProcess
+from support.unchecked_stores import remove_checksums
 from support.warm_commands import warm_commands
 
 from cursus import layout
@@ -148,6 +149,7 @@ def cut_the_list(copy: Path) -> None:
     ],
 )
 def test_a_changed_backup_fails_the_validation_but_starts(copy, spoil, said, capsys) -> None:
+    remove_checksums(copy)
     spoil(copy)
     assert said in validate(copy, capsys)
     with open_and_check(str(copy)) as (_, plan):
@@ -160,6 +162,7 @@ def test_a_changed_payload_in_a_backup_is_never_called_complete(copy, tmp_path, 
     def inspector(*words) -> tuple[int, str]:
         return run(list(map(str, words))), "".join(capsys.readouterr())
 
+    remove_checksums(copy)
     damaged = shutil.copytree(copy, tmp_path / "damaged")
     (damaged / layout.CHECKSUM_LIST).unlink()
     with (damaged / LOG).open("r+b") as file:

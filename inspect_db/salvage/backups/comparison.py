@@ -32,6 +32,7 @@ from typing import Final, Literal
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.evidence.checksums import is_verified, may_fail_checksum
+from cursus.formats.segment.record_checksums import CHANGED, INTACT
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Entry, Evidence
@@ -49,6 +50,7 @@ from inspect_db.salvage.backups.shared_records import (
     is_same_record,
 )
 from inspect_db.salvage.log import Log
+from inspect_db.salvage.originals import check_copies
 
 #: Besides the four relations above, ``truncated`` means that the topic was truncated after the
 #: backup, and ``newer`` that the backup has seen a truncation that the directory has not.
@@ -395,10 +397,21 @@ class Comparison:
         """Return the relation that the shared records of one partition show."""
         shared = self.compare(key)
         if shared.first_offset is None:
-            return "same" if self._end_with_the_same_bytes(key) else "unproven"
+            is_same = self._end_with_the_same_bytes(key) or self._matches_checksums(key)
+            return "same" if is_same else "unproven"
         if shared.diverged_at is None:
             return "same"
         return "other" if shared.diverged_at == shared.first_offset else "diverged"
+
+    def _matches_checksums(self, key: PartitionKey) -> bool:
+        """Do the checksums that lost records have left behind confirm the backup's records?"""
+        scans = self.backup.plan.partitions[key].log.segments
+        names = (layout.segment_checksums(key[1], it.segment.base) for it in scans)
+        if not any(self._evidence.get(layout.topic_file(key[0], name)) for name in names):
+            return False
+        theirs = self.backup.read_log(key)
+        copies = check_copies(self.read_own_log(key), theirs.segments, theirs.trusted_extents)
+        return bool(len(copies[INTACT])) and not len(copies[CHANGED])
 
     def _end_with_the_same_bytes(self, key: PartitionKey) -> bool:
         """Does the longer log have the last bytes of the shorter one, at the same position?

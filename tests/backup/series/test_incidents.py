@@ -281,11 +281,11 @@ def test_the_original_comes_back_even_after_the_record_was_kept(nights, shop, is
     nights.run()
     shop.change(b"ride 1-1", b"ride 9-1")
     assert nights.run() == "suspect"
+    assert len(nights.list_commands()) == 1
     if is_kept:
         run_printed(f"cursus keep-record {shop.log_dir} rides 0 1")
         assert nights.run(new_series=True) == "good"
         assert "another version of 1 record" in nights.output
-    assert len(nights.list_commands()) == 1
     nights.repair()
     assert shop.read("rides") == shop.ledger["rides"]
 

@@ -166,8 +166,10 @@ def test_without_retention_a_removed_first_segment_is_filled(directory, backup, 
 
 
 def test_a_copy_without_a_shared_record_still_shows_the_loss(directory, backup, verdict, for_ever):
-    remove_checksums(directory)  # which would prove the backup's records
     remove(directory, FIRST, SECOND)
+    found = verdict(directory, "--fill-from", backup, *for_ever)
+    assert (figures(found)["rides", "recoverable"], list_offers(found)) == (("exact", 20), [])
+    remove_checksums(directory)  # which have proven the backup's records
     found = verdict(directory, "--fill-from", backup, *for_ever)
     assert (found["answer"], kinds(found)) == (DOUBTFUL, ["missing"])
     assert figures(found)["rides", "destroyed"] == ("exact", 20)

@@ -161,7 +161,8 @@ def _check(scenario, operator, counts):
     impact, named = verdict["impact"], {item["kind"] for item in verdict["incidents"]}
     yield from _check_causes(scenario, named, counts)
     # The other commands take no backup.
-    if not InAdvice.CHANGED_RECORDS.applies(scenario.changes or scenario.lost_keys):
+    is_silent = any(not change.is_checked for change in scenario.changes)
+    if not InAdvice.CHANGED_RECORDS.applies(is_silent or scenario.lost_keys):
         yield from invariants.all_commands_agree(verdict, operator)
     counts.update(f"figures: {row['precision']}" for row in impact)
     yield from invariants.no_figure_is_needlessly_unknown(scenario, impact)

@@ -21,6 +21,17 @@ def test_a_salvage_is_true_after_any_incident():
     assert outcomes["complete, no loss, the broker starts"]
 
 
+def test_zeros_inside_a_value_pass_only_if_its_checksum_is_lost_too():
+    results = [campaign.CAMPAIGN.run_seed(seed, checksums=True) for seed in range(48, 56)]
+    assert [it.describe() for it in results if it.violations] == []
+    assert [it.seed for it in results if "ZEROED_VALUE" in it.exemptions] == [51]
+
+
+def test_a_changed_record_without_a_copy_can_be_left_out_or_kept():
+    counts, broken = advice.run([1_000_005], checksums=True)
+    assert (broken, counts["changed records left out"]) == ([], 1)
+
+
 def test_a_compacted_neighbour_does_not_hide_an_emptied_segment():
     """Seed 1724 empties a segment next to a compacted one. The loss must still be reported."""
     assert campaign.run(range(1724, 1725)) == (

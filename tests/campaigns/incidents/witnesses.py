@@ -55,6 +55,8 @@ PLAN = [
     [],
     [],
 ]
+#: Only checksums show these incidents. In a store with them, they take these places of the plan.
+PLAN_WITH_CHECKSUMS = {5: ["change_everywhere"], 24: ["change_everywhere"]}
 
 
 class Change(NamedTuple):
@@ -102,7 +104,8 @@ class BackupFaultScenario(FaultScenario):
     """
 
     def __init__(self, seed, days, chosen=None):
-        self.planned = chosen or PLAN[seed % PER_HISTORY]
+        plan = dict(enumerate(PLAN)) | (PLAN_WITH_CHECKSUMS if days.checksums else {})
+        self.planned = chosen or plan[seed % PER_HISTORY]
         super().__init__(seed, days)
         self.interruption, self.expects = (None, False, 0), None
         self.has_rotten_backup = any(after for _, after in self.in_backups.values())
@@ -219,6 +222,14 @@ class BackupFaultScenario(FaultScenario):
         self.edits.append(edit)
         self._edit_backup(self.copies[0], edit, after=False)
         return self._changed(f"{story} before the newer backup")
+
+    def change_everywhere(self):
+        """A record changes before its first backup, so the steps leave it out or keep it."""
+        edit, story = self._change(self.days.stops[2], subtle=True)
+        self.edits.append(edit)
+        for stop in self.copies:
+            self._edit_backup(stop, edit, after=False)
+        return self._changed(f"{story} before any backup")
 
     def change_backup(self):
         """The directory is right, and a backup no longer matches its checksums."""

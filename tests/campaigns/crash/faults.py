@@ -485,7 +485,8 @@ def faults(effects: Sequence[Effect], *, every: int = 1, first: int = 0) -> Iter
     for at, effect in enumerate(effects, 1):
         kinds = [Fault(at), Fault(at, lasting=True), Fault(at, again=True)]
         if effect.kind in {"create", "write"} and is_checksum_file(effect.path):
-            kinds = [Fault(at, errno.ENOSPC, rng.choice([None, rng.randrange(256)]))]
+            part = rng.choice([None, rng.randrange(256)]) if effect.data else None
+            kinds = [Fault(at, errno.ENOSPC, part)]
         elif effect.kind == "write" and len(effect.data) > 1:
             kinds += [Fault(at, errno.ENOSPC, 0), Fault(at, errno.ENOSPC, 255, lasting=True)]
             kinds += [Fault(at, errno.EIO, rng.randrange(256))]

@@ -66,7 +66,8 @@ def _records(scenario):
     """What the copies have, except for what the broker had removed before the accident."""
     healthy = scenario.accidents[0].names[0] == "healthy"
     removed = (scenario.ledger if healthy else scenario.days.stops[-1].ledger).removed
-    return {entry for copy in scenario.copies for entry in copy.ledger.records} - removed
+    changed = {change.entry for change in scenario.uncopied}  # no copy has their right bytes
+    return {entry for copy in scenario.copies for entry in copy.ledger.records} - removed - changed
 
 
 def _settings(definition):

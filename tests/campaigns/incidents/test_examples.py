@@ -1,4 +1,4 @@
-"""Single incidents, with the exact result that the salvage must have."""
+"""Single incidents in a store without checksums, with the exact result that the salvage must have."""
 
 import json
 import shutil
@@ -13,6 +13,7 @@ from support.database_help import log_dir
 from campaigns.incidents.campaign import deny_reading
 from campaigns.incidents.history import copy_of, put
 from campaigns.incidents.invariants import lines_in
+from campaigns.incidents.stores import without_checksums
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record, encode_frame
@@ -36,7 +37,7 @@ def healthy(tmp_path_factory):
             runtime.storage.publish(topic, 0, [Record(payload=value) for value in VALUES])
         runtime.storage.register_group("g", "t", 1)
         runtime.storage.commit_offsets("g", "t", {0: 4})
-    return copy_of(root)
+    return without_checksums(copy_of(root))
 
 
 @pytest.fixture

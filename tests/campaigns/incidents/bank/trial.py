@@ -29,6 +29,7 @@ from campaigns.incidents.days import Days
 from campaigns.incidents.exemptions import InBank
 from campaigns.incidents.history import copy_of
 from campaigns.incidents.recovery import Operator
+from campaigns.incidents.stores import is_checked
 from inspect_db.check.judgement import judge
 
 LIST = "incomplete_transactions"
@@ -221,7 +222,7 @@ class Trial:
         yield from invariants.a_loss_in_the_journal_fails_the_strict_verdict(
             truth, self._run_strict_verdict
         )
-        verdict = json.loads(operator.verdict())
+        verdict, damaged = json.loads(operator.verdict()), copy_of(bank.logs)
         steps, listed = verdict["way_out"], verdict[LIST]
         rows, stored_findings = self._read_tables(LIST, "findings")
         salvage = self._prepare_salvage(steps, number)
@@ -236,7 +237,7 @@ class Trial:
         if restart:
             yield from invariants.the_restart_hides_nothing(truth, restart, bank.ledger, delivered)
             self.has_unprovable_loss = self._must_end_after(restart)
-        yield from _prefix("salvage", self._check_salvage(truth, salvage))
+        yield from _prefix("salvage", self._check_salvage(truth, salvage, damaged))
         yield from _check_records(truth, delivered)
         yield from _prefix("verdict", _check_list(truth, delivered, listed))
         yield from invariants.no_bound_is_below_the_journal(truth, delivered, verdict["impact"])
@@ -339,22 +340,31 @@ class Trial:
         self.operator.run(f"inspect-db salvage {self.operator.evidence} -o saved-{number}", (0, 3))
         return self.work / f"saved-{number}"
 
-    def _check_salvage(self, truth, folder):
+    def _check_salvage(self, truth, folder, damaged):
         saved = _read_saved_records(folder)
         report = json.loads((folder / "salvage.json").read_text())
         yield from _check_records(truth, saved)
         yield from invariants.a_complete_result_has_every_record(truth, saved, report)
         yield from _check_list(truth, saved, report[LIST])
         yield from file_invariants.check_file(truth, saved, folder)
-        doubtful = _read_saved_records(folder / "doubtful")
+        doubtful = _read_saved_records(folder / "doubtful", partial(_fails_checksum, damaged))
         yield from invariants.no_copy_of_another_history_is_offered(truth, doubtful)
 
 
-def _read_saved_records(folder):
+def _fails_checksum(files, line):
+    """Have zeros hit this record, and has it a checksum? Then it belongs in ``doubtful``."""
+    stem, offset = f"{line['topic']}/partition_{line['partition']}_", line.get("offset")
+    logs = (name for name in files if name.startswith(stem) and name.endswith(".log"))
+    is_zeroed = offset is not None and "\0" in line.get("key", "") + line["value"]
+    return is_zeroed and any(is_checked(files, log, offset) for log in logs)
+
+
+def _read_saved_records(folder, is_omitted=lambda _: False):
     return [
         Entry(*map(it.get, Entry._fields[:4]), version=it.get("aggregate_version", 0))
         for path in sorted(folder.glob("*.jsonl"))
         for it in map(json.loads, path.read_text().splitlines())
+        if not is_omitted(it)
     ]
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from itertools import chain, groupby, islice, repeat
 from operator import attrgetter
@@ -19,18 +19,19 @@ from operator import attrgetter
 import numpy as np
 
 from cursus import layout, restore
+from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.record_checksums import NO_GUARD, SLOT, ChecksumFile
-from cursus.replay.interfaces import Entry
 from cursus.restore.source import SavedLog
 
 
-def rewrite_slots(log_dir: str, entries: Sequence[Entry], restore_plan: restore.Plan) -> None:
-    """Remove all times, and the guards of the records that were unchecked. The caller syncs.
+def rewrite_slots(log_dir: str, restore_plan: restore.Plan) -> None:
+    """Remove all times, and the guards of the records that were unchecked. ``seal`` syncs.
 
     The files are changed in place, because an interrupted recovery starts with a new directory.
     """
     saved = {(log.topic, log.partition): log for log in restore_plan.salvage.logs}
-    files = [entry for entry in entries if entry.kind is layout.FileKind.SEGMENT_CHECKSUMS]
+    with LogDirectory.at(log_dir) as directory:
+        files = [it for it in directory.entries if it.kind is layout.FileKind.SEGMENT_CHECKSUMS]
     # The files of a partition follow each other in the order of their offsets.
     for (topic, partition), group in groupby(files, attrgetter("topic", "partition")):
         log = saved.get((topic, partition))

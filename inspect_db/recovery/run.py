@@ -46,6 +46,7 @@ from inspect_db.check.steps import PlannedStep, add_notes, to_rows
 from inspect_db.failure import Failure
 from inspect_db.incident import applications
 from inspect_db.recovery import finalise, result
+from inspect_db.recovery.checksum_files import rewrite_slots
 from inspect_db.recovery.missing import list_missing
 from inspect_db.recovery.private_broker import PrivateBroker
 from inspect_db.recovery.request import RecoveryRequest, estimate_size, require_outside
@@ -141,7 +142,8 @@ def _build(
     restore_plan = _restore(request, source, staging, broker, salvage_report)
 
     with stage("validating the new directory"):
-        finalise.seal(staging.log_dir, restore_plan)
+        rewrite_slots(staging.log_dir, restore_plan)
+        finalise.seal(staging.log_dir)
         topics, groups = finalise.verify_and_count(staging.log_dir, restore_plan)
     warnings = _hand_over_directory(staging, source, paths.new_dir)
     _write_offset_files(staging, paths, salvage_report, restore_plan)

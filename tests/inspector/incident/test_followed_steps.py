@@ -13,6 +13,7 @@ from campaigns.incidents.invariants import consume_all
 from support.operator_site import make_names
 from support.rides import copy, swap
 from support.tellers import cut_unnoticed, list_frames, run_teller, zero_frames
+from support.unchecked_stores import remove_checksums
 
 from cursus import layout
 from cursus.backup.staging import back_up
@@ -288,6 +289,8 @@ def test_the_backups_version_of_the_last_shared_record_can_be_restored(
     site.commit("billing", "first", committed)
     damage_after_a_backup(site, "o9")
     site.send("first", ["o10"])
+    for directory in (site.logs, *site.backups):
+        remove_checksums(directory)
     text = site.run(f"inspect-db verdict {site.evidence} --strict", (4,))
     site.run(re.search(r"inspect-db salvage .*", text)[0], (3,))
     saved = site.work / "saved/first-0.jsonl"
@@ -345,6 +348,8 @@ def test_a_backups_differing_last_record_rewinds_groups_unless_it_is_proven_dama
     site.backups = [site.work / day for day in named]
     log = site.work / changed / "orders" / layout.segment_log(0, 0)
     log.write_bytes(b"nrder9".join(log.read_bytes().rsplit(b"order9", 1)))  # the key
+    for directory in (site.logs, *site.backups):
+        remove_checksums(directory)
     report = site.run(f"inspect-db recover {site.evidence} -o new --allow-missing --json")
     site.take({"way_out": json.loads(report)["steps"]})
     assert site.read("orders", "billing") == make_names("order", 20, first_unread)

@@ -291,6 +291,7 @@ def test_the_answer_says_why_the_inventory_counts_fewer_records(logs):
 
 
 def test_the_page_of_the_topic_says_which_offsets_exist_only_here(logs):
+    remove_checksums(logs)
     log = copy(logs / "rides", logs / "spare") / FIRST.partition("/")[2]
     log.write_bytes(log.read_bytes().replace(b"ride-7", b"ride-x"))
     zero(logs / FIRST, 2, 3)

@@ -6,7 +6,7 @@ from campaigns.incidents.stores import without_checksums
 
 
 def test_no_change_escapes_the_verdict_or_reaches_a_consumer():
-    counts, broken = campaign.CAMPAIGN.run(range(12))
+    counts, broken = campaign.CAMPAIGN.run(range(11, 24))
     assert broken == []
     assert counts["under a running broker"]
     assert counts["reads that fail"]

@@ -1,4 +1,4 @@
-"""Single incidents in a store without checksums, with the exact result that the salvage must have."""
+"""Single incidents in a store without checksums, with the exact result of each salvage."""
 
 import json
 import shutil

@@ -17,3 +17,7 @@ def test_the_campaign_fails_on_a_store_without_checksums(monkeypatch):
     broken = "".join(campaign.CAMPAIGN.run(range(4))[1])
     assert "the strict verdict exits with 0" in broken
     assert "receives a changed record" in broken
+
+
+def test_a_changed_offset_in_a_compacted_segment_ends_no_read_in_silence():
+    assert campaign.CAMPAIGN.run([356, 398])[1] == []

@@ -28,7 +28,7 @@ def test_zeros_inside_a_value_pass_only_if_its_checksum_is_lost_too():
 
 
 def test_a_changed_record_without_a_copy_can_be_left_out_or_kept():
-    counts, broken = advice.run([1_000_005], checksums=True)
+    counts, broken = advice.run([1_000_030], checksums=True)
     assert (broken, counts["changed records left out"]) == ([], 1)
 
 

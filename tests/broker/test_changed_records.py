@@ -321,3 +321,17 @@ def test_slots_that_cannot_be_removed_prevent_a_truncation_but_no_start(tmp_path
         runtime.storage.partition("t", 0).truncate(1)
     assert "Delete this file" in caplog.text
     assert check(tmp_path)[1] == 2
+
+
+@pytest.mark.parametrize("new_offset", [1, 1 << 40])
+def test_a_changed_offset_does_not_move_a_record_out_of_a_read(tmp_path, new_offset):
+    write(tmp_path, [Record(key=key) for key in (b"a", b"b", b"b", b"b")], ON, COMPACTS)
+    with start(tmp_path) as runtime:
+        log = runtime.storage.partition("t", 0)
+        log.roll()
+        log.compact()
+        change(tmp_path / LOG, b"t" + (3).to_bytes(12), b"t" + new_offset.to_bytes(12))
+        assert count_fetched(runtime.storage, 0) == 1
+        for offset in (1, 3):
+            with fails_at(3):
+                count_fetched(runtime.storage, offset)

@@ -77,20 +77,17 @@ def read(
         if base >= end or len(result) >= max_records or bytes_left <= 0:
             break
         frames: list[Frame] = []
-        is_complete = False
+        before, after, is_complete = None, None, False
         with open_for_reading(fs, paths, base) as segment:
             try:
                 for frame in _iter_from(segment, extent, next_offset):
                     if frame.record.offset < next_offset:
+                        before = frame
                         continue  # skip earlier records, and duplicates in overlapping segments
                     bytes_left -= len(frame.data)
                     count = len(result) + len(frames)
-                    if (
-                        frame.record.offset >= end
-                        or count >= max_records
-                        or (bytes_left < 0 < count)
-                    ):
-                        is_complete = True
+                    if frame.record.offset >= end or count >= max_records or bytes_left < 0 < count:
+                        after, is_complete = frame, True
                         break
                     frames.append(frame)
                     next_offset = frame.record.offset + 1
@@ -99,15 +96,29 @@ def read(
                 if segment.checksums is None or not (result or frames):
                     raise
                 is_complete = True
+            if base in extent.compacted_bases:  # a changed offset can move a record out of the read
+                frames[:0] = _select_if_written_at(segment, before, offset, end)
+                frames += _select_if_written_at(segment, after, 0, end)
             changed = find_changed(segment, frames)
-        for row, changed_offset in changed.items():
-            if not (result or row):
-                raise _changed_error(paths, segment, frames[row], changed_offset)
-            return result + frames[:row]
+        if changed:
+            row = min(changed)
+            if result or row:
+                return result + frames[:row]
+            text = describe_changed_record(paths.topic, paths.partition, changed[row])
+            path, position = segment.path, frames[row].position
+            raise ReadError(RECORD_CHANGED, text, path=path, position=position, offset=changed[row])
         result += frames
         if is_complete:
             break
     return result
+
+
+def _select_if_written_at(
+    segment: OpenSegment, frame: Frame | None, start: int, end: int
+) -> list[Frame]:
+    """Return the frame if it has changed, and its original offset is in this range."""
+    frames = [frame] if frame else []
+    return [frames[row] for row, it in find_changed(segment, frames).items() if start <= it < end]
 
 
 def find_changed(segment: OpenSegment, frames: Sequence[Frame]) -> dict[int, int]:
@@ -128,15 +139,6 @@ def look_up_slots(checksums: ChecksumFile, frames: Sequence[Frame]) -> Slots:
     """Return the slots of frames of one segment."""
     offsets = np.array([frame.record.offset for frame in frames], np.uint64)
     return checksums.look_up(offsets, np.array([frame.position for frame in frames], np.int64))
-
-
-def _changed_error(
-    paths: PartitionPaths, segment: OpenSegment, frame: Frame, offset: int
-) -> ReadError:
-    text = describe_changed_record(paths.topic, paths.partition, offset)
-    return ReadError(
-        RECORD_CHANGED, text, path=segment.path, position=frame.position, offset=offset
-    )
 
 
 def records(stored_frames: list[Frame]) -> list[Record]:

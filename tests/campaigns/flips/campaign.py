@@ -26,11 +26,12 @@ from unittest.mock import patch
 
 from server.running import RunningBroker
 
-from campaigns.flips.store import READERS, TOPICS, Store, connect, fill_store, start_broker
+from campaigns.flips.store import READERS, TOPICS, Reader, Store, connect, fill_store, start_broker
 from campaigns.incidents.exemptions import InFlips
 from campaigns.incidents.history import put
 from campaigns.incidents.seeds import Campaign, Result
 from campaigns.incidents.traces import frames
+from campaigns.incidents.witnesses import records_in
 from cursus.formats.record import decode
 from cursus.layout import INTERNAL_TOPIC
 from inspect_db.cli.program import run
@@ -149,8 +150,17 @@ async def _check_reads(
                         violations.append(f"{who} silently misses {missed}")
                 elif codes == {"record_changed"} and not reader.aggregate:
                     denied = [it for it in missed if it < first or start > damage.offsets[-1]]
-                    violations += [f"{who} is denied the intact record {it}" for it in denied[:1]]
+                    if denied and not _is_undecided(store, reader, first, denied[0]):
+                        violations.append(f"{who} is denied the intact record {denied[0]}")
     return violations
+
+
+def _is_undecided(store: Store, reader: Reader, changed: int, denied: int) -> bool:
+    """The transactions do not overlap, so each begins after the previous marker."""
+    records = records_in(store.files).items()
+    markers = [it.offset for at, it in records if at[0] == reader.topic and it.is_control]
+    is_held = changed in markers and not any(denied < it < changed for it in markers)
+    return InFlips.UNDECIDED.applies(reader.committed_only and is_held)
 
 
 CAMPAIGN = Campaign(

@@ -44,6 +44,7 @@ class InSalvage(Exemption):
 
 class InFlips(Exemption):
     REPORTED_GAP = "a reader passes a gap, because the start has cut the log and reported that loss"
+    UNDECIDED = "committed reads fail from a transaction on, because its marker has changed"
 
 
 class InPairs(Exemption):

@@ -142,7 +142,9 @@ def each_difference_is_reported(witnesses, verdict, operator, counts):
     further = (it for at, it in listed.items() if at not in known)
     if false := [it for it in further if not InAdvice.ZEROED_FILE.applies(it["path"] in zeroed)]:
         yield f"reports a difference in a record that has not changed: {false[0]}"
-    if listed or verdict["lost_keys"]:
+    # A checksum proves that the directory is right, so only the backup is in doubt.
+    proven = {at for at, it in due.items() if it.is_checked and witnesses.own[at] == it.good}
+    if listed.keys() - proven or verdict["lost_keys"]:
         operator.run(f"inspect-db verdict {operator.evidence} --strict", (4, 5))
 
 

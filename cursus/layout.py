@@ -260,6 +260,11 @@ def may_skip_holes(path: str) -> bool:
     return name.kind in {FileKind.SEGMENT_INDEX, FileKind.DELETED_INDEX}
 
 
+def is_checksum_file(path: str) -> bool:
+    """Check whether a path, relative to ``log_dir``, is that of a segment's checksum file."""
+    return classify(tuple(path.split("/")), directory=False).kind is FileKind.SEGMENT_CHECKSUMS
+
+
 _TOPIC_NAME: Final = re.compile("[A-Za-z0-9._=-]{1,249}")
 
 

@@ -89,12 +89,6 @@ def log_bytes(path: str, listing: Mapping[str, FileStatus]) -> int | None:
     return log.size if log is not None else None
 
 
-def is_checksum_file(path: str) -> bool:
-    """Is this the checksum file of a segment, whose faults must not fail a backup?"""
-    name = layout.classify(tuple(path.split("/")), directory=False)
-    return name.kind is FileKind.SEGMENT_CHECKSUMS
-
-
 def _read_entry(entry: SourceFile, start: int, end: int) -> Iterator[tuple[int, bytes]]:
     """Like :func:`read_chunks`, but with zeros, which are no checksums, for unreadable ones."""
     for position in range(start, end, _CHUNK_BYTES):
@@ -102,7 +96,7 @@ def _read_entry(entry: SourceFile, start: int, end: int) -> Iterator[tuple[int, 
         try:
             yield from read_chunks(entry.file, position, stop, entry.log_bytes)
         except OSError:
-            if not is_checksum_file(entry.path):
+            if not layout.is_checksum_file(entry.path):
                 raise
             yield position, bytes(stop - position)
 

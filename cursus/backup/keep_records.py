@@ -10,14 +10,12 @@ import stat
 from bisect import bisect_left
 from collections.abc import Sequence
 
-import numpy as np
-
 from cursus import layout
 from cursus.backup.sources import is_unused_backup
 from cursus.evidence.directory import LogDirectory
-from cursus.formats.segment.record_checksums import CHANGED, NO_GUARD, ChecksumFile
-from cursus.replay.changed_records import check_batch, open_checksums
-from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
+from cursus.formats.segment.record_checksums import NO_GUARD, ChecksumFile
+from cursus.replay.changed_records import find_changed_frames, open_checksums
+from cursus.replay.interfaces import SegmentRef
 from cursus.replay.survey.survey import survey
 from cursus.storage.disk.durable import FileSystem, discard, find_descriptor, set_permissions
 from cursus.storage.disk.locks import lock_log_directory
@@ -50,7 +48,7 @@ def keep_records(
         with LogDirectory.at(log_dir, holds_lock=True) as evidence:
             selected = _select(evidence, _list_segments(evidence, topic, partition), wanted)
         for ref, offsets in selected:
-            _clear_guards(fs, os.path.join(log_dir, _locate_checksums(ref)), ref.base, offsets)
+            _clear_guards(fs, os.path.join(log_dir, ref.checksums_path), ref.base, offsets)
         # Also without a change, because an earlier run may have been interrupted here.
         fs.sync_directory(os.path.join(log_dir, topic))
     return sum(len(offsets) for _, offsets in selected)
@@ -63,10 +61,6 @@ def _list_segments(evidence: LogDirectory, topic: str, partition: int) -> list[S
     raise KeepError(f"{evidence.log_dir} has no readable log of {topic}/{partition}")
 
 
-def _locate_checksums(ref: SegmentRef) -> str:
-    return layout.topic_file(ref.topic, layout.segment_checksums(ref.partition, ref.base))
-
-
 def _select(
     evidence: LogDirectory, refs: Sequence[SegmentRef], wanted: Sequence[range]
 ) -> list[tuple[SegmentRef, list[int]]]:
@@ -76,10 +70,11 @@ def _select(
     for ref, end in zip(refs, ends, strict=True):
         if not (spans := [it for it in wanted if it.start < end and it.stop > ref.base]):
             continue
-        for path in filter(evidence.get, (ref.path, _locate_checksums(ref))):
+        for path in filter(evidence.get, (ref.path, ref.checksums_path)):
             with evidence.open(path):  # the broker may be able to read what this account cannot
                 pass
-        scan, changed = _scan_for_changes(evidence, ref)
+        scan, frames = find_changed_frames(evidence, ref)
+        changed = sorted({it.offset for it in frames})
         offsets: set[int] = set()
         with open_checksums(evidence, ref) as file:
             for span in spans:
@@ -99,27 +94,9 @@ def _select(
     return selected
 
 
-def _scan_for_changes(evidence: LogDirectory, ref: SegmentRef) -> tuple[SegmentScan, list[int]]:
-    """Return the scan, and all changed offsets. The startup check names only the first ones."""
-    by_position: dict[int | None, int] = {}
-    with open_checksums(evidence, ref) as file:
-
-        def visit(batch: RecordBatch) -> None:
-            if file is not None and len(batch) and not batch.has_older_format:
-                (states, slots), positions = check_batch(file, batch), batch.frames().positions
-                for row in np.flatnonzero(states == CHANGED).tolist():
-                    if slot := slots.at(row):
-                        by_position[int(positions[row])] = slot.offset
-
-        scan = evidence.scan(ref, visit)
-    for item in scan.findings:  # a record with a wrong offset was compared with another's slot
-        by_position.pop(item.position, None)
-    return scan, sorted(set(by_position.values()))
-
-
 def _clear_guards(fs: FileSystem, path: str, base: int, offsets: Sequence[int]) -> None:
     """Replace the file, because it may be read-only, or a copy may have a hard link to it."""
-    status, temporary = os.lstat(path), f"{path}.compacting"  # a broker removes such a leftover
+    status, temporary = os.lstat(path), layout.compacting_file_name(path)  # a start removes it
     discard(fs, temporary)
     try:
         with fs.open_read(path) as source, fs.create(temporary) as target:

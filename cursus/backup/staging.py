@@ -25,17 +25,11 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import Final
 
 from cursus import layout
-from cursus.backup.copy_files import (
-    BackupError,
-    Copier,
-    Progress,
-    Source,
-    is_checksum_file,
-    set_copy_attributes,
-)
+from cursus.backup.copy_files import BackupError, Copier, Progress, Source, set_copy_attributes
 from cursus.backup.free_space import Reserve
 from cursus.backup.sources import is_unused_backup, open_source
 from cursus.backup.trees import Listing, space_for_copies
@@ -237,7 +231,7 @@ def _try_backup(log_dir: str, staging_dir: str, target: str, progress: Progress)
         size=source.size,
         running=source.broker_is_running,
         left_out=tuple(
-            sorted(it for it in source.non_files.keys() - directories if not is_checksum_file(it))
+            filterfalse(layout.is_checksum_file, sorted(source.non_files.keys() - directories))
         ),
         warnings=(*attributes.warnings(target), *warnings),
     )

@@ -8,16 +8,16 @@ Source: docs/spec/segments.md, section 24.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
-from typing import Final
+from functools import partial
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from cursus import layout
 from cursus.findings import Finding, finding
-from cursus.formats.segment.record_checksums import CHANGED, ChecksumFile, Slots, States
+from cursus.formats.segment.record_checksums import ChecksumFile, Slots, States
 from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.verdicts import startup_step_of_log
@@ -48,12 +48,11 @@ def index_by_offset(findings: Iterable[Finding]) -> dict[int, Finding]:
 @contextmanager
 def open_checksums(evidence: Evidence, ref: SegmentRef) -> Iterator[ChecksumFile | None]:
     """Open the checksum file of a segment. Yield ``None`` if it has none that can be read."""
-    path = layout.topic_file(ref.topic, layout.segment_checksums(ref.partition, ref.base))
-    entry, file = evidence.get(path), None
+    entry, file = evidence.get(ref.checksums_path), None
     with ExitStack() as stack:
         if entry is not None and entry.size and ref.number is None:
             with suppress(OSError):
-                source = stack.enter_context(evidence.open(path))
+                source = stack.enter_context(evidence.open(entry.path))
                 file = ChecksumFile(source.pread, source.size, ref.base, ref.size)
         yield file
 
@@ -65,54 +64,66 @@ def check_batch(file: ChecksumFile, batch: RecordBatch) -> tuple[States, Slots]:
     return slots.check(frames.data, frames.starts, frames.lengths), slots
 
 
+class ChangedFrame(NamedTuple):
+    """The place of a changed record in its log, and the offset with which it was written."""
+
+    position: int
+    length: int
+    offset: int
+
+
+def find_changed_frames(
+    evidence: Evidence, ref: SegmentRef
+) -> tuple[SegmentScan, list[ChangedFrame]]:
+    """Scan a segment for all its changed records. Findings name only the first ones."""
+    with open_checksums(evidence, ref) as file:
+        records = ChangedRecords(file, ref, limit=ref.size)
+        scan = evidence.scan(ref, records.check)
+    return scan, records.list_frames(scan)
+
+
 class ChangedRecords:
-    """Collects the changed records of one segment, and counts those that could be ``checked``."""
+    """Keeps ``limit`` changed records of a segment, and counts all that could be ``checked``."""
 
-    def __init__(self, file: ChecksumFile | None, ref: SegmentRef) -> None:
-        self._file, self._ref = file, ref
-        self._findings: list[Finding] = []
-        self._count = 0
-        self.checked = 0
+    def __init__(
+        self, file: ChecksumFile | None, ref: SegmentRef, limit: int = MAX_FINDINGS + 1
+    ) -> None:
+        self._file, self._ref, self._limit = file, ref, limit
+        self._frames: list[ChangedFrame] = []
+        self._count = self.checked = 0
 
-    def visit(self, batch: RecordBatch) -> None:
-        """Check the next records."""
+    def check(self, batch: RecordBatch) -> Collection[int]:
+        """Check the next records, and return the rows of the changed ones."""
         if self._file is None or batch.has_older_format or not len(batch):
-            return
-        frames = batch.frames()
-        data = frames.data[frames.starts[0] : frames.starts[-1] + frames.lengths[-1]]
-        first = int(frames.offsets[0])
-        if batch.reachable and self._file.confirms(data, first, len(batch)):
+            return ()
+        data, starts, lengths, positions, offsets = batch.frames()
+        first, whole = int(offsets[0]), data[starts[0] : starts[-1] + lengths[-1]]
+        if batch.reachable and self._file.confirms(whole, first, len(batch)):
             self.checked += self._file.count_slots(first, len(batch))
-            return
+            return ()
         states, slots = check_batch(self._file, batch)
-        if batch.reachable:
-            self.checked += int(np.count_nonzero(states))
-        rows = np.flatnonzero(states == CHANGED).tolist()
-        self._count += len(rows)
-        for row in rows[: MAX_FINDINGS + 1 - len(self._findings)]:
-            slot = slots.at(row)
-            assert slot is not None
-            text = describe_changed_record(self._ref.topic, self._ref.partition, slot.offset)
-            position, length = int(frames.positions[row]), int(frames.lengths[row])
-            self._findings.append(self._report(text, position, length, offset=slot.offset))
+        self.checked += int(np.count_nonzero(states)) if batch.reachable else 0
+        failed = slots.select_failed(states)
+        self._count += len(failed)
+        for row, slot in islice(failed.items(), self._limit - len(self._frames)):
+            self._frames.append(ChangedFrame(int(positions[row]), int(lengths[row]), slot.offset))
+        return failed
 
-    def _report(
-        self, text: str, position: int | None, length: int | None, **detail: int
-    ) -> Finding:
-        ref = self._ref
-        step = startup_step_of_log(ref.internal)
-        item = finding(
-            RECORD_CHANGED, ref.path, position=position, length=length, message=text, step=step
-        )
-        return replace(item, detail={"topic": ref.topic, "partition": ref.partition, **detail})
+    def list_frames(self, scan: SegmentScan) -> list[ChangedFrame]:
+        """Omit records with a wrong offset or partition, which were compared with another slot."""
+        reported = {item.position for item in scan.findings}
+        return [frame for frame in self._frames if frame.position not in reported]
 
     def list_findings(self, scan: SegmentScan) -> tuple[Finding, ...]:
         """Return a finding for each changed record, and one for all that exceed the limit."""
-        findings = self._findings[:MAX_FINDINGS]
-        if omitted := self._count - len(findings):
-            position = self._findings[-1].position
-            text = f"the file has {omitted:,} more changed records, from byte {position} on"
-            findings.append(self._report(text, position, None, repeated=omitted))
-        # A record with a wrong offset or partition was compared with the slot of another one.
-        reported = {item.position for item in scan.findings}
-        return tuple(item for item in findings if item.position not in reported)
+        return tuple(map(self._report, self.list_frames(scan)))
+
+    def _report(self, frame: ChangedFrame) -> Finding:
+        ref, step = self._ref, startup_step_of_log(self._ref.internal)
+        place: dict[str, Any] = {"topic": ref.topic, "partition": ref.partition, "step": step}
+        report = partial(finding, RECORD_CHANGED, ref.path, position=frame.position, **place)
+        if (more := self._count - MAX_FINDINGS) > 0 and frame is self._frames[-1]:
+            text = f"the file has {more:,} more changed records, from byte {frame.position} on"
+            return report(message=text, repeated=more)
+        text = describe_changed_record(ref.topic, ref.partition, frame.offset)
+        return report(message=text, length=frame.length, offset=frame.offset)

@@ -47,11 +47,11 @@ from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import MAX_RECORD_BYTES, OLDER_MAX_RECORD_BYTES, Record, decode
 from cursus.formats.segment import compaction_marker, offset_index, older_records
-from cursus.formats.segment.record_checksums import CHANGED, ChecksumFile
+from cursus.formats.segment.record_checksums import ChecksumFile
 from cursus.formats.zero_tail import find_unwritten_blocks, is_unwritten_append
 from cursus.layout import DECODED_KINDS, FileKind
 from cursus.replay import startup
-from cursus.replay.changed_records import ChangedRecords, check_batch
+from cursus.replay.changed_records import ChangedRecords
 from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
 from cursus.replay.checks.transactions import report_scan_problem
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
@@ -278,12 +278,10 @@ def _dump_segment(source: EvidenceFile, path: Path, name: layout.ParsedName, emi
         ref = _identify_by_first_record(source, ref)
 
     def visit(batch: RecordBatch) -> None:
-        changes.visit(batch)
-        can_check = len(batch) and not batch.has_older_format
-        states = check_batch(checksums, batch)[0] if checksums and can_check else None
+        changed_rows = changes.check(batch)
         for row, item in enumerate(batch):
             values = _record_values(item.record)
-            if states is not None and states[row] == CHANGED:
+            if row in changed_rows:
                 values = {"changed": True} | values
             if batch.estimated:
                 values["offset"] = None

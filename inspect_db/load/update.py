@@ -35,12 +35,12 @@ from typing import Any, Final, cast
 
 import apsw
 
-from cursus import __version__, layout
+from cursus import __version__
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.record_checksums import SLOT
 from cursus.host.threads import FileThreads
 from cursus.replay.index_check import index_prefix
-from cursus.replay.interfaces import Entry, SegmentRef
+from cursus.replay.interfaces import Entry
 from cursus.replay.scan import digest_of_entries
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import Survey
@@ -119,11 +119,7 @@ def plan_full_build(evidence: LogDirectory, survey: Survey) -> ScanPlan:
 def _scan_task(evidence: LogDirectory, ids: dict[str, int], files: SegmentFiles) -> ScanTask:
     entry = evidence.get(files.ref.path)
     assert entry is not None
-    return ScanTask(ids[entry.path], files, entry, checksums=evidence.get(_checksums_of(files.ref)))
-
-
-def _checksums_of(ref: SegmentRef) -> str:
-    return layout.topic_file(ref.topic, layout.segment_checksums(ref.partition, ref.base))
+    return ScanTask(ids[entry.path], files, entry, checksums=evidence.get(files.ref.checksums_path))
 
 
 @contextmanager
@@ -399,7 +395,7 @@ class _OldDatabase:
 
     def _has_same_checksums(self, task: ScanTask) -> bool:
         """Is the checksum file of the segment unchanged, or still absent?"""
-        old = self.files.get(_checksums_of(task.files.ref))
+        old = self.files.get(task.files.ref.checksums_path)
         if old is None or task.checksums is None:
             return old is None and task.checksums is None
         # Without a digest, the last build could not read the file.
@@ -411,7 +407,7 @@ class _OldDatabase:
             return True  # the limit of findings applies to the old and the new ones together
         if self._has_same_checksums(task):
             return False
-        old = self.files.get(_checksums_of(task.files.ref))
+        old = self.files.get(task.files.ref.checksums_path)
         if old is None or old.changed_during_build or task.checksums is None:
             return True
         # A running broker writes a slot after its record, so the last ones may have been absent.

@@ -49,7 +49,7 @@ from cursus.formats.segment.later_records import (
     decode,
     record_length,
 )
-from cursus.formats.segment.record_checksums import CHANGED, INTACT, Slot
+from cursus.formats.segment.record_checksums import INTACT, Slot
 from cursus.formats.segment.versions import decode_any
 from cursus.layout import MAX_OFFSET
 from cursus.replay import release
@@ -297,10 +297,9 @@ class Segment:
             states, slots = check_batch(self._checksums, batch)
             # Both files of a segment can have been copied from another partition.
             extents["checked"] = is_own_partition & (states == INTACT)
-            for row in np.flatnonzero(states == CHANGED).tolist():
-                if slot := slots.at(row):
-                    extents["doubtful"][row] = True
-                    self.failed_slots[int(columns.position[row])] = slot
+            for row, slot in slots.select_failed(states).items():
+                extents["doubtful"][row] = True
+                self.failed_slots[int(columns.position[row])] = slot
         present = (columns.text(name).is_nonempty for name in _TRANSACTION_FIELDS)
         extents["transactional"] = reduce(np.logical_or, present)
         extents["needs_decoding"] = (

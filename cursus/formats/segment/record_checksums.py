@@ -146,6 +146,11 @@ class Slots:
         states[rows[found != crc[rows]]] = CHANGED
         return states
 
+    def select_failed(self, states: States) -> dict[int, Slot]:
+        """Return the slots of the changed records, by row."""
+        rows = np.flatnonzero(states == CHANGED).tolist()
+        return {row: slot for row in rows if (slot := self.at(row))}
+
     def encode_entries(self, positions: Int64s) -> bytes:
         """Return the entries of a packed file, for frames that move to these ``positions``."""
         entries = self.words.T.astype(">u4")

@@ -285,7 +285,7 @@ class Cut:
             self._taken.add(path)
             status = self._statuses[path]
             assert status is not None
-            if content == b"" and _is_checksum_file(path):
+            if content == b"" and layout.is_checksum_file(path):
                 status = replace(status, size=0, mode=FILE_MODE)
             return CutFile(path, status, content)
 
@@ -303,14 +303,9 @@ class Cut:
             raise CutLostError(self.end_reason)
 
 
-def _is_checksum_file(path: str) -> bool:
-    name = layout.classify(tuple(path.split("/")), directory=False)
-    return name.kind is FileKind.SEGMENT_CHECKSUMS
-
-
 def _may_stay_empty(path: str, error: OSError) -> bool:
     """May the copy of this unreadable file be empty? Its records are unchecked either way."""
-    return _is_checksum_file(path) and error.errno not in DESCRIPTOR_ERRORS
+    return layout.is_checksum_file(path) and error.errno not in DESCRIPTOR_ERRORS
 
 
 def _is_deleted_but_open(path: str, status: FileStatus) -> bool:

@@ -21,7 +21,7 @@ from typing import Final
 import numpy as np
 
 from cursus.formats.record import Record
-from cursus.formats.segment.record_checksums import CHANGED, ChecksumFile, Slots
+from cursus.formats.segment.record_checksums import ChecksumFile, Slots
 from cursus.replay.changed_records import RECORD_CHANGED, describe_changed_record
 from cursus.storage.disk.durable import FileSystem, ReadableFile
 from cursus.storage.errors import DESCRIPTOR_ERRORS, ReadError
@@ -131,8 +131,7 @@ def find_changed(segment: OpenSegment, frames: Sequence[Frame]) -> dict[int, int
     lengths = np.array([len(frame.data) for frame in frames], np.int64)
     slots = look_up_slots(segment.checksums, frames)
     states = slots.check(np.frombuffer(data, np.uint8), lengths.cumsum() - lengths, lengths)
-    rows = np.flatnonzero(states == CHANGED).tolist()
-    return {row: slot.offset for row in rows if (slot := slots.at(row))}
+    return {row: slot.offset for row, slot in slots.select_failed(states).items()}
 
 
 def look_up_slots(checksums: ChecksumFile, frames: Sequence[Frame]) -> Slots:

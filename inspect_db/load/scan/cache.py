@@ -281,7 +281,7 @@ class ScanResults:
 
     def scan_for_inventory(
         self, evidence: Evidence
-    ) -> Callable[[SegmentRef, Callable[[RecordBatch], None] | None], SegmentScan]:
+    ) -> Callable[[SegmentRef, Callable[[RecordBatch], object] | None], SegmentScan]:
         """Return the function that scans segments for the inventory.
 
         The *inventory* is the listing that ``cursus-storage manifest inspect`` prints. Its code
@@ -291,7 +291,7 @@ class ScanResults:
         but the inventory lists no others.
         """
 
-        def scan(ref: SegmentRef, visit: Callable[[RecordBatch], None] | None) -> SegmentScan:
+        def scan(ref: SegmentRef, visit: Callable[[RecordBatch], object] | None) -> SegmentScan:
             entry = self._by_path.get(ref.path)
             if entry is None:
                 return evidence.scan(ref, visit)

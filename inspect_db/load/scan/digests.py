@@ -134,7 +134,7 @@ class DigestingDirectory(LogDirectory):
     def scan(
         self,
         segment: SegmentRef,
-        visit: Callable[[RecordBatch], None] | None = None,
+        visit: Callable[[RecordBatch], object] | None = None,
         index: IndexPrefix | None = None,
         *,
         on_bytes: OnBytes | None = None,

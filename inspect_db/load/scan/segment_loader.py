@@ -178,7 +178,7 @@ class SegmentLoader:
         ref = report.scan.segment
         with open_checksums(self.evidence, ref) as file:
             records = ChangedRecords(file, ref)
-            LogDirectory.scan(self.evidence, ref, records.visit)
+            LogDirectory.scan(self.evidence, ref, records.check)
         scan = replace(report.scan, checked_records=records.checked)
         return replace(report, scan=scan, changed=records.list_findings(scan))
 

@@ -246,8 +246,6 @@ def test_a_lost_registration_does_not_mean_that_a_group_reads_no_partition(world
     world.send("orders", 0, 60)
     world.retain("orders", 0)
     log_dir = world.close()
-    for path in log_dir.glob("*/*.crc"):  # no field of a changed record would be trusted
-        path.unlink()
     for kind in (b"group_tombstone", b"group_registration"):
         path = [it for it in logs if kind in it.read_bytes()[: sizes[it]]][-1]
         data = path.read_bytes()

@@ -47,7 +47,6 @@ def keep_record(log_dir: str, topic: str, partition: int, offsets: tuple[str, ..
     click.echo(f"Kept {format_quantity(count, 'changed record')} of {topic}/{partition}.")
     click.echo(describe_keeping(topic))
     click.echo("Run `inspect-db verdict` again before you start the broker.")
-    click.echo("If a nightly backup was suspect, take the next one with `--new-series`.")
 
 
 def _parse_range(text: str) -> range:

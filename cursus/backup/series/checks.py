@@ -24,11 +24,12 @@ from cursus.evidence.inventory import InventoryError
 from cursus.findings import FormatError
 from cursus.host.processes import start_child
 from cursus.replay.changed_records import RECORD_CHANGED
-from cursus.replay.losses import find_signs_of_loss
+from cursus.replay.losses import find_signs_of_loss, select_faults
 from cursus.replay.offset_gaps import OffsetGap, separate_gaps
 from cursus.storage.errors import reason
 
 Document = Mapping[str, Any]
+_COMPARISON_KEYS = ("differences", "snapshot_differences", "lost_keys", "behind_backup")
 
 
 def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) -> Check:
@@ -54,6 +55,10 @@ def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) ->
         changed=_count_changes(document),
         lacks_records=outcome is Outcome.DAMAGE and _lacks_records(document),
         compared=max((item["compared"] for item in document["comparisons"]), default=0),
+        is_keepable=any(it["kind"] == "keep_record" for it in offers)
+        and all(it["kind"] in {"damaged_bytes", "crash"} for it in document["incidents"])
+        and not any(it["measure"] == "recoverable" and it["records"] for it in document["impact"])
+        and not any(document[key] for key in _COMPARISON_KEYS),
         removed_topics=tuple(
             sorted({it["topic"] for it in offers if it["kind"] in {"absent", "truncated"}})
         ),
@@ -77,7 +82,8 @@ def validate(backup: Path) -> Check:
     if plan.verdict == "starts_with_repairs" and not find_signs_of_loss(plan.findings):
         text += ". This is left from a crash, so start the broker"
         return Check(Outcome.NO_RESULT, (text,), tuple(gaps))
-    return Check(Outcome.DAMAGE, (text,), tuple(gaps))
+    codes = {item.code for item in select_faults(plan.findings)}
+    return Check(Outcome.DAMAGE, (text,), tuple(gaps), is_keepable=codes == {RECORD_CHANGED})
 
 
 def count_restorable(settings: Mapping[str, Any], backups: Sequence[Path]) -> Restorable | None:

@@ -34,6 +34,8 @@ class Check(NamedTuple):
     compared: int = 0
     #: The topics that were deleted or truncated since then.
     removed_topics: tuple[str, ...] = ()
+    #: The only damage is records that fail their checksums, and the backup has no original.
+    is_keepable: bool = False
 
 
 class Restorable(NamedTuple):
@@ -92,14 +94,26 @@ def grade_backup(
     return Grade.GOOD if outcomes == {Outcome.PASSED} else Grade.UNCHECKED
 
 
+def is_keepable(checks: Sequence[Check], accepted: Collection[OffsetGap]) -> bool:
+    """Is the new backup suspect only for changed records that no good backup could restore?
+
+    No backup then needs protection, so the nights may pass again after ``cursus keep-record``.
+    """
+    return all(check.is_keepable for check in checks) and not collect_gaps(checks, accepted)
+
+
 def choose_deletions(
-    earlier: Sequence[Member], new: Member, keep: int, references: Sequence[Member] = ()
+    earlier: Sequence[Member],
+    new: Member,
+    keep: int,
+    references: Sequence[Member] = (),
+    keepable: Sequence[Member] = (),
 ) -> list[Member]:
     """Return the backups to delete, so that ``keep`` of the new one's grade remain, including it.
 
-    So only a good backup ever displaces a good one. It also displaces the unchecked backups that
-    are older than all good ones that stay. The oldest suspect backup stays if there is room,
-    because it is the closest to the time before the damage.
+    So only a good backup displaces a good one. It also displaces the unchecked and ``keepable``
+    backups that are older than all good ones that stay. The oldest suspect backup stays if there is
+    room, because it is the closest to the time before the damage.
     """
     peers = _select(earlier, new.grade)
     preferred = peers[:1] if new.grade is Grade.SUSPECT else references[:1]
@@ -112,7 +126,8 @@ def choose_deletions(
     kept, surplus = [new, *ranked[: keep - 1]], ranked[keep - 1 :]
     if new.grade is Grade.GOOD and len(kept) == keep:
         oldest_time = min(item.time for item in kept)
-        surplus += (item for item in _select(earlier, Grade.UNCHECKED) if item.time < oldest_time)
+        others = (*_select(earlier, Grade.UNCHECKED), *keepable)
+        surplus += (item for item in others if item.time < oldest_time and not item.is_foreign)
     return sorted(surplus)
 
 

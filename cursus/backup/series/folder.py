@@ -63,6 +63,8 @@ class SeriesState(msgspec.Struct, frozen=True):
     last_good: tuple[str, ...] = ()
     #: A change of series that is decided, but not yet finished.
     unfinished: _Change | None = None
+    #: The suspect backups that do not make later ones suspect (``decisions.is_keepable``).
+    keepable: tuple[str, ...] = ()
 
 
 class SeriesFolder:

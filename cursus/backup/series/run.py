@@ -33,7 +33,6 @@ from cursus.backup.sources import BrokerNotReadyError
 from cursus.backup.staging import Backup, back_up, describe_os_error
 from cursus.evidence.fs.identity import is_inside
 from cursus.host.access import find_log_owner
-from cursus.replay.offset_gaps import OffsetGap
 from cursus.settings.table import ConfigError
 from cursus.storage.disk.durable import Durable
 
@@ -148,8 +147,8 @@ class _Run:
         if self._request.new_series:
             return self._begin_series(new)
         # Without the state, nothing says which gaps are new. The run then fails anyway.
-        accepted = state.accepted_gaps if state else decisions.collect_gaps(self._checks)
-        return self._continue_series(new, accepted)
+        state = state or SeriesState(accepted_gaps=tuple(decisions.collect_gaps(self._checks)))
+        return self._continue_series(new, state)
 
     def _open_series(self) -> SeriesState | None:
         """Finish an interrupted change of series. Return the state, unless it is damaged."""
@@ -189,31 +188,45 @@ class _Run:
             time.sleep(1)
         return self._make_backup(self._request.log_dir, str(path))
 
-    def _continue_series(self, new: Member, accepted: Sequence[OffsetGap]) -> Grade:
-        grade = decisions.grade_backup(self._checks, accepted, self._earlier)
+    def _continue_series(self, new: Member, state: SeriesState) -> Grade:
+        accepted = state.accepted_gaps
+        keepable = {it.name: it for it in self._earlier if it.name in state.keepable}
+        others = [it for it in self._earlier if it.name not in keepable]
+        grade = decisions.grade_backup(self._checks, accepted, others)
+        is_keepable = decisions.is_keepable(self._checks, accepted) and all(
+            it.grade is not Grade.SUSPECT for it in others
+        )
         gaps = decisions.collect_gaps(self._checks)
         new_gaps = decisions.collect_gaps(self._checks, accepted)
         if grade is Grade.GOOD:
             names = tuple(it.name for it in (new._replace(grade=grade), *self._references[:1]))
             # Only today's gaps stay accepted. Another could excuse a loss in a recreated topic.
-            self._folder.write_state(SeriesState(accepted_gaps=tuple(gaps), last_good=names))
+            state = SeriesState(accepted_gaps=tuple(gaps), last_good=names, keepable=(*keepable,))
+            self._folder.write_state(state)
+        elif is_keepable:
+            names = (*keepable, new._replace(grade=grade).name)
+            self._folder.write_state(structs.replace(state, keepable=names))
         self._new = new = self._folder.name_backup(new, grade)
         if grade is Grade.GOOD:
             self._print(report.format_success(new, self._checks, self._references, gaps))
         else:
             self._print(report.format_failure(new, self._checks, new_gaps, self._earlier))
         try:
-            self._delete_surplus(new)
+            self._delete_surplus(new, [*keepable.values()])
         finally:
             # The advice comes last, because its commands name the backups that remain.
             if grade is Grade.SUSPECT:
                 self._advise_on_damage(lacks_records=bool(new_gaps) or self._has_spared_backup)
+            if is_keepable:
+                self._print_line(
+                    "If you keep the changed records instead, no new series is needed."
+                )
         return grade
 
-    def _delete_surplus(self, new: Member) -> None:
+    def _delete_surplus(self, new: Member, keepable: Sequence[Member]) -> None:
         if not (keep := self._request.find_limit()):
             return
-        surplus = decisions.choose_deletions(self._earlier, new, keep, self._references)
+        surplus = decisions.choose_deletions(self._earlier, new, keep, self._references, keepable)
         # After a second loss, a suspect backup can be the only one that has the records.
         compares = bool(surplus) and new.grade is Grade.SUSPECT
         from_new = self._count_restorable([new]) if compares else None

@@ -270,9 +270,9 @@ def test_a_change_before_the_first_backup_fails_until_the_record_is_kept(nights,
     assert "changed on disk: rides/0 at offset 1" in nights.output
     assert not re.search("missing|lost|lack", nights.output)
     run_printed(f"cursus keep-record {shop.log_dir} rides 0 1")
-    # An earlier release would have graded this backup as good.
-    (nights.folder / expand("1.suspect")).rename(nights.folder / expand("1"))
-    assert nights.run() == "good", nights.output
+    for stays in (True, False):
+        assert nights.run(keep=2) == "good", nights.output
+        assert (nights.folder / expand("1.suspect")).exists() == stays
 
 
 @pytest.mark.slow
@@ -284,6 +284,7 @@ def test_the_original_comes_back_even_after_the_record_was_kept(nights, shop, is
     assert len(nights.list_commands()) == 1
     if is_kept:
         run_printed(f"cursus keep-record {shop.log_dir} rides 0 1")
+        assert nights.run() == "suspect"
         assert nights.run(new_series=True) == "good"
         assert "another version of 1 record" in nights.output
     nights.repair()

@@ -233,26 +233,27 @@ class ChecksumFile:
         borders = [0, *(np.flatnonzero(pages[1:] != pages[:-1]) + 1).tolist(), len(offsets)]
         words = np.empty((len(_WORDS), len(offsets)), np.uint64)
         for begin, end in pairwise(borders) if len(offsets) else ():
-            wanted, found = indexes[begin:end], words[:, begin:end]
-            page = self._read_page(int(wanted.min()), int(wanted.max()))
-            if np.array_equal(page[_INDEX], wanted):
-                found[:] = page
-                continue
-            page = page[:, page[_GUARD] != 0] if page[_GUARD].any() else page[:, :1]
-            rows = np.searchsorted(page[_INDEX], wanted)
-            found[:] = page.take(rows, axis=1, mode="clip")
-            found[:, found[_INDEX] != wanted] = 0
+            found = self._search(_INDEX, indexes[begin:end])
             if positions is not None and self._has_positions and not found[_GUARD].all():
-                for neighbours in (page.take(it, axis=1, mode="clip") for it in (rows - 1, rows)):
-                    is_here = neighbours[_POSITION] == positions[begin:end] & _U32
-                    np.copyto(found, neighbours, where=is_here & (found[_GUARD] == 0))
+                moved = self._search(_POSITION, positions[begin:end].astype(np.uint64))
+                found = np.where(found[_GUARD] == 0, moved, found)
+            words[:, begin:end] = found
         return Slots(self._base, words)
 
-    def _read_page(self, low: int, high: int) -> UInt64s:
-        """Return the entries from the index ``low`` to ``high``, and clear their wrong guards."""
-        if self.is_packed:  # with one more entry at each end
-            first = max(self._find_entry(low) - 1, 1)
-            count = min(max(self._find_entry(high + 1) - first, 0), _PAGE_SLOTS + 1) + 1
+    def _search(self, word: int, wanted: UInt64s) -> UInt64s:
+        """Return the entry whose ``word`` has each of the values, or else zeros."""
+        page = self._read_page(int(wanted.min()), int(wanted.max()), word)
+        if not np.array_equal(page[word], wanted):
+            page = page[:, page[_GUARD] != 0] if page[_GUARD].any() else page[:, :1]
+            page = page.take(np.searchsorted(page[word], wanted), axis=1, mode="clip")
+            page[:, page[word] != wanted] = 0
+        return page
+
+    def _read_page(self, low: int, high: int, word: int = _INDEX) -> UInt64s:
+        """Return the entries from ``low`` to ``high``, and clear their wrong guards."""
+        if self.is_packed:
+            first = self._find_entry(low, word)
+            count = min(max(self._find_entry(high + 1, word) - first, 1), _PAGE_SLOTS)
             data = self._read(count * _ENTRY_BYTES, first * _ENTRY_BYTES)
             page = np.frombuffer(data, ">u4").reshape(count, -1).T.astype(np.uint64, order="C")
         else:
@@ -265,10 +266,10 @@ class ChecksumFile:
         guard *= guard == _compute_guard(before, crc, second, index + np.uint64(self._base), guard)
         return page
 
-    def _find_entry(self, index: int) -> int:
-        """Return the number of the first entry from ``index`` on. The header is number 0."""
-        positions = range(0, self._size, _ENTRY_BYTES)
-        return bisect_left(positions, index, 1, key=lambda it: int.from_bytes(self._read(4, it)))
+    def _find_entry(self, value: int, word: int = _INDEX) -> int:
+        """Return the number of the first entry from ``value`` on. The header is number 0."""
+        positions = range(4 * word, self._size, _ENTRY_BYTES)
+        return bisect_left(positions, value, 1, key=lambda it: int.from_bytes(self._read(4, it)))
 
     def locate_guard(self, offset: int) -> int:
         """Return the position in the file of the guard of a :class:`Slot`'s offset."""

@@ -77,6 +77,7 @@ def test_only_the_changed_record_is_accused():
 @pytest.mark.parametrize("offset", [1001, 1003, 1 << 60])
 def test_a_changed_offset_in_a_compacted_log_is_found_by_its_position(offset):
     assert open_bytes(PACKED).find(offset, position=9).offset == 1002
+    assert open_bytes(PACKED).find(offset, position=0).offset == 1000
     assert open_bytes(PACKED, log_bytes=315).find(offset, position=9) is None
 
 

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-from types import SimpleNamespace
 
 import pytest
 from support import database_help
@@ -71,7 +70,7 @@ def test_a_salvage_is_marked_as_unfinished_exactly_until_its_files_are_durable(t
 
 def test_a_recovered_directory_is_durable_before_it_gets_its_checksums(tmp_path, watch):
     shutil.copytree(database_help.log_dir(SMALL), tmp_path / "log")
-    finalise.seal(str(tmp_path / "log"), SimpleNamespace(salvage=SimpleNamespace(logs=[])))
+    finalise.seal(str(tmp_path / "log"))
     assert watch.unsynced_before("create", f"log/{layout.CHECKSUM_LIST}", "log/*") == set()
     assert watch.unsynced("log*") == set()
 

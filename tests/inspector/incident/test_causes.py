@@ -82,7 +82,7 @@ def test_after_a_named_incident_only_the_first_cause_stays_unknown():
 
 
 def test_findings_in_another_log_do_not_count_as_more_damage_in_the_named_one():
-    current = SimpleNamespace(release=SimpleNamespace(age="current"))
+    current = SimpleNamespace(release=SimpleNamespace(age="current"), findings=())
     copy, other = (
         finding("record_identity_mismatch", f"{topic}/{layout.segment_log(0, 0)}")
         for topic in ("copy", "u")

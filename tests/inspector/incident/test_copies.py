@@ -385,6 +385,7 @@ def test_only_a_group_shows_that_a_truncated_topic_was_deleted(logs, tmp_path, g
 )
 def test_a_topic_that_only_its_name_ties_to_a_backup_gets_a_warning(logs, backup, lost, is_doubted):
     """Only rides has groups, which would not have outlived its deletion."""
+    (logs / CARTS).with_suffix(".crc").unlink()  # it would prove that the records are the same
     (shutil.rmtree if (logs / lost).is_dir() else os.remove)(logs / lost)
     steps = " ".join(step["text"] for step in verdict_document(logs, backup)["way_out"])
     caveats = " ".join(save(logs, backup)[0].caveats)

@@ -100,6 +100,7 @@ def test_a_backup_that_ends_before_the_log_begins_has_a_price(logs, history):
     for name in (FIRST, SECOND):
         (logs / name).unlink()
         (logs / name).with_suffix(".index").unlink()
+        (logs / name).with_suffix(".crc").unlink()
     (offer,) = verdict_document(logs, history / "old")["offers"]
     assert (offer["topic"], offer["records"]) == ("rides", 20)
     assert "they follow the newer records, and consumers reprocess them" in offer["text"]

@@ -202,7 +202,7 @@ def test_snapshots_share_an_fsync_and_are_answered_after_it(tmp_path):
                 assert events.usable_snapshot(b"k0").length == len("old")
                 assert other.ask("STREAM_VERSION", topic="carts", key="k0") == b"OK version=1"
         assert [client.reply() for _ in keys] == [b"OK version=1 partition=0"] * 9
-        disk.broken = "snapshots"
+        disk.broken = "snapshots.dat"  # the directory has the name of this test
         for key in keys:
             client.begin("SAVE_SNAPSHOT", topic="carts", key=key, version=1, message="lost")
         for _ in keys:

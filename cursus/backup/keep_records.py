@@ -11,12 +11,12 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 from cursus import layout
-from cursus.backup.sources import is_unused_backup
+from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.record_checksums import NO_GUARD, ChecksumFile
-from cursus.replay.changed_records import find_changed_frames, open_checksums
+from cursus.replay.changed_records import find_changed_frames, may_hide_transaction, open_checksums
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.survey.survey import survey
+from cursus.replay.survey.survey import plan, survey
 from cursus.storage.disk.durable import FileSystem, discard, find_descriptor, set_permissions
 from cursus.storage.disk.locks import lock_log_directory
 
@@ -47,6 +47,12 @@ def keep_records(
             os.lchown(lock.path, owner.st_uid, owner.st_gid)
         with LogDirectory.at(log_dir, holds_lock=True) as evidence:
             selected = _select(evidence, _list_segments(evidence, topic, partition), wanted)
+            if selected and may_hide_transaction(plan(evidence).findings, (topic, partition)):
+                raise KeepError(
+                    f"a transaction in {topic}/{partition} has no intact marker, so consumers "
+                    "would not get its records. No record was kept. Follow the steps of "
+                    "`inspect-db verdict`"
+                )
         for ref, offsets in selected:
             _clear_guards(fs, os.path.join(log_dir, ref.checksums_path), ref.base, offsets)
         # Also without a change, because an earlier run may have been interrupted here.

@@ -29,7 +29,7 @@ from cursus import layout
 from cursus.backup import channel
 from cursus.backup.channel import CutEntry, CutFailed, CutIntact, CutRequest, CutStarted, OpenFile
 from cursus.backup.copy_files import BackupError, Source, SourceFile
-from cursus.evidence.checksums import find_backup_change, find_first_mismatch
+from cursus.evidence.checksums import find_backup_change, find_first_mismatch, is_unused_backup
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.findings import Finding
 from cursus.host import access
@@ -96,14 +96,6 @@ def _open_lock_file(log_dir: str) -> OpenFile | None:
     with suppress(OSError):  # the broker could not open a lock file of root
         Attributes[int](DirectChanges(), access.find_log_owner(log_dir)).set_owner(lock.descriptor)
     return lock
-
-
-def is_unused_backup(log_dir: str) -> bool:
-    """Does the directory have a checksum list, but not the lock file that a broker creates?"""
-    list_path, lock_path = (
-        os.path.join(log_dir, name) for name in (layout.CHECKSUM_LIST, layout.LOG_DIR_LOCK)
-    )
-    return os.path.lexists(list_path) and not os.path.lexists(lock_path)
 
 
 def _connect(log_dir: str, lock: OpenFile) -> socket.socket:

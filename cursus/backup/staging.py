@@ -31,8 +31,9 @@ from typing import Final
 from cursus import layout
 from cursus.backup.copy_files import BackupError, Copier, Progress, Source, set_copy_attributes
 from cursus.backup.free_space import Reserve
-from cursus.backup.sources import is_unused_backup, open_source
+from cursus.backup.sources import open_source
 from cursus.backup.trees import Listing, space_for_copies
+from cursus.evidence.checksums import is_unused_backup
 from cursus.evidence.detect import recognise
 from cursus.evidence.fs.identity import is_inside
 from cursus.formats.recovery import checksum_list

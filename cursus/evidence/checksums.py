@@ -177,3 +177,11 @@ def _read_list_lines(evidence: Evidence) -> Iterator[bytes]:
             break
     if rest:
         yield rest
+
+
+def is_unused_backup(log_dir: str) -> bool:
+    """Does the directory have a checksum list, but not the lock file that a broker creates?"""
+    list_path, lock_path = (
+        os.path.join(log_dir, name) for name in (layout.CHECKSUM_LIST, layout.LOG_DIR_LOCK)
+    )
+    return os.path.lexists(list_path) and not os.path.lexists(lock_path)

@@ -45,6 +45,12 @@ def index_by_offset(findings: Iterable[Finding]) -> dict[int, Finding]:
     }
 
 
+def may_hide_transaction(findings: Iterable[Finding], key: tuple[str, int]) -> bool:
+    """Could consumers miss a whole transaction if the changed records of a partition were kept?"""
+    unresolved = (it for it in findings if it.code == "txn_record_unresolved")
+    return any((it.detail.get("topic"), it.detail.get("partition")) == key for it in unresolved)
+
+
 @contextmanager
 def open_checksums(evidence: Evidence, ref: SegmentRef) -> Iterator[ChecksumFile | None]:
     """Open the checksum file of a segment. Yield ``None`` if it has none that can be read."""

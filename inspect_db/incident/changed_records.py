@@ -11,12 +11,12 @@ from itertools import groupby
 from typing import Final
 
 from cursus import layout
-from cursus.backup.sources import is_unused_backup
 from cursus.catalogue import Trait, codes_with
 from cursus.console.shell import quote_operands
 from cursus.console.terminal import format_quantity
+from cursus.evidence.checksums import is_unused_backup
 from cursus.replay import startup
-from cursus.replay.changed_records import RECORD_CHANGED
+from cursus.replay.changed_records import RECORD_CHANGED, may_hide_transaction
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import select_faults
 from cursus.replay.offset_gaps import separate_gaps
@@ -91,6 +91,8 @@ def _list_costs_of_keeping(damage: Damage) -> Iterator[str]:
 def _does_keeping_help(damage: Damage, config: StartupConfig | None) -> bool:
     """Would a broker start and serve these logs, if it believed the fields of the records?"""
     evidence, plan = damage.salvage.evidence, damage.plan
+    if any(may_hide_transaction(plan.findings, key) for key in damage.changed_without_copy):
+        return False
     changed = [it for it in plan.findings if it.code == RECORD_CHANGED]
     view = view_without(evidence, {f"{it.path.removesuffix('.log')}.crc" for it in changed}, ())
     kept, _ = separate_gaps(startup.plan(view, config, plan.as_of))

@@ -64,7 +64,7 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
     if changed:
         text = (
             f"Left out {format_quantity(len(changed), 'changed record')}, because no copy matches "
-            "the checksum. Later records now have lower offsets"
+            "the checksum (saved in doubtful/). Later records now have lower offsets"
         )
         yield Missing("changed", len(changed), text, tuple(changed))
     if gaps := [(item, gap) for item in partitions for gap in item.lost_apart_from_changed]:
@@ -91,7 +91,7 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
             text += f", such as {count:,} whose transaction is undecided (saved in undecided/)"
         yield Missing("possibly_lost", count=None, text=text, details=signs)
     # Doubtful records may be corrupt, and conflicting ones share an offset with another record.
-    if count := sum(item.doubtful + item.conflicting for item in partitions):
+    if (count := sum(it.doubtful + it.conflicting for it in partitions) - len(changed)) > 0:
         files = (
             path for it in partitions for path in (it.doubtful_file, it.conflicting_file) if path
         )
@@ -99,8 +99,6 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
             f"Left out {format_quantity(count, 'record')} whose content or place is uncertain, "
             "which the salvage keeps"
         )
-        if changed:
-            text += ". This includes the changed ones"
         yield Missing("doubtful", count, text, tuple(files))
 
 

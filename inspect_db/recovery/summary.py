@@ -93,7 +93,7 @@ def _choose_headline(result: RecoveryReport) -> str:
         return "RECOVERED"
     if all(item.kind == "differing" for item in result.missing):
         return "RECOVERED, BUT RECORDS MAY BE WRONG"
-    if {item.kind for item in result.missing} - {"doubtful"} == {"changed"}:
+    if all(item.kind == "changed" for item in result.missing):
         return "RECOVERED, BUT RECORDS HAVE CHANGED"
     if all(item.kind in _OFFSET_KINDS for item in result.missing):
         return "RECOVERED, BUT CHECK THE CONSUMER OFFSETS"

@@ -117,3 +117,14 @@ def test_a_range_keeps_more_records_than_the_findings_name(tmp_path):
     logs = make_store(tmp_path / "logs", 5006)
     assert "Kept 2,500 changed records" in keep(logs, "orders 0 4-5003")[1]
     assert list_changed(logs) == [3, 5005]
+
+
+def test_a_marker_that_would_hide_its_transaction_is_not_kept(logs):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        data = Record(transactional_id=b"pay", transaction_state=b"open")
+        marker = Record(transactional_id=b"pay", transaction_marker=b"commit")
+        runtime.storage.partition("orders", 0).append_batch([data, marker])
+    (logs / LOG).write_bytes((logs / LOG).read_bytes().replace(b"commit", b"cOmmit"))
+    status, said = keep(logs, "orders 0 0-9")
+    assert (status, "no intact marker" in said) == (1, True)
+    assert list_changed(logs) == [3, 5, 7, 9]

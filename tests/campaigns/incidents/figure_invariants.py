@@ -10,7 +10,7 @@ from campaigns.incidents.advice_invariants import LOST, bounds, facts
 from campaigns.incidents.exemptions import InAdvice
 
 #: The kinds of ``missing`` in the report of a recovery that are about lost records.
-MISSING_RECORDS = ("lost", "possibly_lost", "doubtful", "left_out")
+MISSING_RECORDS = ("changed", "lost", "possibly_lost", "doubtful", "left_out")
 
 
 def the_commands_agree(scenario, verdict, operator, outcomes):

@@ -16,7 +16,8 @@ from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.record_checksums import NO_GUARD, ChecksumFile
 from cursus.replay.changed_records import find_changed_frames, may_hide_transaction, open_checksums
 from cursus.replay.interfaces import SegmentRef
-from cursus.replay.survey.survey import plan, survey
+from cursus.replay.startup import plan
+from cursus.replay.survey.survey import survey
 from cursus.storage.disk.durable import FileSystem, discard, find_descriptor, set_permissions
 from cursus.storage.disk.locks import lock_log_directory
 

@@ -40,6 +40,7 @@ LOSSES = {
     "merge-leftover-overlap": {"orders"},
     "open-transaction-without-journal": {"orders"},
     "producers-ahead": {"orders"},
+    "record-changed": {"orders"},
     "registration-lost-first-segment-missing": {"__consumer_offsets"},
     "unread-is-not-the-difference-of-offsets": {"orders"},
     "values-at-the-edge": {"ledger"},

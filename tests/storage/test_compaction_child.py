@@ -46,6 +46,8 @@ def test_a_child_makes_the_same_copies(tmp_path: Path) -> None:
     made = []
     for name, compact in (("here", compact_copies), ("child", compact_in_a_child)):
         store, _ = write_compactable_log(tmp_path / name)
+        for path in (tmp_path / "here" / TOPIC).glob("*.crc"):  # both need the same times
+            (tmp_path / name / TOPIC / path.name).write_bytes(path.read_bytes())
         paths = PartitionPaths(str(tmp_path / name), TOPIC, 0)
         log = store.inner
         made.append(compact(real_file_system(), paths, log.extent, log.settings))

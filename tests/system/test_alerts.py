@@ -155,7 +155,7 @@ def test_a_changed_record_raises_only_its_own_alert(tmp_path: Path) -> None:
     log_dir = tmp_path / "logs"
     run_process(log_dir, lambda p: asyncio.to_thread(commit_a_transaction, p.config.broker_port))
     log = segment(log_dir, 0)
-    log.write_bytes(log.read_bytes().replace(b"\0\0\0\1x", b"\0\0\0\1y", 1))
+    log.write_bytes(log.read_bytes().replace(b"\0\0\0\1a", b"\0\0\0\1y", 1))
     page = scrape_after_start(log_dir)
     assert 'cursus_partition_changed_records{partition="0",topic="orders"} 1.0' in page
     require_alerts(tmp_path, page, {"CursusRecordChanged"})

@@ -25,6 +25,7 @@ from cursus.broker.startup_report import CHANGES, count_losses, report_startup
 from cursus.catalogue import FINDINGS
 from cursus.catalogue.traits import ACTION_KINDS
 from cursus.findings import finding
+from cursus.formats.record import Record
 from cursus.replay.plan import Plan
 from inspect_db import fixtures
 
@@ -178,3 +179,15 @@ def test_a_start_on_a_fixture_warns_only_of_a_loss(
     assert topics == LOSSES.get(fixture.name, set())
     assert len(warnings(caplog)) == (fixture.name in LOSSES)
     assert BEFORE_A_START.findall(caplog.text) == []
+
+
+def test_the_index_of_a_segment_that_was_never_begun_is_no_loss_after_compaction(tmp_path):
+    with BlockingRuntime.start(str(tmp_path)) as runtime:
+        runtime.storage.create_topic("orders", {"partitions": 1, "cleanup_policy": "compact"})
+        log = runtime.storage.partition("orders", 0)
+        for _ in range(2):
+            log.append_batch([Record(key=b"k")] * 3)
+            log.roll()
+        segment(tmp_path, 2, "index").touch()
+        assert log.compact().records_removed == 5
+    assert count_losses(start(tmp_path)) == {}

@@ -124,6 +124,11 @@ class Slots:
         """The number of offsets that have a slot."""
         return int(np.count_nonzero(self.words[_GUARD]))
 
+    @property
+    def seconds(self) -> UInt64s:
+        """The second of each offset, or 0. It is that of the stored record if this is intact."""
+        return np.where(self.words[_GUARD] != 0, self.words[_SECOND], np.uint64(0))
+
     def at(self, row: int) -> Slot | None:
         """Return the slot of one offset, or ``None`` if it has none."""
         index, _, before, crc, second, guard = self.words[:, row].tolist()

@@ -50,8 +50,8 @@ from inspect_db.schema import (
 )
 from inspect_db.sql import parameters
 from inspect_db.sql.lexer import tokens_of
-from inspect_db.sql.main_schema import redirect_to_view
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
+from inspect_db.sql.qualified_names import redirect_to_view
 
 _NO_ZONE: Final = (
     "a time without a zone was compared as text with a space after the date, but stored times have "

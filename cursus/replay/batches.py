@@ -42,7 +42,7 @@ _BYTES_BEFORE_TOPIC = 4 + 4 + 2
 class Batch:
     """Consecutive decoded records of one segment. Implements ``RecordBatch``."""
 
-    __slots__ = ("_records", "estimated", "has_older_format", "reachable", "segment")
+    __slots__ = ("_columns", "_records", "estimated", "has_older_format", "reachable", "segment")
 
     def __init__(
         self,
@@ -58,6 +58,7 @@ class Batch:
         self.segment = segment
         self.reachable = reachable
         self._records = records
+        self._columns: RecordColumns | None = None
 
     def __len__(self) -> int:
         return len(self._records)
@@ -67,7 +68,9 @@ class Batch:
 
     def columns(self) -> RecordColumns:
         """Return the records as columns."""
-        return replay_rows.columns_of(self._records)
+        if self._columns is None:
+            self._columns = replay_rows.columns_of(self._records)
+        return self._columns
 
     def frames(self) -> BatchFrames:
         """Encode the records again. That gives the stored bytes, because there is one encoding."""

@@ -8,7 +8,7 @@ Source: docs/spec/segments.md, section 24.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import islice
@@ -17,9 +17,10 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from cursus.findings import Finding, finding
-from cursus.formats.segment.record_checksums import ChecksumFile, Slots, States
+from cursus.formats.segment.record_checksums import INTACT, ChecksumFile, Slots, States
+from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.finding_limits import MAX_FINDINGS
-from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan
+from cursus.replay.interfaces import Evidence, RecordBatch, SegmentRef, SegmentScan, Visit
 from cursus.replay.verdicts import startup_step_of_log
 
 RECORD_CHANGED: Final = "record_changed"
@@ -28,6 +29,8 @@ CHANGED_ADVICE: Final = (
     "The broker does not serve a changed record, so consumers fail when they reach it. Run "
     "`inspect-db verdict` with --config, and with --fill-from for each backup, and follow its steps"
 )
+#: Receives a batch, the state of each record, and the second of its append or else 0.
+VisitChecks = Callable[[RecordBatch, States, UInt64s], None]
 
 
 def describe_changed_record(topic: str, partition: int, offset: int) -> str:
@@ -92,28 +95,50 @@ class ChangedRecords:
     """Keeps ``limit`` changed records of a segment, and counts all that could be ``checked``."""
 
     def __init__(
-        self, file: ChecksumFile | None, ref: SegmentRef, limit: int = MAX_FINDINGS + 1
+        self,
+        file: ChecksumFile | None,
+        ref: SegmentRef,
+        limit: int = MAX_FINDINGS + 1,
+        on_checks: VisitChecks | None = None,
     ) -> None:
-        self._file, self._ref, self._limit = file, ref, limit
+        self._file, self._ref, self._limit, self._on_checks = file, ref, limit, on_checks
         self._frames: list[ChangedFrame] = []
         self._count = self.checked = 0
 
     def check(self, batch: RecordBatch) -> Collection[int]:
         """Check the next records, and return the rows of the changed ones."""
         if self._file is None or batch.has_older_format or not len(batch):
+            if self._on_checks and (count := len(batch)):
+                self._on_checks(batch, np.zeros(count, np.int8), np.zeros(count, np.uint64))
             return ()
         data, starts, lengths, positions, offsets = batch.frames()
         first, whole = int(offsets[0]), data[starts[0] : starts[-1] + lengths[-1]]
-        if batch.reachable and self._file.confirms(whole, first, len(batch)):
+        if (
+            batch.reachable
+            and not self._on_checks
+            and self._file.confirms(whole, first, len(batch))
+        ):
             self.checked += self._file.count_slots(first, len(batch))
             return ()
         states, slots = check_batch(self._file, batch)
+        if self._on_checks:  # a slot that does not match may be that of another record
+            self._on_checks(batch, states, slots.seconds * (states == INTACT))
         self.checked += int(np.count_nonzero(states)) if batch.reachable else 0
         failed = slots.select_failed(states)
         self._count += len(failed)
         for row, slot in islice(failed.items(), self._limit - len(self._frames)):
             self._frames.append(ChangedFrame(int(positions[row]), int(lengths[row]), slot.offset))
         return failed
+
+    def check_before(self, visit: Visit | None) -> Visit | None:
+        """Return the visitor of a scan that checks each batch, and then passes it to ``visit``."""
+
+        def check_and_visit(batch: RecordBatch) -> None:
+            self.check(batch)
+            if visit is not None:
+                visit(batch)
+
+        return check_and_visit if self._file or self._on_checks else visit
 
     def list_frames(self, scan: SegmentScan) -> list[ChangedFrame]:
         """Omit records with a wrong offset or partition, which were compared with another slot."""

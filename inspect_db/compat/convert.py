@@ -9,7 +9,7 @@ current schema. So a step does not change when later schemas are added.
 To add a schema, raise ``SCHEMA_VERSION``, add its predecessor to ``READABLE_VERSIONS`` and to
 ``_STEPS``, and store a database of the last release in ``tests/released/databases``. A table that
 has become a view can stay as it is, because a table or view that a step leaves in place of the
-other kind is kept. Schema 10 is read in place, so extend or remove ``in_place.py`` too.
+other kind is kept. Schemas 10 and 11 are read in place, so extend ``in_place.py`` too.
 
 A database may have been built from *partial evidence*, such as one topic directory or the JSON
 reports of ``cursus-storage``. An empty ``transactions`` table would then wrongly say that there are
@@ -57,7 +57,7 @@ def _migrate_from_9(copy: apsw.Connection) -> None:
 
 
 #: The step that leaves each released schema. Schemas 1 and 3 were never released, and schemas 5,
-#: 8 and 10 need no step, because their successors only add to them.
+#: 8, 10 and 11 need no step, because their successors only add to them.
 _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
     2: _migrate_from_2,
     4: _migrate_from_4,

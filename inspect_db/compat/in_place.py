@@ -1,7 +1,8 @@
-"""Read a database of schema 10 without a copy.
+"""Read a database of schema 10 or 11 without a copy.
 
-Schema 11 only adds columns to two tables. SQLite looks for a name in the schema ``temp`` first, so
-temporary views with the names of these tables supply the columns, and keep those of a user.
+The later schemas only add columns and tables. SQLite looks for a name in the schema ``temp`` first,
+so temporary views with the names of the old tables supply the columns, and keep those of a user.
+:mod:`inspect_db.sql.qualified_names` leads a name such as ``main.records`` to its view.
 
 The new values are computed once, because a view that read other tables would need permission for
 them in Datasette. Only the unusual rows are stored, so SQLite normally opens no temporary file.
@@ -9,12 +10,12 @@ them in Datasette. Only the unusual rows are stored, so SQLite normally opens no
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
-from inspect_db.schema import SqlConnection, expand
+from inspect_db.schema import RECORD_VIEWS, SqlConnection, expand, read_definition, schema_objects
 from inspect_db.schema.coverage import missing_evidence_message
 
-IN_PLACE_VERSION: Final = 10
 #: The primary keys of the tables that a view hides, and for which SQLite then reports none.
 HIDDEN_KEYS: Final = {
     "offset_losses": (
@@ -24,7 +25,7 @@ HIDDEN_KEYS: Final = {
     "_group_totals": ("group_name",),
 }
 _LOSS_KEY: Final = ", ".join(HIDDEN_KEYS["offset_losses"])
-_STATEMENTS: Final = (
+_FROM_10: Final = (
     f"create temp table _skipping_losses ({_LOSS_KEY}, primary key ({_LOSS_KEY})) without rowid",
     "create temp table _skipping_groups (group_name primary key, skipped) without rowid",
     "create temp table _groups_without_offsets (group_name primary key) without rowid",
@@ -56,11 +57,50 @@ _STATEMENTS: Final = (
 )
 
 
-def add_missing_columns(connection: SqlConnection) -> None:
-    """Prepare a new connection to any database, before it is restricted to reading."""
-    if connection.execute("pragma user_version").fetchall()[0][0] != IN_PLACE_VERSION:
+def can_read_in_place(version: int | None, *, alone: bool) -> bool:
+    """Do temporary views suffice for this older schema, ``alone`` or beside other databases?"""
+    return version == 11 or (version == 10 and alone)
+
+
+def name_temporary_view(schema: str, table: str) -> str:
+    """The name of the view that stands for a table of the main or an attached database."""
+    return table if schema == "main" else f"{schema}.{table}"
+
+
+def _list_steps_from_11(connection: SqlConnection, schema: str) -> Iterator[str]:
+    """No record has a time or a checksum state."""
+    listed = connection.execute(f'select lower(name) from "{schema}".sqlite_master').fetchall()
+    present = {name for (name,) in listed}  # a user may have added or dropped one
+    views = {
+        name: f"select *, null as appended_at, 'unchecked' as checksum_state "
+        f'from "{schema}".{name}'
+        for name in present.intersection(RECORD_VIEWS)
+    }
+    if "appends" not in present:
+        columns = (f"null as {name}" for name in schema_objects()["appends"].columns)
+        views["appends"] = f"select {', '.join(columns)} where false"
+    for name, select in views.items():
+        yield f'create temp view "{name_temporary_view(schema, name)}" as {select}'
+    if schema == "main":
+        yield read_definition("_record_runs").replace("create", "create temp", 1)
+        yield read_definition("_record_runs_by_second")
+
+
+def drop_temporary_views(connection: SqlConnection, schema: str) -> None:
+    """Undo :func:`add_missing_columns` for an attached database."""
+    for name in (*RECORD_VIEWS, "appends"):
+        connection.execute(f'drop view if exists temp."{name_temporary_view(schema, name)}"')
+
+
+def add_missing_columns(connection: SqlConnection, schema: str = "main") -> None:
+    """Prepare any database of a connection, which must not be restricted to reading now."""
+    version = connection.execute(f'pragma "{schema}".user_version').fetchall()[0][0]
+    if not can_read_in_place(version, alone=schema == "main"):
         return
-    for statement in _STATEMENTS:
+    for statement in (
+        *(_FROM_10 if version == 10 else ()),
+        *_list_steps_from_11(connection, schema),
+    ):
         try:
             connection.execute(expand(statement))
         except Exception as error:  # sqlite3 and apsw have no common error class

@@ -60,8 +60,8 @@ from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.checks import add_column_suggestions
 from inspect_db.sql.lexer import column_keys
-from inspect_db.sql.main_schema import redirect_to_view
 from inspect_db.sql.parameters import AdaptedStatement
+from inspect_db.sql.qualified_names import redirect_to_view
 from inspect_db.sql.search import SEARCHES, SearchResult
 from inspect_db.sql.table_limits import fold_unrelated_notes
 

@@ -22,7 +22,7 @@ from cursus.console.display import safe_text
 from cursus.evidence.fs.files import read_head
 from inspect_db.compat import copies
 from inspect_db.compat.convert import convert
-from inspect_db.compat.in_place import IN_PLACE_VERSION, add_missing_columns
+from inspect_db.compat.in_place import add_missing_columns, can_read_in_place
 from inspect_db.failure import Failure
 from inspect_db.schema import empty_database
 from inspect_db.sources import find_enclosing_archive
@@ -31,9 +31,9 @@ from inspect_db.values import from_name
 #: ``pragma application_id`` of every database ("CURS").
 APPLICATION_ID: Final = 0x43555253
 #: ``pragma user_version``: the version of the whole schema.
-SCHEMA_VERSION: Final = 11
+SCHEMA_VERSION: Final = 12
 #: The schema versions of all releases.
-READABLE_VERSIONS: Final = (2, 4, 5, 6, 7, 8, 9, 10, SCHEMA_VERSION)
+READABLE_VERSIONS: Final = (2, 4, 5, 6, 7, 8, 9, 10, 11, SCHEMA_VERSION)
 NO_TEMPORARY_SPACE: Final = (
     "no space left for temporary files; set TMPDIR to a directory with more space"
 )
@@ -107,10 +107,11 @@ def readable_path(path: str, holder: object, *, in_place: bool = True) -> str:
     This is ``path`` itself, or a temporary copy. The copy exists until ``holder`` is collected or
     passed to :func:`copies.release`. Raises :class:`DatabaseFileError`.
 
-    With ``in_place``, the caller must pass each of its connections to :func:`add_missing_columns`.
+    The caller must pass each of its connections to :func:`add_missing_columns`. ``in_place`` is
+    false if they have other databases too, which makes a copy of schema 10 necessary.
     """
     version = _require_readable_version(path)
-    if version == SCHEMA_VERSION or (in_place and version == IN_PLACE_VERSION):
+    if version == SCHEMA_VERSION or can_read_in_place(version, alone=in_place):
         return path
     try:
         return copies.get_or_create_copy(path, _write_converted, holder)

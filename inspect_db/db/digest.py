@@ -125,7 +125,8 @@ def _export_records(
     connection: apsw.Connection, columns: list[str]
 ) -> Iterator[tuple[SqlValue, ...]]:
     """All records, sorted by the path of their file, without file IDs."""
-    expressions = ", ".join(column for column in columns if column != "file_id")
+    left_out = {"file_id", *NOT_IN_DIGEST["records"]}
+    expressions = ", ".join(column for column in columns if column not in left_out)
     files = connection.execute("select file_id from files order by cast(path as blob)").fetchall()
     for file_id in files:
         yield from connection.execute(

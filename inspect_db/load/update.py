@@ -63,7 +63,7 @@ from inspect_db.values import SqlName, SqlNumber, from_name, from_number, to_sql
 
 #: Tables with the results of scans. An update keeps the rows of unchanged segments in these tables.
 SCAN_TABLES: Final = (
-    *("_record_rows", "_later_records", "_consumer_records", "_base_offsets"),
+    *("_record_rows", "_later_records", "_record_runs", "_consumer_records", "_base_offsets"),
     *("_batches", "_scans", "_file_blocks"),
 )
 #: If a segment has grown, its rows in these tables are replaced.
@@ -401,18 +401,25 @@ class _OldDatabase:
         # Without a digest, the last build could not read the file.
         return old.digests.content is not None and self._is_unchanged(task.checksums)
 
-    def _needs_recheck(self, cached: CachedScan, task: ScanTask) -> bool:
-        """Must the old records of a grown segment be compared with their checksums again?"""
+    def _find_recheck_position(self, cached: CachedScan, task: ScanTask) -> int | None:
+        """Return the ``recheck_from`` of a grown segment's :class:`ResumePoint`."""
         if cached.report.changed:
-            return True  # the limit of findings applies to the old and the new ones together
+            return 0  # the limit of findings applies to the old and the new ones together
         if self._has_same_checksums(task):
-            return False
+            return None
         old = self.files.get(task.files.ref.checksums_path)
-        if old is None or old.changed_during_build or task.checksums is None:
-            return True
+        if old is None or task.checksums is None or self._verify_prefix(task.checksums, 0) is None:
+            return 0
         # A running broker writes a slot after its record, so the last ones may have been absent.
-        was_behind = old.size < cached.report.scan.record_count * SLOT.size
-        return was_behind or self._verify_prefix(task.checksums, 0) is None
+        slots = old.size // SLOT.size
+        if slots >= cached.report.scan.record_count and not old.changed_during_build:
+            return None
+        last_settled = self.connection.execute(
+            "select last_position from _record_runs where file_id = ? and checksum "
+            "and last_offset < ? order by last_position desc limit 1",
+            (task.file_id, to_sql_number(task.files.ref.base + slots)),
+        ).get
+        return 0 if last_settled is None else int(last_settled) + 1
 
     def _may_resume(self, cached: CachedScan, task: ScanTask) -> bool:
         """Has the segment grown, with its old index entries intact, and does ``can_resume`` hold?
@@ -429,7 +436,7 @@ class _OldDatabase:
         self, grown: Sequence[tuple[CachedScan, ScanTask]]
     ) -> Iterator[ScanTask]:
         """Add the point from which to continue to each segment that only had records appended."""
-        rechecked = {task.file_id for cached, task in grown if self._needs_recheck(cached, task)}
+        rechecks = {it.file_id: self._find_recheck_position(cached, it) for cached, it in grown}
         # Most of the time of a small update goes into the digests, which do not hold the GIL.
         threads = FileThreads(_DIGEST_THREADS)
         try:
@@ -451,7 +458,7 @@ class _OldDatabase:
                     prefix_digests,
                     cached.summary,
                     int(str(batches)),
-                    needs_recheck=task.file_id in rechecked,
+                    rechecks[task.file_id],
                 )
                 yield replace(task, resume=point)
         finally:
@@ -513,7 +520,7 @@ class _OldDatabase:
         blocks = read_blocks(self.evidence, entry, whole=False)
         return blocks is not None and blocks.content == old.digests.content
 
-    def delete_outdated_scans(self, tasks: Iterable[ScanTask], ids: Iterable[int]) -> None:
+    def delete_outdated_scans(self, tasks: Sequence[ScanTask], ids: Iterable[int]) -> None:
         """Delete outdated scan results. ``ids`` are the IDs of all files that still exist."""
         grown = {task.file_id for task in tasks if task.resume is not None}
         not_rescanned = {*ids} - {task.file_id for task in tasks}
@@ -528,6 +535,12 @@ class _OldDatabase:
             # If a segment has grown, the rows of its old records are still valid.
             for table in SCAN_TABLES if file.file_id not in grown else _TABLES_REPLACED_ON_GROWTH:
                 self.connection.execute(f"delete from {table} where file_id = ?", (file.file_id,))
+        for task in tasks:
+            if task.resume is not None and task.resume.recheck_from is not None:
+                self.connection.execute(
+                    "delete from _record_runs where file_id = ? and last_position >= ?",
+                    (task.file_id, task.resume.recheck_from),
+                )
 
 
 def can_resume(cached: CachedScan, files: SegmentFiles) -> bool:

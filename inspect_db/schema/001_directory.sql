@@ -202,6 +202,33 @@ create table _later_records ( -- The additional fields of records that later ups
     primary key (file_id, position)
 ) strict, without rowid;
 
+create table _record_runs ( -- Adjacent records with the same time and checksum state. Use the views `records` and `appends` to read them.
+    file_id integer not null, -- ID of the file.
+    last_position integer not null, -- Byte position of the last record.
+    first_position integer not null, -- Byte position of the first record.
+    first_offset any not null, -- Offset of the first record.
+    last_offset any not null, -- Offset of the last record.
+    records integer not null, -- Number of records.
+    second integer, -- Time of the append in seconds since 1970, or null.
+    checksum integer not null, -- 0 for unchecked, 1 for intact, and 2 for changed records.
+    primary key (file_id, last_position)
+) strict, without rowid;
+
+create index _record_runs_by_second on _record_runs (file_id, second);
+
+create view appends ( -- When the partitions grew. A row has adjacent records that were appended in one second, and a second can have several rows. Records without a time have no row.
+    topic, -- Name of the topic.
+    partition, -- Number of the partition.
+    appended_at, -- The second in which the broker appended the records, by its clock, in UTC.
+    first_offset, -- Offset of the first record.
+    last_offset, -- Offset of the last record.
+    records -- Number of these records that are on disk, including transaction markers and aborted records.
+) as
+select s.topic, s.partition, @time_of_second(u.second), u.first_offset, u.last_offset, u.records
+from segments as s
+cross join _record_runs as u on u.file_id = s.file_id
+where +u.second is not null;
+
 -- The last columns are subqueries, which cost nothing unless a query uses them.
 create view records ( -- Every record of the segment files. The records in the transaction journal are in `staged_records`.
     topic, -- Name of the topic.
@@ -239,7 +266,9 @@ create view records ( -- Every record of the segment files. The records in the t
     leader_epoch, -- Epoch of the partition's leader; null before `CDM5`.
     append_time_ms, -- When the broker appended the record, in milliseconds since 1970; null before `CDM6`.
     event_id, -- Event ID that a later upstream release stored, or null.
-    payload_digest -- Digest of the payload that a later upstream release stored, or null. It is not checked.
+    payload_digest, -- Digest of the payload that a later upstream release stored, or null. It is not checked.
+    appended_at, -- The second in which the broker appended the record, by its clock, in UTC; null if it is unknown. A transaction appends its records when it commits, and `cursus restore` appends them again. To filter by time, `appends` is faster.
+    checksum_state -- `intact`, `changed`, or `unchecked` if the database knows no checksum of the record.
 ) as
 select
     s.topic,
@@ -281,7 +310,13 @@ select
     (select leader_epoch from _later_records where (file_id, position) = (r.file_id, r.position)),
     (select append_time_ms from _later_records where (file_id, position) = (r.file_id, r.position)),
     (select event_id from _later_records where (file_id, position) = (r.file_id, r.position)),
-    (select payload_digest from _later_records where (file_id, position) = (r.file_id, r.position))
+    (select payload_digest from _later_records where (file_id, position) = (r.file_id, r.position)),
+    (select @time_of_second(second) from _record_runs
+     where file_id = r.file_id and last_position >= r.position order by last_position limit 1),
+    case (select checksum from _record_runs
+          where file_id = r.file_id and last_position >= r.position order by last_position limit 1)
+        when 1 then 'intact' when 2 then 'changed' else 'unchecked'
+    end
 from segments as s
 join files as f on f.file_id = s.file_id
 join _record_rows as r on r.file_id = s.file_id

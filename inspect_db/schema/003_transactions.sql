@@ -179,7 +179,9 @@ create view committed_records ( -- The records that a read-committed consumer wo
     producer, -- Producer id, or null.
     transactional_id, -- Transactional id, or null.
     file_id, -- ID of the segment file.
-    position -- Byte position of the record's length prefix in the file.
+    position, -- Byte position of the record's length prefix in the file.
+    appended_at, -- The second in which the broker appended the record, by its clock, in UTC; null if it is unknown. A transaction appends its records when it commits, and `cursus restore` appends them again. To filter by time, `appends` is faster.
+    checksum_state -- `intact`, `changed`, or `unchecked` if the database knows no checksum of the record.
 ) as
 with decided as not materialized (
     -- A broker completes a `committing` transaction at startup.
@@ -215,7 +217,9 @@ select
     r.producer,
     r.transactional_id,
     r.file_id,
-    r.position
+    r.position,
+    r.appended_at,
+    r.checksum_state
 from partitions as p
 left join stable as s on (s.topic, s.partition) = (p.topic, p.partition)
 cross join records as r on (r.topic, r.partition) = (p.topic, p.partition)

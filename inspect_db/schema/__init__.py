@@ -76,6 +76,11 @@ def _expand_short_time(time: str) -> str:
     return f"rtrim(rtrim({time}, '0Z'), '.') || 'Z'"
 
 
+def _expand_time_of_second(second: str) -> str:
+    """Return SQL for the stored form of a time in seconds since 1970. ``strftime`` is slower."""
+    return f"(replace(datetime({second}, 'unixepoch'), ' ', 'T') || '.000000000Z')"
+
+
 def _expand_json_number(document: str, key: str) -> str:
     """Return SQL that reads an unsigned number from JSON, as an integer or a 20-digit text."""
     # json_extract rounds a large number to a real. Given a second path, which matches nothing, it
@@ -94,7 +99,9 @@ def _expand_is_start(registered: str, committed: str) -> str:
     return f"((julianday({committed}) - julianday({registered})) * 86400 between 0 and 5)"
 
 
-_MACRO_CALL: Final = re.compile(r"@(minus|short_time|json_number|is_start|include)\(([^()]+)\)")
+_MACRO_CALL: Final = re.compile(
+    r"@(minus|short_time|time_of_second|json_number|is_start|include)\(([^()]+)\)"
+)
 
 
 def _expand_call(call: re.Match[str]) -> str:
@@ -104,6 +111,8 @@ def _expand_call(call: re.Match[str]) -> str:
             return _expand_minus(*arguments)
         case "short_time":
             return _expand_short_time(*arguments)
+        case "time_of_second":
+            return _expand_time_of_second(*arguments)
         case "is_start":
             return _expand_is_start(*arguments)
         case "include":
@@ -141,6 +150,8 @@ def empty_database() -> Iterator[apsw.Connection]:
 
 #: The views with a row for each record.
 RECORD_VIEWS: Final = ("records", "committed_records")
+#: Their last columns, which come from the checksum files. Schema 12 has added them.
+SLOT_COLUMNS: Final = ("appended_at", "checksum_state")
 #: Views that act as tables, each with its primary key. They accept inserts, but their rows are
 #: stored in a compact (packed) form in internal tables.
 PACKED_TABLES: Final = {
@@ -215,6 +226,12 @@ def parse_description(statement: str) -> SchemaObject:
 
 def _schema_text() -> str:
     return "\n".join(text for _, text in schema_scripts())
+
+
+@cache
+def read_definition(name: str) -> str:
+    """The statement that creates a table, view or index."""
+    return str(re.findall(rf"(?ms)^create \w+ {name} .+?;$", _schema_text())[0])
 
 
 @cache

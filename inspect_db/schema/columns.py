@@ -12,7 +12,7 @@ import re
 from functools import cache
 from typing import Final, Literal
 
-from inspect_db.schema import schema_scripts
+from inspect_db.schema import SLOT_COLUMNS, schema_scripts
 
 Kind = Literal["name", "word", "bytes", "time", "unsigned", "signed", "wide"]
 NUMBERS: Final = frozenset({"unsigned", "signed", "wide"})
@@ -27,14 +27,14 @@ _LISTED: Final[dict[Kind, str]] = {
         transaction_state transactional_id type who without_it
     """,
     # Text that the build chooses. `timestamp` is a deprecated time in another form.
-    "word": "event later_format newer_version shape timestamp",
+    "word": "checksum_state event later_format newer_version shape timestamp",
     # Any bytes.
     "bytes": "content control_key control_value key metadata payload",
     # UTC with nine decimal digits.
     "time": """
         as_of at began began_at built_at came_back changed_at committed_after committed_at
         committed_before ended ended_with first_committed_at last_commit modified_at not_after
-        moved_at not_before updated_at written_at
+        moved_at not_before updated_at written_at appended_at
     """,
     # Unsigned 64-bit numbers. `low`, `high` and `offsets` occur only in queries.
     "unsigned": """
@@ -65,6 +65,7 @@ NOT_IN_DIGEST: Final = {
         *("modified_at", "mtime_ns", "changed_at", "ctime_ns", "mode", "device", "inode"),
         *("size", "sha256", "changed"),
     },
+    "records": {*SLOT_COLUMNS},  # a checksum file may be deleted
     "offset_losses": {"possibly_skipped"},  # depends on the modification times of the logs
 }
 _DECLARED: Final[dict[str, Kind]] = {"text": "word", "integer": "signed", "blob": "bytes"}

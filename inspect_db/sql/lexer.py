@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import Final
 
 import apsw
@@ -65,6 +66,14 @@ def literals_of(sql: str) -> list[str]:
     """The different texts between apostrophes."""
     texts = (match[0] for match in tokens_of(sql) if match[0].startswith("'"))
     return list(dict.fromkeys(text[1:-1].replace("''", "'") for text in texts))
+
+
+def has_star(words: Sequence[str]) -> bool:
+    """Does a statement select all columns of a table?"""
+    return any(
+        following == "*" and word in {"select", "distinct", ",", "."}
+        for word, following in pairwise(words)
+    )
 
 
 def tables_of(words: Sequence[str]) -> list[tuple[str, str]]:

@@ -33,7 +33,7 @@ from inspect_db.schema.coverage import coverage_of, why_no_staged_records
 from inspect_db.sql import gaps
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
-from inspect_db.sql.lexer import sources_of, tables_of, tokens_of, words_of
+from inspect_db.sql.lexer import has_star, sources_of, tables_of, tokens_of, words_of
 from inspect_db.sql.scope import EVERYTHING, Scope
 from inspect_db.sql.table_limits import LIMITS, IncompleteNote, Limit, fold_unrelated_notes
 from inspect_db.values import SqlValue, from_name
@@ -277,7 +277,7 @@ def _find_tables_read(connection: SqlConnection, sql: str) -> dict[str, frozense
                 pending |= inner - names - documented
                 names |= inner
         # Wherever the column ``unread`` stands, it depends on the logs as it does in this view.
-        if names & _WITH_UNREAD and (_has_star(words) or {"unread", "lag"} & {*words}):
+        if names & _WITH_UNREAD and (has_star(words) or {"unread", "lag"} & {*words}):
             names.add("group_partitions")
         if tables := names & documented:
             by_schema[schema] = frozenset(tables)
@@ -295,7 +295,7 @@ def _notes_on_limit(
     """The notes on a statement that reads a table with this limit."""
     if (
         limit.columns
-        and not _has_star(words := words_of(sql))
+        and not has_star(words := words_of(sql))
         and {*words}.isdisjoint(limit.columns)
     ):
         return ()
@@ -390,7 +390,7 @@ def _notes_on_omissions(connection: SqlConnection, words: list[str], scope: Scop
         yield from notes_on_unread_folders(connection)
     if "offset_losses" in tables:
         yield from notes_on_older_losses(connection, scope.group)
-    reads_settings = "topics" in tables and (_has_star(words) or _NEWER_SETTINGS & {*words})
+    reads_settings = "topics" in tables and (has_star(words) or _NEWER_SETTINGS & {*words})
     if reads_settings and _read_schema_version(connection) < 9 and not coverage_of(connection):
         yield OLDER_SETTINGS
 
@@ -418,18 +418,11 @@ def reads_payloads(query: NamedQuery | Table | str) -> bool:
         return False
     words = words_of(query.sql(()) if isinstance(query, Table) else query)
     views = any(table in _WITH_PAYLOADS for _, table in tables_of(words))
-    return views and (_mentions_payload(words) or _has_star(words))
+    return views and (_mentions_payload(words) or has_star(words))
 
 
 def _mentions_payload(words: Sequence[str]) -> bool:
     return any(word == "payload" and following != "(" for word, following in pairwise([*words, ""]))
-
-
-def _has_star(words: Sequence[str]) -> bool:
-    return any(
-        following == "*" and word in {"select", "distinct", ",", "."}
-        for word, following in pairwise(words)
-    )
 
 
 def _notes_on_records(
@@ -507,7 +500,7 @@ def _note_on_view(
     if _READS_WHOLE_PAYLOAD in " ".join(words):
         return None
     # If no payloads are stored, `select *` needs no note: the column is obviously empty.
-    if _mentions_payload(words) or (stored_bytes and _has_star(words)):
+    if _mentions_payload(words) or (stored_bytes and has_star(words)):
         return _note_on_payloads(connection, schema, view, is_search=False, topic=topic)
     return None
 

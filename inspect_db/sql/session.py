@@ -21,7 +21,7 @@ from typing import Any
 import apsw
 
 from inspect_db import sources
-from inspect_db.compat.in_place import IN_PLACE_VERSION
+from inspect_db.compat.in_place import add_missing_columns, can_read_in_place, drop_temporary_views
 from inspect_db.db.database import (
     NO_TEMPORARY_SPACE,
     DatabaseFileError,
@@ -36,7 +36,7 @@ from inspect_db.schema.coverage import explain_unavailable_column, missing_evide
 from inspect_db.sql import checks, functions, limit_notes, notes, parameters, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
 from inspect_db.sql.lexer import remove_comments, split_statements, tables_of, words_of
-from inspect_db.sql.main_schema import redirect_to_view
+from inspect_db.sql.qualified_names import redirect_to_view
 from inspect_db.sql.scope import read_statement_scope
 from inspect_db.values import SqlName, SqlValue, from_name
 
@@ -56,10 +56,9 @@ def open_for_queries(
     """
     with ExitStack() as stack:
         try:
-            # Beside another database, users write ``main.TABLE``, which no temporary view can hide.
             connection = stack.enter_context(read_connection(path, in_place=not attached))
         except DatabaseFileError:
-            if database_version(path) != IN_PLACE_VERSION:
+            if not can_read_in_place(database_version(path), alone=True):
                 raise
             connection = stack.enter_context(read_connection(path))
         reader = stack.enter_context(_open_reader(log_dir))
@@ -275,13 +274,18 @@ def attach(connection: apsw.Connection, schema: str, path: str) -> None:
     except DatabaseFileError as error:
         raise QueryError(str(error)) from None
     authorizer, connection.authorizer = connection.authorizer, None
+    query_only = connection.pragma("query_only")
     try:
+        connection.pragma("query_only", 0)  # for temporary views; the files are open read-only
         if schema in connection.db_names():
             connection.execute(f'detach "{schema}"')
+            drop_temporary_views(connection, schema)
         cursor.execute(f'attach ? as "{schema}"', (read_only_uri(readable),))
+        add_missing_columns(connection, schema)
     except apsw.Error as error:
         raise QueryError(f"{path} cannot be attached: {error}") from None
     finally:
+        connection.pragma("query_only", query_only)
         connection.authorizer = authorizer
 
 

@@ -23,7 +23,9 @@ import numpy as np
 
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.columns import RecordColumns
-from cursus.replay.changed_records import ChangedRecords, open_checksums
+from cursus.formats.segment.record_checksums import States
+from cursus.formats.segment.text_column import UInt64s
+from cursus.replay.changed_records import ChangedRecords, VisitChecks, open_checksums
 from cursus.replay.interfaces import Entry, RecordBatch, SegmentScan
 from cursus.replay.rows import records as replay_rows
 from cursus.replay.scan import SegmentReport, scan_segment
@@ -31,6 +33,7 @@ from cursus.replay.survey.partition_files import SegmentFiles
 from inspect_db.load.options import BuildOptions
 from inspect_db.load.scan.cache import LargeRecord, Summary, encode_rows
 from inspect_db.load.scan.digests import Blocks, DigestingDirectory
+from inspect_db.load.scan.record_runs import insert_runs
 from inspect_db.load.scan.records import RecordHeaders, insert_rows
 from inspect_db.offsets.offset_runs import RunCollector
 
@@ -46,14 +49,15 @@ class ResumePoint:
     in the earlier scan.
 
     ``batches`` is the number of rows that the segment already has in ``_batches``.
-    ``needs_recheck`` says that the skipped records must be compared with their checksums again.
+    ``recheck_from`` is set if the skipped records must be compared with their checksums again.
+    From this position on, the result can differ, so their rows in ``_record_runs`` are replaced.
     """
 
     scan: SegmentScan
     known_digests: tuple[bytes, ...]
     summary: Summary
     batches: int
-    needs_recheck: bool = False
+    recheck_from: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,21 +167,38 @@ class SegmentLoader:
         self._next_batch_number = resume.batches if resume is not None else 0
         if resume is not None:
             self.evidence.known_digests = resume.known_digests
+        recheck_from = resume.recheck_from if resume is not None else None
+        store_runs = self._make_run_writer(task, recheck_from or 0)
         report = scan_segment(
             self.evidence,
             task.files,
             lambda batch: self._store_batch(task, batch, summariser),
             resume.scan if resume is not None else None,
+            store_runs if recheck_from is None else None,
         )
-        if resume is not None and resume.needs_recheck:
-            report = self._recheck(report)
+        if recheck_from is not None:
+            report = self._recheck(report, store_runs)
         return ScanResult(task, report, summariser.close(), self.evidence.blocks)
 
-    def _recheck(self, report: SegmentReport) -> SegmentReport:
+    def _stores_records(self, task: ScanTask) -> bool:
+        records = self.options.records
+        return records == "all" or (records == "internal" and task.files.ref.internal)
+
+    def _make_run_writer(self, task: ScanTask, position: int) -> VisitChecks | None:
+        """Return the visitor that stores times and checksum states from ``position`` on."""
+
+        def store_runs(batch: RecordBatch, states: States, seconds: UInt64s) -> None:
+            if not position or batch.frames().positions[-1] >= position:
+                columns = batch.columns()
+                insert_runs(self.connection, task.file_id, columns, states, seconds, position)
+
+        return store_runs if self._stores_records(task) else None
+
+    def _recheck(self, report: SegmentReport, on_checks: VisitChecks | None) -> SegmentReport:
         """Compare all records with their checksums. Without rows and digests, that is fast."""
         ref = report.scan.segment
         with open_checksums(self.evidence, ref) as file:
-            records = ChangedRecords(file, ref)
+            records = ChangedRecords(file, ref, on_checks=on_checks)
             LogDirectory.scan(self.evidence, ref, records.check)
         scan = replace(report.scan, checked_records=records.checked)
         return replace(report, scan=scan, changed=records.list_findings(scan))
@@ -188,7 +209,7 @@ class SegmentLoader:
         columns, options = batch.columns(), self.options
         replay_data = batch.to_rows(aggregates=task.files.is_event_sourced)
         summariser.add_batch(batch, columns)
-        if options.records == "all" or (options.records == "internal" and batch.segment.internal):
+        if self._stores_records(task):
             insert_rows(
                 self.connection,
                 self.headers,

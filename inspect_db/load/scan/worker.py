@@ -29,7 +29,7 @@ from inspect_db.schema import empty_database
 #: A worker begins a new shard after it has scanned this many bytes.
 SHARD_BYTES: Final = 48 << 20
 #: Tables of a shard. They have the same columns as in the database.
-TABLES: Final = ("_record_headers", "_record_rows", "_later_records", "_batches")
+TABLES: Final = ("_record_headers", "_record_rows", "_later_records", "_record_runs", "_batches")
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ Source: docs/spec/segments.md, section 24.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import islice
@@ -105,12 +105,12 @@ class ChangedRecords:
         self._frames: list[ChangedFrame] = []
         self._count = self.checked = 0
 
-    def check(self, batch: RecordBatch) -> Collection[int]:
-        """Check the next records, and return the rows of the changed ones."""
+    def check(self, batch: RecordBatch) -> None:
+        """Check the next records."""
         if self._file is None or batch.has_older_format or not len(batch):
             if self._on_checks and (count := len(batch)):
                 self._on_checks(batch, np.zeros(count, np.int8), np.zeros(count, np.uint64))
-            return ()
+            return
         data, starts, lengths, positions, offsets = batch.frames()
         first, whole = int(offsets[0]), data[starts[0] : starts[-1] + lengths[-1]]
         if (
@@ -119,7 +119,7 @@ class ChangedRecords:
             and self._file.confirms(whole, first, len(batch))
         ):
             self.checked += self._file.count_slots(first, len(batch))
-            return ()
+            return
         states, slots = check_batch(self._file, batch)
         if self._on_checks:  # a slot that does not match may be that of another record
             self._on_checks(batch, states, slots.seconds * (states == INTACT))
@@ -128,7 +128,6 @@ class ChangedRecords:
         self._count += len(failed)
         for row, slot in islice(failed.items(), self._limit - len(self._frames)):
             self._frames.append(ChangedFrame(int(positions[row]), int(lengths[row]), slot.offset))
-        return failed
 
     def check_before(self, visit: Visit | None) -> Visit | None:
         """Return the visitor of a scan that checks each batch, and then passes it to ``visit``."""

@@ -25,6 +25,7 @@ import os
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -47,7 +48,8 @@ from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import MAX_RECORD_BYTES, OLDER_MAX_RECORD_BYTES, Record, decode
 from cursus.formats.segment import compaction_marker, offset_index, older_records
-from cursus.formats.segment.record_checksums import ChecksumFile
+from cursus.formats.segment.record_checksums import CHANGED, ChecksumFile, States
+from cursus.formats.segment.text_column import UInt64s
 from cursus.formats.zero_tail import find_unwritten_blocks, is_unwritten_append
 from cursus.layout import DECODED_KINDS, FileKind
 from cursus.replay import startup
@@ -59,6 +61,7 @@ from cursus.replay.losses import is_marked_tail
 from cursus.replay.survey.numbered import assign_base_offsets
 from inspect_db.db.record_reader import read_fully
 from inspect_db.failure import Failure
+from inspect_db.values import to_sql_time
 
 #: Maximum size in bytes of files that are read all at once, such as checkpoints.
 MAX_WHOLE_FILE: Final = 256 << 20
@@ -277,11 +280,11 @@ def _dump_segment(source: EvidenceFile, path: Path, name: layout.ParsedName, emi
     if name.base is None or not layout.is_topic_name(ref.topic):
         ref = _identify_by_first_record(source, ref)
 
-    def visit(batch: RecordBatch) -> None:
-        changed_rows = changes.check(batch)
-        for row, item in enumerate(batch):
+    def visit(batch: RecordBatch, states: States, seconds: UInt64s) -> None:
+        for item, state, second in zip(batch, states.tolist(), seconds.tolist(), strict=True):
             values = _record_values(item.record)
-            if row in changed_rows:
+            values["appended_at"] = _format_second(second)
+            if state == CHANGED:
                 values = {"changed": True} | values
             if batch.estimated:
                 values["offset"] = None
@@ -296,10 +299,15 @@ def _dump_segment(source: EvidenceFile, path: Path, name: layout.ParsedName, emi
                 file_name = layout.segment_checksums(ref.partition, ref.base)
                 file = stack.enter_context(_open(path.with_name(file_name)))
                 checksums = ChecksumFile(file.pread, file.size, ref.base, ref.size)
-        changes = ChangedRecords(checksums, ref)
-        scan = scan_segment(source, ref, visit)
+        changes = ChangedRecords(checksums, ref, on_checks=visit)
+        scan = scan_segment(source, ref, changes.check)
     for item in (*changes.list_findings(scan), *scan.findings):
         emit(_explain_possible_tail(source, item, is_log=True) if ref.active else item)
+
+
+@lru_cache(maxsize=1)
+def _format_second(second: int) -> str | None:
+    return to_sql_time(timestamps.from_unix_ns(second * timestamps.SECOND)) if second else None
 
 
 def _explain_possible_tail(source: EvidenceFile, item: Finding, *, is_log: bool = False) -> Finding:

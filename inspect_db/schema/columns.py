@@ -34,7 +34,7 @@ _LISTED: Final[dict[Kind, str]] = {
     "time": """
         as_of at began began_at built_at came_back changed_at committed_after committed_at
         committed_before ended ended_with first_committed_at last_commit modified_at not_after
-        moved_at not_before updated_at written_at appended_at
+        moved_at not_before updated_at written_at appended_at first_appended_at last_appended_at
     """,
     # Unsigned 64-bit numbers. `low`, `high` and `offsets` occur only in queries.
     "unsigned": """
@@ -48,7 +48,7 @@ _LISTED: Final[dict[Kind, str]] = {
         partitions previous_last previous_offset previous_revision record_offset records
         registration_epoch repeated_at_most replication_factor revision revision_step sequence
         stored truncate_epoch truncate_revision undeclared_partitions version offsets
-        commits_since moved_revision possibly_skipped
+        commits_since moved_revision possibly_skipped replay_from
     """,
     # Signed 64-bit numbers.
     "signed": """

@@ -64,7 +64,7 @@ _TOPIC_FILES: Final = _Provided(
     "producer_runs _topic_totals _later_records _record_runs",
     "aggregate_gaps aggregate_snapshots_ahead changed_files checkpoints copies damage "
     "keys_with_most_versions largest_records other_files payload_search producer_gaps "
-    "producers_only_in_checkpoint records_of_key segment_seams",
+    "producers_only_in_checkpoint records_of_key segment_seams written_between",
 )
 #: What the records of ``__consumer_offsets`` provide, from files or from reports.
 _GROUPS: Final = _Provided(

@@ -71,7 +71,7 @@ def literals_of(sql: str) -> list[str]:
 def has_star(words: Sequence[str]) -> bool:
     """Does a statement select all columns of a table?"""
     return any(
-        following == "*" and word in {"select", "distinct", ",", "."}
+        following == "*" and word in {"select", "distinct", "all", ",", "."}
         for word, following in pairwise(words)
     )
 

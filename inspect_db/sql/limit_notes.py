@@ -24,7 +24,7 @@ from cursus.console.name_lists import MAX_NAMES, join_first
 from cursus.console.terminal import format_quantity
 from cursus.replay.finding_limits import format_names
 from inspect_db.schema import SqlConnection
-from inspect_db.sql import notes, stuck_groups
+from inspect_db.sql import notes, record_times, stuck_groups
 from inspect_db.sql.catalogue import NamedQuery, named_queries
 from inspect_db.sql.lexer import tables_of, words_of
 from inspect_db.sql.result_cache import run_cached
@@ -273,6 +273,10 @@ CHECKS: Final[tuple[Check, ...]] = (
     notes_on_gaps,
     *_LIMIT_CHECKS,
     _only_for("payload_search", _notes_on_unsearched),
+    _only_for(
+        "written_between",
+        lambda rows, values: record_times.notes_on_untimed(rows, values.get("topic")),
+    ),
     _only_for("unread", _notes_on_unassigned),
     _only_for("offsets_at", _notes_on_uncommitted),
     _only_for(

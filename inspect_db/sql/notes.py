@@ -30,7 +30,7 @@ from cursus.replay.finding_limits import format_names
 from inspect_db.db.record_reader import DEFAULT_LIMIT
 from inspect_db.schema import RECORD_VIEWS, SqlConnection, schema_objects
 from inspect_db.schema.coverage import coverage_of, why_no_staged_records
-from inspect_db.sql import gaps
+from inspect_db.sql import gaps, record_times
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
 from inspect_db.sql.lexer import has_star, sources_of, tables_of, tokens_of, words_of
@@ -309,6 +309,15 @@ def _notes_on_limit(
     )
 
 
+def _notes_on_times(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
+    words = words_of(sql)
+    return tuple(
+        note
+        for schema, tables in _find_tables_read(connection, sql).items()
+        for note in record_times.notes_on_columns(connection, words, tables, scope.topic, schema)
+    )
+
+
 def _notes_on_damaged_tables(connection: SqlConnection, sql: str, scope: Scope) -> tuple[str, ...]:
     return notes_on_damage(connection, _find_tables_read(connection, sql), scope)
 
@@ -435,6 +444,8 @@ def _notes_on_records(
         note = None
         if table in _WITH_PAYLOADS:
             note = _note_on_view(connection, schema, table, words, scope.topic)
+        elif table == "appends":  # which has no payloads, whatever the words are
+            note = _note_on_view(connection, schema, table, (), scope.topic)
         elif table == "consumer_records" and _mentions_payload(words):
             note = (
                 "consumer_records has only the beginning of a payload, and only if the record is "
@@ -579,5 +590,6 @@ def _describe_long_payloads(
 STATEMENT_CHECKS: Final[tuple[StatementCheck, ...]] = (
     _notes_on_build,
     _notes_on_damaged_tables,
+    _notes_on_times,
     *(partial(_notes_on_limit, limit) for limit in LIMITS if limit.tables),
 )

@@ -1,33 +1,106 @@
-"""Find out which records of a database have the time of their append."""
+"""Find the records that have no time of their append, and write the note about them."""
 
 from __future__ import annotations
 
-from inspect_db.schema import SqlConnection
-from inspect_db.values import SqlName
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final
+
+from cursus.console.terminal import format_quantity
+from cursus.layout import INTERNAL_TOPIC
+from cursus.replay.finding_limits import format_names
+from inspect_db.schema import RECORD_VIEWS, SLOT_COLUMNS, SqlConnection
+from inspect_db.sql.table_limits import IncompleteNote
+from inspect_db.values import SqlValue, from_name
+
+_FIRST_SCHEMA: Final = 12
+_USE_COMMITS: Final = "The query offsets_at shows how far the groups had read at a given time."
+_OLDER_DATABASE: Final = (
+    "an earlier inspect-db release built this database, so it has no times and no checksum states "
+    f"of records. Build it again from the log directory. {_USE_COMMITS}"
+)
+_UNTIMED: Final = """
+select topic, sum(iif(
+    exists (select 1 from {0}_record_runs where file_id = s.file_id),
+    (select sum(records) from {0}_record_runs indexed by _record_runs_by_second
+     where file_id = s.file_id and second is null),
+    records
+)) as untimed
+from {0}segments as s where {1} and state = 'live'
+group by topic having untimed
+"""
 
 
-def _select_segments(topic: SqlName | None) -> str:
-    return "topic = :topic" if topic is not None else "topic <> '__consumer_offsets'"
+def _format_sql(sql: str, topic: SqlValue, schema: str) -> str:
+    condition = "topic = :topic" if topic is not None else f"topic <> '{INTERNAL_TOPIC}'"
+    # Only a name without a schema finds the tables of :mod:`inspect_db.compat.in_place`.
+    return sql.format("" if schema == "main" else f'"{schema}".', condition)
 
 
-def has_times(connection: SqlConnection, topic: SqlName | None = None) -> bool:
+def has_times(connection: SqlConnection, topic: SqlValue = None, schema: str = "main") -> bool:
     """Does a record of this topic, or of any topic of an application, have a time?"""
     sql = (
-        f"select 1 from segments as s where {_select_segments(topic)} and exists "
-        "(select 1 from _record_runs where file_id = s.file_id and second > 0) limit 1"
+        "select 1 from {0}segments as s where {1} and exists "
+        "(select 1 from {0}_record_runs where file_id = s.file_id and second > 0) limit 1"
     )
-    return bool(connection.execute(sql, {"topic": topic}).fetchall())
+    return bool(connection.execute(_format_sql(sql, topic, schema), {"topic": topic}).fetchall())
 
 
-def count_untimed(connection: SqlConnection, topic: SqlName | None = None) -> int:
+def _count_by_topic(connection: SqlConnection, topic: SqlValue, schema: str) -> dict[str, int]:
+    rows = connection.execute(_format_sql(_UNTIMED, topic, schema), {"topic": topic})
+    return {from_name(name): count for name, count in rows}
+
+
+def count_untimed(connection: SqlConnection, topic: SqlValue = None) -> int:
     """Count the records without a time in the live segments, including transaction markers."""
-    sql = f"""
-        select total(iif(
-            exists (select 1 from _record_runs where file_id = s.file_id),
-            (select sum(records) from _record_runs indexed by _record_runs_by_second
-             where file_id = s.file_id and second is null),
-            records
-        ))
-        from segments as s where {_select_segments(topic)} and state = 'live'
-    """
-    return int(connection.execute(sql, {"topic": topic}).fetchall()[0][0])
+    return sum(_count_by_topic(connection, topic, "main").values())
+
+
+def notes_on_untimed(
+    connection: SqlConnection, topic: SqlValue = None, schema: str = "main"
+) -> tuple[str, ...]:
+    """The note on the records that a filter on the time leaves out, if there are any."""
+    built = connection.execute(f'select schema_version, records from "{schema}".build')
+    ((version, stored),) = built.fetchall()
+    if version < _FIRST_SCHEMA:
+        note = _OLDER_DATABASE
+    elif stored != "all" or not (counts := _count_by_topic(connection, topic, schema)):
+        return ()  # a build without records has a note of its own
+    else:
+        note = (
+            f"a filter on the time leaves out {format_quantity(sum(counts.values()), 'record')} "
+            f"without a time, in topic{'s' if len(counts) > 1 else ''} {format_names(counts)}."
+        )
+        if not has_times(connection, topic, schema):
+            note += f" No record there has one. {_USE_COMMITS}"
+    return (IncompleteNote(note if schema == "main" else f"{schema}: {note}"),)
+
+
+def notes_on_columns(
+    connection: SqlConnection,
+    words: Sequence[str],
+    tables: frozenset[str],
+    topic: SqlValue,
+    schema: str,
+) -> tuple[str, ...]:
+    """The note on a statement that reads these ``tables``, if it depends on what is absent."""
+    applies = "appends" in tables
+    if not applies and not tables.isdisjoint(RECORD_VIEWS) and {*SLOT_COLUMNS} & {*words}:
+        older = f'select 1 from "{schema}".build where schema_version < {_FIRST_SCHEMA}'
+        applies = _may_filter_by_time(words) or connection.execute(older).fetchall()
+    return notes_on_untimed(connection, topic, schema) if applies else ()
+
+
+def _may_filter_by_time(words: Sequence[str]) -> bool:
+    """Does a statement do more than show ``appended_at``, without asking for its absence?"""
+    if "appended_at is null" in " ".join(words):
+        return False
+    depth, is_result_column = 0, True
+    for word, following in pairwise([*words, ""]):
+        depth += (word == "(") - (word == ")")
+        is_result_column &= word != "from"
+        if word == "appended_at" and (
+            depth or not is_result_column or following not in {",", "from"}
+        ):
+            return True
+    return False

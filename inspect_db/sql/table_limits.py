@@ -287,8 +287,11 @@ REMOVED_RECORDS: Final = Limit(
 )
 _REMOVED_APPLICATION_RECORDS: Final = replace(
     REMOVED_RECORDS,
-    tables=("committed_records", "producers", "producer_gaps"),
-    queries=("records_of_key", "payload_search", "keys_with_most_versions", "producer_gaps"),
+    tables=("committed_records", "appends", "producers", "producer_gaps"),
+    queries=(
+        *("records_of_key", "payload_search", "keys_with_most_versions"),
+        *("producer_gaps", "written_between"),
+    ),
     sql=_SHORTENED_TOPICS.replace("{condition}", _IS_APPLICATION_TOPIC),
 )
 _REMOVED_EVENTS: Final = replace(

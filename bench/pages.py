@@ -100,6 +100,12 @@ with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :e
 select f.file_id, n * 200, 200, 1, f.base_offset + n, printf('key-%07d', n), 100
 from files as f cross join n where f.topic = 'big';
 
+insert into _record_runs (file_id, first_position, last_position, first_offset, last_offset,
+                          records, second, checksum)
+select file_id, position, position + 24 * 200, record_offset, record_offset + 24, 25,
+       strftime('%s', '2026-01-01') + record_offset / 25, 1
+from _record_rows where file_id >= 1000000 and record_offset % 25 = 0;
+
 insert into consumer_groups (group_name, state, disputed, topic, partition_count, epoch, next_epoch)
 with recursive n (n) as (select 0 union all select n + 1 from n where n + 1 < :groups)
 select printf('group-%06d', n), 'live', 0,
@@ -244,6 +250,7 @@ PAGES: Final = {
     "topic_chart_of_day": "topic/big?since=2026-01-03&until=2026-01-03",
     "topic_records_newest": "topic/big/records?order=newest",
     "topic_records": "topic/big/records",
+    "topic_records_of_hour": "topic/big/records?since=2026-01-01T00:01&until=2026-01-01T01:00",
     "topic_records_later": "topic/big/records?file={middle}&position=1000000",
     "topic_records_with_payloads": "topic/orders/records",
     "partition": "topic/big/3",

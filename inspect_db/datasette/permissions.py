@@ -29,8 +29,8 @@ from inspect_db.sql.functions import FUNCTIONS
 
 #: Stands for the files of the log directory, from which every table was made.
 EVIDENCE: Final = "the evidence"
-#: This table has keys and payloads, so it is as private as ``records``.
-_STAGED: Final = "staged_records"
+#: These have keys and payloads, or the times of records, so they are as private as ``records``.
+_LIKE_RECORDS: Final = ("staged_records", "appends")
 #: Internal tables that summarise listed tables.
 _TOTALS: Final = {
     "_group_totals": {"consumer_groups"},
@@ -104,17 +104,21 @@ def _required_tables() -> dict[str, set[str]]:
     internal table behind it. So reading an internal table needs permission for all views that are
     based on it. If there is no such view, it needs permission for every table, unless ``_TOTALS``
     lists it.
+
+    The times of records need only ``records``, which shows them too. So a list of allowed tables
+    keeps working without ``appends`` and ``_record_runs``.
     """
-    listed = schema_objects()
-    needs = {name: {name} for name in (*listed, *hidden_tables())}
-    for view in listed.keys() & _view_sources().keys():
+    listed = schema_objects().keys() - {"appends"}
+    needs = {name: {name} for name in (*schema_objects(), *hidden_tables())}
+    for view in listed & _view_sources().keys():
         for source in _view_sources()[view] & set(hidden_tables()):
             needs[source].add(view)
     for name in set(hidden_tables()) - _view_sources().keys():
         if needs[name] == {name}:
-            needs[name] |= _TOTALS.get(name, listed.keys())
-    needs[_STAGED].add("records")
-    return needs | {EVIDENCE: set(listed)}
+            needs[name] |= _TOTALS.get(name, listed)
+    for name in _LIKE_RECORDS:
+        needs[name].add("records")
+    return needs | {"_record_runs": {"records"}, EVIDENCE: listed}
 
 
 def needs_extra_check(table: str) -> bool:
@@ -126,7 +130,7 @@ def needs_extra_check(table: str) -> bool:
     name = table.lower()
     return (
         name.startswith(QUERY_PREFIX)
-        or name in (*hidden_tables(), _STAGED)
+        or name in (*hidden_tables(), *_LIKE_RECORDS)
         or "records" in _view_sources().get(name, ())
     )
 

@@ -145,9 +145,11 @@ class PageUrls:
         """The URL of a partition's page."""
         return self.page("topic", encode(topic), partition)
 
-    def records(self, topic: SqlName, partition: int | str, **parameters: SqlName | int) -> str:
+    def records(
+        self, topic: SqlName, partition: int | str, **parameters: SqlName | int | None
+    ) -> str:
         """The URL of a list of records. Names that are too long for a link are left out."""
-        texts = {key: _parameter_text(value) for key, value in parameters.items()}
+        texts = {key: _parameter_text(it) for key, it in parameters.items() if it is not None}
         query = urlencode(
             {key: text for key, text in texts.items() if len(text) <= MAX_PARAMETERS_LENGTH}
         )

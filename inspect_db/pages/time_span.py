@@ -1,4 +1,4 @@
-"""Read the parameters ``since`` and ``until``, for the timeline and for the chart of a topic."""
+"""Read the parameters ``since`` and ``until``, for the timeline, charts and lists of records."""
 
 from __future__ import annotations
 
@@ -27,6 +27,9 @@ class TimeSpan(NamedTuple):
 
     since: str | None = None
     until: str | None = None
+
+
+ALL_TIMES: Final = TimeSpan()
 
 
 def parse_time_span(parameters: Mapping[str, str]) -> TimeSpan:

@@ -15,6 +15,7 @@ from inspect_db.datasette.urls import unescape_form_name
 from inspect_db.datasette.views.topics import no_partition_error, parse_topic_partition
 from inspect_db.pages.pagination import require_choice
 from inspect_db.pages.records import aggregates, record_list, search, single_record
+from inspect_db.pages.time_span import parse_time_span
 from inspect_db.sql import name_lookup
 from inspect_db.values import SIGNED_MAX
 
@@ -55,6 +56,7 @@ def show_records(page: Page) -> Any:
         key=page.parse_query_name("key"),
         transaction=page.parse_query_name("transaction"),
         lost=page.may_view_optional_tables,
+        span=parse_time_span(page.query),
     )
     document = record_list.list_records(
         page.connection, page.reader, *parse_topic_partition(page), selection
@@ -127,7 +129,11 @@ def show_aggregates(page: Page) -> Any:
 def show_aggregate(page: Page) -> Any:
     aggregate_id = (*parse_topic_partition(page), page.decode_path_name("key", "key"))
     document = aggregates.describe_aggregate(
-        page.connection, page.reader, aggregate_id, parse_start_location(page)
+        page.connection,
+        page.reader,
+        aggregate_id,
+        parse_start_location(page),
+        parse_time_span(page.query),
     )
     if document is None:
         near = aggregates.find_adjacent_aggregates(

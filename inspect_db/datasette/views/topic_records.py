@@ -12,6 +12,7 @@ from cursus.layout import INTERNAL_TOPIC
 from inspect_db.datasette.responses import Page
 from inspect_db.datasette.views.records import parse_newest, parse_start_location
 from inspect_db.pages.pagination import ParameterError
+from inspect_db.pages.time_span import parse_time_span
 from inspect_db.pages.topic_records.listing import list_topic_records, resolve_typed_values
 from inspect_db.pages.topic_records.record_statement import RecordFilter, write_count_statement
 from inspect_db.pages.topic_records.topic_log import TopicLog
@@ -42,9 +43,8 @@ def show_topic_records(page: Page) -> Any:
     topic = page.decode_path_name("topic", "topic")
     partition = page.parse_query_number("partition")
     start = parse_start_location(page)
-    log = TopicLog(
-        page.connection, page.reader, topic, None if partition is None else to_sql_number(partition)
-    )
+    number = None if partition is None else to_sql_number(partition)
+    log = TopicLog(page.connection, page.reader, topic, number, parse_time_span(page.query))
     view = "records" if topic == INTERNAL_TOPIC else "committed_records"
     notes = (
         run_cached(notes_on_table, page.connection, view, Scope(topic=topic))

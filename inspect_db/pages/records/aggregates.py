@@ -22,6 +22,7 @@ from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch
 from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.records import payloads
 from inspect_db.pages.records.record_list import RecordLocation, RecordSelection, list_records
+from inspect_db.pages.time_span import ALL_TIMES, TimeSpan
 from inspect_db.values import SqlName, SqlNumber, from_name
 
 _LIST: Final = Listing(
@@ -50,6 +51,7 @@ def describe_aggregate(
     reader: EvidenceReader | None,
     aggregate_id: tuple[SqlName, SqlNumber, SqlName],
     start: RecordLocation | None,
+    span: TimeSpan = ALL_TIMES,
 ) -> JsonObject | None:
     """The newest events and the snapshots of a key in a partition, or ``None`` if it has none.
 
@@ -69,7 +71,7 @@ def describe_aggregate(
     )
     if current is None and not snapshots:
         return None
-    selection = RecordSelection(location=start, newest=True, key=key)
+    selection = RecordSelection(location=start, newest=True, key=key, span=span)
     return {
         "topic": from_name(topic),
         "partition": int(partition),

@@ -25,6 +25,8 @@ from typing import Any, Final
 from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_one, read_if_available
 from inspect_db.pages.records import payloads
+from inspect_db.pages.records.time_filter import TimeFilter
+from inspect_db.pages.time_span import ALL_TIMES, TimeSpan
 from inspect_db.values import SqlName, SqlNumber, from_name, to_sql_name, to_sql_number
 
 #: A search examines about this many records for one page.
@@ -37,7 +39,7 @@ _UNLIMITED: Final = 1 << 62
 _NEAR_BYTES, _FAR_BYTES = 1 << 10, 4 << 20
 _COLUMNS: Final = (
     "record_offset, state, key, payload, payload_bytes, event_type, aggregate_version, producer, "
-    "transactional_id, transaction_marker, file_id, position, length"
+    "transactional_id, transaction_marker, file_id, position, length, appended_at"
 )
 
 #: The ID of a segment file, and a byte position in it.
@@ -49,7 +51,7 @@ class RecordSelection:
     """Which records to list.
 
     The list begins at ``location`` or at ``offset``. Without both, it begins at the start of the
-    log, or with ``newest`` at its end. ``key`` and ``transaction`` filter the records.
+    log, or with ``newest`` at its end. ``key``, ``transaction`` and ``span`` filter the records.
     """
 
     offset: int | None = None
@@ -59,6 +61,7 @@ class RecordSelection:
     transaction: SqlName | None = None
     #: Also list the lost offsets, which needs the table ``damage``?
     lost: bool = True
+    span: TimeSpan = ALL_TIMES
 
 
 def list_records(
@@ -89,7 +92,13 @@ def list_records(
     byte_ranges = _iter_byte_ranges(
         connection, _list_segments(connection, topic, partition, selection.location), selection
     )
-    items, next_location = _read_page(connection, byte_ranges, selection)
+    times = TimeFilter(connection, selection.span)
+    in_span = (
+        (segment, start, end - 1)
+        for segment, low, high in byte_ranges
+        for start, end in times.clip(segment["file_id"], low, high + 1, backwards=selection.newest)
+    )
+    items, next_location = _read_page(connection, in_span, selection)
     shown_records = payloads.with_payloads(connection, reader, items[:LIST_LIMIT])
     lost_ranges = None
     if selection.lost:
@@ -107,6 +116,8 @@ def list_records(
         "next": next_location and {"file_id": next_location[0], "position": next_location[1]},
         "searched_all": next_location is None or len(items) > LIST_LIMIT,
         "has_evidence": reader is not None,
+        **times.describe(topic),
+        "notes": times.list_notes(topic, partition),
     }
 
 
@@ -118,15 +129,15 @@ def _list_lost_ranges(
 ) -> list[JsonObject]:
     """List the ranges of lost offsets. ``before`` is the index of the record after each range.
 
-    A range between two pages is on the first one. A list of one key or transaction gets the ranges
-    of the whole partition, because the keys of lost records are unknown.
+    A range between two pages is on the first one. A filtered list gets the ranges of the whole
+    partition, because the keys and times of lost records are unknown.
     """
     # ``items`` has one record more than the page shows. That record is where the page ends.
     offsets = [item["record_offset"] for item in items]
     start = selection.offset if selection.location is None else next(iter(offsets), None)
     end = offsets[LIST_LIMIT] if len(offsets) > LIST_LIMIT else None
     low, high = (end, start) if selection.newest else (start, end)
-    if selection.key is not None or selection.transaction is not None:
+    if selection.key is not None or selection.transaction is not None or any(selection.span):
         low = high = None
     elif any(item["state"] == "deleted" for item in items):
         return []  # the page shows deleted segments, which are not part of the log

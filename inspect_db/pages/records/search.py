@@ -59,7 +59,8 @@ _SECTIONS: Final = ("logs", "orphans", "journal", "internal")
 #: Data that no search covers. The page lists it.
 _NOT_SEARCHED: Final = ("aggregate_snapshots", "metadata", "event_type")
 _RECORD: Final = """
-select file_id, length, key, payload, payload_bytes, transactional_id, transaction_marker
+select file_id, length, key, payload, payload_bytes, transactional_id, transaction_marker,
+       appended_at
 from records where file_id = (select file_id from files where path = ?) and position = ?
 """
 _OUTCOME: Final = """

@@ -61,6 +61,22 @@ _PARTITION: Final = (
 )
 #: Reports have no times of commits, so a build from reports stores the year 1 in ``_topic_totals``.
 LAST_ACTIVITY: Final = "iif(last_activity >= '0002', last_activity, null)"
+#: For each partition, the last record that has a time, and whether nothing was written after it.
+_LAST_APPENDS: Final = """
+with timed as (
+    select partition, max(u.last_offset) + 1 as end_offset, second
+    from segments as s cross join _record_runs as u using (file_id)
+    where topic = ?1 and state = 'live' and last_position = (
+        select last_position from _record_runs where file_id = s.file_id and +second is not null
+        order by last_position desc limit 1
+    )
+    group by partition
+)
+select strftime('%Y-%m-%dT%H:%M:%S.000000000Z', second, 'unixepoch') as appended_at,
+       readable and coalesce(end_offset, 0)
+           >= max(log_end + unreachable_records, coalesce(hwm_checkpoint, 0)) as is_last
+from partitions left join timed using (partition) where topic = ?1
+"""
 
 
 #: The list of topics. ``lifecycle_epoch`` counts the truncations of a topic according to the
@@ -211,6 +227,22 @@ def describe_topic(connection: SqlConnection, name: SqlName, page: int = 1) -> J
 
 
 _UNKNOWN_BLOCKING: Final = dict.fromkeys(("blocking", "blocking_total"))
+
+
+def read_last_append(connection: SqlConnection, topic: SqlName) -> JsonObject:
+    """When the topic was last written. This needs permission to view ``records``.
+
+    ``last_appended_at`` is ``None`` if the last record of any partition has no time, or is gone.
+    The topic may then have been written after ``last_known_appended_at``.
+    """
+    partitions = read_if_available(lambda: fetch_all(connection, _LAST_APPENDS, (topic,))) or []
+    known = max(filter(None, (item["appended_at"] for item in partitions)), default=None)
+    is_exact = (
+        known
+        and all(item["is_last"] for item in partitions)
+        and not list_missing_partitions(connection, topic)
+    )
+    return {"last_appended_at": known if is_exact else None, "last_known_appended_at": known}
 
 
 def list_missing_partitions(connection: SqlConnection, topic: SqlName) -> list[int]:

@@ -72,6 +72,8 @@ def list_topic_records(
     summary = summarize_topic(log)
     notes = [*limit_notes, *_list_transaction_notes(log)]
     notes += _list_field_notes(wanted, summary)
+    notes += log.times.list_notes(log.topic, log.partition)
+    times = log.times.describe(log.topic)
     search = _Search(log, wanted, deadline)
     search.run(start, choose_page_size(log, newest=wanted.newest))
     # Rows of alternating partitions would suggest an order across them.
@@ -97,8 +99,9 @@ def list_topic_records(
         "unsearched": search.unsearched.total(),
         "notes": [*_list_unsearched_notes(log, search.unsearched), *notes],
         "summary": summary,
-        "sql": write_statement(log, wanted),
+        "sql": write_statement(log, wanted, with_times=times["has_times"]),
         "has_evidence": log.reader is not None,
+        **times,
     }
 
 
@@ -225,7 +228,7 @@ def _describe_rows(log: TopicLog, rows: list[Row], wanted: RecordFilter) -> list
     parsed = [row for row in rows if paths and row.payload_bytes <= _MAX_PARSED_BYTES]
     whole_payloads = log.read_payloads(log.cover_rows(parsed))
     sql = (
-        "select length, payload, aggregate_version, event_type from records "
+        "select length, payload, aggregate_version, event_type, appended_at from records "
         "where file_id = ? and position = ?"
     )
     items = []

@@ -2,8 +2,8 @@
 
 Oldest first, the list reads one partition after the other. Newest first, it goes backwards in
 *rounds*: the first has the last few records of every partition, and each further one a longer
-stretch of each. Either order depends only on the database, so the location of one record is enough
-to continue a list, however many partitions it has.
+stretch of each. Either order depends only on the database and the time span, so the location of one
+record is enough to continue a list, however many partitions it has.
 """
 
 from __future__ import annotations
@@ -43,9 +43,8 @@ def iter_batches(
 ) -> Iterator[list[Range]]:
     """Yield the ranges to read from ``start`` on. Raises :class:`ParameterError`."""
     ranges = _iter_rounds(log) if newest else (Range(it, 0, it.size) for it in log.segments)
-    return _split_into_batches(
-        _skip_to(start, ranges, newest) if start else ranges, _FIRST_BATCH_BYTES, newest
-    )
+    rest = _skip_to(start, ranges, newest) if start else ranges
+    return _split_into_batches(log.clip_to_span(rest, backwards=newest), _FIRST_BATCH_BYTES, newest)
 
 
 def _skip_to(start: RecordLocation, ranges: Iterator[Range], newest: bool) -> Iterator[Range]:
@@ -81,7 +80,7 @@ def _split_into_batches(
 
 
 class _Partition:
-    """The segments of a partition as one run of bytes. Consumers receive nothing after ``end``."""
+    """The segments of a partition as one run of bytes. The list has nothing after ``end``."""
 
     def __init__(self, log: TopicLog, number: SqlNumber, segments: list[Segment]) -> None:
         self.number, self._segments = number, segments
@@ -93,6 +92,8 @@ class _Partition:
             location := next_record(log.connection, log.topic, number, offset)
         ):
             self.end = min(self.starts.get(location[0], self.size) + location[1], self.size)
+        last = next(log.clip_to_span(self.cut_ranges(0, self.end), backwards=True), None)
+        self.end = self.starts[last.segment.file_id] + last.end if last else 0
 
     def cut_ranges(self, near: int, far: int) -> Iterator[Range]:
         """Yield the ranges from ``near`` to ``far`` bytes before ``end``, the last one first."""
@@ -130,9 +131,8 @@ def _measure_tails(log: TopicLog, partitions: list[_Partition]) -> dict[SqlNumbe
     pending, near, far = partitions, 0, 2 * share
     while pending and far * len(pending) <= _MAX_TAIL_RECORDS:
         ranges = (it.cut_ranges(near * it.record_bytes, far * it.record_bytes) for it in pending)
-        for batch in _split_into_batches(
-            chain.from_iterable(ranges), _MAX_BATCH_BYTES, backwards=True
-        ):
+        in_span = log.clip_to_span(chain.from_iterable(ranges), backwards=True)
+        for batch in _split_into_batches(in_span, _MAX_BATCH_BYTES, backwards=True):
             for row in log.read_rows(batch, backwards=True):
                 own = by_number[row.partition]
                 distances[own.number].append(own.end - own.starts[row.file_id] - row.position)

@@ -19,6 +19,7 @@ from typing import Final
 
 from cursus.console.display import unescape_text
 from inspect_db.pages.pagination import ParameterError
+from inspect_db.pages.records.time_filter import RUNS_BY_SECOND
 from inspect_db.pages.topic_records.json_fields import FieldPath, parse_pointer
 from inspect_db.pages.topic_records.topic_log import TopicLog
 from inspect_db.sql.catalogue import named_queries
@@ -41,6 +42,14 @@ iif(json_valid(cast(content as text))
     and not instr(cast(content as blob), cast(char(0) as blob))
     and {_IS_WHOLE},
     cast(content as text), null) as json"""
+#: Without a limit, SQLite would ignore the order of this subquery.
+_RUNS: Final = f"""(
+    -- This is much faster than a condition on appended_at.
+    select file_id as run_file, first_position, last_position
+    from segments cross join {RUNS_BY_SECOND} using (file_id)
+{{}}
+    order by partition, base_offset, last_position limit -1
+) as runs"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,11 +123,12 @@ class RecordFilter:
         )
 
 
-def write_statement(log: TopicLog, wanted: RecordFilter) -> str:
+def write_statement(log: TopicLog, wanted: RecordFilter, *, with_times: bool = False) -> str:
     """The statement that returns all records of the list, with its fields as columns."""
     content, reads_files = _select_content(log)
     fields: list[tuple[str, str | FieldPath]] = [(name, name) for name in wanted.fields]
     fields += [(pointer, parse_pointer(pointer)) for pointer in wanted.paths]
+    time_column = ["appended_at"] * with_times
     columns = [
         ", ".join(_COLUMNS),
         *(
@@ -126,13 +136,14 @@ def write_statement(log: TopicLog, wanted: RecordFilter) -> str:
             for number, (name, field) in enumerate(fields, 1)
         ),
         "coalesce(json, content) as payload",
+        *time_column,
     ]
     conditions = wanted.list_payload_conditions()
     lines = [
         f"with {LISTED} as (",
-        f"    select {', '.join(_COLUMNS)},",
+        f"    select {', '.join([*_COLUMNS, *time_column])},",
         f"        {content} as content",
-        indent(_write_source(log, wanted.list_row_conditions()), "    "),
+        indent(_write_source(log, wanted.list_row_conditions(), log.times.conditions), "    "),
         *(["    limit -1 offset 0 -- makes SQLite read each payload only once"] * reads_files),
         "),",
         "decoded as (",
@@ -154,15 +165,20 @@ def write_count_statement(log: TopicLog, columns: str) -> str:
     """The statement that counts the records for each value of ``columns``."""
     return (
         f"select {columns}, count(*) as records, sum(payload_bytes) as payload_bytes\n"
-        f"{_write_source(log, [])}\ngroup by {columns}\norder by records desc"
+        f"{_write_source(log, [], [])}\ngroup by {columns}\norder by records desc"
     )
 
 
-def _write_source(log: TopicLog, conditions: list[str]) -> str:
+def _write_source(log: TopicLog, conditions: list[str], time_conditions: list[str]) -> str:
     place = [f"topic = {_quote(log.topic)}"]
     if log.partition is not None:
         place.append(f"partition = {_quote(log.partition)}")
-    return f"from {log.view} as r\n{_write_where([*place, *log.view_conditions, *conditions])}"
+    source = f"{log.view} as r"
+    if time_conditions:
+        runs = _RUNS.format(indent(_write_where([*place, *time_conditions]), "    "))
+        source = f"{runs} cross join {source}"
+        place += ["file_id = run_file", "position between first_position and last_position"]
+    return f"from {source}\n{_write_where([*place, *log.view_conditions, *conditions])}"
 
 
 def _write_where(conditions: list[str]) -> str:
@@ -245,7 +261,7 @@ def _quote_as_text(value: SqlName) -> str:
 def _name_column(name: str, number: int) -> str:
     if not name or len(name) > _MAX_ALIAS_LENGTH or not _can_spell(name):
         return f"field_{number}"
-    if name.lower() in {*_COLUMNS, "content", "payload", "json"}:
+    if name.lower() in {*_COLUMNS, "content", "payload", "json", "appended_at"}:
         name = f"payload.{name}"
     return '"{}"'.format(name.replace('"', '""'))
 

@@ -17,6 +17,8 @@ from typing import Final, NamedTuple
 
 from cursus.layout import INTERNAL_TOPIC
 from inspect_db.db.record_reader import EvidenceReader, SqlConnection
+from inspect_db.pages.records.time_filter import TimeFilter
+from inspect_db.pages.time_span import ALL_TIMES, TimeSpan
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql.payload_scan import LOGS, Chunk, ChunkReader, TextFilter
 from inspect_db.values import SqlName, SqlNumber, from_name
@@ -118,11 +120,13 @@ class TopicLog:
         reader: EvidenceReader | None,
         topic: SqlName,
         partition: SqlNumber | None = None,
+        span: TimeSpan = ALL_TIMES,
     ) -> None:
         self.connection = connection
         self.reader = reader
         self.topic = topic
         self.partition = partition
+        self.times = TimeFilter(connection, span)
         self.is_committed = topic != INTERNAL_TOPIC and coverage_of(connection) is None
         ((loaded, self.stored_bytes),) = connection.execute(
             "select records, payload_bytes from build"
@@ -169,6 +173,12 @@ class TopicLog:
             (self.topic, self.partition),
         )
         return {partition: int(offset) for partition, offset in rows if offset is not None}
+
+    def clip_to_span(self, ranges: Iterable[Range], *, backwards: bool) -> Iterator[Range]:
+        """Yield the parts of these ranges that have the records of the time span."""
+        for segment, start, end in ranges:
+            for part in self.times.clip(segment.file_id, start, end, backwards=backwards):
+                yield Range(segment, *part)
 
     def read_rows(
         self,

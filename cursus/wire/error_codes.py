@@ -7,7 +7,7 @@ exceptions of the client and the metrics are based on this table.
 The table contains all codes of Wire v2, including codes that only clusters send.
 
 Source: docs/spec/wire-v2.md, sections 10.1 and 10.3; docs/spec/README.md, decisions 49,
-50 and 57.
+50, 57 and 108.
 """
 
 from __future__ import annotations
@@ -111,6 +111,7 @@ _VALIDATION: Final = {
     "invalid_retention_hours": "retention_hours is not a number.",
     "invalid_schema_version": "The schema version is not a number.",
     "invalid_seq_num": "The sequence number is not an unsigned number.",
+    "invalid_since": "since is not a whole number of seconds since 1970.",
     "invalid_snapshot_catchup_response": "A replica sent a malformed list of snapshots.",
     "invalid_snapshot_payload": "A replica sent a malformed snapshot.",
     "invalid_stream_syntax": "STREAM needs a topic, a partition and a group.",

@@ -203,9 +203,9 @@ _ENTRIES: Final = (
     Entry(
         Command.LIST_OFFSETS,
         topics.list_offsets,
-        "Ask for the first and last offsets of partitions.",
+        "Ask for the first and last offsets of partitions, or for those of a time.",
         _READ,
-        "topic [partition] [count_from] [count_to]",
+        "topic [partition] [count_from] [count_to] [since]",
         arguments="optional",
     ),
     Entry(

@@ -21,8 +21,9 @@ from cursus.formats.metadata import manifest
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.server.context.auth import may_use
 from cursus.server.context.request import Call
-from cursus.server.context.responses import RefusalError, ok, refuse
+from cursus.server.context.responses import Outcome, RefusalError, ok, refuse
 from cursus.storage.errors import StoreError
+from cursus.storage.log.partition_log import PartitionLog
 from cursus.wire.arguments import parse_signed, parse_unsigned
 from cursus.wire.reasons import INVALID_FIELD
 
@@ -348,11 +349,12 @@ def metadata(call: Call) -> bytes:
     )
 
 
-def list_offsets(call: Call) -> bytes:
+def list_offsets(call: Call) -> Outcome:
     """Return the first offset, high watermark and log end offset of each partition of a topic.
 
     With ``count_from``, also count the offsets from there on that are not transaction markers, up
-    to ``count_to`` or the high watermark. Upstream Cursus ignores these two fields.
+    to ``count_to`` or the high watermark. With ``since``, also find where the records from that
+    second on begin. Upstream Cursus ignores these three fields.
     """
     name = call.require("topic")
     definition = call.services.require_readable_topic(name, call.session)
@@ -365,11 +367,41 @@ def list_offsets(call: Call) -> bytes:
         if partition not in logs:
             raise refuse("partition_not_found", partition=partition)
         logs = {partition: logs[partition]}
+    if not call.get("since"):
+        return _encode_offsets(call, name, logs)
+    if (since := parse_unsigned(call.get("since"))) is None:
+        raise refuse("invalid_since", command=call.command.name)
+    return _list_offsets_since(call, name, logs, since)
+
+
+async def _list_offsets_since(
+    call: Call, name: str, logs: Mapping[int, PartitionLog], since: int
+) -> bytes:
+    """Search each log for a second (docs/spec/README.md, decision 108)."""
+    services, entries = call.services, []
+    try:
+        searches = [await services.time_searcher.search(log, since) for log in logs.values()]
+    except OSError as error:
+        problem = f"topic '{name}' cannot be read: {error.strerror or error}"
+        raise refuse("command_failed", reason=problem) from error
+    for (number, log), found in zip(logs.items(), searches, strict=True):
+        if log.closed:  # in a new log, the offset would skip records
+            raise refuse("command_failed", reason=f"topic '{name}' was deleted or truncated")
+        markers = services.storage.topics.markers_between((name, number), found.start, found.next)
+        start, untimed = max(found.start, log.log_start), max(found.untimed - markers, 0)
+        entries.append(f"{number}:{start}:{untimed}")
+    return _encode_offsets(call, name, logs, since=",".join(entries))
+
+
+def _encode_offsets(
+    call: Call, name: str, logs: Mapping[int, PartitionLog], **extra_fields: object
+) -> bytes:
     entries = [
         f"P{number}:earliest={log.log_start}:latest={log.hwm}:leo={log.next}:hwm={log.hwm}"
         for number, log in logs.items()
     ]
-    extra_fields = {"records": _count_records(call, name, logs)} if call.get("count_from") else {}
+    if call.get("count_from"):
+        extra_fields["records"] = _count_records(call, name, logs)
     return ok(topic=name, partitions=len(logs), offsets=",".join(entries), **extra_fields)
 
 

@@ -22,6 +22,7 @@ from cursus.settings.table import Config
 from cursus.storage.disk.executor import Executor, run_job
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import PartitionLog
+from cursus.storage.log.time_search import TimeSearcher
 
 T = TypeVar("T")
 
@@ -75,6 +76,7 @@ class Services:
         self.pattern_counters: dict[tuple[str, int, str], int] = {}
         #: Open streams by topic, partition and group.
         self.streams: dict[tuple[str, int, str], OpenStream] = {}
+        self.time_searcher = TimeSearcher()
         self._lifecycle_operations: dict[str, Literal["delete", "truncate"]] = {}
 
     async def run_in_thread(self, job: Callable[[], T]) -> T:

@@ -80,7 +80,7 @@ def read(
         before, after, is_complete = None, None, False
         with open_for_reading(fs, paths, base) as segment:
             try:
-                for frame in _iter_from(segment, extent, next_offset):
+                for frame in iter_from(segment, extent, next_offset):
                     if frame.record.offset < next_offset:
                         before = frame
                         continue  # skip earlier records, and duplicates in overlapping segments
@@ -145,7 +145,7 @@ def records(stored_frames: list[Frame]) -> list[Record]:
     return [frame.record for frame in stored_frames]
 
 
-def _iter_from(segment: OpenSegment, extent: Extent, offset: int) -> Iterator[Frame]:
+def iter_from(segment: OpenSegment, extent: Extent, offset: int) -> Iterator[Frame]:
     """Yield the frames of one segment, starting at or shortly before ``offset``."""
     is_active = segment.base == extent.bases[-1]
     size = extent.active_bytes if is_active else segment.log.size
@@ -156,7 +156,7 @@ def _iter_from(segment: OpenSegment, extent: Extent, offset: int) -> Iterator[Fr
 
 def iter_chunks(segment: OpenSegment, extent: Extent) -> Iterator[list[Frame]]:
     """Yield all frames of a segment, in lists of a size that suits :func:`find_changed`."""
-    frames = _iter_from(segment, extent, segment.base)
+    frames = iter_from(segment, extent, segment.base)
     return (list(chunk) for _, chunk in groupby(frames, lambda it: it.position // _CHUNK_BYTES))
 
 
@@ -166,7 +166,7 @@ def size_below_offset(
     """Return the size of the records below ``offset`` in a segment, in bytes."""
     size = 0
     with open_for_reading(fs, paths, base) as segment:
-        for frame in _iter_from(segment, extent, base):
+        for frame in iter_from(segment, extent, base):
             if frame.record.offset >= offset:
                 break
             size = frame.position + len(frame.data)

@@ -22,6 +22,7 @@ from cursus.cli.output import (
 from cursus.cli.record_counts import find_start_of_last_records
 from cursus.cli.signals import cancel_on_signals, killable_blocking_call
 from cursus.cli.target import Target, partitions_option, run_with_client, target_options
+from cursus.cli.times import EXPECTED_TIME, describe_replay, fetch_offsets_since, parse_time
 from cursus.cli.typos import open_consumer
 from cursus.console.shell import quote
 
@@ -110,8 +111,10 @@ async def resolve_start_offsets(
 ) -> Mapping[int, int]:
     """Return the offset at which to start reading each partition.
 
-    ``start`` is ``earliest``, ``latest``, an offset, or ``-N`` for the last N records.
+    ``start`` is ``earliest``, ``latest``, an offset, ``-N`` for the last N records, or a time.
     """
+    if since := parse_time(start):
+        return await fetch_offsets_since(client, topic, since, partitions)
     logs = [
         log for log in await client.offsets(topic) if log.partition in partitions or not partitions
     ]
@@ -146,6 +149,8 @@ async def _choose_group_start(
         f"because group {group} continues at its committed offsets, or at the first record if it "
         "has none; `cursus offset reset` moves a group forward",
     )
+    if since := parse_time(start):
+        print_message(describe_replay(topic, since))
     return "earliest"
 
 
@@ -161,8 +166,9 @@ def _describe_other_members(consumer: Consumer) -> str:
 @click.option(
     "--from",
     "start",
-    help="First offset: earliest (the default), latest, a number, or -N for the last N records "
-    "of each partition. A new group can start at earliest or latest, and commits this offset.",
+    help="First offset: earliest (the default), latest, a number, -N for the last N records "
+    "of each partition, or a time such as 2026-09-15T12:00:00Z or 2026-09-15 (in UTC). "
+    "A new group can start at earliest or latest, and commits this offset.",
 )
 @click.option(
     "--until",
@@ -209,6 +215,7 @@ def consume(
     Examples:
       cursus consume bills --until end
       cursus consume bills --from -10 --format '{key}: {value}\\n'
+      cursus consume bills --from 2026-09-15T14:00+02:00 --until end
       cursus consume bills --group mail --commit
       cursus consume bills --jsonl --until end |
           cursus produce --jsonl --broker other:9000
@@ -227,8 +234,8 @@ def consume(
     if count is not None and count < 0:
         warn_no_effect("--count", "if it is negative")
         count = None
-    if group is None and start is not None and not _START.fullmatch(start):
-        text = f"--from is earliest, latest, an offset or -N, not {start!r}; records have no time"
+    if group is None and start is not None and not (_START.fullmatch(start) or parse_time(start)):
+        text = f"--from is earliest, latest, an offset, -N or {EXPECTED_TIME}, not {start!r}"
         raise click.UsageError(text)
     format_record = make_formatter(jsonl, template)
 

@@ -81,6 +81,7 @@ _OPTION_HINTS: Final = {
     "group describe": {"--all-groups": _SEE_LAG},
     "offset get": {"--all-groups": _SEE_LAG},
     "offset reset": {
+        "--to-datetime": "Use `--to 2026-09-15T12:00:00Z`, with the zone of your time.",
         "--to-earliest": "Use `--to earliest`.",
         "--to-latest": "Use `--to latest`.",
         "--to-offset": "Use `--to N`.",

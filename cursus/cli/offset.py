@@ -39,6 +39,7 @@ from cursus.cli.target import (
     run_with_client,
     target_options,
 )
+from cursus.cli.times import EXPECTED_TIME, describe_replay, fetch_offsets_since, parse_time
 from cursus.cli.typos import add_suggestion
 from cursus.console.name_lists import join_first
 from cursus.console.suggestions import suggest_name
@@ -108,7 +109,11 @@ _NewOffsets = Mapping[str, Mapping[int, int | str]]
 
 @offset.command()
 @click.argument("group", required=False, shell_complete=complete_group_names)
-@click.option("--to", help="New offset: earliest, latest, or a number.")
+@click.option(
+    "--to",
+    help="New offset: earliest, latest, a number, or a time such as 2026-09-15T12:00:00Z or "
+    "2026-09-15 (in UTC).",
+)
 @click.option(
     "--from",
     "file",
@@ -148,7 +153,8 @@ def reset(
     """Move the committed offsets of a group forward.
 
     Stop the consumers of the group first, because this command joins the group to commit the
-    offsets. Offsets cannot be moved back. To read older records again, use a new group.
+    offsets. Offsets cannot be moved back. To read older records again, register a new group, and
+    move that one.
 
     After a recovery, use --from to restore the consumer offsets before you start any consumer.
     Otherwise, the groups will reprocess records that they have already read.
@@ -157,6 +163,7 @@ def reset(
     Examples:
       cursus offset reset mail --to latest
       cursus offset reset mail --to latest --execute
+      cursus offset reset mail --to 2026-09-15T14:00+02:00
       cursus offset reset --from saved/positions.json --execute
       cursus offset reset mail-2 --from-group mail --execute
 
@@ -166,8 +173,9 @@ def reset(
     source_count = sum(option is not None for option in (to, file, source_group))
     if source_count != 1 or (file is None and group is None):
         raise click.UsageError("pass a group and --to or --from-group, or --from FILE")
-    if to not in {None, "earliest", "latest"} and not (to and to.isdecimal()):
-        text = f"--to is earliest, latest or an offset, not {to!r}; records have no time"
+    since = parse_time(to)
+    if to is not None and not (to in {"earliest", "latest"} or to.isdecimal() or since):
+        text = f"--to is earliest, latest, an offset or {EXPECTED_TIME}, not {to!r}"
         raise click.UsageError(text)
     saved_offsets: Mapping[str, _NewOffsets] = {}
     last_records = None
@@ -192,7 +200,12 @@ def reset(
             }
         # Only a file can move several groups, so only then does the output name them.
         refused_groups = await _move_groups(
-            client, new_offsets, execute=execute, as_json=as_json, name_groups=bool(file)
+            client,
+            new_offsets,
+            execute=execute,
+            as_json=as_json,
+            name_groups=bool(file),
+            since=since,
         )
         unmoved = refused_groups | _report_forbidden_topics(saved_offsets, forbidden_topics)
         any_group_accepted = len(refused_groups) < len(new_offsets)
@@ -218,6 +231,7 @@ async def _move_groups(
     execute: bool,
     as_json: bool,
     name_groups: bool,
+    since: str | None,
 ) -> set[str]:
     """Print the planned moves, and commit them if ``execute`` is set. Return the refused groups."""
     from cursus.client import NotFound, PermissionDenied
@@ -227,7 +241,7 @@ async def _move_groups(
     for group, offsets in new_offsets.items():
         try:
             plans[group] = await _plan_moves(client, group, offsets)
-            if refusal := await _find_obstacle(client, group, plans[group], execute):
+            if refusal := await _find_obstacle(client, group, plans[group], execute, since):
                 refusals[group] = refusal
         except (NotFound, PermissionDenied) as error:
             if not name_groups:  # nobody has typed the names in a file
@@ -393,6 +407,8 @@ async def _offsets_from_options(
         for other in sorted({*partitions} - {*valid}):
             warn_no_effect(f"--partition {other}", f"because group {group} does not read it")
     chosen = valid or partitions or range(count)
+    if since := parse_time(to):
+        return {topic: await fetch_offsets_since(client, topic, since, chosen)}
     return {topic: dict.fromkeys(chosen, int(to) if to.isdecimal() else to)}
 
 
@@ -449,16 +465,16 @@ async def _plan_moves(client: Client, group: str, new_offsets: _NewOffsets) -> l
 
 
 async def _find_obstacle(
-    client: Client, group: str, moves: Sequence[_Move], execute: bool
+    client: Client, group: str, moves: Sequence[_Move], execute: bool, since: str | None
 ) -> str | None:
-    """Return the reason against moving a group, if there is one."""
+    """Return any reason against moving a group. ``since`` is a time of ``--to``."""
     if backwards := [
         f"{move.topic} partition {move.partition}" for move in moves if move.new < move.old
     ]:
-        return (
-            f"the offset of {', '.join(backwards)} cannot move back (offset_regression); "
-            "to read these records again, use a new group"
-        )
+        problem = f"the offset of {', '.join(backwards)} cannot move back (offset_regression)"
+        if since:
+            return f"{problem}. {describe_replay(moves[0].topic, since)}"
+        return f"{problem}; to read these records again, use a new group"
     if beyond := [move for move in moves if move.new > move.log_end]:
         ends = ", ".join(f"{m.topic} partition {m.partition} ends at {m.log_end}" for m in beyond)
         return (

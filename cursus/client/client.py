@@ -20,8 +20,9 @@ import asyncio
 import ssl
 import uuid
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
+from datetime import datetime
 from random import Random, SystemRandom
 from types import TracebackType
 from typing import Final, Protocol, Self, runtime_checkable
@@ -32,6 +33,7 @@ from cursus.client.arguments import (
     read_address,
     read_compression,
     read_interval,
+    read_partitions,
     read_tls,
 )
 from cursus.client.errors import (
@@ -65,6 +67,7 @@ from cursus.client.network.responses import (
     TransactionStatus,
     Truncated,
 )
+from cursus.client.time_search import parse_starts, read_second
 from cursus.client.transaction import Transaction, TransactionalConsumer
 from cursus.formats.metadata.topic_changes import describe_changes, describe_settings
 from cursus.wire.arguments import PROBE_FIELD
@@ -379,6 +382,36 @@ class Client:
         """Return the offsets of each partition of a topic."""
         response = await self.ask(Command.LIST_OFFSETS, {"topic": topic}, timeout=timeout)
         return responses.parse_offsets(response)
+
+    async def offsets_since(
+        self,
+        topic: str,
+        time: datetime | str,
+        *,
+        partitions: Iterable[int] | None = None,
+        timeout: float | None = None,
+    ) -> dict[int, int]:
+        """Return the ``start`` for a consumer without a group, to read the records since ``time``.
+
+        ``time`` is a ``datetime`` with a time zone, or a text such as ``"2026-09-15T12:00:00Z"``.
+        It is rounded down to a second. A partition without such records gets its end. A warning is
+        logged if the first records have no time, or if the log does not reach back to ``time``.
+
+        Raises :class:`BrokerFailed` with the code ``time_search_unsupported`` for an older broker.
+        """
+        fields = {"topic": topic, "since": read_second(time)}
+        numbers = [None] if partitions is None else read_partitions(partitions)
+        requests = [{**fields, "partition": number} for number in numbers]
+        # On the shared connection, a long search would hold up the other calls.
+        own = LazyConnection(self)
+        try:
+            answers = [
+                await self.ask(Command.LIST_OFFSETS, request, timeout=timeout, shared=own)
+                for request in requests
+            ]
+        finally:
+            await own.close()
+        return parse_starts(answers, str(self.address))
 
     # -- groups ----------------------------------------------------------------------------
 

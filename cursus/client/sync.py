@@ -181,6 +181,7 @@ class Client:
     topic = _make_blocking(async_client.Client.topic)
     describe = _make_blocking(async_client.Client.describe)
     offsets = _make_blocking(async_client.Client.offsets)
+    offsets_since = _make_blocking(async_client.Client.offsets_since)
     register_group = _make_blocking(async_client.Client.register_group)
     groups = _make_blocking(async_client.Client.groups)
     group = _make_blocking(async_client.Client.group)

@@ -13,7 +13,7 @@ from cursus.formats.recovery import expectations
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("consume t --from yesterday", "records have no time"),
+        ("consume t --from yesterday", "or a time like 2026-09-15"),
         ("topic create t --retention-hours 90min", "not a whole number of hours"),
         ("topic create t --retention-hours 60M", "12h or 7d"),
         ("topic create t --retention-hours 1GB", "12h or 7d"),

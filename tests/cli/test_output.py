@@ -123,12 +123,12 @@ def test_a_commit_beyond_the_end_is_named(filled_broker: RunningBroker, cursus: 
         assert b"-625" not in result.out, "no lag is negative"
 
 
-def test_records_are_not_found_by_time(filled_broker: RunningBroker, cursus: Cursus) -> None:
-    """The log keeps no time, so none is taken for an offset in some zone."""
+def test_a_time_of_day_needs_its_zone(filled_broker: RunningBroker, cursus: Cursus) -> None:
+    """To guess the zone could skip hours of records."""
     for words in (("offset", "reset", "g", "--to"), ("consume", "t", "--from")):
         result = cursus(*words, "2026-03-29T02:30")
         assert (result.status, result.out) == (2, b"")
-        assert "records have no time" in result.err
+        assert "needs its zone" in result.err
 
 
 def test_wide_and_combining_characters_keep_columns_aligned(

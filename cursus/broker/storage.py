@@ -401,13 +401,15 @@ class Storage:
             return RetentionResult(skipped_reason="checkpoint_not_written")
         return await target.log.retain(below=active_base)
 
-    async def compact(self, topic: str, partition: int) -> CompactionResult:
-        """Run one compaction pass over a partition."""
+    async def compact(
+        self, topic: str, partition: int, *, below: int | None = None
+    ) -> CompactionResult:
+        """Run one compaction pass over a partition, or its segments before the base ``below``."""
         self._require_engine_loop()
         target = self._partition(topic, partition)
         if self._cuts.is_low_on_descriptors:
             return CompactionResult(skipped_reason="active_readers")
-        return await target.compact()
+        return await target.compact(below)
 
     async def forget_producers(self, topic: str, partition: int, ttl_ns: int) -> int | None:
         """Forget the producers of a partition that have been inactive for ``ttl_ns``.

@@ -282,7 +282,7 @@ class Upkeep:
         )
 
     async def compact(self) -> None:
-        """Remove superseded records from closed segments."""
+        """Remove superseded records from closed segments, but spare the latest commits."""
         await self._for_each_partition(
             "compaction", lambda closed_segments, _: closed_segments > 0, self._compact
         )
@@ -408,9 +408,13 @@ class Upkeep:
         return behind
 
     async def _compact(self, key: Key) -> str | None:
-        if self._storage.topics.partition(*key).log.is_compacted:
+        log = self._storage.topics.partition(*key).log
+        if log.is_compacted:
             await self._forget_producers(key)  # so that this pass can release their last records
-        result = await self._storage.compact(*key)
+        if log.topic == layout.INTERNAL_TOPIC:
+            result = await self._storage.compact(*key, below=await log.find_spared_base())
+        else:
+            result = await self._storage.compact(*key)
         if result.skipped_reason == "checkpoint_not_written":
             raise _NotDoneError(_NO_CHECKPOINT)
         if result.warning is not None:

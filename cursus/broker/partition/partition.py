@@ -377,12 +377,14 @@ class Partition:
             self._producer_changes += 1
         return await self.save_producers()
 
-    async def compact(self) -> CompactionResult:
+    async def compact(self, below: int | None = None) -> CompactionResult:
         """Run one compaction pass, which may remove the last records of forgotten producers.
 
         The producer checkpoint is brought up to date first. If a producer has records in a
         compacted segment but is not in the checkpoint, the next startup treats it as forgotten. So
         the checkpoint must not miss an active one (docs/spec/README.md, decision 93).
+
+        ``below`` is the base offset of a segment, which is left alone like all later ones.
         """
         *closed_bases, active_base = self.log.extent.bases
         if not (closed_bases and self.log.is_compacted):
@@ -391,7 +393,8 @@ class Partition:
             saved = await self._write_checkpoints(producers=self.producers.checkpoint_entries())
             if not saved:
                 return CompactionResult(skipped_reason="checkpoint_not_written")
-        return await self.log.compact(self.producers.known_ids(), below=active_base)
+        below = active_base if below is None else below
+        return await self.log.compact(self.producers.known_ids(), below=below)
 
     async def forget_producers(self, since_ns: int, in_transaction: set[str]) -> int | None:
         """Forget producers that have been inactive since ``since_ns``, and return their number.

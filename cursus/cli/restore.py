@@ -252,8 +252,8 @@ def _list_notes(plan: Plan) -> Iterator[str]:
     for group, reason in plan.unreliable_groups.items():
         yield f"note: no consumer offsets were salvaged for group {group}: {reason}"
     yield (
-        "note: records get new offsets, and their retention begins again; "
-        "producer IDs and transactional IDs are not carried over"
+        "note: records get new offsets and the time of this restore, and their retention begins "
+        "again; producer IDs and transactional IDs are not carried over"
     )
     entries = (
         it.log.report_entry

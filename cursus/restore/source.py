@@ -132,6 +132,10 @@ class Block(NamedTuple):
         schemas, versions = map(self.column, ("schema_version", "aggregate_version"))
         return list(zip(values, keys, types, schemas, versions, metadata, strict=True))
 
+    def admit_events(self, order: EventOrder) -> Iterator[bool]:
+        """For each line, say whether its event continues its aggregate."""
+        return map(order.admit, self.byte_column("key"), self.column("aggregate_version"))
+
     def with_lines(self, lines: Iterable[RecordLine]) -> Block:
         """Return a block with only these records. Its ``text`` is still that of the whole block."""
         return self._replace(lines=list(lines))
@@ -347,14 +351,17 @@ class SavedLog:
         blocks = self.file.read_blocks()
         return self._filter_sendable(blocks, EventOrder()) if self.held_back else blocks
 
+    def select_sendable(self, values: Iterator[int]) -> Iterator[int]:
+        """Of a value for each line of the file, keep those of the records to send."""
+        order = EventOrder()
+        is_sendable = (it for block in self.file.read_blocks() for it in block.admit_events(order))
+        return compress(values, is_sendable) if self.held_back else values
+
     def _filter_sendable(self, blocks: Iterable[Block], order: EventOrder) -> Iterator[Block]:
         """Omit the events after a missing version."""
         for block in blocks:
             if self.is_event_sourced:
-                is_sendable = map(
-                    order.admit, block.byte_column("key"), block.column("aggregate_version")
-                )
-                block = block.with_lines(compress(block.lines, is_sendable))
+                block = block.with_lines(compress(block.lines, block.admit_events(order)))
             yield block
 
     async def scan(self, committed: Collection[int], progress: Progress) -> dict[bytes, int]:

@@ -1,4 +1,4 @@
-"""Make the checksum files of a recovered directory say no more than those of its sources.
+"""Make the checksum files of a recovered directory say what those of its sources have said.
 
 The private broker has given every record a checksum and the time of the recovery. But a checksum
 must not vouch for bytes that nothing has checked, and that time is not the record's.
@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import chain, groupby, islice, repeat
 from operator import attrgetter
+from pathlib import Path
 
 import numpy as np
 
@@ -22,11 +23,13 @@ from cursus import layout, restore
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment.record_checksums import NO_GUARD, SLOT, ChecksumFile
 from cursus.restore.source import SavedLog
+from inspect_db.salvage.times import read_seconds
 
 
-def rewrite_slots(log_dir: str, restore_plan: restore.Plan) -> None:
-    """Remove all times, and the guards of the records that were unchecked. ``seal`` syncs.
+def rewrite_slots(log_dir: str, restore_plan: restore.Plan, times_dir: Path) -> None:
+    """Set the original times, and remove the guards of unchecked records. ``seal`` syncs.
 
+    The records that the recovery itself has made, such as registrations of groups, get no time.
     The files are changed in place, because an interrupted recovery starts with a new directory.
     """
     saved = {(log.topic, log.partition): log for log in restore_plan.salvage.logs}
@@ -36,14 +39,17 @@ def rewrite_slots(log_dir: str, restore_plan: restore.Plan) -> None:
     for (topic, partition), group in groupby(files, attrgetter("topic", "partition")):
         log = saved.get((topic, partition))
         unchecked = chain(_iter_unchecked(log) if log else (), repeat(False))
+        known = log.select_sendable(read_seconds(times_dir / log.file.path.name)) if log else ()
+        seconds = chain(known, repeat(0))
         next_offset = 0
         for entry in group:
             base = entry.base or 0
-            deque(islice(unchecked, base - next_offset), maxlen=0)  # records without a slot
+            for values in (unchecked, seconds):
+                deque(islice(values, base - next_offset), maxlen=0)  # records without a slot
             next_offset = base + entry.size // SLOT.size
             with open(os.path.join(log_dir, entry.path), "r+b") as file:
                 checksums = ChecksumFile(partial(os.pread, file.fileno()), entry.size, base)
-                for page in map(bytearray, checksums.iter_without_times()):
+                for page in map(bytearray, checksums.iter_with_times(seconds)):
                     slots = np.frombuffer(page, np.uint8).reshape(-1, SLOT.size)
                     slots[np.fromiter(unchecked, np.bool_, len(slots)), -len(NO_GUARD) :] = 0
                     file.write(page)
@@ -56,4 +62,9 @@ def _iter_unchecked(log: SavedLog) -> Iterator[bool]:
     borders = [border for first, last in ranges for border in (first, last + 1)]
     # The n-th line that was sent has the new offset n, and names the old one.
     for block in log.read_sendable_blocks() if ranges else ():
-        yield from [old is None or bisect_right(borders, old) % 2 == 1 for old in block.offsets]
+        yield from [
+            # A record with a time of its own has also passed a checksum of its own.
+            not it.append_time_ms
+            and (it.offset is None or bisect_right(borders, it.offset) % 2 == 1)
+            for it in block.lines
+        ]

@@ -6,7 +6,7 @@
    saved, lost, or taken from backups.
 2. Start a temporary private broker on an empty log directory, and send it these records.
    ``restore_plan`` says what was sent.
-3. Stop that broker, and verify its directory.
+3. Stop that broker, give the records their original times, and verify the directory.
 4. Write the consumer offsets to files, and a :class:`RecoveryReport` with the remaining steps (the
    *cutover*): the operator installs the new directory, and then commits these offsets.
 
@@ -142,7 +142,7 @@ def _build(
     restore_plan = _restore(request, source, staging, broker, salvage_report)
 
     with stage("validating the new directory"):
-        rewrite_slots(staging.log_dir, restore_plan)
+        rewrite_slots(staging.log_dir, restore_plan, staging.times_dir)
         finalise.seal(staging.log_dir)
         topics, groups = finalise.verify_and_count(staging.log_dir, restore_plan)
     warnings = _hand_over_directory(staging, source, paths.new_dir)
@@ -196,8 +196,13 @@ def _salvage(
     request: RecoveryRequest, source: sources.Source, staging: StagingDirectory
 ) -> tuple[Report, list[str], bool]:
     """Return the report, the notes for applications, and whether the manifest is outdated."""
+    staging.times_dir.mkdir(0o700)
     with salvage_and_keep_open(
-        source, staging.salvage, fill_from=request.fill_from, settings=request.settings
+        source,
+        staging.salvage,
+        fill_from=request.fill_from,
+        settings=request.settings,
+        times_dir=staging.times_dir,
     ) as (salvage_report, directory):
         application_notes = list(
             applications.list_notes_from_report(directory, salvage_report, request.paths.salvage)

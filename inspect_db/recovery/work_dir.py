@@ -25,6 +25,7 @@ import stat
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Final
 
 from cursus import layout
@@ -38,6 +39,7 @@ from inspect_db.failure import Failure
 _LOCK = "recover.lock"
 _NAMING = "naming"
 _BROKER_LOG = "broker.log"
+_TIMES = "times"
 #: In the order of ``RecoveryPaths.outputs``, which has their final paths.
 _OUTPUTS: Final = ("salvage", "report.txt", "report.json", "log")
 #: The children of a killed command need a moment to end.
@@ -56,6 +58,7 @@ class StagingDirectory:
         self._outputs = [os.path.join(self._folder, name) for name in _OUTPUTS]
         self.salvage, self.text_report, self.json_report, self.log_dir = self._outputs
         self.broker_log = os.path.join(self._folder, _BROKER_LOG)
+        self.times_dir = Path(self._folder, _TIMES)
         self._renaming_marker = os.path.join(self._folder, _NAMING)
 
     def require_free_names(self) -> None:
@@ -96,7 +99,7 @@ class StagingDirectory:
             sync_folder(os.path.dirname(self._folder))
             os.unlink(self._renaming_marker)
             sync_folder(self._folder)
-        for path in (*self._outputs, self.broker_log):
+        for path in (*self._outputs, self.broker_log, str(self.times_dir)):
             with suppress(FileNotFoundError):
                 if os.path.isdir(path):
                     shutil.rmtree(path)
@@ -186,7 +189,7 @@ def _require_own_staging(folder: str) -> None:
     if status.st_uid not in {os.geteuid(), os.stat(os.path.dirname(folder)).st_uid}:
         raise name_taken_error(folder, ", and belongs to another account")
     names = {name for name in os.listdir(folder) if not _is_ignorable(name)}
-    if names and not {_LOCK} <= names <= {_LOCK, _NAMING, _BROKER_LOG, *_OUTPUTS}:
+    if names and not {_LOCK} <= names <= {_LOCK, _NAMING, _BROKER_LOG, _TIMES, *_OUTPUTS}:
         raise name_taken_error(folder, ", and is not an unfinished recovery")
 
 

@@ -84,23 +84,32 @@ def list_replacements(log: Log) -> Iterator[Difference]:
 
 def check_copies(log: Log, segments: Sequence[FrameSource], copies: Extents) -> dict[int, Extents]:
     """Divide the ``copies`` of lost records by their state under the checksums of ``log``."""
-    bases = np.array(sorted({0, *log.files.listing.checksums}), np.uint64)
-    base_of_copy = bases[np.searchsorted(bases, copies["offset"], "right") - 1]
     parts = {state: [NO_EXTENTS] for state in (UNCHECKED, INTACT, CHANGED)}
-    for base in np.unique(base_of_copy).tolist():
-        # The checksum file can outlive its log, so only the copy can describe the segment.
-        ref = replace(segments[0].ref, base=base)
-        with open_checksums(log.evidence, ref) as file:
-            for state, extents in _check_in_file(file, segments, copies[base_of_copy == base]):
-                parts[state].append(extents)
+    for file, in_file in iter_own_checksums(log, segments, copies):
+        for state, extents in check_in_file(file, segments, in_file):
+            parts[state].append(extents)
     by_state = {state: np.concatenate(arrays) for state, arrays in parts.items()}
     by_state[INTACT]["checked"] = True
     return by_state
 
 
-def _check_in_file(
+def iter_own_checksums(
+    log: Log, segments: Sequence[FrameSource], copies: Extents
+) -> Iterator[tuple[ChecksumFile | None, Extents]]:
+    """Open the checksum files of ``log`` in turn, and yield each with the copies of its records."""
+    bases = np.array(sorted({0, *log.files.listing.checksums}), np.uint64)
+    base_of_copy = bases[np.searchsorted(bases, copies["offset"], "right") - 1]
+    for base in np.unique(base_of_copy).tolist():
+        # The checksum file can outlive its log, so only the copy can describe the segment.
+        ref = replace(segments[0].ref, base=base)
+        with open_checksums(log.evidence, ref) as file:
+            yield file, copies[base_of_copy == base]
+
+
+def check_in_file(
     file: ChecksumFile | None, segments: Sequence[FrameSource], copies: Extents
 ) -> Iterator[tuple[int, Extents]]:
+    """Yield parts of ``copies``, each with the state of its records under one checksum file."""
     if file is None:
         yield UNCHECKED, copies
         return

@@ -25,10 +25,11 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from itertools import chain
 from operator import attrgetter, itemgetter
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 
 import numpy as np
 from msgspec import structs
@@ -51,6 +52,7 @@ from inspect_db.salvage.commits.history import CommitHistory
 from inspect_db.salvage.extents import Extent, Extents, list_unchecked_ranges
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.snapshots import drop_withdrawn, find_doubtful_positions
+from inspect_db.salvage.times import SECOND, fill_seconds, get_own_second
 
 #: The subdirectories of a salvage. The main files are at the top.
 _MAIN = ""
@@ -114,8 +116,13 @@ class PartitionSalvage:
                 name = layout.segment_log(log.key[1], base)
                 self._add_problem(f"only an index or a compaction marker is left of {name}")
 
-    def save(self, target: Path, report_bytes: Callable[[int], None]) -> Salvaged:
-        """Write the files of this partition. ``report_bytes`` is for the progress bar."""
+    def save(
+        self, target: Path, report_bytes: Callable[[int], None], times_dir: Path | None = None
+    ) -> Salvaged:
+        """Write the files of this partition. ``report_bytes`` is for the progress bar.
+
+        ``times_dir`` gets the file that ``times`` describes, under the name of the main file.
+        """
         other_lines = self._encode_lines(
             chain(
                 self._read_doubtful_and_journal_lines(),
@@ -123,8 +130,9 @@ class PartitionSalvage:
                 self._list_rejected_versions(),
             )
         )
-        lines = chain(self._encode_log(report_bytes), other_lines)
-        counts, digests = output.write(target, self._file_name, lines)
+        with (times_dir / self._file_name).open("wb") if times_dir else nullcontext() as times:
+            lines = chain(self._encode_log(report_bytes, times), other_lines)
+            counts, digests = output.write(target, self._file_name, lines)
         return self._build_result(counts, digests)
 
     def preview(self, visit: LineVisitor) -> Salvaged:
@@ -191,7 +199,9 @@ class PartitionSalvage:
     def _encode_lines(self, items: Iterable[_Line]) -> Iterator[tuple[str, bytes]]:
         return ((folder, self._encode_line(record, offset)) for folder, record, offset in items)
 
-    def _encode_log(self, report_bytes: Callable[[int], None]) -> Iterator[tuple[str, bytes]]:
+    def _encode_log(
+        self, report_bytes: Callable[[int], None], times: BinaryIO | None
+    ) -> Iterator[tuple[str, bytes]]:
         """Yield the encoded lines of :meth:`_read_log_lines`, using columns where possible."""
         for extents, long_extent in blocks.group_extents(self._log.trusted_extents):
             if long_extent and (block := self._read_block(long_extent)):
@@ -203,8 +213,18 @@ class PartitionSalvage:
                         ),
                     )
                 yield from self._encode_lines(block.other_lines)
+                main_offsets = block.main_records.offset
+                seconds = np.zeros_like(main_offsets)
             else:
-                yield from self._encode_lines(self._read_log_lines(extents))
+                found = []
+                for folder, record, offset in self._read_log_lines(extents):
+                    yield folder, self._encode_line(record, offset)
+                    if folder == _MAIN:
+                        found.append((record.offset, get_own_second(record)))
+                main_offsets, seconds = np.array(found, np.uint64).reshape(-1, 2).T
+            if times:
+                fill_seconds(seconds, self._log, extents, main_offsets)
+                times.write(seconds.astype(SECOND).tobytes())
             report_bytes(int(extents["length"].sum()))
 
     def _preview_lines(self, counts: Counter[str]) -> _Lines:

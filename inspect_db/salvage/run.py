@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from msgspec import structs
@@ -81,8 +82,12 @@ def salvage_and_keep_open(
     fill_from: Sequence[str] = (),
     progress: Progress | None = None,
     settings: Mapping[str, Any] | None = None,
+    times_dir: Path | None = None,
 ) -> Iterator[tuple[Report, DirectorySalvage]]:
-    """Write a salvage, and let the caller examine the directory without checking it again."""
+    """Write a salvage, and let the caller examine the directory without checking it again.
+
+    ``times_dir`` is a directory for the times of the records (``times``).
+    """
     with (
         sources.open_source(log_dir) as source,
         open_and_check(source.require_files()) as checked,
@@ -100,7 +105,7 @@ def salvage_and_keep_open(
         target = create_directory(output, source.enclosing_log_dir or source.name)
         try:
             report = build_report(
-                directory, directory.save_all(target, progress or (lambda *_: None))
+                directory, directory.save_all(target, progress or (lambda *_: None), times_dir)
             )
             directory.save_incomplete_transactions(target, report.incomplete_transactions)
             policies_by_source = policies.collect_by_source(

@@ -283,13 +283,13 @@ class ChecksumFile:
             return (self._find_entry(index) + 1) * _ENTRY_BYTES - len(NO_GUARD)
         return (index + 1) * SLOT.size - len(NO_GUARD)
 
-    def iter_without_times(self) -> Iterator[bytes]:
-        """Yield the content of a file that is not packed, with the same checksums and no times."""
+    def iter_with_times(self, seconds: Iterator[int]) -> Iterator[bytes]:
+        """Yield a file that is not packed, with the next of ``seconds`` in each slot."""
         count = self._size // SLOT.size
         for low in range(0, count, _PAGE_SLOTS):
             page = self._read_page(low, min(low + _PAGE_SLOTS, count) - 1)
             index, _, before, crc, second, guard = page
-            second[:] = 0
+            second[:] = np.fromiter(seconds, np.uint32, len(second))
             offsets = index + np.uint64(self._base)
             guard[:] = _compute_guard(before, crc, second, offsets, guard) * (guard != 0)
             yield page[_CRC:].T.astype(">u4").tobytes()

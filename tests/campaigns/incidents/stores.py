@@ -21,16 +21,21 @@ def without_checksums(files):
 def is_checked(files, log: str, offset: int) -> bool:
     """Has this offset of the segment ``log`` a slot with a right guard?"""
     stem = log.removesuffix(".log")
-    data, index = files.get(f"{stem}.crc", [b""])[0], offset - int(stem[-20:])
+    return bool(find_slot(files.get(f"{stem}.crc", [b""])[0], int(stem[-20:]), offset))
+
+
+def find_slot(data: bytes, base: int, offset: int) -> tuple[int, int, int, int] | None:
+    """Return the CRC before a slot and the slot's three fields, if its guard is right."""
+    index = offset - base
     if data.startswith(b"CURSUS.CRC.PACK1"):
         entries = struct.iter_unpack(">6I", data[24 : len(data) // 24 * 24])
         slots = [entry[2:] for entry in entries if entry[0] == index]
     elif 0 <= index < len(data) // 12:
         slots = [struct.unpack_from(">I8x3I", bytes(12) + data, 12 * index)]
     else:
-        return False
+        return None
     for before, crc, second, guard in slots:
         mixed = (((before << 32 | crc) * _FACTOR + offset) * _FACTOR + second) * _FACTOR % 2**64
         if guard >> 8 == mixed >> 40 | 1:
-            return True
-    return False
+            return before, crc, second, guard
+    return None

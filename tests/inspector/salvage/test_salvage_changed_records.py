@@ -216,7 +216,7 @@ def test_a_recovery_keeps_records_unchecked_at_their_new_offsets(logs, tmp_path,
     new = tmp_path / "new"
     assert run(["recover", str(logs), "-o", str(new), "--allow-missing"]) == 0
     assert "Left out 2 changed records" in capsys.readouterr().out
-    assert not any(second for _, second, _ in read_slots(new, "*"))
+    assert not any(second for _, second, _ in read_slots(new, layout.INTERNAL_TOPIC))
     report, values = save(new)
     assert values == without("ride-10") | {"carts": ["a1", "b1", "b2"]}
     unchecked = {it.topic: it.unchecked for it in report.partitions if it.unchecked}

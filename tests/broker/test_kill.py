@@ -22,6 +22,7 @@ from typing import Any
 
 import pytest
 from campaigns.crash.load import SETTINGS, TOPICS
+from campaigns.times import query_times
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
@@ -46,6 +47,7 @@ class Ledger:
 
     def __init__(self) -> None:
         self.records: dict[tuple[str, int], dict[int, tuple[str, str]]] = {}
+        self.times: dict[tuple[str, int, int], range] = {}
         self.upkeep: Counter[str] = Counter()
         self.commits: dict[tuple[str, int, int], int] = {}
         self.epochs: dict[str, int] = {}
@@ -67,6 +69,11 @@ class Ledger:
     def _did_publish(self, topic: str, partition: int, first: int, found: list[list[str]]) -> None:
         held = self.records.setdefault((topic, partition), {})
         held.update({first + n: (key, payload) for n, (key, payload) in enumerate(found)})
+
+    def _did_time(
+        self, topic: str, partition: int, offsets: list[int], sent: int, done: int
+    ) -> None:
+        self.times.update({(topic, partition, it): range(sent, done + 1) for it in offsets})
 
     def _did_event(self, key: str, version: int) -> None:
         self.versions[key] = version
@@ -131,6 +138,13 @@ class Ledger:
                 assert key_ not in self.saved
             else:
                 assert (found[0], found[1].hex()) in allowed
+
+    def check_times(self, log_dir: Path) -> None:
+        """A kill keeps the page cache, so no acknowledged record may lack its time."""
+        found = query_times(log_dir)
+        self.times = {place: due for place, due in self.times.items() if place in found}
+        self.counts["times checked"] += len(self.times)
+        assert not {it: found[it] for it, due in self.times.items() if found[it] not in due}
 
     def _check_log(
         self, storage: BlockingStorage, key: tuple[str, int], held: dict[int, tuple[str, str]]
@@ -243,8 +257,11 @@ def test_a_killed_store_has_everything_that_it_acknowledged(
             ]
             ledger.check(runtime.storage)
         assert judged(log_dir).actions == ()
+        if number % 4 == 3 or number == rounds - 1:
+            ledger.check_times(log_dir)
     print(f"{rounds} kills: {dict(verdicts)}, {dict(ledger.counts)}")
     print(f"upkeep of one round, at most: {dict(ledger.upkeep)}")
     assert ledger.counts["did publish"] > rounds
     assert ledger.counts["did commit"], "no group committed anything"
+    assert ledger.counts["times checked"]
     assert ledger.upkeep, "no upkeep was seen"

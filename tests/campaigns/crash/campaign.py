@@ -233,6 +233,7 @@ class Campaign:
         ):
             print(f"{title}: " + ", ".join(f"{k} {v}" for k, v in sorted(counter.items())))
         print(f"records with a checksum: {report.checked_records}")
+        print(f"records with a time: {report.timed_records}")
         print(f"remedies carried out: {report.remedies}")
         print(f"violations: {report.invariants.total()} {dict(report.invariants)}")
         for task in self.failed:

@@ -468,6 +468,7 @@ def run_step(
     system.mark("acknowledged" if raised is None else "raised")
     stages = [stage for world in before for stage in _stages(operation, world) or [world]]
     step = Step(operation, stages, moment, len(system.trace), expected.outcome, expected.refuses)
+    step.now_ns = system.clock
     begun.steps.append(step)
     unfinished = isinstance(operation, Delete) and note is False
     return violation, raised is None and not unfinished

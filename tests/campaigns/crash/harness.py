@@ -1,4 +1,4 @@
-"""Start the engine on each crash state of a recorded workload, and check six invariants.
+"""Start the engine on each crash state of a recorded workload, and check seven invariants.
 
 The crash campaign and its tests use :class:`Examination` for this. A *crash state* is a directory
 tree that a power loss could leave (``model.py``). A *world* is the data that clients may expect,
@@ -16,6 +16,8 @@ and the *stages* of an operation are the worlds that it passes through (``world.
 5. *settled*: a second start finds nothing to do and changes nothing.
 6. *continues*: what started takes operations of every kind, and after a clean
    shutdown all of them are there, beside everything that was recovered.
+7. *timed*: a record has the second of the operation that wrote it, or no time, and a start
+   takes no time away. On a part of the states, ``records.appended_at`` must say the same.
 
 Invariants 1 and 2 are one comparison: the recovered world must be one of the stages of
 the operation that was under way, for every moment at which a crash leaves this
@@ -47,9 +49,11 @@ from campaigns.crash.tails import (
     list_refused_tails,
 )
 from campaigns.crash.world import Fact, Group, RecoveredWorld, Topic, difference, record_content
+from campaigns.times import query_times, read_times
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage as storage_cli
+from cursus.formats.record import Record
 from cursus.layout import INTERNAL_TOPIC, FileClass, FileKind
 from cursus.replay.losses import is_unwritten_tail
 from cursus.replay.plan import Plan
@@ -60,6 +64,8 @@ from cursus.storage.errors import StoreError
 CONTINUED = 5
 #: One state in so many is judged by an inspector of its own beside the start's judgement.
 INSPECTED = 4
+#: A database is built from one state in so many.
+QUERIED = 100
 
 # -- observing -------------------------------------------------------------------------------
 
@@ -136,6 +142,7 @@ class Report:
     invariants: Counter[str] = field(default_factory=Counter)
     remedies: int = 0
     checked_records: int = 0
+    timed_records: int = 0
 
     def violate(self, invariant: str, text: str) -> None:
         self.invariants[invariant] += 1
@@ -151,6 +158,7 @@ class Report:
         self.invariants += other.invariants
         self.remedies += other.remedies
         self.checked_records += other.checked_records
+        self.timed_records += other.timed_records
 
 
 class Examination:
@@ -180,6 +188,7 @@ class Examination:
         self._stop_at = stop_at
         self._also_refuses = frozenset[str]()
         self._settled: set[bytes] = set()
+        self._appends = recording.list_appends()
 
     def examine(self, states: Iterable[State]) -> Report:
         for state in states:
@@ -232,12 +241,28 @@ class Examination:
             seen = observe(runtime, self.recording.groups)
             self._compare(state, seen)
             self._explain(state, verdict, base, after)
+        self._check_times(state, base, after)
         self._again(state, after)
         if report.states % CONTINUED == 0:
             self._check_further_operations(state, after, seen)
         if self._nested and not nested and verdict.actions:
             self._nested -= 1
             self._crash_during_startup(state, trace, {item.kind for item in verdict.actions})
+
+    def _check_times(self, state: State, before: Tree, after: Tree) -> None:
+        known = {frame: second for frame, _, second in list_times(before) if second}
+        times = {}
+        for frame, record, second in list_times(after):
+            times[place := (record.topic.decode(), record.partition, record.offset)] = second
+            self.report.timed_records += bool(second)
+            if second != known.get(frame) or (second and (frame, second) not in self._appends):
+                self.report.violate("timed", f"{self._where(state)}: {place} has the time {second}")
+                return
+        if self.report.states % QUERIED == 0:
+            with tempfile.TemporaryDirectory(prefix="cursus-crash-") as folder:
+                write_tree(after, Path(folder))
+                if wrong := query_times(Path(folder)).items() ^ times.items():
+                    self.report.violate("timed", f"{self._where(state)}: SQL differs in {wrong}")
 
     def _inspect(self, state: State, tree: Tree, started: Plan, moment: int) -> None:
         """Check that the inspector, run separately, reaches the same verdict as the startup."""
@@ -411,6 +436,10 @@ class Examination:
             if step.begun <= state.first:
                 name = repr(step.operation)[:120]
         return f"{self.recording.name}, moments {state.first} to {state.last}, in {name}"
+
+
+def list_times(tree: Tree) -> list[tuple[bytes, Record, int | None]]:
+    return list(read_times({path: leaf.data for path, leaf in tree.items() if leaf}))
 
 
 def _derived(changed: set[str]) -> set[str]:

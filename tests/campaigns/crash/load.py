@@ -20,10 +20,12 @@ import json
 import os
 import random
 import sys
+import time
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any
 
+from cursus.broker.machine import this_machine
 from cursus.broker.runtime import Runtime
 from cursus.broker.settings import Settings, UpkeepSettings
 from cursus.broker.storage import Storage
@@ -139,7 +141,10 @@ class Load:
         await self._publish("prices", 0, [record])
 
     async def _publish(self, topic: str, partition: int, records: list[Record]) -> None:
+        before = self.storage.machine.now_ns() // 10**9
         offsets = await self.storage.publish(topic, partition, records).durable()
+        after = self.storage.machine.now_ns() // 10**9
+        print_event("did", "time", topic, partition, list(offsets), before, after)
         found = [[record.key.decode(), record.payload.decode()] for record in records]
         print_event("did", "publish", topic, partition, offsets.start, found)
 
@@ -263,7 +268,9 @@ async def repeat_forever(act: Act, seed: str, pace: str) -> None:
 
 
 async def run(log_dir: str, seed: int, pace: str) -> int:
-    runtime = await Runtime.start(log_dir, PACES[pace])
+    behind_ns = 0 if pace else seed % 3 * 100 * 10**9  # the clock goes back in two of three rounds
+    machine = replace(this_machine(), now_ns=lambda: time.time_ns() - behind_ns)
+    runtime = await Runtime.start(log_dir, PACES[pace], machine)
     if runtime.storage is None or runtime.upkeep is None:
         assert runtime.diagnostics is not None
         print_event("refused", runtime.diagnostics.code, runtime.diagnostics.path)

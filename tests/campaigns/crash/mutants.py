@@ -27,6 +27,7 @@ from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.partition.partition import Partition
 from cursus.broker.startup_repairs import StartupRepairer
 from cursus.formats.metadata.journal import Transaction
+from cursus.formats.segment.record_checksums import encode
 from cursus.replay.openings import Sync
 from cursus.storage.checkpoint_store import write_hwm
 from cursus.storage.disk.durable import FileSystem, WritableFile
@@ -472,6 +473,14 @@ MUTANTS: Final = {
         "reused-offsets",
         invariants("starts"),
         wrap=forgets("fsync", is_checksum_file),
+    ),
+    "time-is-late": Mutant(
+        "the engine gives a record the second after its append",
+        "produce",
+        invariants("timed"),
+        patched=lambda: patch(
+            "cursus.storage.log.checksum_file.encode", lambda *it: encode(*it[:3], it[3] + 1)
+        ),
     ),
     "tail-not-cut": Mutant(
         "the engine does not remove a torn tail at startup",

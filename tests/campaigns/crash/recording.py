@@ -13,8 +13,9 @@ from dataclasses import dataclass, field
 from campaigns.crash.evidence import MemoryEvidence
 from campaigns.crash.memory import ROOT, Event, MemoryFileSystem, Tree
 from campaigns.crash.model import Disk
-from campaigns.crash.operations import NO_MANIFEST, UNDECLARED, Operation, Retain, Stages
+from campaigns.crash.operations import NO_MANIFEST, UNDECLARED, Compact, Operation, Retain, Stages
 from campaigns.crash.world import Topic, World
+from campaigns.times import split_frames
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.broker.machine import Machine
 from cursus.broker.settings import Settings
@@ -76,6 +77,8 @@ class Step:
     acknowledged: int
     outcome: list[World] | None = None
     left: frozenset[str] = frozenset()
+    #: The clock, which stands still during an operation.
+    now_ns: int = NOON
 
 
 @dataclass(slots=True)
@@ -88,6 +91,17 @@ class Recording:
     start: World
     base: Tree
     notes: list[object] = field(default_factory=list)
+    #: The recording of the process before this one.
+    earlier: Recording | None = None
+
+    def list_appends(self) -> set[tuple[bytes, int]]:
+        """The ledger of times: each frame, with the second at which an operation has written it."""
+        writes = [(leaf.data, NOON) for leaf in self.base.values() if leaf]
+        for step in (it for it in self.steps if not isinstance(it.operation, Compact)):
+            events = self.trace[step.begun : step.acknowledged]
+            writes += [(it.data, step.now_ns) for it in events if it.kind == "write"]
+        appends = {(frame, ns // 10**9) for data, ns in writes for frame in split_frames(data)}
+        return appends | self.earlier.list_appends() if self.earlier else appends
 
     def disk(self) -> Disk:
         """The disk on which the trace begins."""
@@ -190,7 +204,7 @@ def record(workload: Workload, wrap: Wrap = lambda system: system) -> Recording:
         moment = begun.next(operation)
         notes.append(operation.run(runtime.storage))
         system.mark("acknowledged")
-        steps.append(Step(operation, stages, moment, len(system.trace)))
+        steps.append(Step(operation, stages, moment, len(system.trace), now_ns=system.clock))
         current = stages[-1]
     runtime.close()
     return Recording(workload.name, system.trace, steps, begun.start, begun.base, notes)

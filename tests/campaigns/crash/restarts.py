@@ -131,7 +131,9 @@ class RestartExamination:
                 disk.take(event)
             taken = step.acknowledged
             states.append(State(cut_power(disk), [taken]))
-        self._check(Recording(name, system.trace, engine.steps, World(), {}), states)
+        self._check(
+            Recording(name, system.trace, engine.steps, World(), {}, earlier=recording), states
+        )
 
     def _run_first_process(self, restart: Restart) -> tuple[faults.FaultedRun, int]:
         """Return the run of the first process, and the moment at which that process ends."""

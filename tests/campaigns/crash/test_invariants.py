@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from campaigns.crash.harness import Examination, Report
+from campaigns.crash.harness import Examination, Report, list_times
+from campaigns.crash.memory import replay_trace
 from campaigns.crash.model import State
 from campaigns.crash.random_workloads import random_workload
 from campaigns.crash.recording import record
@@ -38,6 +39,9 @@ def test_no_state_of_a_workload_breaks_an_invariant(name: str, size, require_no_
     assert report.verdicts["starts_clean"], (
         "no crash at all would start: the invariants prove nothing"
     )
+    times = list_times(replay_trace(recording.base, recording.trace).tree())
+    assert all(second for _, _, second in times), "a time is absent without a crash"
+    assert report.timed_records or not times
 
 
 @pytest.mark.smoke

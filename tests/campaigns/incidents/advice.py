@@ -27,6 +27,7 @@ from campaigns.incidents import (
     figure_invariants,
     restarts,
     step_invariants,
+    time_invariants,
     witness_invariants,
 )
 from campaigns.incidents import advice_invariants as invariants
@@ -190,6 +191,7 @@ def _check(scenario, operator, counts):
         yield from figure_invariants.the_result_is_predicted(
             verdict, announces_doubt, operator.recovered.report
         )
+        yield from time_invariants.a_recovery_keeps_the_times(scenario, operator, counts)
         yield from step_invariants.both_lists_have_the_same_numbers(verdict, operator.recovered)
         yield from access_invariants.a_result_names_what_it_opens(scenario, operator.recovered)
     counts.update(filter(None, [operator.killed]))

@@ -13,6 +13,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 from campaigns.incidents.application import AGGREGATES, OFFICE, Application, Ledger
 from campaigns.incidents.history import Files, copy_of, put
@@ -21,6 +22,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.broker.settings import Settings
 from cursus.storage.disk.durable import Durable
+from cursus.storage.log.checksum_file import ChecksumWriter
 from cursus.storage.log.compaction import compact_copies
 from cursus.storage.log_settings import LogSettings
 
@@ -106,6 +108,12 @@ class Recorder:
                 ledger, in_commit = application.ledger, in_commit or write[0] == JOURNAL
 
 
+def _append_at_another_time(writer, base, batches, second, append=ChecksumWriter.append):
+    """The days take a few seconds, in which a record could get its neighbour's time unnoticed."""
+    append(writer, base, batches, second and second - batches[0].first * 7919 % 3600)
+
+
+@patch.object(ChecksumWriter, "append", _append_at_another_time)
 def run_days(seed: int, root: Path, checksums: bool, earlier=(), ledger=None) -> Days:
     """With ``earlier`` days, ``root`` is their recovery, and holds the records of ``ledger``."""
     rng = random.Random(f"days {seed}" + " again" * bool(earlier))

@@ -48,6 +48,7 @@ GROUPS: Final = (
     "backup",
     "fleet",
     "checksums",
+    "times",
 )
 
 

@@ -61,6 +61,7 @@ from cursus.replay.losses import is_marked_tail
 from cursus.replay.survey.numbered import assign_base_offsets
 from inspect_db.db.record_reader import read_fully
 from inspect_db.failure import Failure
+from inspect_db.load.scan.record_runs import apply_later_formats
 from inspect_db.values import to_sql_time
 
 #: Maximum size in bytes of files that are read all at once, such as checkpoints.
@@ -281,6 +282,7 @@ def _dump_segment(source: EvidenceFile, path: Path, name: layout.ParsedName, emi
         ref = _identify_by_first_record(source, ref)
 
     def visit(batch: RecordBatch, states: States, seconds: UInt64s) -> None:
+        states, seconds = apply_later_formats(batch.columns(), states, seconds)
         for item, state, second in zip(batch, states.tolist(), seconds.tolist(), strict=True):
             values = _record_values(item.record)
             values["appended_at"] = _format_second(second)

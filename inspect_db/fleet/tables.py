@@ -87,7 +87,7 @@ def write(
     for table, schema_object in list_exported_tables().items():
         columns = list(schema_object.columns)
         omissions = []
-        if table in {"records", "staged_records"} and records_option != "all":
+        if table in {"records", "appends", "staged_records"} and records_option != "all":
             omissions.append(f"rows, because of --records {records_option}")
         if coverage and (unknown := coverage.unknown.get(table, frozenset()) & {*columns}):
             omissions.append(f"{', '.join(sorted(unknown))}: built from {coverage.evidence}")

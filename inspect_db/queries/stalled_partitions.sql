@@ -4,7 +4,7 @@
 -- answer: partition unread commits_since since
 -- how to read: The offset last moved in `moved_revision`, at `moved_at`. After that, the group made
 --   `commits_since` commits for the same topic. The highest number is first. A row does not prove
---   that a consumer is stuck: records have no time, so the unread ones may have only just arrived.
+--   that a consumer is stuck, because the unread records may have only just arrived.
 --   `since` is `exactly`, or `at least since` if the preceding commit is no longer on disk. The
 --   offset may then have stood for longer, even if `commits_since` is 0. It is `never committed` if
 --   the group has offsets only for other partitions. A partition that moved in the last commit for

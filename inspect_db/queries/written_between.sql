@@ -5,8 +5,8 @@
 -- needs: records
 -- how to read: One row for each partition of the topics that grew in this time. `records` includes
 --   transaction markers and aborted records, but no records without a time. A consumer that starts
---   at `replay_from` skips nothing that was appended from `since` on. This offset is lower than
---   `first_offset` if the records before that have no time, or are gone.
+--   at `replay_from` skips nothing that was appended from `since` on. This offset can be lower than
+--   `first_offset` if earlier records have no time or are gone, or if the clock went back.
 -- parameter since: The first second, for example 2026-09-08T08:00:00Z; no limit if omitted. [time]
 -- parameter until: The last second; no limit if omitted. [time]
 -- parameter topic: Name of the topic; all except __consumer_offsets if omitted.
@@ -14,7 +14,7 @@ with span as materialized (
     select coalesce(strftime('%s', substr(:since, 1, 19)) + 0, 0) as since,
            coalesce(strftime('%s', substr(:until, 1, 19)) + 0, 1 << 62) as until
 ),
-logs as materialized (
+logs as not materialized (
     select topic, partition, base_offset, file_id from segments
     where state = 'live' and coalesce(topic = :topic, topic <> '__consumer_offsets')
 ),
@@ -25,37 +25,58 @@ written as materialized (
     where second between since and until
     group by topic, partition
 ),
--- A clock can go back, so the replay depends on the first record in the log that is not earlier.
+runs as not materialized (
+    select topic, partition, base_offset, s.file_id, last_position, r.last_offset, +second as second
+    from segments as s cross join _record_runs as r using (file_id)
+    where state = 'live'
+),
 first_segments as materialized (
     select topic, partition, min(base_offset) as base_offset, file_id, since
     from span cross join logs as l
     where exists (select 1 from _record_runs where file_id = l.file_id and second >= since)
     group by topic, partition
 ),
-first_records as materialized (
-    select *, (
+-- A replay starts after the last record with a time that precedes all of these places.
+stops (topic, partition, base_offset, position) as materialized (
+    select topic, partition, max(base_offset), 1 << 62 from logs group by topic, partition
+    union all
+    select topic, partition, base_offset, (
         select min(last_position) from _record_runs indexed by _record_runs_by_second
         where file_id = f.file_id and second >= since
-    ) as position
+    )
     from first_segments as f
+    union all
+    -- Where the clock went back, records without a time can be later than both neighbours.
+    select topic, partition, base_offset, last_position
+    from logs as l cross join _record_runs as u indexed by _record_runs_by_second using (file_id)
+    where u.second is null and (
+        select iif(b.second is null, false, b.second > (
+            select second from runs
+            where (topic, partition) = (l.topic, l.partition) and base_offset >= l.base_offset
+              and last_position > iif(file_id = l.file_id, u.last_position, -1) and second
+            order by base_offset, file_id, last_position limit 1
+        ))
+        from runs as b
+        where (topic, partition) = (l.topic, l.partition) and base_offset <= l.base_offset
+          and last_position < iif(file_id = l.file_id, u.last_position, 1 << 62)
+        order by base_offset desc, file_id desc, last_position desc limit 1
+    )
 ),
-before as materialized (
-    select topic, partition, max((
-        select last_offset from _record_runs
-        where file_id = l.file_id and +second is not null
-          and last_position < iif(l.file_id = f.file_id, f.position, 1 << 62)
-        order by last_position desc limit 1
-    )) as last_offset
-    from logs as l left join first_records as f using (topic, partition)
-    where coalesce(l.base_offset <= f.base_offset, true)
+skipped as materialized (
+    select topic, partition, min(coalesce((
+        select last_offset from runs
+        where (topic, partition) = (t.topic, t.partition) and base_offset <= t.base_offset
+          and last_position < iif(base_offset = t.base_offset, t.position, 1 << 62) and second
+        order by base_offset desc, file_id desc, last_position desc limit 1
+    ), -1)) as last_offset
+    from stops as t
     group by topic, partition
 )
 select topic, partition, coalesce(w.records, 0) as records,
-       iif(b.last_offset is null, p.base_offset, @minus(b.last_offset, -1)) as replay_from,
-       w.first_offset, w.last_offset,
+       max(p.base_offset, @minus(k.last_offset, -1)) as replay_from, w.first_offset, w.last_offset,
        @time_of_second(earliest) as first_appended_at, @time_of_second(latest) as last_appended_at
 from partitions as p
-join before as b using (topic, partition)
+join skipped as k using (topic, partition)
 left join written as w using (topic, partition)
 where topic = :topic or topic in (select topic from written)
 order by topic, partition

@@ -4,8 +4,8 @@ An event is a commit, a registration or deletion of a group, or a change to a tr
 broker wrote its time into a file, so every copy of a store has the same last event.
 
 Modification times of files do not count. A plain ``cp -r`` resets them, and a slow copy of a
-running broker has newer segments than commits. Either would make every group look silent. Records
-have no time, so a store in which only producers were active seems to end with its last commit.
+running broker has newer segments than commits. Either would make every group look silent. The times
+of records would too, so a store in which only producers were active ends with its last commit.
 """
 
 from __future__ import annotations

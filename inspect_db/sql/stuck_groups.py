@@ -3,7 +3,7 @@
 A *silent* group has unread records, and has stopped committing: its consumer crashes on one record,
 or never came back. A *stalled* partition has unread records, and does not move while its group
 keeps committing. A healthy group looks the same for a moment whenever a record arrives, and records
-have no time. So one of these kinds of ``evidence`` is needed, of which the first is the strongest:
+may have no time. So one of these kinds of ``evidence`` is needed. The first is the strongest:
 
 ``proven``
     Another group, the *witness*, committed an offset beyond the next record. So the record has been

@@ -42,6 +42,8 @@ def test_released_columns_come_first_and_in_their_order(tmp_path):
 
 
 #: What 0.4.1 gives for this case.
+#: ``committed_records`` had 14 columns in schema 11.
+JOIN = "select r.*, n.* from (select 7, 8) as n left join committed_records as r on false"
 HISTORY = ["pay", 0, 1, "aborted", "2026-12-26T12:50:08.110113608Z", 0, 0]
 
 
@@ -60,6 +62,8 @@ HISTORY = ["pay", 0, 1, "aborted", "2026-12-26T12:50:08.110113608Z", 0, 0]
             [["pay"]],
             False,
         ),
+        ({"sql": JOIN}, [[*[None] * 14, 7, 8]], True),
+        ({"sql": JOIN}, [[*[None] * 14, 7, 9]], False),
         ({"sql": "select *\nFROM (select 'pay', 'new')"}, [["pay"]], True),
         (
             {"sql": "select transactional_id, state from (select * from transactions)"},

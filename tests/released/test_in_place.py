@@ -1,4 +1,4 @@
-"""A database of schema 10 opens without a copy, and an older one says why it gets none."""
+"""A database of schema 10 or 11 opens without a copy, and an older one says why it gets none."""
 
 import sqlite3
 import tempfile
@@ -101,3 +101,50 @@ def test_partial_evidence_still_refuses_the_new_column(kind):
     path = unpack_release("0.9.0") / f"{kind}.db"
     with inspect_db.open(path) as database, pytest.raises(Failure, match="does not include"):
         database.sql(SKIPPED)
+
+
+@pytest.mark.parametrize(
+    "select",
+    [
+        "select * from b.records",
+        'select records.* from "B".[records] where records.position >= 0',
+        "select r.* from b.records r join main.records using (file_id, position)",
+        "select * from b.records where b.records.appended_at is null",
+        "select * from (select all * from b.records)",
+    ],
+)
+def test_schema_11_has_all_columns_when_it_is_attached(select, old, no_room):
+    old.write_bytes(content(11, "offset-goes-backwards"))
+    with closing(sqlite3.connect(old)) as connection:
+        stored = connection.execute("select *, null, 'unchecked' from records").fetchall()
+    with inspect_db.open(old, attached={"b": old}) as database:
+        rows = database.sql(f"select * from main.records intersect {select}").rows
+    assert stored
+    assert {*rows} == {*stored}
+    assert old.read_bytes() == content(11, "offset-goes-backwards")
+
+
+def test_schema_11_says_why_it_has_no_times(old, no_room):
+    old.write_bytes(content(11, "offset-goes-backwards"))
+    with inspect_db.open(old, attached={"backup": old}) as database:
+        database.query("backup_offsets", backup=old)  # attaches it again
+        for answer in (
+            database.query("written_between"),
+            database.sql("select * from backup.appends"),
+            database.sql("select 1 from committed_records where checksum_state = 'changed'"),
+        ):
+            assert answer.rows == []
+            assert "has no times and no checksum states" in " ".join(answer.notes)
+        count = "(select count(*) from backup.records)"
+        assert list(database.sql(f"select {count}").columns) == [count]
+        with pytest.raises(Failure, match="readonly"):
+            database.sql("create temp table t (a)")
+    assert Site({"a": old}).json("/a/records.json")["columns"][-1] == "checksum_state"
+
+
+def test_a_users_table_with_the_new_name_stays(old):
+    old.write_bytes(content(11, "offset-goes-backwards"))
+    with closing(sqlite3.connect(old)) as connection:
+        connection.execute("create table Appends as select 7 as mine")
+    with inspect_db.open(old) as database:
+        assert database.sql("select * from appends").rows == [(7,)]

@@ -21,6 +21,18 @@ _CHECKED_GENERATION: Final = 4
 _MAX_SECOND: Final = 253_402_300_799
 
 
+def apply_later_formats(
+    columns: RecordColumns, states: States, seconds: UInt64s
+) -> tuple[States, UInt64s]:
+    """Add the checksum states and times of those records that contain their own."""
+    if not isinstance(columns, ExtendedColumns):
+        return states, seconds
+    is_later = columns.generation >= _CHECKED_GENERATION
+    own = columns.append_time_ms.astype(np.uint64) // 1000
+    own[own > _MAX_SECOND] = 0
+    return np.where(is_later, np.int8(INTACT), states), np.where(is_later, own, seconds)
+
+
 def insert_runs(
     connection: apsw.Connection,
     file_id: int,
@@ -30,11 +42,7 @@ def insert_runs(
     from_position: int = 0,
 ) -> None:
     """Write the rows of a batch, which must have a record at ``from_position`` or after it."""
-    if isinstance(columns, ExtendedColumns):
-        is_later = columns.generation >= _CHECKED_GENERATION
-        own = columns.append_time_ms.astype(np.uint64) // 1000
-        states = np.where(is_later, np.int8(INTACT), states)
-        seconds = np.where(is_later, own * (own <= _MAX_SECOND), seconds)
+    states, seconds = apply_later_formats(columns, states, seconds)
     start = np.searchsorted(columns.position, from_position)
     changes = np.flatnonzero((seconds[1:] != seconds[:-1]) | (states[1:] != states[:-1])) + 1
     first = np.append(start, changes[changes > start])

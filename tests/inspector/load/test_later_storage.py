@@ -67,6 +67,10 @@ def test_a_healthy_directory_is_refused_but_has_no_damage(logs):
         ("live", "CDM6", 7, 1_793_000_000_009, "e9"),
     ]
     assert ask(
+        "select appended_at, checksum_state from records "
+        "where topic = 'parcels' and record_offset in (2, 3, 9) order by record_offset"
+    ) == [(None, "unchecked"), (None, "intact"), ("2026-10-26T07:33:20.000000000Z", "intact")]
+    assert ask(
         "select revision, lifecycle_epoch, instance_id, truncate_epoch, aggregate_replay "
         "from topics where topic in ('ledger', 'parcels') order by topic"
     ) == [(1, 1, later.INSTANCE, None, 1), (3, 2, later.INSTANCE, 2, None)]

@@ -492,6 +492,7 @@ def test_a_named_query_returns_the_expected_rows(item: Case) -> None:
 def test_every_query_has_a_known_answer_that_is_not_empty() -> None:
     asked = {item.query for item in CASES if item.expected is not nothing}
     questions = {path.stem for path in (help_.ROOT / "questions").glob("*.json")}
+    asked.add("written_between")  # no fixture has times, so test_record_times.py asks it
     assert asked | questions == set(catalogue.named_queries())
     assert not asked & questions
 

@@ -41,9 +41,9 @@ def list_opened_tables(sql: str) -> set[str]:
 @pytest.mark.parametrize("name", sorted(QUERIES))
 def test_only_queries_that_need_records_read_them(name: str) -> None:
     query = QUERIES[name]
-    assert bool({"_record_rows", "staged_records"} & {*list_opened_tables(query.sql)}) == bool(
-        query.needs
-    )
+    assert bool(
+        {"_record_rows", "_record_runs", "staged_records"} & {*list_opened_tables(query.sql)}
+    ) == bool(query.needs)
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ class PageUrls:
         self, topic: SqlName, partition: int | str, **parameters: SqlName | int | None
     ) -> str:
         """The URL of a list of records. Names that are too long for a link are left out."""
-        texts = {key: _parameter_text(it) for key, it in parameters.items() if it is not None}
+        texts = {key: _parameter_text(it, key) for key, it in parameters.items() if it is not None}
         query = urlencode(
             {key: text for key, text in texts.items() if len(text) <= MAX_PARAMETERS_LENGTH}
         )
@@ -169,7 +169,7 @@ class PageUrls:
         """The URL of that list with filters and columns, or ``None`` if it would be too long."""
         pairs = [(key, value) for key, value in filters.items() if value is not None]
         pairs += [("field", name) for name in fields] + [("path", path) for path in paths]
-        texts = [(key, _parameter_text(value)) for key, value in pairs]
+        texts = [(key, _parameter_text(value, key)) for key, value in pairs]
         if sum(len(text) for _, text in texts) > MAX_PARAMETERS_LENGTH:
             return None
         return self.topic_records(topic) + (f"?{urlencode(texts)}" if texts else "")
@@ -263,9 +263,9 @@ def page_urls(datasette: Any, database: Any) -> PageUrls:
     return PageUrls(datasette.urls, database.name, database.route)
 
 
-def _parameter_text(value: SqlName | int) -> str:
+def _parameter_text(value: SqlName | int, key: str = "") -> str:
     """Convert a value to the text of a query parameter, as a user would type it."""
-    if isinstance(value, int):
+    if isinstance(value, int) or key in {"since", "until"}:  # only names have escapes
         return str(value)
     # If a name is too long for a link, do not waste time escaping it.
     return (

@@ -15,7 +15,8 @@ select
     record_offset,
     state,
     path,
-    position
+    position,
+    appended_at
 from records
 where /*<*/instr(cast(payload as blob), cast(:text as blob)) > 0
    or typeof(payload) = 'text' and typeof(:text) = 'text' and instr(payload, '\') and (

@@ -13,7 +13,8 @@ select
     record_offset,
     state,
     path,
-    position
+    position,
+    appended_at
 from records
 where key = :key
   and (:topic is null or topic = :topic)

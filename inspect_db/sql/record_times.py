@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
@@ -10,6 +11,7 @@ from cursus.console.terminal import format_quantity
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.finding_limits import format_names
 from inspect_db.schema import RECORD_VIEWS, SLOT_COLUMNS, SqlConnection
+from inspect_db.sql.scope import LISTED
 from inspect_db.sql.table_limits import IncompleteNote
 from inspect_db.values import SqlValue, from_name
 
@@ -26,7 +28,7 @@ select topic, sum(iif(
      where file_id = s.file_id and second is null),
     records
 )) as untimed
-from {0}segments as s where {1} and state = 'live'
+from {0}segments as s where {1} and state = 'live' and coalesce(partition = :partition, 1)
 group by topic having untimed
 """
 
@@ -46,8 +48,12 @@ def has_times(connection: SqlConnection, topic: SqlValue = None, schema: str = "
     return bool(connection.execute(_format_sql(sql, topic, schema), {"topic": topic}).fetchall())
 
 
-def _count_by_topic(connection: SqlConnection, topic: SqlValue, schema: str) -> dict[str, int]:
-    rows = connection.execute(_format_sql(_UNTIMED, topic, schema), {"topic": topic})
+def _count_by_topic(
+    connection: SqlConnection, topic: SqlValue, schema: str, partition: SqlValue = None
+) -> dict[str, int]:
+    rows = connection.execute(
+        _format_sql(_UNTIMED, topic, schema), {"topic": topic, "partition": partition}
+    )
     return {from_name(name): count for name, count in rows}
 
 
@@ -57,19 +63,24 @@ def count_untimed(connection: SqlConnection, topic: SqlValue = None) -> int:
 
 
 def notes_on_untimed(
-    connection: SqlConnection, topic: SqlValue = None, schema: str = "main"
+    connection: SqlConnection,
+    topic: SqlValue = None,
+    schema: str = "main",
+    partition: SqlValue = None,
 ) -> tuple[str, ...]:
     """The note on the records that a filter on the time leaves out, if there are any."""
     built = connection.execute(f'select schema_version, records from "{schema}".build')
     ((version, stored),) = built.fetchall()
     if version < _FIRST_SCHEMA:
         note = _OLDER_DATABASE
-    elif stored != "all" or not (counts := _count_by_topic(connection, topic, schema)):
+    elif stored != "all" or not (counts := _count_by_topic(connection, topic, schema, partition)):
         return ()  # a build without records has a note of its own
     else:
+        topics = "topics" if len(counts) > 1 else "topic"
+        place = topics if partition is None else f"partition {int(partition)} of topic"
         note = (
             f"a filter on the time leaves out {format_quantity(sum(counts.values()), 'record')} "
-            f"without a time, in topic{'s' if len(counts) > 1 else ''} {format_names(counts)}."
+            f"without a time, in {place} {format_names(counts)}."
         )
         if not has_times(connection, topic, schema):
             note += f" No record there has one. {_USE_COMMITS}"
@@ -84,7 +95,9 @@ def notes_on_columns(
     schema: str,
 ) -> tuple[str, ...]:
     """The note on a statement that reads these ``tables``, if it depends on what is absent."""
-    applies = "appends" in tables
+    applies = "appends" in tables or (
+        "_record_runs" in tables and "_record_runs_by_second" in words
+    )
     if not applies and not tables.isdisjoint(RECORD_VIEWS) and {*SLOT_COLUMNS} & {*words}:
         older = f'select 1 from "{schema}".build where schema_version < {_FIRST_SCHEMA}'
         applies = _may_filter_by_time(words) or connection.execute(older).fetchall()
@@ -95,6 +108,9 @@ def _may_filter_by_time(words: Sequence[str]) -> bool:
     """Does a statement do more than show ``appended_at``, without asking for its absence?"""
     if "appended_at is null" in " ".join(words):
         return False
+    if list(words[:2]) == ["with", LISTED]:  # a list of records selects the column twice
+        shown = r"(?<=payload_bytes , )appended_at ,|, appended_at(?= from decoded)"
+        words = re.sub(shown, "", " ".join(words)).split()
     depth, is_result_column = 0, True
     for word, following in pairwise([*words, ""]):
         depth += (word == "(") - (word == ")")

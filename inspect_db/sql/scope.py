@@ -73,11 +73,12 @@ def read_query_scope(values: Mapping[str, SqlValue]) -> Scope:
 
 def read_statement_scope(sql: str, values: Mapping[str, object]) -> Scope:
     """Return what a statement with these parameter ``values`` certainly selects."""
-    words = words_of(sql)
+    words, tokens = words_of(sql), [token[0] for token in tokens_of(sql)]
+    runs = _find_join_with_runs(words)
+    words, tokens = ([*it[: runs.start], *it[runs.stop :]] for it in (words, tokens))
     fields: dict[str, SqlValue] = {}
     part = _find_reading_part(words)
     columns = _find_columns_of_only_table(words[part])
-    tokens = [token[0] for token in tokens_of(sql)]
     texts = [_read_text(token, values) for token in tokens]
     if columns:
         # SQLite takes "orders" for a text if nothing has that name. An alias would occur twice.
@@ -99,6 +100,16 @@ def _read_text(token: str, values: Mapping[str, object]) -> SqlName | None:
         return to_sql_name(token[1:-1].replace("''", "'"))
     value = values.get(token[1:]) if token[0] in ":@$" else None
     return to_sql_name(value) if isinstance(value, str | bytes) else None
+
+
+def _find_join_with_runs(words: list[str]) -> slice:
+    """Return the place of the join that limits ``listed`` to a time span. It adds no records."""
+    if words[:2] == ["with", LISTED] and {"from", "runs"}.issubset(words):
+        join = slice(words.index("from") + 1, words.index("runs") + 3)
+        tables = {name for _, name in sources_of(words[join])}
+        if tables == {"segments", "_record_runs"} and words[join][-2:] == ["cross", "join"]:
+            return join
+    return slice(0, 0)
 
 
 def _find_reading_part(words: list[str]) -> slice:

@@ -69,4 +69,4 @@ class TimeFilter:
         """The note on the records that this filter leaves out, because they have no time."""
         if not self.conditions:
             return []
-        return list(record_times.notes_on_untimed(self._connection, topic))
+        return list(record_times.notes_on_untimed(self._connection, topic, partition=partition))

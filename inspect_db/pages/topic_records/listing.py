@@ -69,15 +69,17 @@ def list_topic_records(
     if topic is None:
         return None
     # These come first, so that the search gets only the time that they leave.
-    summary = summarize_topic(log)
+    summary = None if log.times.conditions else summarize_topic(log)
     notes = [*limit_notes, *_list_transaction_notes(log)]
-    notes += _list_field_notes(wanted, summary)
     notes += log.times.list_notes(log.topic, log.partition)
     times = log.times.describe(log.topic)
     search = _Search(log, wanted, deadline)
     search.run(start, choose_page_size(log, newest=wanted.newest))
     # Rows of alternating partitions would suggest an order across them.
     rows = sorted(search.rows, key=lambda row: int(row.partition))
+    # A sample of all times says little about a span, and takes far longer to read than its page.
+    summary = summary or summarize_topic(log, sorted(rows))
+    notes += _list_field_notes(wanted, summary)
     return {
         "topic": topic["topic"],
         "orphan": topic["declared"] == 0 and not is_manifest_missing(connection),

@@ -29,14 +29,17 @@ _MAX_FIELDS: Final = 40
 _MAX_NAME_LENGTH: Final = 200
 
 
-def summarize_topic(log: TopicLog) -> JsonObject:
+def summarize_topic(log: TopicLog, sample: list[Row] | None = None) -> JsonObject:
     """The most frequent keys, producers and fields among ``records`` records.
 
     ``complete`` says whether these are all records. Fields are counted in ``payloads`` of them.
+    With a ``sample``, no other records are read.
     """
-    complete = sum(segment.records for segment in log.segments) <= MAX_COUNTED
+    complete = sample is None and sum(segment.records for segment in log.segments) <= MAX_COUNTED
     whole = [Range(segment, 0, segment.size) for segment in log.segments]
-    rows = log.read_rows(whole if complete else _spread_runs(log.segments))
+    rows = sample
+    if rows is None:
+        rows = log.read_rows(whole if complete else _spread_runs(log.segments))
     return {
         "complete": complete,
         "records": len(rows),

@@ -116,6 +116,8 @@ def test_only_a_filter_that_drops_records_has_a_note(site, path, note):
 def test_the_search_and_a_record_show_the_time(site):
     (hit,) = site.json(f"{HOME}/search.json?q=500-11")["logs"]
     assert hit["appended_at"] == stored_time(500)
+    csv = site.page("/a/query-payload_search.csv?text=500-11")
+    assert csv.endswith(f",{stored_time(500)}\r\n")
     for path in ("search?q=500-11", f"record/{hit['file_id']}/{hit['position']}"):
         assert "8 Sep 2026, 08:08:20" in site.page(f"{HOME}/{path}")
 

@@ -95,9 +95,7 @@ def notes_on_columns(
     schema: str,
 ) -> tuple[str, ...]:
     """The note on a statement that reads these ``tables``, if it depends on what is absent."""
-    applies = "appends" in tables or (
-        "_record_runs" in tables and "_record_runs_by_second" in words
-    )
+    applies = "appends" in tables or "_record_runs_by_second" in words
     if not applies and not tables.isdisjoint(RECORD_VIEWS) and {*SLOT_COLUMNS} & {*words}:
         older = f'select 1 from "{schema}".build where schema_version < {_FIRST_SCHEMA}'
         applies = _may_filter_by_time(words) or connection.execute(older).fetchall()

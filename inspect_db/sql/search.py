@@ -169,10 +169,12 @@ def _run_by_chunks(
     table = chunks.table.name
     position_column = _result_columns(query).index("position")
     # The common table expression hides the real table, so that the query sees only one chunk.
+    # It takes two steps, because ``main.records`` lacks the new columns in an older database.
     sql = (
-        f"with {table} as (select * from main.{table} where file_id = :file_id "
+        f"with chunk as (select * from {table} where file_id = :file_id "
         f"and position >= :start and position < :end and {chunks.row_filter}) "
-        f"select * from ({query.sql}\n) order by position"
+        f"select * from (with {table} as (select * from chunk) select * from ({query.sql}\n)) "
+        "order by position"
     )
     result_rows: list[tuple[SqlValue, ...]] = []
     searched: list[Chunk] = []

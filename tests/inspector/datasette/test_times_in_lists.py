@@ -12,6 +12,7 @@ from support.released_databases import DAMAGED, released_database
 from support.timed_stores import TimedStore, stored_time
 
 import inspect_db
+from cursus.formats.record import Record
 
 HOME = "/-/cursus/a"
 SECOND_MINUTE = "since=2026-09-08+08:01&until=2026-09-08+08:01"
@@ -35,6 +36,11 @@ def store(tmp_path_factory):
         for second in (72, 500, 30):
             store.write(second, 12)
         store.write(61, topic="timed")
+        store.storage.create_topic("carts", {"partitions": 1, "event_sourcing": True})
+        for version in (1, 2):
+            store.second = 60 * version
+            event = Record(key=b"c", payload=b"{}", event_type=b"added", aggregate_version=version)
+            store.storage.append_event("carts", 0, event)
     store.database = store.log_dir.with_name("a.db")
     inspect_db.build(store.log_dir, store.database, payload_bytes=100, jobs=1)
     return store
@@ -120,6 +126,11 @@ def test_the_search_and_a_record_show_the_time(site):
     assert csv.endswith(f",{stored_time(500)}\r\n")
     for path in ("search?q=500-11", f"record/{hit['file_id']}/{hit['position']}"):
         assert "8 Sep 2026, 08:08:20" in site.page(f"{HOME}/{path}")
+
+
+def test_an_aggregate_lists_the_events_of_a_span(site):
+    page = site.page(f"{HOME}/topic/carts/0/aggregate/c?{SECOND_MINUTE}")
+    assert re.findall('<time title="(.+?)"', page) == [stored_time(60)]
 
 
 def test_a_topic_is_last_written_when_its_last_record_says_so(site):

@@ -17,12 +17,12 @@ from cursus.server.context.auth import Access, Security, may_use
 from cursus.server.context.counters import Counters
 from cursus.server.context.responses import refuse
 from cursus.server.context.session import Session
+from cursus.server.context.time_searcher import TimeSearcher
 from cursus.server.context.warnings import GroupWarnings, RequestWarnings
 from cursus.settings.table import Config
 from cursus.storage.disk.executor import Executor, run_job
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import PartitionLog
-from cursus.storage.log.time_search import TimeSearcher
 
 T = TypeVar("T")
 

@@ -10,24 +10,21 @@ that one, so that it includes the *untimed* records between the two. For the sec
 An untimed record is skipped only because a record after it is earlier. That proves nothing if the
 clock went back between its neighbours, as on the right, so the search stops there too.
 
+A search consists of short jobs, its *steps*, which ``cursus.server.context.time_searcher`` runs.
+
 Source: docs/spec/README.md, decision 108.
 """
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_right
-from functools import partial
 from typing import Final, NamedTuple
-from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from cursus.formats.segment.record_checksums import INTACT
 from cursus.formats.segment.text_column import UInt64s
 from cursus.storage.disk.durable import FileSystem
-from cursus.storage.errors import ReadError
-from cursus.storage.log.partition_log import PartitionLog
 from cursus.storage.log.read import Extent, open_for_reading
 from cursus.storage.log.read_raw import read_unchecked
 from cursus.storage.log.segment_files import PartitionPaths
@@ -54,38 +51,7 @@ class TimeSearch(NamedTuple):
     is_done: bool = False
 
 
-class TimeSearcher:
-    """Runs the searches of a broker, which never truncates a log in place.
-
-    Their steps take turns, and so leave all other threads to reads and writes. They also share
-    their progress, so that many consumers, or a retry after a timeout, do not repeat the work.
-    """
-
-    def __init__(self) -> None:
-        self._turns = asyncio.Lock()
-        #: The last step in each log: its ``since``, the log's ``compacted``, and its result.
-        self._last = WeakKeyDictionary[PartitionLog, tuple[int, int, TimeSearch]]()
-
-    async def search(self, log: PartitionLog, since: int) -> TimeSearch:
-        """Search the durable records for a second since 1970. Raises the errors of a read."""
-        search, end, compacted = TimeSearch(log.log_start, log.log_start), log.hwm, log.compacted
-        while not search.is_done and search.next < end:
-            async with self._turns:
-                other_since, other_compacted, other = self._last.get(log, (0, 0, search))
-                if other_since <= since and other_compacted == compacted:
-                    search = max(search, other._replace(is_done=False))
-                if search.start < log.log_start:  # retention has overtaken the search
-                    search = TimeSearch(log.log_start, log.log_start)
-                try:
-                    search = await log.run_read(partial(_run_step, search, since), search.next)
-                except ReadError:
-                    if search.next >= log.log_start:
-                        raise
-                self._last[log] = (since, compacted, search)
-        return search
-
-
-def _run_step(
+def run_step(
     search: TimeSearch,
     since: int,
     fs: FileSystem,

@@ -5,11 +5,14 @@ import random
 from dataclasses import replace
 
 import pytest
-from support.timed_stores import START, TimedStore
+from support.timed_stores import START, TimedStore, stored_time
 
+import inspect_db
 from cursus.formats.record import Record
+from cursus.server.context.time_searcher import TimeSearcher
 from cursus.storage.log import time_search
-from cursus.storage.log.time_search import TimeSearcher
+
+FAST_SEEDS = (5, 6)
 
 
 @pytest.fixture(autouse=True)
@@ -58,10 +61,10 @@ def damage_slots(rng, path, offsets):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 3, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 16))]
+    "seed", [*FAST_SEEDS, *(pytest.param(it, marks=pytest.mark.slow) for it in range(7, 16))]
 )
 def test_the_search_agrees_with_a_ledger(tmp_path, seed):
-    rng, store, written, lost = random.Random(seed), TimedStore(tmp_path), {}, set()
+    rng, store, written, lost = random.Random(seed), TimedStore(tmp_path / "logs"), {}, set()
     compacts, goes_back = seed & 1, seed & 2
     store.second, searcher = 100, TimeSearcher()
     with store.running() as storage:
@@ -75,7 +78,7 @@ def test_the_search_agrees_with_a_ledger(tmp_path, seed):
                 records = [Record(key=key, payload=bytes(rng.choice([1, 9, 600]))) for key in keys]
                 written |= dict.fromkeys(storage.publish("orders", 0, records), store.second)
             storage.run(log.roll())
-            (path,) = tmp_path.glob(f"orders/*{base:020d}.crc")
+            (path,) = store.log_dir.glob(f"orders/*{base:020d}.crc")
             lost.update(damage_slots(rng, path, range(base, log.next)))
         if compacts:
             search(storage, 105, searcher)  # this progress becomes outdated
@@ -90,6 +93,13 @@ def test_the_search_agrees_with_a_ledger(tmp_path, seed):
             assert (start, untimed) == expect(ledger, since)
             known = ledger if goes_back else written
             assert all((known[offset] or 0) < since for offset in known if offset < start)
+    if seed not in FAST_SEEDS:  # the inspector must give the same offsets
+        inspect_db.build(store.log_dir, tmp_path / "times.db")
+        with inspect_db.open(tmp_path / "times.db") as database:
+            for since in times:
+                answer = database.query("written_between", topic="orders", since=stored_time(since))
+                (row,) = answer.rows
+                assert row[answer.columns.index("replay_from")] == expect(ledger, since)[0]
 
 
 @pytest.mark.parametrize("second", [9, 99], ids=["same length", "other length"])

@@ -166,3 +166,11 @@ def test_a_dump_has_the_times(store, capsys):
     assert run(["dump", str(store.log_dir / f"{FIRST}.log"), "--jsonl"]) == 0
     rows = map(json.loads, capsys.readouterr().out.splitlines())
     assert [it["appended_at"] for it in rows] == [store.ledger["orders", 0, n] for n in range(205)]
+
+
+@pytest.mark.slow
+def test_a_reduced_case_keeps_no_time(store, tmp_path, capsys):
+    new = ["fixture", "new", str(store.log_dir), "case", "-o", str(tmp_path), "--reduce"]
+    sql = "select appended_at from records where topic = 'timed'"
+    assert run([*new, "--time-limit", "1", "--keep-sql", sql]) != 0
+    assert "remove the times" in " ".join(capsys.readouterr().err.split())

@@ -103,9 +103,10 @@ def salvage_and_keep_open(
             if is_inside(output, backup.name):
                 raise Failure(f"{output} is inside a backup, and nothing may be written there")
         target = create_directory(output, source.enclosing_log_dir or source.name)
+        directory.times_dir = times_dir
         try:
             report = build_report(
-                directory, directory.save_all(target, progress or (lambda *_: None), times_dir)
+                directory, directory.save_all(target, progress or (lambda *_: None))
             )
             directory.save_incomplete_transactions(target, report.incomplete_transactions)
             policies_by_source = policies.collect_by_source(

@@ -93,6 +93,11 @@ class TimeAxis:
         return [(self.x(time), f"{time.day} {time:{form}}") for time in times]
 
 
+def to_datetime(stored_time: str) -> datetime:
+    """Convert a stored time, which must be valid, for a :class:`TimeAxis`."""
+    return datetime.fromisoformat(stored_time[:26])
+
+
 def to_chart_percent(share: float) -> float:
     """Convert a share of the horizontal axis to a position."""
     return MARGIN + (RIGHT - MARGIN) * min(max(share, 0), 1)

@@ -84,7 +84,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _make_route(
         _TOPIC,
         topics.show_topic,
-        optional=(*topics.HISTORY_TABLES, *topic_progress.TABLES, *stalls.TABLES),
+        optional=(*topics.HISTORY_TABLES, *topic_progress.TABLES, *stalls.TABLES, "records"),
     ),
     _make_route(f"{_TOPIC}/aggregates", records.show_aggregates),
     _make_route(

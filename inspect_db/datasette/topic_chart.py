@@ -1,14 +1,14 @@
-"""Draw the committed offsets of all groups of a topic as SVG, for the page of the topic.
+"""Draw the log end of a topic and the committed offsets of its groups as SVG, for its page.
 
 The input is the ``progress`` of :mod:`inspect_db.pages.storage.topic_progress`. The groups are
 numbered in its order, as in the table below the chart. The first few have a colour, and a label
 beside the end of their line. The others are grey.
 
 A line has steps where every commit is known, and is dashed where commits are no longer on disk.
-After the last commit of a registered group, it goes on as dots to the store's last event.
+After the last commit of a registered group, it goes on as dots to the end of the chart.
 
-Over days, all lines are one diagonal. So a second chart with the same time axis shows how far each
-group was behind the leading one.
+Over days, all lines are one diagonal. So a band marks each silence of the producers, and
+:mod:`inspect_db.datasette.lag_chart` draws a small line for each group.
 """
 
 from __future__ import annotations
@@ -32,13 +32,14 @@ from inspect_db.datasette.chart_axes import (
     assemble_chart,
     draw_silence,
     draw_ticks,
+    to_datetime,
 )
 from inspect_db.datasette.filters import parse_time, truncate
+from inspect_db.datasette.lag_chart import SmallLine, draw_lag
 from inspect_db.pages import JsonObject
 
 #: The height in pixels at which the lowest offset is drawn.
 BOTTOM: Final = 320
-_BEHIND_BOTTOM: Final = 200
 _RECENT: Final = {"Last day": timedelta(days=1), "Last hour": timedelta(hours=1)}
 #: So many groups have a colour. The eighth colour of the theme is too close to grey.
 _COLOURED: Final = 7
@@ -57,16 +58,16 @@ _RESETS: Final = {
 class TopicChart:
     """An ``image``, and what its caption must explain.
 
-    ``features`` has ``missing``, ``omitted``, ``silence``, ``epoch`` and ``reset`` if they occur.
-    ``unmarked`` counts the truncations of the topic that have no line. The first ``coloured``
-    groups have a colour. ``peaks`` has the highest point of each group in the second chart, with
-    the ``since`` and ``until`` of its surroundings.
+    ``features`` has ``missing``, ``omitted``, ``silence``, ``epoch``, ``reset``, ``log``,
+    ``log_gap``, ``lag`` and ``behind`` if they occur. ``unmarked`` counts the truncations of the
+    topic that have no line. The first ``coloured`` groups have a colour.
     """
 
     image: Markup
     features: frozenset[str]
     unmarked: int
-    peaks: dict[str, JsonObject]
+    small_lines: dict[str, SmallLine]
+    times: TimeAxis
     coloured: int = _COLOURED
 
 
@@ -76,24 +77,22 @@ class _Axes:
     offsets: OffsetAxis
 
     def locate(self, point: JsonObject) -> tuple[float, float]:
-        return self.times.x(_parse(point["at"])), self.offsets.y(point["offset"])
-
-
-def _parse(time: str) -> datetime:
-    return datetime.fromisoformat(time[:26])
+        return self.times.x(to_datetime(point["at"])), self.offsets.y(point["offset"])
 
 
 def draw_progress(document: JsonObject) -> TopicChart | None:
-    """Draw the chart for the document of a topic. Return ``None`` if there is no commit to draw."""
+    """Draw the chart for the document of a topic. Return ``None`` if there is nothing to draw."""
     progress = document.get("progress") or {"groups": []}
-    groups = list(enumerate((item for item in progress["groups"] if item["lines"]), start=1))
-    if not groups:
+    groups = [(number, it) for number, it in enumerate(progress["groups"], start=1) if it["lines"]]
+    appends = progress.get("appends") or {"points": [], "silences": [], "repeated": []}
+    ends = [point for point in appends["points"] if point["offset"] is not None]
+    if not (groups or ends):
         return None
     lines = [line for _, group in groups for line in group["lines"]]
     points = [point for line in lines for point in line["points"]]
     # The present log end says nothing about a span that ends earlier.
-    log_end = None if (progress["until"] or "9") < progress["last_event"] else progress["log_end"]
-    axes = _compute_axes(progress, points, log_end)
+    log_end = None if (progress["until"] or "9") < progress["last_time"] else progress["log_end"]
+    axes = _compute_axes(progress, points + ends, log_end)
     resets = [item for item in document.get("history") or () if item["event"] in _RESETS]
     marked = [
         (axes.times.x(time), item)
@@ -103,20 +102,26 @@ def draw_progress(document: JsonObject) -> TopicChart | None:
     epoch = _read_topic_epoch(document)
     # The bands can be numbered only if the files date every truncation, and show no other reset.
     is_numbered = len(resets) == epoch - 1 and all(
-        item["event"] == "truncated" and item["at"] and item["at"] <= progress["last_event"]
+        item["event"] == "truncated" and item["at"] and item["at"] <= progress["last_time"]
         for item in resets
     )
-    later = sum(_parse(item["at"]) > axes.times.end for item in resets) if is_numbered else 0
+    later = sum(to_datetime(item["at"]) > axes.times.end for item in resets) if is_numbered else 0
     edges = [MARGIN, *(x for x, _ in marked), RIGHT]
     chart = assemble_chart(
-        "Committed offsets of the groups over time. The table below has the last commit of each.",
+        "The log end and the committed offsets over time. The table below describes each group.",
         axes.offsets,
-        behind=_draw_bands(edges, epoch - later if is_numbered and epoch > 1 else None),
-        # The first group is drawn last, so that no other line covers it.
-        lines=(_draw_group(number, group, axes) for number, group in reversed(groups)),
+        behind=(
+            *_draw_bands(edges, epoch - later if is_numbered and epoch > 1 else None),
+            *_draw_idle_bands(appends["silences"], axes.times),
+        ),
+        lines=(
+            _draw_appends(appends["points"], axes),
+            # The first group is drawn last, so that no other line covers it.
+            *(_draw_group(number, group, axes) for number, group in reversed(groups)),
+        ),
         in_front=(
             *draw_ticks(axes.times.list_ticks(), axes.offsets),
-            *_draw_log_end(log_end, edges[-2], axes),
+            *_draw_log_end(log_end, RIGHT - 1 if ends else edges[-2], axes),
             *_draw_resets(marked),
             *(mark for number, group in groups for mark in _draw_starts(number, group, axes)),
         ),
@@ -125,70 +130,30 @@ def draw_progress(document: JsonObject) -> TopicChart | None:
     features |= {"missing" for line in lines if line["points"][0]["between"] == "missing"}
     features |= {"epoch" for line in lines if _begins_epoch(line)} | {"reset" for _ in marked}
     features |= {"silence" for line in lines if line["holds"] and line["has_last_commit"]}
-    peaks = {
-        group["group_name"]: peak for _, group in groups if (peak := _find_peak(group, axes.times))
+    features |= {"log_gap" if it["offset"] is None else "log" for it in appends["points"]}
+    small_lines = {
+        group["group_name"]: small
+        for _, group in groups
+        if (small := draw_lag(group, appends["repeated"], axes.times))
     }
-    image = Markup('<div class="progress">{}{}</div>').format(chart, _draw_names(groups, axes))
+    features |= {kind for small in small_lines.values() for kind in small.peaks}
+    names = _draw_names(groups, axes) if groups else ""
+    image = Markup('<div class="progress">{}{}</div>').format(chart, names)
     return TopicChart(
-        image + (_draw_behind(groups, peaks, axes.times) if peaks else ""),
+        image,
         frozenset(features),
         max(epoch - 1 - sum("truncated" in item["event"] for _, item in marked), 0),
-        peaks,
+        small_lines,
+        axes.times,
     )
 
 
 def list_recent_spans(progress: JsonObject | None) -> dict[str, str]:
-    """Return the ``since`` of the store's last day and hour."""
-    if not (progress and progress["first_commit"]):
+    """Return the ``since`` of the chart's last day and hour."""
+    if not (progress and progress["first_time"]):
         return {}
-    end = _parse(progress["last_event"])
+    end = to_datetime(progress["last_time"])
     return {title: f"{end - length:%Y-%m-%d %H:%M:%S}" for title, length in _RECENT.items()}
-
-
-def _find_peak(group: JsonObject, times: TimeAxis) -> JsonObject | None:
-    points = (point for line in group["lines"] for point in line["behind"] if point["offsets"])
-    peak: JsonObject | None = max(points, key=lambda point: point["offsets"], default=None)
-    if peak is None:
-        return None
-    at, margin = _parse(peak["at"]), max((times.end - times.begin) / 40, timedelta(minutes=1))
-    return peak | {
-        "since": f"{at - margin:%Y-%m-%d %H:%M}",
-        "until": f"{at + margin:%Y-%m-%d %H:%M}",
-    }
-
-
-def _draw_behind(
-    groups: Sequence[tuple[int, JsonObject]], peaks: dict[str, JsonObject], times: TimeAxis
-) -> Markup:
-    """Draw how far each group was behind the leading one, and label the highest peak."""
-    name, peak = max(peaks.items(), key=lambda item: item[1]["offsets"])
-    offsets = OffsetAxis.covering(0, peak["offsets"], _BEHIND_BOTTOM)
-    lines = []
-    for number, group in reversed(groups):
-        path = ""
-        for line in group["lines"]:
-            for index, point in enumerate(line["behind"]):
-                place = f"{times.x(_parse(point['at'])):.2f} {offsets.y(point['offsets']):.1f}"
-                path += f"M{place}h0" if point["after_gap"] or not index else f"L{place}"
-        lines.append(
-            Markup('<path class="series {}" d="{}"><title>{}</title></path>').format(
-                _choose_tone(number), path, _format_name(group)
-            )
-        )
-    x = times.x(_parse(peak["at"]))
-    label = Markup('<text class="peak {}" x="{:.2f}%" y="{:.1f}" dy="-7">{}: {:,}</text>').format(
-        *("last" if x > 55 else "first", max(x, 18), offsets.y(peak["offsets"])),
-        *(safe_text(truncate(name, 16)), peak["offsets"]),
-    )
-    title = Markup('<text class="peak" x="0" y="14">Offsets behind the leading group</text>')
-    chart = assemble_chart(
-        "How far each group was behind the leading one. The table below has the peak of each.",
-        offsets,
-        behind=(),
-        lines=lines,
-        in_front=(title, label, *draw_ticks(times.list_ticks(), offsets)),
-    )
-    return Markup('<div class="progress behind">{}<span class="names"></span></div>').format(chart)
 
 
 def _read_topic_epoch(document: JsonObject) -> int:
@@ -198,11 +163,11 @@ def _read_topic_epoch(document: JsonObject) -> int:
 
 
 def _compute_axes(progress: JsonObject, points: Sequence[JsonObject], log_end: int | None) -> _Axes:
-    end = _parse(min(progress["until"] or "9", progress["last_event"]))
+    end = to_datetime(min(progress["until"] or "9", progress["last_time"]))
     first = min(point["at"] for point in points)
-    if progress["since"]:
-        first = max(progress["since"], progress["first_commit"])
-    begin = min(_parse(first), end - timedelta(seconds=1))
+    if progress["since"] or progress["appends"]:
+        first = max(progress["since"] or "", progress["first_time"])
+    begin = min(to_datetime(first), end - timedelta(seconds=1))
     offsets = [point["offset"] for point in points] + ([] if log_end is None else [log_end])
     # In an old topic, an axis from 0 would put all lines on top of each other.
     return _Axes(TimeAxis(begin, end), OffsetAxis.covering(min(offsets), max(offsets), BOTTOM))
@@ -236,14 +201,40 @@ def _draw_resets(resets: Sequence[tuple[float, JsonObject]]) -> Iterator[Markup]
         yield Markup(
             '<line class="restart" x1="{0:.2f}%" x2="{0:.2f}%" y1="0" y2="{1}">'
             "<title>The topic was {2} at {3}</title></line>"
-        ).format(x, BOTTOM, text, f"{_parse(event['at']):%Y-%m-%d %H:%M:%S}")
+        ).format(x, BOTTOM, text, f"{to_datetime(event['at']):%Y-%m-%d %H:%M:%S}")
         if x - previous >= 0.9 * len(text):  # a letter takes about this many percent
             yield Markup('<text class="event" x="{:.2f}%" dx="-5" y="30">{}</text>').format(x, text)
         previous = x
 
 
+def _draw_appends(points: Sequence[JsonObject], axes: _Axes) -> Markup:
+    """Draw the log end over time, with a gap where it is unknown."""
+    path = ""
+    for before, point in pairwise([{"offset": None}, *points]):
+        if point["offset"] is not None:
+            place = "{:.2f} {:.1f}".format(*axes.locate(point))
+            path += f"M{place}h0" if before["offset"] is None else f"L{place}"
+    return Markup('<path class="series log" d="{}"/>').format(path) if path else Markup("")
+
+
+def _draw_idle_bands(silences: Sequence[JsonObject], times: TimeAxis) -> Iterator[Markup]:
+    """Mark the silences of the producers, and label the first, which is the longest."""
+    for index, silence in enumerate(silences):
+        since, until = to_datetime(silence["since"]), to_datetime(silence["until"])
+        start, end = times.x(since), times.x(until)
+        text = f"no records for {format_duration((until - since).total_seconds(), short=True)}"
+        yield Markup(
+            '<rect class="idle" x="{:.2f}%" width="{:.2f}%" y="{}" height="{}">'
+            "<title>{} after {}</title></rect>"
+        ).format(start, end - start, TOP, BOTTOM - TOP, text, since)
+        if not index:
+            # The lines rise, so the lower right and the upper left are free.
+            place = ("last", end, BOTTOM - 8) if end > 50 else ("first", start, TOP + 16)
+            yield Markup('<text class="pause {}" x="{:.2f}%" y="{}">{}</text>').format(*place, text)
+
+
 def _draw_log_end(log_end: int | None, start: float, axes: _Axes) -> Iterator[Markup]:
-    """Records have no time, so only the present end of the log is known."""
+    """Mark the present end of the log, which is known even if records have no time."""
     if log_end is not None:
         yield Markup(
             '<line class="log-end" x1="{0:.2f}%" x2="{1}%" y1="{2:.1f}" y2="{2:.1f}"/>'
@@ -285,7 +276,7 @@ def _draw_starts(number: int, group: JsonObject, axes: _Axes) -> Iterator[Markup
     """Mark the first point of a line if it begins a new epoch, or if earlier commits are gone."""
     for line in group["lines"]:
         first = line["points"][0]
-        if _parse(first["at"]) < axes.times.begin:
+        if to_datetime(first["at"]) < axes.times.begin:
             continue
         if first["between"] == "missing":
             shape, text = "M-3.5 -3.5h7v7h-7z", "earlier commits are no longer on disk"
@@ -307,8 +298,8 @@ def _draw_names(groups: Sequence[tuple[int, JsonObject]], axes: _Axes) -> Markup
     """Label the coloured lines that reach the right edge. A narrow screen shows only numbers."""
     ends = sorted(
         (axes.offsets.y(group["lines"][-1]["points"][-1]["offset"]), number, group)
-        for number, group in groups[:_COLOURED]
-        if group["lines"][-1]["holds"]
+        for number, group in groups
+        if number <= _COLOURED and group["lines"][-1]["holds"]
     )
     heights = [_TEXT_HEIGHT * (2 if _ends_in_silence(group) else 1) + 2 for _, _, group in ends]
     rows = _spread_labels([y for y, _, _ in ends], heights)

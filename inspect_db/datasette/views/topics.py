@@ -51,9 +51,11 @@ def show_topic(page: Page) -> Any:
         removed = REMOVED_RECORDS.describe(page.connection, Scope(topic=name))
         document |= run_cached(topic_history.read_history, page.connection, name)
         document["contents"] = inventory.orphan_contents(page.connection, name)
+    if use_times := "records" in page.viewable_tables:
+        document |= topics.read_last_append(page.connection, name)
     if set(topic_progress.TABLES).issubset(page.viewable_tables):
         document["progress"] = read_if_available(
-            lambda: topic_progress.read_progress(page.connection, name, partition, span)
+            lambda: topic_progress.read_progress(page.connection, name, partition, span, use_times)
         )
     return page.respond(
         "topic.html",

@@ -1,7 +1,7 @@
 """Compute how far each group of a topic was behind the leading one, for the topic's chart.
 
-Records have no time, so the lag of the past is unknown. But the highest offset that any group had
-committed, the *lead*, shows how long the log was at least.
+Where records have no time, the lag of the past is unknown. But the highest offset that any group
+had committed, the *lead*, shows how long the log was at least.
 
 A long history is sampled, and nothing is interpolated: a burst between two sampled commits would
 look like an outage. So a value can be too low, but never too high. To keep the peaks, the gaps of
@@ -153,6 +153,10 @@ def _keep_extremes(points: list[_Point], slot: float) -> Iterator[_Point]:
         yield from others
 
 
+def format_seconds(time: float) -> str:
+    """Convert seconds since 1970 to a stored time."""
+    return f"{datetime.fromtimestamp(time, UTC):%Y-%m-%dT%H:%M:%S.%f}000Z"
+
+
 def _describe(point: _Point) -> JsonObject:
-    at = f"{datetime.fromtimestamp(point.time, UTC):%Y-%m-%dT%H:%M:%S.%f}000Z"
-    return {"at": at, "offsets": point.behind, "after_gap": point.after_gap}
+    return {"at": format_seconds(point.time), "offsets": point.behind, "after_gap": point.after_gap}

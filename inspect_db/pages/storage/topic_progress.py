@@ -10,7 +10,8 @@ the previous one, or the start of the epoch:
 
 With ``since``, a line begins at its last commit before that time, whose offset still applies. If a
 line ``holds``, its last offset applies up to the end of the chart. Its points ``behind`` come from
-:mod:`inspect_db.pages.storage.behind_leader`.
+:mod:`inspect_db.pages.storage.behind_leader`, and ``lag`` from ``group_lag`` beside it. The key
+``appends`` has the log end over time, from ``log_end``, if records have times.
 
 A topic can have thousands of groups, partitions or epochs, and millions of commits. The constants
 below limit what is read of each.
@@ -21,14 +22,17 @@ from __future__ import annotations
 from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
-from inspect_db.pages import JsonObject, fetch_all, fetch_int
+from inspect_db.pages import JsonObject, fetch_all, fetch_int, read_if_available
 from inspect_db.pages.consumers.offset_history import LAST_EVENT_TABLES, is_long_silence
-from inspect_db.pages.storage.behind_leader import Stretch, measure_behind_leader
+from inspect_db.pages.storage.behind_leader import Stretch, format_seconds, measure_behind_leader
+from inspect_db.pages.storage.group_lag import add_lags
+from inspect_db.pages.storage.log_end import LogEnd
 from inspect_db.pages.time_span import TimeSpan
 from inspect_db.sql.commit_history import Commit, History, parse_seconds
 from inspect_db.sql.commit_pace import Period
 from inspect_db.sql.default_group import UNUSED_DEFAULT_GROUP
 from inspect_db.sql.last_event import read_last_event, read_plausible_period
+from inspect_db.sql.record_times import has_times
 from inspect_db.sql.result_cache import run_cached
 from inspect_db.values import SqlName, to_sql_name, to_sql_number
 
@@ -80,17 +84,19 @@ limit ?
 
 
 def read_progress(
-    connection: SqlConnection, topic: SqlName, partition: int | None, span: TimeSpan
+    connection: SqlConnection,
+    topic: SqlName,
+    partition: int | None,
+    span: TimeSpan,
+    use_times: bool,
 ) -> JsonObject | None:
     """Return the groups of a topic with their lines, those that need attention first.
 
     Without a ``partition``, each offset is the sum over all partitions. ``span`` limits only the
-    lines. The result is ``None`` if the database has no times.
+    lines. ``use_times`` needs permission to view ``records``. The result is ``None`` if the
+    database has no times.
     """
-    last_event = read_last_event(connection)
-    if last_event is None:
-        return None
-    arguments = topic, partition, span, last_event
+    arguments = topic, partition, span, use_times
     return run_cached(_read_progress, connection, *arguments, keep=_MAX_CACHED)
 
 
@@ -99,14 +105,23 @@ def _read_progress(
     topic: SqlName,
     partition: int | None,
     span: TimeSpan,
-    last_event: str,
-) -> JsonObject:
-    groups = fetch_all(connection, _GROUPS, {"topic": topic})
+    use_times: bool,
+) -> JsonObject | None:
+    last_event = read_last_event(connection)
+    is_timed = use_times and read_if_available(lambda: has_times(connection, topic))
+    if not (last_event or is_timed):
+        return None
+    groups = fetch_all(connection, _GROUPS, {"topic": topic}) if last_event else []
     total = groups[0]["total"] if groups else 0
     histories, has_more_epochs = _list_histories(connection, topic, partition, groups)
     log_end = _read_log_end(connection, topic, partition)
-    first = min((it.read_ends()[0].stored_time for _, it in histories), default=last_event)
-    begin, end = max(span.since or first, first), min(span.until or last_event, last_event)
+    log = LogEnd(connection, topic, partition) if is_timed and log_end is not None else None
+    appended = [format_seconds(pick(log.bounds)) for pick in (min, max) if log and log.bounds]
+    first_commit = min((it.read_ends()[0].stored_time for _, it in histories), default="")
+    latest = max([last_event or "", *appended])
+    first = min([first_commit or latest, *appended])
+    begin, end = max(span.since or first, first), min(span.until or latest, latest)
+    committing = _to_period(first_commit, last_event or "")
     for group in groups:
         del group["total"]
         group |= {"lines": [], "offset": None, "seconds_since_commit": None, "silent": False}
@@ -114,12 +129,19 @@ def _read_progress(
     for group, history in histories:
         is_current = bool(group["reads"]) and int(history.epoch) == group["epoch"]
         if is_current and (last := history.read_ends()[1]).has_offset:
-            group.update(_describe_last_commit(group, last, log_end, _to_period(first, last_event)))
+            group.update(_describe_last_commit(group, last, log_end, committing))
         if begin <= end and (stretch := _cut_stretch(history, span, is_current)):
             stretches.append((group, stretch))
     width = 1 if partition is not None else _count_partitions(connection, topic, groups)
-    _add_lines(stretches, _to_period(begin, end), _MAX_OFFSETS // width)
-    groups.sort(key=lambda group: (not group["lines"], not group["silent"]))
+    lines = _add_lines(stretches, _to_period(begin, end), _MAX_OFFSETS // width)
+    appends = None
+    if log and appended and begin <= end:
+        log.read_grid(_to_period(begin, end))
+        add_lags(lines, log)
+        appends = log.describe()
+    # The order gives each group its colour, so it must not depend on the span.
+    drawn = {group["group_name"] for group, it in histories if it.read_ends()[1].has_offset}
+    groups.sort(key=lambda group: (group["group_name"] not in drawn, not group["silent"]))
     return {
         "partition": partition,
         "last_event": last_event,
@@ -128,7 +150,10 @@ def _read_progress(
         "groups_total": total,
         "more_epochs": has_more_epochs,
         **span._asdict(),
-        "first_commit": first if histories else None,
+        "first_commit": first_commit or None,
+        "first_time": first if histories or appended else None,
+        "last_time": latest or None,
+        "appends": appends,
     }
 
 
@@ -174,8 +199,9 @@ def _cut_stretch(history: History, span: TimeSpan, is_current: bool) -> Stretch 
 
 def _add_lines(
     stretches: list[tuple[JsonObject, Stretch]], period: Period, max_commits: int
-) -> None:
-    """Add a line for each stretch to its group."""
+) -> list[tuple[JsonObject, Stretch]]:
+    """Add a line for each stretch to its group, and return the lines."""
+    lines = []
     limit = min(min(_MAX_POINTS, max_commits) // max(len(stretches), 1), MAX_LINE_POINTS)
     distances: list[list[JsonObject]] = [[] for _ in stretches]
     if len({stretch.history.group for _, stretch in stretches}) > 1:
@@ -188,6 +214,8 @@ def _add_lines(
             line = {"epoch": int(stretch.history.epoch), "points": points, "holds": stretch.holds}
             is_final = stretch.last == stretch.history.read_ends()[1]
             group["lines"].append(line | {"has_last_commit": is_final, "behind": behind})
+            lines.append((group["lines"][-1], stretch))
+    return lines
 
 
 def _sample_points(stretch: Stretch, limit: int) -> list[JsonObject]:

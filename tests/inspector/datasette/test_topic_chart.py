@@ -65,7 +65,7 @@ GROUPS = [
 
 @pytest.fixture(scope="module")
 def database(tmp_path_factory):
-    """Records of groups with exact times, beside the logs of a real engine."""
+    """Records of groups with exact times, beside the logs of a real engine without times."""
     logs = tmp_path_factory.mktemp("chart") / "logs"
     commit_histories.append(logs, [])
     ends, records = [0] * 4, []
@@ -81,6 +81,8 @@ def database(tmp_path_factory):
         for partition in (0, 1):
             world.send(topic, partition, 50 if topic == "orders" else 30)
     world.close()
+    for path in world.directory.glob("*/*.crc"):
+        path.unlink()
     for path in (*world.directory.glob("[oc]*"), *world.directory.glob("*.json")):
         shutil.move(path, logs / path.name)
     inspect_db.build(logs, logs.with_name("a.db"), jobs=1)
@@ -198,7 +200,10 @@ def test_an_outage_is_a_spike_and_a_burst_is_none(
     }
     assert (peaks["steady"][0], peaks["late"][1][:19]) == (0, at(639)[:19])
     assert lowest <= peaks["late"][0] <= 35
-    assert f">late: {peaks['late'][0]}<" in site.page("/-/cursus/a/topic/week")
+    page = words(site.page("/-/cursus/a/topic/week"))
+    assert f"{peaks['late'][0]} 1 Jan 2020, 00:10" in page
+    assert "Behind the leading group" in page
+    assert not re.search("Lag over time|Records of this span|log end", page)
 
 
 def test_a_span_limits_the_lines_but_not_the_table(site):
@@ -208,7 +213,7 @@ def test_a_span_limits_the_lines_but_not_the_table(site):
     assert (late["offset"], late["lines"][0]["behind"][-1]["offsets"]) == (1500, 30)
     page = site.page(f"/-/cursus/a/topic/week{query}")
     assert paths(page, "late") == {"series": "M2.00 1100h0H98"}
-    assert re.findall(r">1 Jan, 00:10:(\d+)<", page) == ["10", "15", "20", "25", "30"] * 2
+    assert re.findall(r">1 Jan, 00:10:(\d+)<", page) == ["10", "15", "20", "25", "30"]
     assert '?since=2019-12-31+23%3A16%3A40">Last hour' in page
 
 
@@ -217,7 +222,7 @@ def test_a_span_limits_the_lines_but_not_the_table(site):
     [
         ("since=2021-01-01", 200, "no commit in this span"),
         ("until=0001-01-01", 200, "no commit in this span"),
-        ("since=0001-01-01&until=9999-12-31", 200, "late: 35"),
+        ("since=0001-01-01&until=9999-12-31", 200, ">35</a>"),
         ("since=2020-01-02&until=2020-01-01", 400, "must not be later"),
         ("until=<b>", 400, "&lt;b&gt;"),
     ],

@@ -37,9 +37,8 @@ def draw_lag(group: JsonObject, repeated: list[JsonObject], times: TimeAxis) -> 
     if not kinds:
         return None
     peaks = {kind: _find_peak(parts, times) for kind, parts in kinds.items()}
-    # The few records that a healthy group is behind must not fill the height like an outage.
-    read = sum(it["points"][-1]["offset"] - it["points"][0]["offset"] for it in group["lines"])
-    scale = (_HEIGHT - 4) / max(1, read / 200, *(peak["offsets"] for peak in peaks.values()))
+    highest = max(_choose_least_height(group), *(peak["offsets"] for peak in peaks.values()))
+    scale = (_HEIGHT - 4) / highest
     paths = []
     for kind, parts in kinds.items():
         line = area = ""
@@ -54,6 +53,15 @@ def draw_lag(group: JsonObject, repeated: list[JsonObject], times: TimeAxis) -> 
     )
     shapes = Markup("").join(Markup('<path class="{}" d="{}"/>').format(*it) for it in paths)
     return SmallLine(image.format(2 - _HEIGHT, _HEIGHT, shapes), peaks)
+
+
+def _choose_least_height(group: JsonObject) -> float:
+    """A healthy group's lag must not look like an outage, so leave room for about ten commits."""
+    read, commits = (
+        sum(int(it["points"][-1][key] - it["points"][0][key]) for it in group["lines"])
+        for key in ("offset", "revision")
+    )
+    return max(read / min(max(commits / 10, 25), 200), 1)
 
 
 def _split(points: list[JsonObject], hidden: list[JsonObject]) -> Iterator[list[JsonObject]]:

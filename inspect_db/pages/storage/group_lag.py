@@ -7,15 +7,15 @@ and end, so that an outage has its full height.
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final
 
 from inspect_db.pages import JsonObject
 from inspect_db.pages.storage.behind_leader import Stretch, format_seconds
-from inspect_db.pages.storage.log_end import LogEnd
+from inspect_db.pages.storage.log_end import LogEnd, select_unusual
 from inspect_db.sql.commit_history import parse_seconds
+from inspect_db.sql.commit_pace import Period
 
 #: Maximum number of evenly spaced seconds in all lines. Each takes a search of the commits.
 _MAX_SECONDS: Final = 400
@@ -45,15 +45,16 @@ def add_lags(lines: Sequence[tuple[JsonObject, Stretch]], log: LogEnd) -> None:
 def _choose_seconds(line: JsonObject, stretch: Stretch, max_pauses: int) -> Iterator[int]:
     times = [parse_seconds(point["at"]) or 0 for point in line["points"]]
     steps = zip(pairwise(times), line["points"][1:], strict=True)
-    pauses = [step for step, point in steps if point["between"] != "omitted"]
-    pauses = heapq.nlargest(max_pauses, pauses, key=lambda it: it[1] - it[0])
-    if line["behind"]:  # its sample is larger, and also shows a group that was only slow
+    pauses = [Period(*step) for step, point in steps if point["between"] != "omitted"]
+    pauses = select_unusual(pauses, max_pauses)
+    # The distances to the leader have a larger sample, which also shows a group that was slow.
+    if any(point["offsets"] for point in line["behind"]):
         peak = max(line["behind"], key=lambda point: point["offsets"])["at"]
         before, after = stretch.history.bisect(lambda commit: commit.stored_time > peak)
-        pauses += [(before.time, after.time)] if before and after else []
-    yield from (int(times[0]), int(times[-1]))
-    for start, end in pauses:
-        yield from (int(start), int(end) - 1, int(end))
+        pauses += [Period(before.time, after.time)] if before and after else []
+    yield from (int(times[0]), int(times[-1]) - 1, int(times[-1]))
+    for pause in pauses:
+        yield from (int(pause.start), int(pause.end) - 1, int(pause.end))
 
 
 def _measure(stretch: Stretch, log: LogEnd, second: int) -> int | None:

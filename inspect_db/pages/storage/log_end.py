@@ -25,10 +25,12 @@ from inspect_db.values import SqlName, to_sql_number
 #: Maximum number of steps of the line, and of searches for them. A wide topic gets fewer steps.
 _MAX_STEPS: Final = 300
 _MAX_SEARCHES: Final = 15_000
+#: So many places of the whole log are read to see whether the clock went back.
+_CLOCK_SAMPLES: Final = 5000
 _MAX_SILENCES: Final = 8
 _MIN_SILENCE_SECONDS: Final = 60
 _SEGMENTS: Final = """
-select p.partition, p.log_end, s.file_id
+select p.partition, p.log_end, s.file_id, s.size, sum(s.size) over ()
 from partitions as p
 left join segments as s on (s.topic, s.partition, s.state) = (p.topic, p.partition, 'live')
 where p.topic = ?1 and coalesce(p.partition = ?2, true)
@@ -42,6 +44,12 @@ select second, first_offset, last_offset from _record_runs where file_id = ?1 an
     select (select last_position from _record_runs where file_id = ?1 and second > value
             order by second, last_position limit 1) from json_each(?2)
 )
+"""
+_AT_POSITIONS: Final = """
+select second, first_offset, last_offset from _record_runs where file_id = ?1 and last_position in (
+    select (select min(last_position) from _record_runs
+            where file_id = ?1 and last_position >= value) from json_each(?2)
+) and +second is not null
 """
 
 
@@ -84,17 +92,18 @@ class LogEnd:
         low, high = parse_seconds(f"{year}-01-01") or 0, parse_seconds(latest) or 2**32
         self._plausible = Period(low, high)
         values = topic, None if partition is None else to_sql_number(partition)
-        for number, end, file_id in connection.execute(_SEGMENTS, values).fetchall():
+        for number, end, file_id, size, total in connection.execute(_SEGMENTS, values).fetchall():
             edges = {_Run(-inf, 0, 0), _Run(inf, int(end), int(end))}
             log = self._partitions.setdefault(number, _Partition(edges))
-            if runs := self._read_neighbours(file_id, [int(low), int(high)]):
-                log.runs.update(runs)
+            if runs := self._read_runs(_NEIGHBOURS, file_id, [int(low), int(high)]):
+                positions = [*range(0, size, total // _CLOCK_SAMPLES + 1)]
+                log.runs.update(runs, self._read_runs(_AT_POSITIONS, file_id, positions))
                 log.segments[file_id] = min(runs).second, max(runs).second
                 self.bounds += (run.second for run in runs)
         self.max_seconds = max(_MAX_SEARCHES // len(self._partitions), 2)
 
-    def _read_neighbours(self, file_id: int, seconds: list[int]) -> list[_Run]:
-        rows = self._connection.execute(_NEIGHBOURS, (file_id, json.dumps(seconds))).fetchall()
+    def _read_runs(self, sql: str, file_id: int, values: list[int]) -> list[_Run]:
+        rows = self._connection.execute(sql, (file_id, json.dumps(values))).fetchall()
         low, high = self._plausible.start, self._plausible.end
         return [_Run(at, int(first), int(last) + 1) for at, first, last in rows if low < at <= high]
 
@@ -114,7 +123,7 @@ class LogEnd:
             seconds = list(levels)
             for file_id, (low, high) in log.segments.items():
                 if inside := seconds[bisect_left(seconds, low) : bisect_left(seconds, high)]:
-                    log.runs.update(self._read_neighbours(file_id, inside))
+                    log.runs.update(self._read_runs(_NEIGHBOURS, file_id, inside))
             runs = sorted(log.runs)
             self.check_clock(run.second for run in sorted(runs[1:-1], key=lambda run: run.start))
             for second in seconds:
@@ -132,7 +141,7 @@ class LogEnd:
         for time in map(int, times):
             if time < latest and not self._is_repeated(time, latest):
                 # The times are a sample, so the clock can have gone back a little further.
-                margin = min(latest - time, 2 * (self.grid[-1] - self.grid[0]) / len(self.grid))
+                margin = min(latest - time, (max(self.bounds) - min(self.bounds)) / _MAX_STEPS)
                 self.repeated.append(Period(time - margin, latest + margin))
             latest = max(latest, time)
 
@@ -156,10 +165,18 @@ class LogEnd:
         """Return the pauses between appends that are wide enough to see, and not the usual ones."""
         levels = {self._levels[it] for it in self.grid if self.get(it) is not None}
         pauses = [Period(it.since, self.grid[-1] if it.until == inf else it.until) for it in levels]
-        pauses.sort(key=lambda it: (-it.seconds, it.start))
-        usual = pauses[_MAX_SILENCES].seconds if pauses[_MAX_SILENCES:] else 0
-        least = max(3 * usual, (self.grid[-1] - self.grid[0]) / _MAX_STEPS, _MIN_SILENCE_SECONDS)
-        return [it for it in pauses if it.seconds >= least]
+        least = max((self.grid[-1] - self.grid[0]) / _MAX_STEPS, _MIN_SILENCE_SECONDS)
+        return [it for it in select_unusual(pauses, _MAX_SILENCES) if it.seconds >= least]
+
+
+def select_unusual(pauses: Iterable[Period], limit: int) -> list[Period]:
+    """Return up to ``limit`` pauses, longest first, that are much longer than those beyond it.
+
+    To show only some of many similar pauses would make them look like an incident.
+    """
+    ranked = sorted(pauses, key=lambda it: (-it.seconds, it.start))
+    usual = ranked[limit].seconds if ranked[limit:] else 0
+    return [it for it in ranked[:limit] if it.seconds >= 3 * usual]
 
 
 def _describe_period(period: Period) -> JsonObject:

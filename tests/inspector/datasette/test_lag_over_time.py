@@ -138,7 +138,8 @@ def test_compacted_commits_leave_the_log_end(shop):
 
 
 @pytest.mark.parametrize(("before", "after"), [(10, 10), (5, 50), (50, 5)])
-def test_a_time_that_came_twice_has_no_log_end(shop, before, after):
+def test_a_time_that_came_twice_has_no_log_end(tmp_path, before, after):
+    shop = Shop(tmp_path / "logs")  # the ends of small segments would give the jump away
     with shop.running():
         shop.work(range(0, 201, before), "a")
         shop.work(range(101, 300, after), "a")

@@ -1,5 +1,6 @@
 """Read the times of records for the campaigns' oracles: by the specification, and through SQL."""
 
+import re
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -23,7 +24,7 @@ def split_frames(data: bytes) -> Iterator[bytes]:
 def read_times(files: Mapping[str, bytes]) -> Iterator[tuple[bytes, Record, int | None]]:
     """Yield the frame, the record and the second of each record before any damage in its log."""
     for name, data in files.items():
-        for frame in split_frames(data) if name.endswith(".log") else ():
+        for frame in split_frames(data) if re.search(r"_\d{20}\.log$", name) else ():
             try:
                 record = decode(frame[4:])
             except FormatError:

@@ -247,8 +247,8 @@ async def _forget_in_memory(partition: Partition, since: int, in_transaction: se
     return len(inactive)
 
 
-async def _compact_without_checkpoint(partition: Partition) -> Any:
-    return await partition.log.compact(partition.producers.known_ids())
+async def _compact_without_checkpoint(partition: Partition, below: int | None) -> Any:
+    return await partition.log.compact(partition.producers.known_ids(), below)
 
 
 def _rename_unsynced(files: AggregateFiles) -> None:

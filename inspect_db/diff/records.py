@@ -31,7 +31,7 @@ from inspect_db.diff.fingerprints import MAX_RANGES, Fingerprints, Offsets, Outc
 from inspect_db.diff.result import Change
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.failure import Failure
-from inspect_db.schema import schema_objects
+from inspect_db.schema import SLOT_COLUMNS, schema_objects
 from inspect_db.sql.functions import decode_any_format
 from inspect_db.values import from_name, from_number
 
@@ -264,7 +264,8 @@ def _fingerprint_rows(
     does not prove that the records are equal.
     """
     has_schema_2 = any(each.schema_version == 2 for each in pair.sides)
-    excluded = {"payload", *_LOCATION_COLUMNS, *(_NOT_IN_SCHEMA_2 if has_schema_2 else ())}
+    excluded = {"payload", *_LOCATION_COLUMNS, *SLOT_COLUMNS}
+    excluded.update(_NOT_IN_SCHEMA_2 if has_schema_2 else ())
     fields = ", ".join(name for name in schema_objects()["records"].columns if name not in excluded)
     payload = "payload"
     if reader and side is pair.a:

@@ -21,7 +21,7 @@ import numpy as np
 
 from cursus import layout, restore
 from cursus.evidence.directory import LogDirectory
-from cursus.formats.segment.record_checksums import NO_GUARD, SLOT, ChecksumFile
+from cursus.formats.segment.record_checksums import SLOT, ChecksumFile
 from cursus.restore.source import SavedLog
 from inspect_db.salvage.times import read_seconds
 
@@ -50,8 +50,9 @@ def rewrite_slots(log_dir: str, restore_plan: restore.Plan, times_dir: Path) -> 
             with open(os.path.join(log_dir, entry.path), "r+b") as file:
                 checksums = ChecksumFile(partial(os.pread, file.fileno()), entry.size, base)
                 for page in map(bytearray, checksums.iter_with_times(seconds)):
-                    slots = np.frombuffer(page, np.uint8).reshape(-1, SLOT.size)
-                    slots[np.fromiter(unchecked, np.bool_, len(slots)), -len(NO_GUARD) :] = 0
+                    _, times, guards = np.frombuffer(page, ">u4").reshape(-1, 3).T
+                    # A record with a time has passed a checksum, if only its own or a backup's.
+                    guards[np.fromiter(unchecked, np.bool_, len(guards)) & (times == 0)] = 0
                     file.write(page)
 
 
@@ -63,8 +64,5 @@ def _iter_unchecked(log: SavedLog) -> Iterator[bool]:
     # The n-th line that was sent has the new offset n, and names the old one.
     for block in log.read_sendable_blocks() if ranges else ():
         yield from [
-            # A record with a time of its own has also passed a checksum of its own.
-            not it.append_time_ms
-            and (it.offset is None or bisect_right(borders, it.offset) % 2 == 1)
-            for it in block.lines
+            it.offset is None or bisect_right(borders, it.offset) % 2 == 1 for it in block.lines
         ]

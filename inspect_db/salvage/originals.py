@@ -21,6 +21,7 @@ from cursus.formats.recovery.salvage_report import Difference
 from cursus.formats.segment.control_record import commit_marker
 from cursus.formats.segment.record_checksums import CHANGED, INTACT, UNCHECKED, ChecksumFile, Slot
 from cursus.replay.changed_records import open_checksums
+from cursus.replay.interfaces import Evidence
 from inspect_db.salvage import blocks
 from inspect_db.salvage.backups.copies import Backup
 from inspect_db.salvage.extents import NO_EXTENTS, Extents, merge_adjacent
@@ -85,7 +86,9 @@ def list_replacements(log: Log) -> Iterator[Difference]:
 def check_copies(log: Log, segments: Sequence[FrameSource], copies: Extents) -> dict[int, Extents]:
     """Divide the ``copies`` of lost records by their state under the checksums of ``log``."""
     parts = {state: [NO_EXTENTS] for state in (UNCHECKED, INTACT, CHANGED)}
-    for file, in_file in iter_own_checksums(log, segments, copies):
+    for file, in_file in iter_checksums(
+        log.evidence, log.files.listing.checksums, segments, copies
+    ):
         for state, extents in check_in_file(file, segments, in_file):
             parts[state].append(extents)
     by_state = {state: np.concatenate(arrays) for state, arrays in parts.items()}
@@ -93,16 +96,16 @@ def check_copies(log: Log, segments: Sequence[FrameSource], copies: Extents) -> 
     return by_state
 
 
-def iter_own_checksums(
-    log: Log, segments: Sequence[FrameSource], copies: Extents
+def iter_checksums(
+    evidence: Evidence, file_bases: Iterable[int], segments: Sequence[FrameSource], copies: Extents
 ) -> Iterator[tuple[ChecksumFile | None, Extents]]:
-    """Open the checksum files of ``log`` in turn, and yield each with the copies of its records."""
-    bases = np.array(sorted({0, *log.files.listing.checksums}), np.uint64)
+    """Open the checksum files of a partition, and yield each with the copies of its records."""
+    bases = np.array(sorted({0, *file_bases}), np.uint64)
     base_of_copy = bases[np.searchsorted(bases, copies["offset"], "right") - 1]
     for base in np.unique(base_of_copy).tolist():
         # The checksum file can outlive its log, so only the copy can describe the segment.
         ref = replace(segments[0].ref, base=base)
-        with open_checksums(log.evidence, ref) as file:
+        with open_checksums(evidence, ref) as file:
             yield file, copies[base_of_copy == base]
 
 

@@ -10,7 +10,8 @@ Source: docs/spec/segments.md, section 24.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -21,10 +22,11 @@ from cursus.formats.segment.later_records import ExtendedRecord
 from cursus.formats.segment.record_checksums import INTACT, ChecksumFile
 from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.changed_records import open_checksums
+from inspect_db.salvage.backups.comparison import Comparison
 from inspect_db.salvage.extents import Extents, covers_offsets, get_last_offsets
 from inspect_db.salvage.frames import Segment
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.originals import check_in_file, iter_own_checksums
+from inspect_db.salvage.originals import check_in_file, iter_checksums
 
 SECOND: Final = np.uint32
 
@@ -35,29 +37,46 @@ def get_own_second(record: Record) -> int:
     return second if 0 < second < 1 << 32 else 0
 
 
+def add_time_sources(log: Log, comparisons: Iterable[Comparison]) -> None:
+    """Choose the backups that can give times to unchecked records.
+
+    In another history, the same bytes can have reached the same offset at another time.
+    """
+    topic = log.key[0]
+    for item in comparisons if not log.trusted_extents["checked"].all() else ():
+        is_same = log.key in item.shared_keys and item.find_relation(topic) == "same"
+        if is_same and not item.may_have_other_history(topic):
+            scans = item.backup.plan.partitions[log.key].log.segments
+            log.time_sources.append((item.backup.evidence, [it.segment.base for it in scans]))
+
+
 def fill_seconds(seconds: UInt64s, log: Log, extents: Extents, offsets: UInt64s) -> None:
     """Look up the unknown ``seconds``, for the first record at each offset of these extents."""
-    if not extents["checked"].any():
+    if not (log.time_sources or extents["checked"].any()):
         return
     extents = extents[np.unique(np.searchsorted(get_last_offsets(extents), offsets))]
-    for file, intact in _iter_intact(log, extents[extents["checked"]]):
+    for file, intact in _iter_intact(log, extents):
         if (rows := covers_offsets(intact, offsets) & (seconds == 0)).any():
             seconds[rows] = file.look_up(offsets[rows]).seconds
         if seconds.all():
             break
 
 
-def _iter_intact(log: Log, checked: Extents) -> Iterator[tuple[ChecksumFile, Extents]]:
+def _iter_intact(log: Log, extents: Extents) -> Iterator[tuple[ChecksumFile, Extents]]:
     """Yield each checksum file with the extents that match it."""
+    checked, unchecked = extents[extents["checked"]], extents[~extents["checked"]]
     is_own = checked["segment"] < len(log.own_segments)
     yield from _iter_files_beside(log, checked[is_own])
     # A copy can be checked by the directory, by its backup or by the journal, so look again.
     copies = checked[~is_own]
-    for files in (iter_own_checksums(log, log.segments, copies), _iter_files_beside(log, copies)):
-        for file, extents in files:
-            for state, part in check_in_file(file, log.segments, extents):
-                if file and state == INTACT:
-                    yield file, part
+    for file, candidates in chain(
+        iter_checksums(log.evidence, log.files.listing.checksums, log.segments, copies),
+        _iter_files_beside(log, copies),
+        *(iter_checksums(*source, log.segments, unchecked) for source in log.time_sources),
+    ):
+        for state, part in check_in_file(file, log.segments, candidates):
+            if file and state == INTACT:
+                yield file, part
 
 
 def _iter_files_beside(log: Log, extents: Extents) -> Iterator[tuple[ChecksumFile, Extents]]:

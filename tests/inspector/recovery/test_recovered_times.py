@@ -99,6 +99,23 @@ def test_a_recovery_carries_each_known_time_to_its_new_offset(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_backup_replaces_lost_checksum_files_of_the_same_history(tmp_path):
+    ledger = fill(store := TimedStore(logs := tmp_path / "logs"))
+    with store.running():
+        store.write(1)
+    backup = copy(logs, tmp_path / "backup")
+    with store.running() as storage:
+        storage.truncate_topic("orders", 1)
+        store.second = 2
+        storage.publish("orders", 0, [Record(payload=b"1-0")])  # the same bytes, but later
+    for path in logs.glob("*/*.crc"):
+        path.unlink()
+    zero(logs / "rides" / layout.segment_log(0, 80), 5, 75)
+    assert run(["recover", str(logs), "-o", str(tmp_path / "new"), "--fill-from", str(backup)]) == 0
+    assert read_by_value(tmp_path / "new") == ledger | {"1-0": None}
+
+
+@pytest.mark.slow
 def test_a_recovery_keeps_the_time_that_upstream_stores_in_a_record(tmp_path):
     logs, new = write_upgraded_directory(tmp_path / "logs"), tmp_path / "new"
     assert run(["recover", str(logs), "-o", str(new), "--allow-missing"]) == 0

@@ -223,10 +223,11 @@ def _draw_idle_bands(silences: Sequence[JsonObject], times: TimeAxis) -> Iterato
         since, until = to_datetime(silence["since"]), to_datetime(silence["until"])
         start, end = times.x(since), times.x(until)
         text = f"no records for {format_duration((until - since).total_seconds(), short=True)}"
+        inset = min((end - start) / 8, 0.25)  # so that a brief write between two silences shows
         yield Markup(
             '<rect class="idle" x="{:.2f}%" width="{:.2f}%" y="{}" height="{}">'
             "<title>{} after {}</title></rect>"
-        ).format(start, end - start, TOP, BOTTOM - TOP, text, since)
+        ).format(start + inset, end - start - 2 * inset, TOP, BOTTOM - TOP, text, since)
         if not index:
             # The lines rise, so the lower right and the upper left are free.
             place = ("last", end, BOTTOM - 8) if end > 50 else ("first", start, TOP + 16)

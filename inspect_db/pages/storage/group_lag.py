@@ -52,7 +52,7 @@ def _choose_seconds(line: JsonObject, stretch: Stretch, max_pauses: int) -> Iter
         peak = max(line["behind"], key=lambda point: point["offsets"])["at"]
         before, after = stretch.history.bisect(lambda commit: commit.stored_time > peak)
         pauses += [Period(before.time, after.time)] if before and after else []
-    yield from (int(times[0]), int(times[-1]) - 1, int(times[-1]))
+    yield from (int(times[0]), int(times[-1]))
     for pause in pauses:
         yield from (int(pause.start), int(pause.end) - 1, int(pause.end))
 

@@ -104,7 +104,9 @@ def test_records_without_a_time_are_no_silence(shop):
     assert shop.check(site)[:2] == ([*range(90, 200)], [])
     page = site.page(PAGE)
     assert re.search('<path class="series log" d="([^"]*)', page)[1].count("M") == 2
-    assert ">20</a> behind the leader" in page
+    assert 'class="series behind"' in page
+    assert page.count('<span class="peak">') == 2  # only the higher measure of each group
+    assert ">20</a>" in site.page(f"{PAGE}?until={stored_time(199)}")
 
 
 @pytest.mark.parametrize("policy", ["compact", "delete"])

@@ -32,7 +32,7 @@ async def fetch_offsets_since(
     offsets = await client.offsets_since(topic, since, partitions=partitions or None)
     shown = since.replace("T", " ").replace("Z", " UTC")
     if timestamps.parse(since) > timestamps.from_unix_ns(time.time_ns()):
-        print_message(f"warning: {shown} is in the future, but no offset is beyond the log's end")
+        print_message(f"warning: {shown} is in the future, so the log's present end is used")
     else:
         print_message(f"Using the offsets for {shown}.")
     return offsets

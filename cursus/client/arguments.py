@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterable, Mapping
+from datetime import date
 from typing import Any, Final
 
 from cursus.arguments import argument_error, read_seconds, to_flag, to_number, to_word, warn
@@ -161,6 +162,8 @@ def check_start(start: Any) -> None:
             continue
         else:
             effect = "reading begins at the earliest record"
+            if isinstance(position, date):
+                effect += "; for a time, pass the result of Client.offsets_since()"
         warn("start", position, '"earliest", "latest" or an int from 0 upwards', effect)
         return
 

@@ -25,6 +25,10 @@ from cursus.console.terminal import format_quantity
 from inspect_db.failure import Failure
 from inspect_db.fleet.exports import lock_for_reading
 from inspect_db.sources.extract import private_folder
+from inspect_db.sql.lexer import words_of
+from inspect_db.sql.parameters import STORED_TIME_ADVICE, compares_time_forms
+from inspect_db.sql.record_times import describe_untimed, may_filter_by_time
+from inspect_db.sql.scope import read_statement_scope
 
 #: Values of other types, such as times and lists, are printed as DuckDB writes them.
 _NATIVE_TYPES: Final = re.compile(
@@ -66,6 +70,11 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
                 connection.execute("set allowed_directories = ?", [[folder, glob.escape(folder)]])
                 connection.execute("set enable_external_access = false")
                 connection.execute("set lock_configuration = true")
+                uses_times = "appends" in mentioned_tables or (
+                    "records" in mentioned_tables and may_filter_by_time(words_of(sql))
+                )
+                if uses_times and "records" in {*tables} - words:
+                    mentioned_tables.append("records")
                 for table in {"exports", *(mentioned_tables or tables)}:
                     connection.read_parquet(
                         _table_glob(folder, table),
@@ -79,6 +88,9 @@ def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
                 relation = _prepare_query(connection, sql)
                 used_names = words | {column.lower() for column in relation.columns}
                 notes += _report_missing_columns(connection, folder, mentioned_tables, used_names)
+                if uses_times and "records" in tables:
+                    notes += _report_untimed(connection, read_statement_scope(sql, {}).topic)
+                    notes += [STORED_TIME_ADVICE] * compares_time_forms(sql)
                 yield QueryResult(relation.columns, _iter_rows(relation), notes)
         except UnicodeEncodeError:
             raise Failure("DuckDB needs the query and the path of TMPDIR in UTF-8") from None
@@ -204,6 +216,19 @@ def _report_missing_columns(
                 f"{format_quantity(len(outdated), 'broker')} that an earlier release exported "
                 f"({_list_first_names(outdated)}); repeat the export"
             )
+
+
+def _report_untimed(connection: duckdb.DuckDBPyConnection, topic: object) -> Iterator[str]:
+    """Yield a note if records of this topic, or else of any application, have no time."""
+    sql = (
+        "select broker, count(*) from records where appended_at is null and state <> 'deleted' "
+        "and coalesce(topic = ?, topic <> '__consumer_offsets') group by 1 order by 1"
+    )
+    has_column = "appended_at" in connection.view("records").columns
+    name = topic if isinstance(topic, str) else None
+    if has_column and (counts := dict(connection.execute(sql, [name]).fetchall())):
+        brokers = f"{format_quantity(len(counts), 'broker')} ({_list_first_names([*counts])})"
+        yield f"{describe_untimed(sum(counts.values()))}, for {brokers}"
 
 
 def _table_glob(folder: str, table: str) -> str:

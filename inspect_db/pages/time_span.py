@@ -6,13 +6,10 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from cursus.formats import timestamps
 from inspect_db.pages.pagination import ParameterError
-from inspect_db.sql.catalogue import QueryError, parse_time_parameter
-from inspect_db.values import to_sql_time
+from inspect_db.sql.catalogue import QueryError, end_of_period, parse_time_parameter
 
 _NO_ZONE: Final = re.compile(r" *\d{4}-\d\d-\d\d[ T][\d:.]+ *")
-_TIME_OF_DAY: Final = re.compile(r"\d:\d\d(?P<seconds>:\d\d)?(?P<fraction>[.,]\d)?")
 _DAY: Final = 86_400
 #: The possible widths of a bar, and distances between the ticks of an axis.
 ROUND_SECONDS: Final = (
@@ -52,17 +49,3 @@ def assume_utc(parameters: Mapping[str, str]) -> dict[str, str]:
         key: f"{text.strip()}Z" if key in {"since", "until"} and _NO_ZONE.fullmatch(text) else text
         for key, text in parameters.items()
     }
-
-
-def end_of_period(text: str) -> str | None:
-    """Return the last nanosecond of the day, minute or second that the user has entered."""
-    time_of_day = _TIME_OF_DAY.search(text)
-    if time_of_day is None:
-        period_ns = 86_400 * timestamps.SECOND
-    elif time_of_day["fraction"]:
-        period_ns = 1  # the time is exact
-    elif time_of_day["seconds"]:
-        period_ns = timestamps.SECOND
-    else:
-        period_ns = 60 * timestamps.SECOND
-    return to_sql_time(timestamps.parse_user_time(text) + period_ns - 1)

@@ -8,7 +8,7 @@
 --   at `replay_from` skips nothing that was appended from `since` on. This offset can be lower than
 --   `first_offset` if earlier records have no time or are gone, or if the clock went back.
 -- parameter since: The first second, for example 2026-09-08T08:00:00Z; no limit if omitted. [time]
--- parameter until: The last second; no limit if omitted. [time]
+-- parameter until: The last second, minute or day to include; no limit if omitted. [end time]
 -- parameter topic: Name of the topic; all except __consumer_offsets if omitted.
 with span as materialized (
     select coalesce(strftime('%s', substr(:since, 1, 19)) + 0, 0) as since,

@@ -25,7 +25,8 @@ are missing`` ends the note that the result gets after compaction (see ``table_l
 of :mod:`inspect_db.schema`. If our code builds on a part of the statement, ``/*<*/`` and ``/*>*/``
 enclose that *fragment*. Users do not see these marks.
 
-The ``occasion`` is the subject under which a query is listed.
+The ``occasion`` is the subject under which a query is listed. An ``[end time]`` is a ``[time]``
+that stands for the end of its day, minute or second.
 """
 
 from __future__ import annotations
@@ -68,8 +69,9 @@ _OLDER_NEED: Final = re.compile(r"-- needs in schema (\d+): (records|metadata)")
 #: The groups are the name, the help text, "required", the default, and the kind.
 _PARAMETER: Final = re.compile(
     r"-- parameter (\w+): (.+?)(?: \((?:(required)|default (.+))\))?"
-    r"(?: \[(integer|time|database)\])?"
+    r"(?: \[(integer|time|end time|database)\])?"
 )
+_TIME_OF_DAY: Final = re.compile(r"\d:\d\d(?P<seconds>:\d\d)?(?P<fraction>[.,]\d)?")
 _CONTINUATION: Final = re.compile(r"--   (.+)")
 
 
@@ -85,7 +87,7 @@ class Parameter:
     help: str
     required: bool
     default: str | None
-    kind: Literal["name", "integer", "time", "database"]
+    kind: Literal["name", "integer", "time", "end time", "database"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,6 +192,8 @@ def _convert_parameter(parameter: Parameter, text: SqlName | None) -> SqlValue:
             return parse_integer_parameter(label, from_name(text))
         case "time":
             return parse_time_parameter(label, from_name(text))
+        case "end time":
+            return parse_time_parameter(label, from_name(text)) and end_of_period(from_name(text))
         case _:
             return to_sql_name(text)
 
@@ -200,7 +204,23 @@ def parse_time_parameter(label: str, text: str) -> SqlValue:
         return to_sql_time(timestamps.parse_user_time(text))
     except ValueError:
         example = timestamps.USER_TIME_EXAMPLE
-        raise QueryError(f"{label} needs a time like {example}, not {text[:40]!r}") from None
+        raise QueryError(
+            f"{label} needs a time like {example}, with its zone, not {text[:40]!r}"
+        ) from None
+
+
+def end_of_period(text: str) -> str | None:
+    """Return the last nanosecond of the day, minute or second that the user has entered."""
+    time_of_day = _TIME_OF_DAY.search(text)
+    if time_of_day is None:
+        period_ns = 86_400 * timestamps.SECOND
+    elif time_of_day["fraction"]:
+        period_ns = 1  # the time is exact
+    elif time_of_day["seconds"]:
+        period_ns = timestamps.SECOND
+    else:
+        period_ns = 60 * timestamps.SECOND
+    return to_sql_time(timestamps.parse_user_time(text) + period_ns - 1)
 
 
 def parse_integer_parameter(label: str, text: str) -> SqlValue:

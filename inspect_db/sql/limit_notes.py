@@ -252,6 +252,12 @@ def notes_on_unrecorded(
     return (_UNRECORDED[query.name],) if query.name in _UNRECORDED else ()
 
 
+def _notes_on_reversed_span(_: SqlConnection, values: Values) -> tuple[str, ...]:
+    since, until = values.get("since"), values.get("until")
+    is_reversed = since and until and str(since) > str(until)
+    return ("since is later than until, so the span is empty.",) if is_reversed else ()
+
+
 def _only_for(names: str, check: Callable[[SqlConnection, Values], tuple[str, ...]]) -> Check:
     """Return a check that applies only to the queries in ``names``, which spaces separate."""
     return lambda rows, query, values: check(rows, values) if query.name in names.split() else ()
@@ -269,6 +275,7 @@ CHECKS: Final[tuple[Check, ...]] = (
         lambda rows, _: notes.notes_on_unread_folders(rows),
     ),
     _only_for("stalled_partitions", stuck_groups.notes_on_silent_groups),
+    _only_for("timeline written_between", _notes_on_reversed_span),
     notes_on_limit,
     notes_on_gaps,
     *_LIMIT_CHECKS,

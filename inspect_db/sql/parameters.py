@@ -83,12 +83,16 @@ _NOT_A_TIME_NOTE: Final = (
     "parameter {} is compared with times, but {!r} is not a time like {}. It was compared as it "
     "is, so the result may not cover the period that you meant."
 )
-TIME_FORMS_NOTE: Final = (
+STORED_TIME_ADVICE: Final = (
     "the statement compares times in two different forms, so the result can be wrong. Times are "
     "stored as text in UTC, with a T before the hour and nine decimals. Compare the column itself "
-    "with a time that has no Z, like "
-    "'2026-09-15T12:00:00' or strftime('%Y-%m-%dT%H:%M:%f', 'now', '-1 minute')."
+    "with a time like '2026-09-15T12:00:00.000000000Z'"
 )
+TIME_FORMS_NOTE: Final = (
+    f"{STORED_TIME_ADVICE} or strftime('%Y-%m-%dT%H:%M:%f000000Z', 'now', '-1 minute')."
+)
+#: Such a time sorts before the stored form of the same moment.
+_SHORT_TIME: Final = re.compile(r"'\d{4}-\d\d-\d\dt\d\d:[\d:.]+(\+00:?00)?'")
 #: Lower-case tokens for a time that sorts like the stored ones, and for one that does not.
 _TIME_WITH_T: Final = re.compile(r"'\d{4}-\d\d-\d\dt\d.*")
 _TIME_IN_OTHER_FORM: Final = re.compile(
@@ -148,7 +152,7 @@ def resolve_and_adapt(
     lookups = name_lookup.build_lookups(words_of(sql))
     notes = list(name_lookup.notes_on_literals(connection, lookups, literals_of(sql)))
     notes += dict.fromkeys(name_lookup.notes_on_comparisons(connection, lookups, words_of(sql)))
-    if _compares_time_forms(sql):
+    if compares_time_forms(sql):
         notes.append(TIME_FORMS_NOTE)
     uses = _find_uses(sql)
     for key in uses:
@@ -173,15 +177,29 @@ def resolve_and_adapt(
     return replace(statement, notes=(*notes, *statement.notes)), values
 
 
-def _compares_time_forms(sql: str) -> bool:
+def compares_time_forms(sql: str) -> bool:
     """Is a stored time compared with one in another form, such as that of ``datetime()``?
 
     A space sorts before ``T``, and a number before any text, so SQLite compares only the dates, or
     nothing. The statement is not rewritten, because it must give the same rows in every client.
     """
     words, _ = _padded_words(sql)
+    if "appended_at" in words and _misses_whole_second(words):
+        return True
     return _is_compared_with(words, _TIME_WITH_T, "datetime") or _is_compared_with(
         _collapse_time_calls(words), _TIME_IN_OTHER_FORM, "time"
+    )
+
+
+def _misses_whole_second(words: Sequence[str]) -> bool:
+    """Would a short time misplace the records of its own second, whose times have no fraction?"""
+    indexes = [index for index, word in enumerate(words) if _SHORT_TIME.fullmatch(word)]
+    aliases = _find_aliases(words)
+    return any(
+        words[index - 1] not in {">=", "<", "between"}
+        and words[index + 1] not in {"<=", ">"}
+        and _infer_operand_kind(words, index, aliases) == "time"
+        for index in indexes[:_MAX_LOOKAROUND]
     )
 
 
@@ -356,7 +374,10 @@ def _conversion_sql(
 def _time_literal(parameter: str, text: str) -> str:
     """An SQL literal that compares correctly with stored times. Raises :class:`QueryError`."""
     if _START_OF_TIME.fullmatch(text.strip()):
-        return f"'{text.strip().replace(' ', 'T')}'"
+        start = text.strip().replace(" ", "T")
+        # A time of day must equal the stored form of that very moment.
+        rest = "0000-00-00T00:00:00.000000000Z"[len(start) :] if ":" in start else ""
+        return f"'{start}{rest}'"
     return f"'{parse_time_parameter(f'parameter {parameter[1:]}', text)!s}'"
 
 

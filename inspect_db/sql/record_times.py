@@ -57,9 +57,9 @@ def _count_by_topic(
     return {from_name(name): count for name, count in rows}
 
 
-def count_untimed(connection: SqlConnection, topic: SqlValue = None) -> int:
-    """Count the records without a time in the live segments, including transaction markers."""
-    return sum(_count_by_topic(connection, topic, "main").values())
+def describe_untimed(count: int) -> str:
+    """The beginning of the note, for databases and exports."""
+    return f"a filter on the time leaves out {format_quantity(count, 'record')} without a time"
 
 
 def notes_on_untimed(
@@ -78,10 +78,7 @@ def notes_on_untimed(
     else:
         topics = "topics" if len(counts) > 1 else "topic"
         place = topics if partition is None else f"partition {int(partition)} of topic"
-        note = (
-            f"a filter on the time leaves out {format_quantity(sum(counts.values()), 'record')} "
-            f"without a time, in {place} {format_names(counts)}."
-        )
+        note = f"{describe_untimed(sum(counts.values()))}, in {place} {format_names(counts)}."
         if not has_times(connection, topic, schema):
             note += f" No record there has one. {_USE_COMMITS}"
     return (IncompleteNote(note if schema == "main" else f"{schema}: {note}"),)
@@ -98,11 +95,11 @@ def notes_on_columns(
     applies = "appends" in tables or "_record_runs_by_second" in words
     if not applies and not tables.isdisjoint(RECORD_VIEWS) and {*SLOT_COLUMNS} & {*words}:
         older = f'select 1 from "{schema}".build where schema_version < {_FIRST_SCHEMA}'
-        applies = _may_filter_by_time(words) or connection.execute(older).fetchall()
+        applies = may_filter_by_time(words) or connection.execute(older).fetchall()
     return notes_on_untimed(connection, topic, schema) if applies else ()
 
 
-def _may_filter_by_time(words: Sequence[str]) -> bool:
+def may_filter_by_time(words: Sequence[str]) -> bool:
     """Does a statement do more than show ``appended_at``, without asking for its absence?"""
     if "appended_at is null" in " ".join(words):
         return False

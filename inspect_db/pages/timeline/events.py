@@ -29,11 +29,11 @@ import numpy as np
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.pages import JsonObject, decode_stored, fetch_all, fetch_int, fetch_one
 from inspect_db.pages.pagination import PAGE_SIZE
-from inspect_db.pages.time_span import assume_utc, end_of_period
+from inspect_db.pages.time_span import assume_utc
 from inspect_db.pages.timeline.event_scan import TIME_DTYPE, Chunk, EventLocation, Scan, Times
 from inspect_db.pages.timeline.histogram import Histogram
 from inspect_db.sql import checks, limit_notes, notes
-from inspect_db.sql.catalogue import named_queries, parse_time_parameter
+from inspect_db.sql.catalogue import end_of_period, named_queries, parse_time_parameter
 
 #: The parameters of the query that the user can set.
 FIELDS: Final = ("since", "until", "who", "topic", "kind", "order")

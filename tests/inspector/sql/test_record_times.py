@@ -107,6 +107,45 @@ def test_only_a_statement_that_drops_records_gets_a_note(database, sql, has_note
     assert list(database.sql(sql).notes) == [UNTIMED] * has_note
 
 
+@pytest.mark.parametrize("until", ["2026-09-08", "2026-09-08T10:00+02:00"])
+def test_a_span_includes_its_last_day_or_minute(database, until):
+    assert database.query("written_between", topic="timed", until=until).rows[0][2] == 1
+    backwards = database.query("written_between", topic="timed", since="2027-01-01", until=until)
+    assert "since is later than until" in backwards.notes[0]
+
+
+@pytest.mark.parametrize(
+    ("condition", "count"),
+    [
+        ("= {}", 1),
+        ("<= {}", 1),
+        ("> {}", 0),
+        ("between '2026' and {}", 1),
+        (">= {}", 1),
+        ("< {}", 0),
+    ],
+)
+def test_a_comparison_with_the_very_second_is_right_or_has_a_note(database, condition, count):
+    sql = f"select count(*) from records where topic = 'timed' and appended_at {condition}"
+    for time in ("'2026-09-08T08:00:10'", "'2026-09-08T08:00:10+00:00'"):
+        answer = database.sql(sql.format(time))
+        assert bool(answer.notes) == (answer.rows != [(count,)])
+    for time in (f"'{stored_time(10)}'", ":time"):
+        answer = database.sql(sql.format(time), time="2026-09-08 08:00:10")
+        assert (answer.rows, list(answer.notes)) == ([(count,)], [])
+
+
+def test_a_diff_ignores_times_and_checksum_states(store, tmp_path, capsys):
+    copy = TimedStore(shutil.copytree(store.log_dir, tmp_path / "logs"))
+    (copy.log_dir / f"{FIRST}.crc").unlink()
+    (log := copy.log_dir / f"{FIRST}.log").chmod(0o600)
+    log.write_bytes(log.read_bytes().replace(b"10-1", b"10-9"))
+    for name, side in (("a.db", store), ("b.db", copy)):
+        inspect_db.build(side.log_dir, tmp_path / name, payload_bytes=100)
+    run(["diff", str(tmp_path / "a.db"), str(tmp_path / "b.db")])
+    assert "other content in 1 record" in " ".join(capsys.readouterr().out.split())
+
+
 def test_absent_times_have_their_reason(store, database, tmp_path):
     assert "offsets_at" in database.query("written_between", topic="untimed").notes[0]
     inspect_db.build(store.log_dir, tmp_path / "none.db", records="none")
@@ -160,6 +199,11 @@ def test_an_export_has_the_times(store, tmp_path, capsys):
     run(["fleet", "query", str(tmp_path / "all"), "--sql", TIMES.format("records"), "--json"])
     rows = [tuple(row.values()) for row in json.loads(capsys.readouterr().out)]
     assert {row[:3]: row[3] for row in rows} == store.ledger
+    sql = f"{TIMES.format('records')} and appended_at > '2026-09-08 08:00'"
+    run(["fleet", "query", str(tmp_path / "all"), "--sql", sql])
+    notes = " ".join(capsys.readouterr().err.split())
+    assert "leaves out 2 records without a time" in notes
+    assert "two different forms" in notes
 
 
 def test_a_dump_has_the_times(store, capsys):

@@ -30,22 +30,26 @@ def redirect_to_view(connection: SqlConnection, sql: str) -> str:
     words = words_of(sql)
     # A change can show in the name of a result column, so make none without need.
     needs_slots = has_star(words) or not {*words}.isdisjoint(SLOT_COLUMNS)
-    for schema, table in sources_of(words):
-        if schema in words and table in _EXTENDED and (needs_slots or table not in RECORD_VIEWS):
+    sources = sources_of(words)
+    for schema, table in (it for it in sources if it[0] in words and it[1] in _EXTENDED):
+        names_column = f" {schema} . {table} . " in " ".join(words)
+        if needs_slots or names_column or table not in RECORD_VIEWS:
             view = name_temporary_view(schema, table)
             has_view = "select 1 from sqlite_temp_master where name = ? collate nocase"
             if connection.execute(has_view, (view,)).fetchall():
-                sql = _replace_table(sql, schema, table, view)
+                # With one alias, ``a.records.key`` and ``b.records.key`` would become the same.
+                has_twin = any(it != schema and name == table for it, name in sources)
+                alias = view if names_column and has_twin else table
+                sql = _replace_table(sql, schema, table, view, alias)
     return sql
 
 
-def _replace_table(sql: str, schema: str, table: str, view: str) -> str:
+def _replace_table(sql: str, schema: str, table: str, view: str, alias: str) -> str:
     words, tokens = words_of(sql), list(tokens_of(sql))
     following = [*(token[0].lower() for token in tokens[3:]), ""]
     places = [it for it in range(len(words)) if words[it : it + 3] == [schema, ".", table]]
-    # ``records.key`` needs the old name as an alias. ``backup.records.key`` needs none.
-    keeps_name = all(following[it] != "." for it in places)
     for it in reversed(places):
-        alias = f" as {table}" if keeps_name and following[it] in _AFTER_TABLE else ""
-        sql = f'{sql[: tokens[it].start()]} temp."{view}"{alias} {sql[tokens[it + 2].end() :]}'
+        name = f'temp."{alias if following[it] == "." else view}"'
+        name += f' as "{alias}"' if following[it] in _AFTER_TABLE else ""
+        sql = f"{sql[: tokens[it].start()]} {name} {sql[tokens[it + 2].end() :]}"
     return sql

@@ -137,6 +137,11 @@ def test_schema_11_says_why_it_has_no_times(old, no_room):
             assert "has no times and no checksum states" in " ".join(answer.notes)
         count = "(select count(*) from backup.records)"
         assert list(database.sql(f"select {count}").columns) == [count]
+        for sql in (
+            "select main.records.topic from records",
+            "select backup.records.topic, records.* from backup.records",
+        ):
+            assert database.sql(sql).columns[0] == "topic"
         with pytest.raises(Failure, match="readonly"):
             database.sql("create temp table t (a)")
     assert Site({"a": old}).json("/a/records.json")["columns"][-1] == "checksum_state"

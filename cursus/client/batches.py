@@ -275,7 +275,7 @@ class FetchedPage:
         self._records_end: int | None = None
         if count >= _MIN_COLUMNAR_DECODE and (decoded := read_records(data, position, count, head)):
             columns, presence_bits = decoded
-            # Columns have no timestamps. A broker sends none, because it does not store them.
+            # Columns have no timestamps. A broker sends none, because its logs have none.
             if not presence_bits & TIMESTAMP:
                 self._read_columns(columns, presence_bits, topic, head.partition)
                 return

@@ -1,6 +1,6 @@
 """Find the transactions that were committed while a log wrote a range that it has since lost.
 
-Records have no time, but the commits of one ID are ordered by their epochs. If the broker writes
+Logs store no times, but the commits of one ID are ordered by their epochs. If the broker writes
 one commit at a time, all partitions also have their commits in the same order::
 
     damaged partition   a:4   b:7   (lost)        a:6

@@ -18,6 +18,7 @@ from cursus.broker.settings import Settings, UpkeepSettings
 from cursus.cli.main import main
 from cursus.formats.record import Record
 from cursus.host.birth import read_birth_ns
+from cursus.storage.log_settings import LogSettings
 from inspect_db.cli.program import run
 
 TOPICS = {
@@ -123,7 +124,8 @@ def test_the_advice_of_a_broker_keeps_the_records_and_the_commits(shop, capsys, 
     unkept = copy(shop, shop.parent / "unkept")
     alter, *settings, build = re.findall("`(.*?)`", caplog.text)
     delays = {name: int(value) for name, value in (it.split(": ") for it in settings)}
-    with store(shop, ManualMachine(), Settings(upkeep=UpkeepSettings(**delays))) as second:
+    log = LogSettings(log_segment_roll_ms=60_000)  # spares the last commits for only a minute
+    with store(shop, ManualMachine(), Settings(log=log, upkeep=UpkeepSettings(**delays))) as second:
         second.after(60 * MINUTE)
     assert run(shlex.split(build.replace("LOG_DIR", "shop"))[1:]) == 0
     with RunningBroker(shop, **delays) as broker:
@@ -131,7 +133,7 @@ def test_the_advice_of_a_broker_keeps_the_records_and_the_commits(shop, capsys, 
             words = shlex.split(alter.replace("TOPIC", topic) + more)[1:]
             main([*words, f"--broker=127.0.0.1:{broker.port}"], standalone_mode=False)
     for place, left in [(shop, [3, 3, 3]), (unkept, [0, 1, 0])]:
-        with store(place, ManualMachine(), Settings()) as later:
+        with store(place, ManualMachine(), Settings(log=log)) as later:
             later.after(6 * MINUTE)
             logs = [later.storage.partition(name, 0) for name in ("orders", "prices", "small")]
             assert [len(list(log.records())) for log in logs] == left

@@ -398,7 +398,7 @@ MUTANTS: Final = {
     "journal-not-synced": Mutant(
         "the engine acknowledges the state of a transaction without an fsync",
         "transactions",
-        DATA_INVARIANTS,
+        DATA_INVARIANTS | {"starts"},  # a marker can outlive the decision in the journal
         wrap=forgets("fsync", lambda path: path.endswith(layout.JOURNAL)),
     ),
     "journal-compaction-not-synced": Mutant(

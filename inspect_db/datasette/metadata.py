@@ -278,10 +278,10 @@ def _portable_parameter_sql(item: Parameter) -> str:
     if item.kind == "integer":
         default = int(item.default) if item.default is not None else "null"
         return f"coalesce(cast({value} as integer), {default})"
-    if item.kind == "end time":
+    if item.is_end_of_period:
         rest = f"iif(length({value}) = 10, 86399, iif(substr({value}, 17, 1) = ':', 0, 59))"
         value += f", {rest} || ' seconds'"
-    if item.kind in {"time", "end time"}:
+    if item.kind == "time":
         return f"strftime('%Y-%m-%dT%H:%M:%f000000Z', {value})"
     return value
 

@@ -66,10 +66,10 @@ _FIELD: Final = re.compile(
     r"-- (title|question|occasion|how to read|answer|needs|if commits are missing): (.+)"
 )
 _OLDER_NEED: Final = re.compile(r"-- needs in schema (\d+): (records|metadata)")
-#: The groups are the name, the help text, "required", the default, and the kind.
+#: The groups are the name, the help text, "required", the default, "end", and the kind.
 _PARAMETER: Final = re.compile(
     r"-- parameter (\w+): (.+?)(?: \((?:(required)|default (.+))\))?"
-    r"(?: \[(integer|time|end time|database)\])?"
+    r"(?: \[(end )?(integer|time|database)\])?"
 )
 _TIME_OF_DAY: Final = re.compile(r"\d:\d\d(?P<seconds>:\d\d)?(?P<fraction>[.,]\d)?")
 _CONTINUATION: Final = re.compile(r"--   (.+)")
@@ -87,7 +87,8 @@ class Parameter:
     help: str
     required: bool
     default: str | None
-    kind: Literal["name", "integer", "time", "end time", "database"]
+    kind: Literal["name", "integer", "time", "database"]
+    is_end_of_period: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,8 +110,16 @@ class NamedQuery:
 
     def json(self) -> dict[str, Any]:
         """The query in the form of ``queries --json``."""
-        internal = {"older_needs", "if_commits_are_missing", "answer", "fragment"}
-        return {key: value for key, value in asdict(self).items() if key not in internal}
+        internal = {
+            "older_needs",
+            "if_commits_are_missing",
+            "answer",
+            "fragment",
+            "is_end_of_period",
+        }
+        return asdict(
+            self, dict_factory=lambda items: {k: v for k, v in items if k not in internal}
+        )
 
     @property
     def databases(self) -> tuple[Parameter, ...]:
@@ -191,9 +200,8 @@ def _convert_parameter(parameter: Parameter, text: SqlName | None) -> SqlValue:
         case "integer":
             return parse_integer_parameter(label, from_name(text))
         case "time":
-            return parse_time_parameter(label, from_name(text))
-        case "end time":
-            return parse_time_parameter(label, from_name(text)) and end_of_period(from_name(text))
+            time = parse_time_parameter(label, from_name(text))
+            return end_of_period(from_name(text)) if parameter.is_end_of_period else time
         case _:
             return to_sql_name(text)
 
@@ -279,9 +287,11 @@ def _parse_query(
         elif match := _OLDER_NEED.fullmatch(line):
             older_needs.append((int(match[1]), match[2]))
         elif match := _PARAMETER.fullmatch(line):
-            parameter_name, help_text, required, default, declared_kind = match.groups()
+            parameter_name, help_text, required, default, end, declared_kind = match.groups()
             kind: Any = declared_kind or "name"
-            parameters.append(Parameter(parameter_name, help_text, bool(required), default, kind))
+            parameters.append(
+                Parameter(parameter_name, help_text, bool(required), default, kind, bool(end))
+            )
         elif (match := _CONTINUATION.fullmatch(line)) and last_field:
             fields[last_field] += f" {match[1]}"
         else:

@@ -20,7 +20,7 @@ from cursus.formats import timestamps
 from cursus.host.threads import call_in_thread
 from inspect_db import diff
 from inspect_db.datasette import databases, permissions
-from inspect_db.datasette.connections import Signature, signature
+from inspect_db.datasette.jobs import Signature, signature
 from inspect_db.datasette.responses import PageNotFound
 from inspect_db.failure import Failure
 

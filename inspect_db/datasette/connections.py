@@ -1,4 +1,4 @@
-"""Open our databases in Datasette, and limit the cost of a request.
+"""Open our databases in Datasette.
 
 :class:`EvidenceDatabase` overrides the documented methods of Datasette's ``Database`` that use the
 file. It does not use private members. There are three differences:
@@ -8,46 +8,52 @@ file. It does not use private members. There are three differences:
 - There are three thread pools: for our pages, for Datasette's tables, and for SQL
   from clients. So SQL from a client cannot delay other pages. If a client disconnects, its query is
   stopped.
-- The values in one response have at most :data:`MAX_RESPONSE_BYTES` bytes. The values in all
-  unsent responses have at most :data:`MAX_UNSENT_BYTES` bytes.
+- The memory of responses is limited (:mod:`~inspect_db.datasette.request_state`).
 
-Start with :meth:`EvidenceDatabase.execute`. Datasette passes it only SQL, so our middleware puts
-what it knows about the HTTP request into a context variable, as a :class:`RequestState`. The
-statement runs in a thread, which records the tables that it reads. The result is released only if
-the user may view them. Finally, *notes* (warnings such as "the result is incomplete") are left in
-the request's state, from where the page or download takes them.
+Start with :meth:`EvidenceDatabase.execute`. The statement (:mod:`~inspect_db.datasette.statements`)
+runs in a thread, which records the tables that it reads (:mod:`~inspect_db.datasette.jobs`). The
+result is released only if the user may view them. Finally, *notes* (warnings such as "the result is
+incomplete") are left in the request's state, from where the page or download takes them.
 
 *Evidence* is the log directory from which a database was built. A *named query* comes with the
-program, and appears in Datasette as a table name that begins with ``QUERY_PREFIX``. An
-``AdaptedStatement`` is SQL that may have been rewritten to suit the stored form of its parameters.
+program, and appears in Datasette as a table name that begins with ``QUERY_PREFIX``.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import sqlite3
-import stat
 import threading
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
-from contextvars import ContextVar
-from dataclasses import dataclass, field
+from contextlib import suppress
 from functools import partial
-from itertools import chain
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from datasette import Forbidden
 from datasette.database import Database, QueryInterrupted, Results
-from datasette.utils import CustomRow
 from datasette.utils.asgi import BadRequest
 
 from inspect_db.compat.in_place import HIDDEN_KEYS, add_missing_columns
-from inspect_db.datasette import csv_files, permissions, queries
+from inspect_db.datasette import permissions, queries
+from inspect_db.datasette.jobs import (
+    EvidenceConnection,
+    Job,
+    Signature,
+    ThreadConnection,
+    signature,
+)
 from inspect_db.datasette.metadata import LABELS
-from inspect_db.datasette.urls import QUERY_PREFIX, PageUrls
+from inspect_db.datasette.request_state import (
+    MAX_RESPONSE_BYTES,
+    MAX_UNSENT_BYTES,
+    PoolName,
+    RequestState,
+    current_request,
+    track_request,
+)
+from inspect_db.datasette.statements import ClientQuery, FetchOptions, run_statement
+from inspect_db.datasette.urls import QUERY_PREFIX
 from inspect_db.db.database import (
     READABLE_VERSIONS,
     DatabaseFileError,
@@ -56,24 +62,26 @@ from inspect_db.db.database import (
     readable_path,
 )
 from inspect_db.schema import hidden_tables
-from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.checks import add_column_suggestions
-from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.parameters import AdaptedStatement
-from inspect_db.sql.qualified_names import redirect_to_view
-from inspect_db.sql.search import SEARCHES, SearchResult
+from inspect_db.sql.search import SEARCHES
 from inspect_db.sql.table_limits import fold_unrelated_notes
 
-#: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
-MAX_RESPONSE_BYTES: Final = 8 << 20
-#: Maximum size in bytes of the values in all unsent responses. The same values need more memory as
-#: JSON.
-MAX_UNSENT_BYTES: Final = 24 << 20
-#: What a number, and each row, counts towards these limits in a long download.
-_VALUE_BYTES: Final = 16
-#: Number of SQLite instructions between two checks of the time limit.
-_INSTRUCTIONS: Final = 10_000
+# Earlier releases defined all of these here.
+__all__ = [
+    "MAX_RESPONSE_BYTES",
+    "MAX_UNSENT_BYTES",
+    "EvidenceConnection",
+    "EvidenceDatabase",
+    "InvalidQuery",
+    "PoolName",
+    "RequestState",
+    "Signature",
+    "current_request",
+    "signature",
+    "track_request",
+]
 
 #: Tables that SQLite uses internally.
 _STATISTICS: Final = ("sqlite_stat1", "sqlite_stat4")
@@ -84,359 +92,9 @@ _VIEW_KEYS: Final = {
     "snapshot_offsets": ["file_id", "position", "partition"],
 }
 
-#: The thread pool of a request: our pages, Datasette's tables, or SQL from a client.
-PoolName = Literal["page", "table", "sql"]
-#: The device, inode, size and modification time of a file.
-Signature = tuple[int, int, int, int]
-
-
-def signature(path: str) -> Signature | None:
-    """Values that identify the file at ``path``, or ``None`` if it is not a regular file."""
-    try:
-        status = os.stat(path)
-    except (OSError, ValueError):
-        return None
-    if not stat.S_ISREG(status.st_mode):
-        return None  # opening a pipe could block
-    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
-
-
-# -- memory limits -------------------------------------------------------------------------
-
-
-@dataclass
-class RequestState:
-    """What the middleware knows about a request, and the memory that its response uses."""
-
-    pool: PoolName
-    #: Is it a named query, or has it SQL from the client? Such a page can say that rows were
-    #: omitted. On other pages, a response that is too large is an error.
-    query: bool = False
-    csv: bool = False
-    #: The requested table or named query.
-    table: str = ""
-    #: Does the client ask for data, such as JSON or CSV, instead of HTML?
-    export: bool = False
-    database: str | None = None
-    urls: PageUrls | None = None
-    is_single_row: bool = False
-    has_facets: bool = False
-    #: Datasette's ``_shape`` of JSON. It is empty for the default.
-    shape: str | None = None
-    #: Counts towards :data:`MAX_UNSENT_BYTES` until the request has ``ended``.
-    reserved_bytes: int = 0
-    ended: bool = False
-    response: queries.ResponseNotes = field(default_factory=queries.ResponseNotes)
-
-    @property
-    def is_unpaginated(self) -> bool:
-        """Is the request for SQL or a named query? These have no next page, unlike a table."""
-        # In the URL of SQL from a client, the table is empty (Datasette 0.65) or "-" (1.0).
-        return self.query and (self.table in {"", "-"} or self.table.startswith(QUERY_PREFIX))
-
-
-class _MemoryBudget:
-    """Counts the bytes of the values in all unsent responses."""
-
-    def __init__(self) -> None:
-        self._held = 0
-        self._lock = threading.Lock()
-
-    def reserve(self, request: RequestState, size: int) -> bool:
-        """Count more bytes for a response. Return False if this would exceed the limit."""
-        if request.csv:  # CSV is sent in parts, so count only the largest part
-            size = max(size - request.reserved_bytes, 0)
-        with self._lock:
-            if request.ended:
-                return True  # the client has disconnected, so the response is discarded
-            if self._held + size > MAX_UNSENT_BYTES:
-                return False
-            self._held += size
-            request.reserved_bytes += size
-            return True
-
-    def release(self, request: RequestState) -> None:
-        """Subtract the bytes of a response that was sent or cancelled."""
-        with self._lock:
-            self._held -= request.reserved_bytes
-            request.reserved_bytes, request.ended = 0, True
-
-
-_memory: Final = _MemoryBudget()
-_current: Final[ContextVar[RequestState | None]] = ContextVar("cursus_request", default=None)
-
-
-def current_request() -> RequestState | None:
-    """Return the current request, or ``None`` if it is not for one of our databases."""
-    return _current.get()
-
-
-@contextmanager
-def track_request(request: RequestState) -> Iterator[None]:
-    """Make ``request`` the current request, and release its memory when the response is sent."""
-    token = _current.set(request)
-    try:
-        yield
-    finally:
-        _current.reset(token)
-        _memory.release(request)
-
-
-def _fetch(
-    cursor: Iterable[Any], max_rows: int | None, request: RequestState | None, fetch_all: bool
-) -> tuple[list[Any], bool]:
-    """Return the rows of a query, and whether there are more rows.
-
-    ``max_rows`` is the maximum number of rows to return. With ``fetch_all``, a download continues
-    after that, until it reaches the limit of size or time.
-    """
-    rows: list[Any] = []
-    total_bytes = 0
-    truncated = False
-    for row in cursor:
-        size = sum(len(value) for value in row if isinstance(value, str | bytes))
-        too_large = total_bytes + size > MAX_RESPONSE_BYTES
-        if too_large and (request is None or request.csv or not request.query):
-            raise BadRequest(
-                f"The result has more than {MAX_RESPONSE_BYTES >> 20} MiB. "
-                "Select fewer rows or columns."
-            )
-        truncated = too_large or len(rows) == max_rows
-        if truncated:
-            break
-        rows.append(row)
-        total_bytes += size
-    if truncated and fetch_all:
-        try:
-            for extra_row in chain([row], cursor):
-                total_bytes += sum(
-                    len(value) if isinstance(value, str | bytes) else _VALUE_BYTES
-                    for value in extra_row
-                )
-                if total_bytes + _VALUE_BYTES * len(rows) > MAX_RESPONSE_BYTES:
-                    break
-                rows.append(extra_row)
-            else:
-                truncated = False
-        except sqlite3.OperationalError as error:
-            if error.args != ("interrupted",):
-                raise
-    if request is not None and not _memory.reserve(request, total_bytes):
-        raise BadRequest(
-            "The server is sending other large responses. Retry, or select fewer rows."
-        )
-    return rows, truncated
-
-
-def _as_text(row: Any) -> Any:
-    """Convert binary values to text, because Datasette cannot write them to a CSV file."""
-    if not any(isinstance(value, bytes) for value in row):
-        return row
-    texts = (
-        csv_files.encode_blob_cell(value) if isinstance(value, bytes) else value for value in row
-    )
-    return CustomRow(row.keys(), dict(zip(row.keys(), texts, strict=True)))
-
-
-def _restore_column_names(statement: AdaptedStatement, results: Results, *, keyed: bool) -> Results:
-    """Give the columns their original names, which adapting the statement can have changed.
-
-    If the rows become JSON objects, they are ``keyed``, and each column needs its own name.
-    """
-    columns = [item[0] for item in results.description or ()]
-    names = list(statement.restore_column_names(columns))
-    names = column_keys(names) if keyed else names
-    if names == columns:
-        return results
-    rows = results.rows
-    if keyed:
-        rows = [CustomRow(names, dict(zip(names, row, strict=True))) for row in rows]
-    return Results(rows, results.truncated, [(name,) for name in names])
-
-
-@dataclass(frozen=True, slots=True)
-class _FetchOptions:
-    """The limits of one statement, and the form of its rows."""
-
-    request: RequestState | None
-    seconds: float
-    max_rows: int | None
-    #: Does the client get these rows? The other statements of a request count or sample.
-    is_main_query: bool
-    #: Are the rows exported without a next page? Then a note must report omitted rows.
-    is_download: bool
-    fetch_all: bool
-    #: Will each row become a JSON object with the column names as its keys?
-    keyed: bool
-
-
-def _run_statement(
-    connection: sqlite3.Connection, statement: AdaptedStatement, values: Any, options: _FetchOptions
-) -> Results:
-    request = options.request
-    # Close the cursor here. Otherwise, the garbage collector could close it in another thread,
-    # and that thread would have to wait for the next query of this connection.
-    with closing(connection.execute(redirect_to_view(connection, statement.sql), values)) as cursor:
-        rows, truncated = _fetch(cursor, options.max_rows, request, options.fetch_all)
-        if request is not None and request.csv and not request.query:
-            rows = list(map(_as_text, rows))
-        results = Results(rows, truncated, cursor.description)
-        return _restore_column_names(statement, results, keyed=options.keyed)
-
-
-def _convert_search_result(
-    connection: sqlite3.Connection, result: SearchResult, options: _FetchOptions
-) -> Results:
-    # Datasette expects the rows of sqlite3, which take their names from a cursor.
-    names = ", ".join(f'null as "{column}"' for column in result.columns)
-    with closing(connection.execute(f"select {names}")) as cursor:
-        converted = (sqlite3.Row(cursor, row) for row in result.rows)
-        rows, truncated = _fetch(converted, options.max_rows, options.request, options.fetch_all)
-        return Results(rows, truncated or result.stopped, cursor.description)
-
-
-@dataclass
-class _ClientQuery:
-    """A statement whose SQL or parameters can come from the client."""
-
-    database_path: str
-    sql: str
-    params: Any
-    request: RequestState
-    options: _FetchOptions
-    may_read_files: bool
-    #: Notes can reveal data, so they wait here until the query has passed the permission check.
-    pending: queries.ResponseNotes = field(default_factory=queries.ResponseNotes)
-
-    def run(self, connection: sqlite3.Connection) -> Results:
-        """Run the statement as a named query if it is one, and otherwise as ordinary SQL."""
-        request, options = self.request, self.options
-        if options.is_main_query and isinstance(self.params, dict):
-            named = queries.prepare_named_query(
-                connection,
-                request.table,
-                self.sql,
-                self.params,
-                self.pending,
-                export=request.export,
-                max_rows=None if options.fetch_all else options.max_rows,
-                seconds=options.seconds,
-                may_read_files=self.may_read_files,
-            )
-            if isinstance(named, SearchResult):  # a search has already run
-                return _convert_search_result(connection, named, options)
-            if named is not None:
-                return _run_statement(connection, *named, options)
-        is_client_sql = request.pool == "sql" and request.table in {"", "-"}
-        statement, values = queries.prepare_statement(
-            connection, self.sql, self.params, entered_as_text=is_client_sql
-        )
-        self.pending.notes += statement.notes
-        if isinstance(values, dict):
-            self.pending.values = values
-        results = _run_statement(connection, statement, values, options)
-        # Reject SQL that uses a column for which the build had no data.
-        if options.is_main_query and is_client_sql:
-            queries.require_available_columns(connection, self.database_path, self.sql)
-        return results
-
-
-def _note_missing_facet(request: RequestState | None, seconds: float) -> None:
-    """Say that a requested facet has timed out, which Datasette 0.65 leaves out of its JSON."""
-    note = (
-        f"a facet is missing, because counting its values took more than {seconds * 1000:,.0f} ms. "
-        "Filter the rows first, or count them with inspect-db query, which has no time limit."
-    )
-    if request is not None and request.has_facets and note not in request.response.notes:
-        request.response.notes.append(note)
-
-
-# -- connections ---------------------------------------------------------------------------
-
-
-class EvidenceConnection(sqlite3.Connection):
-    """A connection that knows which file it has opened, and can report the tables that it reads.
-
-    ``refusal`` is the error message of an SQL function that failed. ``conversion_error`` says why
-    an older database still has its own schema.
-    """
-
-    file_signature: Signature | None = None
-    refusal: str | None = None
-    conversion_error: str | None = None
-    _authorizer: Callable[..., int] | None = None
-
-    def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> None:
-        """Set the function that allows or refuses each operation."""
-        self._authorizer = authorizer_callback
-        super().set_authorizer(authorizer_callback)
-
-    def note_reads(self, reads: set[str]) -> None:
-        """Add each table that is read from now on to ``reads``.
-
-        Setting an authorizer makes SQLite compile cached statements again, so these are covered
-        too.
-        """
-
-        def authorize(action: int, first: Any, second: Any, database: Any, view: Any) -> int:
-            permissions.note_read(reads, action, first, second, view)
-            if self._authorizer is None:
-                return sqlite3.SQLITE_OK
-            return self._authorizer(action, first, second, database, view)
-
-        super().set_authorizer(authorize)
-
-
-@dataclass
-class _ThreadConnection:
-    """Closes a thread's connection when the thread replaces it or exits.
-
-    The garbage collector never frees the connection: its SQL functions refer to it, and sqlite3
-    does not report that cycle.
-    """
-
-    connection: sqlite3.Connection
-
-    def __del__(self) -> None:
-        self.connection.close()
-
 
 class InvalidQuery(sqlite3.OperationalError, BadRequest):  # type: ignore[misc]  # no types
     """SQLite rejects the SQL or a parameter. Datasette returns the HTTP status 400."""
-
-
-class _Job:
-    """A function that a thread calls for one request, and its time limit."""
-
-    def __init__(self, function: Callable[[Any], Any], seconds: float) -> None:
-        self.function = function
-        self.seconds = seconds
-        self.abandoned = False
-        self.reads: set[str] = set()
-
-    def run(self, connection: EvidenceConnection) -> Any:
-        """Call the function. SQLite stops after the time limit or when the client disconnects."""
-        deadline = time.monotonic() + self.seconds
-        connection.refusal = None
-        connection.note_reads(self.reads)
-        connection.set_progress_handler(
-            lambda: self.abandoned or time.monotonic() > deadline, _INSTRUCTIONS
-        )
-        try:
-            result = self.function(connection)
-        except MemoryError:
-            raise sqlite3.OperationalError("The query needs too much memory.") from None
-        except Exception as error:
-            connection.refusal = connection.refusal or missing_evidence_message(error)
-            if connection.conversion_error and "no such " in str(error):
-                connection.refusal = f"{error}. The likely cause: {connection.conversion_error}"
-            if connection.refusal is None:
-                raise
-        finally:
-            connection.set_progress_handler(None, _INSTRUCTIONS)
-        if connection.refusal is not None:
-            raise sqlite3.OperationalError(connection.refusal) from None
-        return result
 
 
 class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no types
@@ -481,7 +139,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
 
     async def primary_keys(self, table: str) -> list[str]:
         """The columns in the URL of a row. The page of a whole view needs none."""
-        request = _current.get()
+        request = current_request()
         if request is not None and request.is_single_row and table in _VIEW_KEYS:
             return list(_VIEW_KEYS[table])
         keys = list(await super().primary_keys(table))
@@ -533,7 +191,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         """The connection of this thread to the current file."""
         current = getattr(self._thread_local, "current", None)
         if current is None or current.connection.file_signature != signature(self.path):
-            current = self._thread_local.current = _ThreadConnection(self.connect())
+            current = self._thread_local.current = ThreadConnection(self.connect())
         return current.connection
 
     async def execute_fn(
@@ -549,7 +207,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         its own error. Without ``check_tables``, Datasette has checked the tables itself, and only
         reads of the log directory are checked here.
         """
-        job = _Job(fn, seconds or self.ds.setting("sql_time_limit_ms") / 1000)
+        job = Job(fn, seconds or self.ds.setting("sql_time_limit_ms") / 1000)
         try:
             return await self._run(job)
         except asyncio.CancelledError:
@@ -559,11 +217,11 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             reads = job.reads if check_tables else job.reads & {permissions.EVIDENCE}
             await permissions.require(self.ds, self.name, reads)
 
-    async def _run(self, job: _Job) -> Any:
+    async def _run(self, job: Job) -> Any:
         threads = self.ds.setting("num_sql_threads")
         if not threads:
             return job.run(self._connection())
-        request = _current.get()
+        request = current_request()
         pool = request.pool if request else "page"
         if pool not in self._pools:
             self._pools[pool] = ThreadPoolExecutor(threads, f"cursus-{pool}")
@@ -598,7 +256,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
 
         Datasette sets ``truncate`` only for the main query, whose rows the client gets.
         """
-        request = _current.get()
+        request = current_request()
         options = self._choose_fetch_options(request, truncate, custom_time_limit, page_size)
         # For the page of a named query, Datasette 1.0 also counts the rows of all tables.
         is_row_count = (
@@ -611,12 +269,12 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                 # No part of this statement comes from a form, so it runs unchanged.
                 statement, values = AdaptedStatement(sql, {}), {} if params is None else params
                 return await self.execute_fn(
-                    lambda connection: _run_statement(connection, statement, values, options),
+                    lambda connection: run_statement(connection, statement, values, options),
                     options.seconds,
                     check_tables=check_tables,
                 )
             may_read_files = truncate and await self._may_search_files(request)
-            query = _ClientQuery(
+            query = ClientQuery(
                 database_path=str(self.path),
                 sql=sql,
                 params=params,
@@ -644,7 +302,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         is_main_query: bool,
         custom_time_limit: int | None,
         page_size: int | None,
-    ) -> _FetchOptions:
+    ) -> FetchOptions:
         setting = self.ds.setting
         milliseconds = min(custom_time_limit or 1 << 31, setting("sql_time_limit_ms"))
         max_rows = setting("max_returned_rows")
@@ -657,7 +315,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         object_shapes = {"objects", "object", "array"}
         if hasattr(self.ds, "allowed"):  # Datasette 1.0, whose default shape has objects too
             object_shapes.add("")
-        return _FetchOptions(
+        return FetchOptions(
             request=request,
             seconds=milliseconds / 1000,
             max_rows=max_rows if is_main_query and max_rows else None,
@@ -678,7 +336,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                 return True
         return False
 
-    async def _attach_notes(self, query: _ClientQuery, results: Results) -> None:
+    async def _attach_notes(self, query: ClientQuery, results: Results) -> None:
         """Copy the notes of a query to the response, and add those that need other tables."""
         pending, response = query.pending, query.request.response
         response.has_result = True
@@ -698,3 +356,13 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         for pool in self._pools.values():
             pool.shutdown(wait=False, cancel_futures=True)
         super().close()
+
+
+def _note_missing_facet(request: RequestState | None, seconds: float) -> None:
+    """Say that a requested facet has timed out, which Datasette 0.65 leaves out of its JSON."""
+    note = (
+        f"a facet is missing, because counting its values took more than {seconds * 1000:,.0f} ms. "
+        "Filter the rows first, or count them with inspect-db query, which has no time limit."
+    )
+    if request is not None and request.has_facets and note not in request.response.notes:
+        request.response.notes.append(note)

@@ -16,12 +16,8 @@ from functools import partial
 from typing import Any, Final
 
 from inspect_db import sources
-from inspect_db.datasette.connections import (
-    EvidenceConnection,
-    EvidenceDatabase,
-    Signature,
-    signature,
-)
+from inspect_db.datasette.connections import EvidenceDatabase
+from inspect_db.datasette.jobs import EvidenceConnection, Signature, signature
 from inspect_db.datasette.urls import unescape_form_name
 from inspect_db.db import database as database_files
 from inspect_db.db.database import READABLE_VERSIONS

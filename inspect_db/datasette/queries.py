@@ -1,7 +1,7 @@
 """Apply the checks, parameter conversion and notes of :mod:`inspect_db.sql` to Datasette's queries.
 
 So a query gives the same result in the browser as with ``inspect-db query``.
-:mod:`inspect_db.datasette.connections` calls this module for each statement.
+:mod:`inspect_db.datasette.statements` calls this module for each statement.
 
 A *note* warns that a result may be incomplete or misleading. Pages show the notes above the result.
 JSON has them in the key ``notes`` if it is an object with metadata, and every download has them in

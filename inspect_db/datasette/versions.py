@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from inspect_db.datasette import databases, metadata, permissions
-from inspect_db.datasette.connections import current_request
+from inspect_db.datasette.request_state import current_request
 from inspect_db.datasette.urls import PageUrls, query_name
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql.catalogue import NamedQuery, deprecated_queries, named_queries

@@ -18,7 +18,7 @@ import pytest
 from support import database_help
 from support.browse_help import Site
 
-from inspect_db.datasette import connections, metadata
+from inspect_db.datasette import metadata, request_state, statements
 from inspect_db.sql.catalogue import named_queries
 
 SMALL = "small-healthy"
@@ -43,11 +43,11 @@ def no_answer_takes_room(own: Site) -> bool:
     """Is there room for an answer that is as large as the limit for all answers together?"""
 
     async def ask() -> Any:
-        with connections.track_request(connections.RequestState("sql", query=True)):
+        with request_state.track_request(request_state.RequestState("sql", query=True)):
             return await own.datasette.get_database("broker").execute("select 'x'")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(connections, "MAX_UNSENT_BYTES", 1)
+        patch.setattr(request_state, "MAX_UNSENT_BYTES", 1)
         return own.run(ask()).single_value() == "x"
 
 
@@ -57,7 +57,7 @@ def test_a_large_answer_is_cut_and_says_so(own: Site) -> None:
     assert document["truncated"] is True
     assert [row[0] for row in document["rows"]] == list(range(1, len(document["rows"]) + 1))
     size = sum(len(row[1]) for row in document["rows"])
-    assert connections.MAX_RESPONSE_BYTES - 1_000_000 < size <= connections.MAX_RESPONSE_BYTES
+    assert request_state.MAX_RESPONSE_BYTES - 1_000_000 < size <= request_state.MAX_RESPONSE_BYTES
     assert "returning more than" in own.page(f"/broker?sql={quote(LARGE)}")
 
 
@@ -103,7 +103,7 @@ def test_an_answer_that_is_ready_after_its_client_left_takes_no_room(
     own: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, left = threading.Event(), threading.Event()
-    fetch = connections._fetch
+    fetch = statements._fetch
 
     def slow(*given: Any) -> Any:
         begun.set()
@@ -112,16 +112,16 @@ def test_an_answer_that_is_ready_after_its_client_left_takes_no_room(
 
     async def leave() -> None:
         database = own.datasette.get_database("broker")
-        with connections.track_request(connections.RequestState("sql", query=True)):
+        with request_state.track_request(request_state.RequestState("sql", query=True)):
             answer = asyncio.ensure_future(database.execute("select 'text'"))
             await asyncio.to_thread(begun.wait, GUARD)
             answer.cancel()
             await asyncio.wait([answer])
         left.set()
-        with connections.track_request(connections.RequestState("sql", query=True)):
+        with request_state.track_request(request_state.RequestState("sql", query=True)):
             await database.execute("select 1")  # in the same thread, so after the other
 
-    monkeypatch.setattr(connections, "_fetch", slow)
+    monkeypatch.setattr(statements, "_fetch", slow)
     own.run(leave())
     assert no_answer_takes_room(own)
 
@@ -131,7 +131,7 @@ def test_a_csv_file_has_all_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also those with binary values, and if all pages together exceed the limit."""
     path = database_help.database_of(SMALL)
     small = Site({"broker": path}, settings={"default_page_size": 500})
-    monkeypatch.setattr(connections, "MAX_UNSENT_BYTES", 250_000)
+    monkeypatch.setattr(request_state, "MAX_UNSENT_BYTES", 250_000)
     text = small.page("/broker/records.csv?_stream=on")
     connection = sqlite3.connect(path)
     places = connection.execute("select file_id, position from records").fetchall()

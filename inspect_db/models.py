@@ -49,7 +49,7 @@ from inspect_db.schema import (
     schema_objects,
 )
 from inspect_db.sql import parameters
-from inspect_db.sql.lexer import tokens_of
+from inspect_db.sql.lexer import end_comments, tokens_of
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
 from inspect_db.sql.qualified_names import redirect_to_view
 
@@ -210,7 +210,7 @@ def _prepare_statement(
     becomes ``a = :1``. It may also rewrite the SQL. If it does not, the original statement runs
     with the converted values.
     """
-    sql = redirect_to_view(cursor.connection, sql)
+    sql = redirect_to_view(cursor.connection, end_comments(sql))
     if is_executemany or not bound:
         return sql, bound
     if isinstance(bound, Mapping):

@@ -52,10 +52,11 @@ def decode_user_text(data: bytes) -> str:
     return _decode(data, detect_encoding(data), lines_before=0)
 
 
-def read_user_lines(stream: BinaryIO) -> Iterator[str]:
+def read_user_lines(stream: BinaryIO, *, keep_bare_cr: bool = False) -> Iterator[str]:
     """Yield the lines of a stream without their ends, decoded as by :func:`decode_user_text`.
 
-    A line of UTF-8 is yielded as soon as it arrives, so a program can talk through a pipe.
+    A line of UTF-8 is yielded as soon as it arrives, so a program can talk through a pipe. With
+    ``keep_bare_cr``, a line keeps a CR that ends it alone, because that can be part of a literal.
     """
     head = stream.readline()
     encoding = detect_encoding(head)
@@ -67,6 +68,9 @@ def read_user_lines(stream: BinaryIO) -> Iterator[str]:
             continue
         lines = _decode(data, encoding, lines_before).removesuffix("\n").split("\n")
         lines_before += len(lines)
+        if keep_bare_cr:
+            for index, end in enumerate(re.findall(r"\r{0,2}\n|\r", data.decode(encoding))):
+                lines[index] += end if end == "\r" else ""
         yield from lines
 
 

@@ -64,6 +64,7 @@ from inspect_db.db.database import (
 from inspect_db.schema import hidden_tables
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.checks import add_column_suggestions
+from inspect_db.sql.lexer import end_comments
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.search import SEARCHES
 from inspect_db.sql.table_limits import fold_unrelated_notes
@@ -276,7 +277,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             may_read_files = truncate and await self._may_search_files(request)
             query = ClientQuery(
                 database_path=str(self.path),
-                sql=sql,
+                sql=end_comments(sql),
                 params=params,
                 request=request,
                 options=options,

@@ -16,12 +16,23 @@ from inspect_db.schema import schema_objects
 
 #: A comment, or in group 1 a token: quoted text, a word or parameter, or an operator.
 _TOKEN: Final = re.compile(
-    r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('[^']*(?:''[^']*)*'|"[^"]*"|`[^`]*`|\[[^\]]*\]"""
+    r"""--[^\r\n]*|/\*.*?(?:\*/|\Z)|('[^']*(?:''[^']*)*'|"[^"]*(?:""[^"]*)*"|`[^`]*`|\[[^\]]*\]"""
     r"|[:@$]?\w[\w$]*|[<>!=]=|<>|<<|>>|->>?|\|\||\S)",
     re.DOTALL,
 )
 #: The keywords that end a ``from`` clause.
 _AFTER_FROM: Final = frozenset(("select", "where", "group", "order", "limit", "window", "values"))
+
+
+def end_comments(sql: str) -> str:
+    """Add a line feed to each comment that a bare CR ends, because SQLite would read on."""
+
+    def end(match: re.Match[str]) -> str:
+        following = sql[match.end() : match.end() + 2]
+        is_open = match[0].startswith("--") and following[:1] == "\r" and following != "\r\n"
+        return f"{match[0]}\n" if is_open else match[0]
+
+    return _TOKEN.sub(end, sql) if "\r" in sql else sql
 
 
 def split_statements(sql: str) -> list[str]:

@@ -35,7 +35,13 @@ from inspect_db.schema import schema_objects
 from inspect_db.schema.coverage import explain_unavailable_column, missing_evidence_message
 from inspect_db.sql import checks, functions, limit_notes, notes, parameters, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
-from inspect_db.sql.lexer import remove_comments, split_statements, tables_of, words_of
+from inspect_db.sql.lexer import (
+    end_comments,
+    remove_comments,
+    split_statements,
+    tables_of,
+    words_of,
+)
 from inspect_db.sql.qualified_names import redirect_to_view
 from inspect_db.sql.scope import read_statement_scope
 from inspect_db.values import SqlName, SqlValue, from_name
@@ -155,7 +161,7 @@ def run_each_statement(
         if entered_as_text:
             parameters.require_values(query, arguments)
         has_result = False
-        *earlier, last = split_statements(query)
+        *earlier, last = split_statements(end_comments(query))
         for sql in earlier:
             result = _run_statement(connection, sql, arguments, entered_as_text)
             words = words_of(sql)

@@ -121,12 +121,13 @@ where (group_name, topic, partition, epoch_before, offset_before, epoch_after) i
 );
 
 -- Part 2 stores sums for each topic and group, which would take too long for each page request.
--- `sizes` has the bytes of each partition, and the mean size of its records.
+-- `sizes` has the bytes of each partition, and the mean size of its records. An empty segment is no
+-- activity, because a broker also rolls the segment of an idle topic.
 create temp table sizes (topic, partition, bytes, record_bytes, modified_at, primary key (topic, partition));
 
 insert into sizes
 select s.topic, s.partition, total(s.size), total(s.size) / nullif(total(s.records), 0),
-    max(iif(f.mtime_ns > 0, f.modified_at, null))
+    max(iif(f.mtime_ns > 0 and s.size > 0, f.modified_at, null))
 from segments as s
 join files as f using (file_id)
 group by s.topic, s.partition;

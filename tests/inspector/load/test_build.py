@@ -17,7 +17,9 @@ import apsw
 import pytest
 from support import database_help as help_
 from support.build_progress import on_first_progress
+from support.topic_epochs import World
 
+import inspect_db
 from cursus.formats.record import Record, decode, encode_frame
 from inspect_db import fixtures, load, models, values
 from inspect_db.cli import program as cli
@@ -530,3 +532,14 @@ def test_a_pipe_is_no_database_and_nobody_waits_for_it(tmp_path: Path) -> None:
     assert not is_database_file(str(pipe))
     with pytest.raises(DatabaseFileError, match="is not a database"):
         open_database(str(pipe))
+
+
+def test_a_new_empty_segment_is_no_activity(tmp_path):
+    world = World(tmp_path / "data")  # its clock shows 2020-09-13
+    world.create("idle")
+    world.send("idle", 0, 3)
+    (world.close() / "idle" / f"partition_0_segment_{3:020}.log").touch()
+    inspect_db.build(world.directory, tmp_path / "a.db")
+    with inspect_db.open(tmp_path / "a.db") as database:
+        days = database.sql("select date(last_activity) from _topic_totals where topic = 'idle'")
+    assert days.rows == [("2020-09-13",)]

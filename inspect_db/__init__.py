@@ -36,14 +36,21 @@ def build(log_dir: Path | Sequence[Path], database: Path, **options: Any) -> Bui
     ``options`` are fields of :class:`inspect_db.load.BuildOptions`. ``as_of`` defaults to
     the current time, and can be a ``datetime`` with a time zone. ``config`` can be the path of a
     broker's configuration file. The result has the ``verdict`` and the number of ``records``.
+    Its ``notes``, which are also logged, say if the old database was ``kept`` under another name.
     Raises :class:`inspect_db.failure.Failure`.
     """
+    import logging
+
+    from cursus.console.display import safe_text
     from inspect_db import load
     from inspect_db.load.arguments import read_build_options
 
     build_options = read_build_options(options)
     paths = [log_dir] if isinstance(log_dir, str | os.PathLike) else log_dir
-    return load.build([os.fspath(path) for path in paths], os.fspath(database), build_options)
+    result = load.build([os.fspath(path) for path in paths], os.fspath(database), build_options)
+    for note in result.notes:
+        logging.getLogger("inspect_db.database").warning("%s", safe_text(note))
+    return result
 
 
 def open(

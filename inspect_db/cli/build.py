@@ -26,6 +26,12 @@ if TYPE_CHECKING:
     from inspect_db.db.record_reader import SqlConnection
     from inspect_db.load import RecordsMode
 
+force_option = click.option(
+    "--force",
+    is_flag=True,
+    help="Replace DATABASE without keeping the old one, even if it is of another log directory.",
+)
+
 
 @click.command("build")
 @evidence_argument
@@ -51,9 +57,7 @@ if TYPE_CHECKING:
     is_flag=True,
     help="Update DATABASE. Read only the data that has changed.",
 )
-@click.option(
-    "--force", is_flag=True, help="Replace DATABASE even if it belongs to another log directory."
-)
+@force_option
 @as_of_option
 @config_option
 def command(
@@ -73,9 +77,11 @@ def command(
     LOG_DIR can also be a tar or zip archive, a topic directory, or JSON reports of
     `cursus-storage`.
 
-    An existing DATABASE is replaced when the new database is complete. The command does not write
-    to LOG_DIR. It prints the verdict and the number of records, which includes transaction markers
-    and the broker's internal records.
+    An existing DATABASE is replaced when the new database is complete. If it has tables of your
+    own, or commits that LOG_DIR no longer has, it is kept under another name.
+
+    The command does not write to LOG_DIR. It prints the verdict and the number of records, which
+    includes transaction markers and the broker's internal records.
 
     \b
     Example:
@@ -115,6 +121,8 @@ def command(
     )
     if breakdown:
         print_message(breakdown)
+    for note in result.notes:
+        print_message(note)
     if result.changed:
         files = format_quantity(len(result.changed), "file")
         examples = ", ".join(result.changed[:3])

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from inspect_db.cli.build import force_option
 from inspect_db.cli.options import PATH, config_option, output_option, records_option
 from inspect_db.cli.output import print_message
 
@@ -30,12 +31,14 @@ if TYPE_CHECKING:
 )
 @records_option
 @config_option
+@force_option
 def command(
     log_dir: str,
     output: str,
     interval: float,
     records: RecordsMode,
     config: StartupConfig,
+    force: bool,
 ) -> None:
     """Keep a database up to date while a broker runs.
 
@@ -55,7 +58,8 @@ def command(
         timestamp = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         click.echo(f"{timestamp}  {text}")
 
-    options = BuildOptions(as_of=0, records=records, config=config)  # each update sets the time
+    # Each update sets the time.
+    options = BuildOptions(as_of=0, records=records, config=config, force=force)
     try:
         watch(log_dir, output, options, print_change, lambda: time.sleep(interval))
     except (KeyboardInterrupt, SystemExit):

@@ -3,8 +3,8 @@
 ``inspect-db build`` and :func:`inspect_db.build` call this package. Start with ``pipeline``. First,
 one or more processes scan the segments (``scan``). Then :mod:`cursus.replay.startup` uses the
 results to decide whether a broker would start. Finally, the loaders in ``tables`` write the rows.
-``build`` creates the file and renames it when it is complete, and ``update`` reuses the scans of an
-earlier build.
+``build`` creates the file, ``publish`` renames it when it is complete, and ``update`` reuses the
+scans of an earlier build.
 
 Source: docs/design.md, principle 9; docs/spec/README.md, decision 17.
 """

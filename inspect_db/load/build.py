@@ -1,7 +1,7 @@
 """Create a database file under a temporary name, and rename it when it is complete.
 
 :func:`build` is the entry point of every build. It checks the destination, and leaves the content
-to :mod:`inspect_db.load.pipeline`.
+to :mod:`inspect_db.load.pipeline`, and the renaming to :mod:`inspect_db.load.publish`.
 
 The new file is in the same directory as the old one and has the name ``.NAME.building-PID-RANDOM``.
 Worker processes write their shards to the same directory (``….shard-WORKER-NUMBER``). The old
@@ -24,14 +24,13 @@ import apsw
 from cursus.evidence.confirm import CheckAttempts, retry_until_confirmed
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
-from cursus.system import sync_to_disk
-from cursus.user_files import sync_folder
 from inspect_db import sources
 from inspect_db.db.database import NO_TEMPORARY_SPACE, is_database_file, read_source_path
 from inspect_db.failure import Failure
 from inspect_db.load.from_reports import fill_from_reports
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress
 from inspect_db.load.pipeline import fill_database
+from inspect_db.load.publish import publish_database
 from inspect_db.load.writer import open_for_writing
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.schema.partial import restrict
@@ -90,7 +89,7 @@ def _build(
         if source.kind != "directory":
             _restrict_to_coverage(temp_path)
             result = replace(result, bytes=os.path.getsize(temp_path))
-        _publish(temp_path, target)
+        result = publish_database(temp_path, result, options)
     except apsw.Error as error:
         _raise_write_error(target, error)
     except LogDirectoryError as error:
@@ -176,11 +175,11 @@ def _check_origin(log_dir: str, target: str) -> None:
 
 
 def _remove_unfinished(path: str) -> None:
-    """Remove an unfinished database and its shards."""
+    """Remove an unfinished database, its shards, and an unfinished copy of the old one."""
     directory, base = os.path.split(path)
     with suppress(OSError):
         for name in os.listdir(directory):
-            if name.startswith(f"{base}.shard-"):
+            if name.startswith((f"{base}.shard-", f"{base}.old")):
                 os.unlink(os.path.join(directory, name))
     for suffix in ("", "-journal", "-wal", "-shm"):
         with suppress(OSError):  # the caller already reports an earlier error
@@ -191,7 +190,8 @@ def _remove_abandoned(target: str) -> None:
     """Remove the unfinished files of builds whose process no longer exists."""
     directory, base = os.path.split(target)
     pattern = re.compile(
-        rf"(\.{re.escape(base)}\.building-([0-9]+)-[0-9a-f]+)(?:-journal|\.shard-[0-9-]+)?"
+        rf"(\.{re.escape(base)}\.building-([0-9]+)-[0-9a-f]+)"
+        r"(?:-journal|\.shard-[0-9-]+|\.old[a-z-]*)?"
     )
     for name in os.listdir(directory):
         match = pattern.fullmatch(name)
@@ -204,14 +204,3 @@ def _remove_abandoned(target: str) -> None:
             _remove_unfinished(os.path.join(directory, match[1]))
         except (OSError, OverflowError):
             continue
-
-
-def _publish(temp_path: str, target: str) -> None:
-    """Sync the finished database, and replace ``target`` with it atomically."""
-    with open(temp_path, "rb") as file:
-        sync_to_disk(file.fileno())
-    for suffix in ("-journal", "-wal", "-shm"):
-        with suppress(FileNotFoundError):
-            os.unlink(target + suffix)
-    os.rename(temp_path, target)
-    sync_folder(os.path.dirname(target))

@@ -29,7 +29,7 @@ class BuildOptions:
     machine has at least two cores and there is enough data. Otherwise, it uses one. ``update``
     reuses the existing database. ``jobs`` and ``update`` do not change the content of the new
     database. ``force`` allows the build to replace a database that was built from another
-    directory.
+    directory, and to discard one that it would otherwise keep under another name.
 
     ``records`` says which records get rows: all, only those of ``__consumer_offsets``
     (``internal``), or none. ``payload_bytes`` is how much of each payload is stored. ``hashes``
@@ -52,6 +52,8 @@ class BuildResult:
 
     ``changed`` lists files that changed while they were read. ``scanned`` is the number of bytes of
     logs that were scanned. ``full`` is the reason why an update became a full build, or empty.
+    ``kept`` is the new path of the old database, if that had objects of a user or commits that the
+    log directory has lost. ``notes`` tells a user what became of the old database.
     """
 
     path: str
@@ -61,6 +63,8 @@ class BuildResult:
     changed: tuple[str, ...]
     scanned: int = 0
     full: str = ""
+    kept: str = ""
+    notes: tuple[str, ...] = ()
 
 
 def config_text(options: BuildOptions) -> str:

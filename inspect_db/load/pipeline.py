@@ -116,8 +116,6 @@ def fill_database(
     An update uses the content of the older database at ``target``. A running broker can make intact
     files look damaged for a moment, so the caller may repeat the build to confirm a finding.
     ``check_attempts`` has the state of these repetitions.
-
-    An update uses the content of the older database at ``target``.
     """
     # Only the owner can read the file, because the database contains broker data.
     os.close(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))

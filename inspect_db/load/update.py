@@ -44,7 +44,6 @@ from cursus.replay.interfaces import Entry
 from cursus.replay.scan import digest_of_entries
 from cursus.replay.survey.partition_files import SegmentFiles
 from cursus.replay.survey.survey import Survey
-from cursus.system import sync_to_disk
 from inspect_db.db.database import (
     SCHEMA_VERSION,
     DatabaseFileError,
@@ -52,6 +51,8 @@ from inspect_db.db.database import (
     open_database,
 )
 from inspect_db.load.options import BuildOptions, config_text
+from inspect_db.load.publish.additions import read_objects
+from inspect_db.load.publish.database_files import sync_file
 from inspect_db.load.scan.cache import CachedScan, CacheError, ScanResults, decode_scan
 from inspect_db.load.scan.digests import BlockDigester, digest_up_to, read_blocks
 from inspect_db.load.scan.segment_loader import ResumePoint, ScanTask
@@ -143,17 +144,9 @@ def copy_database(target: str, temp_path: str) -> Iterator[None]:
             copy.truncate()
             shutil.copyfileobj(source, copy, 1 << 20)
     with FileThreads(1) as threads:
-        sync = threads.submit(_sync_file, temp_path)
+        sync = threads.submit(sync_file, temp_path)
         yield
     sync.result()  # Linux reports a failed write only once, so a later fsync would succeed
-
-
-def _sync_file(path: str) -> None:
-    fd = os.open(path, os.O_RDONLY)
-    try:
-        sync_to_disk(fd)
-    finally:
-        os.close(fd)
 
 
 def check_updatable(target: str, log_dir: str, options: BuildOptions) -> None:
@@ -175,7 +168,7 @@ def check_updatable(target: str, log_dir: str, options: BuildOptions) -> None:
             "config from build"
         ).fetchone()
         with empty_database() as empty:
-            same_schema = _read_schema(connection) == _read_schema(empty)
+            same_schema = read_objects(connection) == read_objects(empty)
     except apsw.Error:
         raise NotUpdatable("the database cannot be read") from None
     finally:
@@ -200,15 +193,6 @@ def check_updatable(target: str, log_dir: str, options: BuildOptions) -> None:
         raise NotUpdatable("the database was made with other options")
     if config != config_text(options):
         raise NotUpdatable("the database was made with another configuration")
-
-
-def _read_schema(connection: apsw.Connection) -> set[tuple[object, ...]]:
-    """The definitions of all tables, views and triggers."""
-    return set(
-        connection.execute(
-            "select type, name, sql from sqlite_schema where name not like 'sqlite_%'"
-        )
-    )
 
 
 def plan_update(connection: apsw.Connection, evidence: LogDirectory, survey: Survey) -> ScanPlan:

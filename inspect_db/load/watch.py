@@ -120,6 +120,8 @@ def watch(
                 require_log_directory(log_dir)  # a build would also accept a topic folder
                 now = timestamps.from_unix_ns(time.time_ns())
                 result = build(log_dir, database, replace(options, as_of=now, update=True))
+                for note in result.notes:
+                    print_line(safe_text(note))
                 after = read_state(database)
                 if state is None:
                     count = sum(after.records.values())

@@ -19,7 +19,7 @@ def test_a_write_that_failed_in_the_background_is_reported(tmp_path, monkeypatch
     def fail(_descriptor):
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr("inspect_db.load.update.sync_to_disk", fail)
+    monkeypatch.setattr("inspect_db.load.update.sync_file", fail)
     with pytest.raises(Failure, match="Input/output error"):
         inspect_db.build(log_dir, target, update=True)
     assert (os.listdir(tmp_path), target.read_bytes()) == ([target.name], before)

@@ -1,0 +1,192 @@
+"""Put a finished database in place, and first keep an old one that has what no build can restore.
+
+================  ==============================================================================
+``NAME.kept-N``   The whole old file, if a user has added objects to it, or if it cannot be
+                  examined. No build replaces it.
+``NAME.history``  The old database without payloads, if it has commits that the log directory has
+                  lost. The next such file replaces it, so that ``watch`` cannot fill the disk.
+================  ==============================================================================
+
+The kept file is on disk before the old one is replaced, so an interruption loses neither.
+
+Source: docs/database.md, "What a build keeps".
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
+from itertools import chain, count
+from typing import Final
+
+import apsw
+
+from cursus.console import shell
+from cursus.console.name_lists import join_first, join_with_and
+from cursus.console.terminal import format_quantity
+from inspect_db.db.database import is_database_file, read_only_uri, read_source_path
+from inspect_db.load.options import BuildError, BuildOptions, BuildResult
+from inspect_db.load.publish import database_files as files
+from inspect_db.load.publish.additions import list_additions, read_objects
+from inspect_db.load.publish.history import (
+    LostHistory,
+    copy_without_payloads,
+    count_lost_history,
+    read_stored_options,
+)
+
+#: ``ValueError`` is for rows or names that another program has changed.
+_UNREADABLE: Final = (apsw.Error, ValueError)
+_MAX_LISTED: Final = 10
+#: With this number of kept files, a script probably adds its objects after each build.
+_MANY_KEPT: Final = 3
+
+
+def publish_database(temp_path: str, result: BuildResult, options: BuildOptions) -> BuildResult:
+    """Rename ``temp_path`` to ``result.path``, and add to the result what became of the old file.
+
+    The caller removes all files whose names begin with ``temp_path``.
+    """
+    files.sync_file(temp_path)
+    with ExitStack() as locks:
+        old = _OldDatabase(result.path, temp_path, options, locks)
+        if not options.force and is_database_file(result.path):
+            try:
+                old.keep_if_needed()
+            except (OSError, apsw.Error) as error:
+                raise BuildError(
+                    f"{result.path} is unchanged, because it has what a build cannot restore, and "
+                    f"no copy could be kept ({getattr(error, 'strerror', error)}); move it to "
+                    "another place, or discard it with --force"
+                ) from None
+        files.move_database(temp_path, result.path)
+    if old.kept:
+        files.merge_wal(old.kept)
+    return replace(result, kept=old.kept, notes=tuple(old.notes))
+
+
+@dataclass(slots=True)
+class _OldDatabase:
+    """The database at ``path``, which the one at ``new_path`` is about to replace."""
+
+    path: str
+    new_path: str
+    options: BuildOptions
+    locks: ExitStack
+    kept: str = ""
+    notes: list[str] = field(default_factory=list)
+
+    def keep_if_needed(self) -> None:
+        """Examine the database, keep it if it has additions or history, and write the notes."""
+        try:
+            connection = self.locks.enter_context(files.lock_database(self.path))
+            connection.execute("attach ? as new", (read_only_uri(self.new_path),))
+            is_as_built = read_objects(connection) == read_objects(connection, "new")
+            additions = [] if is_as_built else list_additions(connection)
+            lost = count_lost_history(connection)
+            records, payload_bytes = read_stored_options(connection)
+        except apsw.BusyError:
+            self._keep_whole("another program is writing to it")
+            return
+        except _UNREADABLE as error:
+            self._keep_whole(f"it cannot be checked for tables of your own ({error})")
+            return
+        if additions:
+            self._keep_additions(additions, lost, has_payloads=payload_bytes > 0)
+        elif any(lost):
+            self._keep_history(connection, lost)
+        if self.options.update and payload_bytes > self.options.payload_bytes and records != "none":
+            self.notes.append(
+                f"note: the old database had up to {format_quantity(payload_bytes, 'byte')} of "
+                f"each payload, and the new one has {self.options.payload_bytes or 'none'}. To "
+                f"have them again, run `inspect-db build` with --payload-bytes {payload_bytes}."
+            )
+
+    def _keep_whole(self, reason: str, *sentences: str) -> None:
+        files.link_database(self.path, f"{self.new_path}.old")
+        folder, name = os.path.split(self.path)
+        pattern = re.compile(rf"{re.escape(name)}\.kept-([0-9]+)")
+        numbers = [int(it[1]) for it in map(pattern.fullmatch, os.listdir(folder)) if it]
+        self.kept = f"{self.path}.kept-{max(numbers, default=0) + 1}"
+        files.move_database(f"{self.new_path}.old", self.kept)
+        self.notes.append(
+            " ".join([f"note: the old database is now {self.kept}, because {reason}.", *sentences])
+        )
+        if len(numbers) + 1 >= _MANY_KEPT:
+            self.notes.append(
+                f"warning: there are {len(numbers) + 1} files {name}.kept-N, and no build removes "
+                "them. If a script adds its objects again after each build, let it pass --force."
+            )
+
+    def _keep_additions(self, names: list[str], lost: LostHistory, *, has_payloads: bool) -> None:
+        is_short = len(names) <= _MAX_LISTED
+        listed = join_with_and(names) if is_short else join_first(names, limit=_MAX_LISTED)
+        contents = ["its payloads"] if has_payloads else []
+        if any(lost):
+            contents.append(lost.describe())
+        self._keep_whole(
+            f"it has your {listed}",
+            *([f"It also keeps {', and '.join(contents)}."] if contents else []),
+        )
+        self.notes[0] += (
+            f" To read it in a query, add `--attach {shell.quote(f'old={self.kept}')}`."
+        )
+
+    def _keep_history(self, connection: apsw.Connection, lost: LostHistory) -> None:
+        path, previous_build = self._choose_history_file()
+        loss = f"note: the old database has {lost.describe()}."
+        # A broker compacts one partition after the other, so a `watch` sees several losses, and
+        # the first file is the most complete.
+        if previous_build and _has_lost_history(path, connection):
+            self.notes.append(f"{loss} That history is in {path} already.")
+            return
+        records, payload_bytes = read_stored_options(connection)
+        with_records = records == "none" or self.options.records in {records, "all"}
+        copy = f"{self.new_path}.old"
+        if with_records and not payload_bytes:
+            files.link_database(self.path, copy)
+            omitted = ""
+        else:
+            copy_without_payloads(self.path, copy, with_records=with_records)
+            files.sync_file(copy)
+            files.copy_permissions(self.path, copy)
+            omitted = f", without its {'payloads' if with_records else 'records'}"
+        files.move_database(copy, path)
+        self.kept = path
+        replaced = f" It replaces the database of {previous_build[:19]}Z that was kept there."
+        self.notes.append(
+            f"{loss} It is now {path}{omitted}.{replaced if previous_build else ''} "
+            "Rename it if you need it, because a build replaces it when more commits are gone."
+        )
+
+    def _choose_history_file(self) -> tuple[str, str]:
+        """Return the first path that is free or may be replaced, and when its file was built."""
+        for suffix in chain([""], (f"-next-{number}" for number in count(1))):
+            path = f"{self.path}.history{suffix}"
+            if not os.path.lexists(path):
+                break
+            if os.path.islink(path) or not _have_same_source(path, self.new_path):
+                continue
+            if os.path.samefile(path, self.path):  # a build was interrupted after it had kept this
+                break
+            with suppress(*_UNREADABLE):
+                connection = self.locks.enter_context(files.lock_database(path))
+                if not list_additions(connection):
+                    return path, str(connection.execute("select built_at from build").get)
+        return path, ""
+
+
+def _have_same_source(*paths: str) -> bool:
+    return (
+        len({source and os.path.realpath(source) for source in map(read_source_path, paths)}) == 1
+    )
+
+
+def _has_lost_history(path: str, connection: apsw.Connection) -> bool:
+    try:
+        connection.execute("attach ? as history", (read_only_uri(path),))
+        return not any(count_lost_history(connection, "history"))
+    except apsw.Error:  # for example, it has the tables of schema 2
+        return False

@@ -1,0 +1,142 @@
+"""Count the records of ``__consumer_offsets`` that only an old database has, and prepare its copy.
+
+The old database is ``main`` in each connection, and is read in its own schema, without conversion.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from typing import Final, NamedTuple
+
+import apsw
+
+from cursus.console.terminal import format_quantity
+from cursus.layout import INTERNAL_TOPIC
+from inspect_db.db.database import SCHEMA_VERSION, read_only_uri
+from inspect_db.load.writer import open_for_writing, set_bulk_load_pragmas
+from inspect_db.schema.coverage import missing_evidence_message
+
+#: The position in each file from which the new build has read other bytes. Comparing only the
+#: records from there keeps an update independent of the length of the history. Reports have no
+#: blocks, and a record can begin in the block before the changed one.
+_CHANGED_TAILS: Final = f"""
+select file_id, coalesce((
+    select r.position from main._consumer_records as r
+    where r.file_id = c.file_id and r.position <= c.changed order by r.position desc limit 1
+), 0)
+from (
+    select f.file_id, min(b.position) as changed
+    from main.files as f
+    left join main._file_blocks as b using (file_id)
+    where f.topic = '{INTERNAL_TOPIC}' and not exists (
+        select 1 from new.files as g cross join new._file_blocks as n using (file_id)
+        where (g.path, n.block, n.sha256) = (f.path, b.block, b.sha256)
+    )
+    group by f.file_id
+) as c
+"""
+#: ``record_rows`` and ``record_shapes`` are the tables of schema 2.
+_PAYLOAD_TABLES: Final = {"_record_rows", "staged_records", "record_rows"}
+_RECORD_TABLES: Final = {
+    *_PAYLOAD_TABLES,
+    *("_record_headers", "_later_records", "_record_runs", "record_shapes"),
+}
+
+
+class LostHistory(NamedTuple):
+    """How many ``commits``, and registrations or tombstones, other databases lack."""
+
+    commits: int = 0
+    lifecycle_records: int = 0
+
+    def describe(self) -> str:
+        """Name no cause, which can be compaction, damage or an unreadable file."""
+        counts = zip(self, ("commit", "lifecycle record"), strict=True)
+        lost = " and ".join(format_quantity(count, noun) for count, noun in counts if count)
+        return f"{lost} that this build did not find in the log directory"
+
+
+def count_lost_history(connection: apsw.Connection, *others: str) -> LostHistory:
+    """Count what is neither in the attached database ``new`` nor in the ``others``."""
+    version = connection.pragma("user_version")
+    # The time tells records apart after a clean bootstrap, where epochs and revisions begin again.
+    identities = (
+        {"offset_snapshots": ["revision", "timestamp"], "lifecycle_records": ["type", "timestamp"]}
+        if version == 2
+        else {
+            "snapshots": ["revision", "committed_at"],
+            "lifecycle_records": ["type", "written_at"],
+        }
+    )
+    shared_columns = ["group_name", "topic", "epoch"]
+    if version == SCHEMA_VERSION:
+        shared_columns.append("content")
+    tails = _CHANGED_TAILS if version == SCHEMA_VERSION else "select file_id, 0 from main.files"
+    counts = []
+    for table, columns in identities.items():
+        is_same = " and ".join(f"n.{name} is o.{name}" for name in (*shared_columns, *columns))
+        is_absent = " and ".join(
+            f"not exists (select 1 from {it}.{table} as n where {is_same} and n.state <> 'deleted')"
+            for it in ("new", *others)
+            if _has_history(connection, it)
+        )
+        sql = (
+            f"with tails (file_id, position) as materialized ({tails}) "
+            f"select total((select count(*) from main.{table} as o where o.file_id = t.file_id "
+            f"and o.position >= t.position and o.state <> 'deleted' and {is_absent or 'true'})) "
+            "from tails as t"
+        )
+        counts.append(int(connection.execute(sql).get) if _has_history(connection, "main") else 0)
+    return LostHistory(*counts)
+
+
+def _has_history(connection: apsw.Connection, schema: str) -> bool:
+    try:
+        connection.execute(f"select 1 from {schema}.lifecycle_records limit 1").fetchall()
+    except apsw.SQLError as error:
+        if missing_evidence_message(error) is None:
+            raise
+        return False  # partial evidence, such as one topic
+    return True
+
+
+def read_stored_options(connection: apsw.Connection, schema: str = "main") -> tuple[str, int]:
+    """The ``--records`` and ``--payload-bytes`` with which a database was built."""
+    column = _name_records_column(connection, schema)
+    ((records, size),) = connection.execute(f"select {column}, payload_bytes from {schema}.build")
+    return str(records), int(str(size))
+
+
+def _name_records_column(connection: apsw.Connection, schema: str = "main") -> str:
+    return "records_mode" if connection.pragma("user_version", schema=schema) == 2 else "records"
+
+
+def copy_without_payloads(path: str, copy_path: str, *, with_records: bool) -> None:
+    """Write the database as a build without ``--payload-bytes`` would have.
+
+    No payload stays, whatever the options of the new build: retention may have removed its record,
+    and the next build may omit it.
+    """
+    draft_path = f"{copy_path}-draft"
+    for name in (draft_path, copy_path):
+        os.close(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+    flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
+    with (
+        closing(apsw.Connection(read_only_uri(path), flags=flags)) as original,
+        closing(open_for_writing(draft_path)) as draft,
+    ):
+        with draft.backup("main", original, "main") as backup:
+            backup.step()
+        set_bulk_load_pragmas(draft)  # the original may have brought a write-ahead log
+        draft.set_progress_handler(lambda: False, 100_000)  # lets Python react to Ctrl-C
+        listed = draft.execute("select name from sqlite_schema where type = 'table'")
+        tables = {str(name) for (name,) in listed}
+        if not with_records:
+            for table in tables & _RECORD_TABLES:
+                draft.execute(f"delete from {table}")
+            draft.execute(f"update build set {_name_records_column(draft)} = 'none'")
+        for table in tables & _PAYLOAD_TABLES:
+            draft.execute(f"update {table} set payload = null where payload is not null")
+        draft.execute("update build set payload_bytes = 0")
+        draft.execute("vacuum into ?", (copy_path,))  # free pages still have the old bytes

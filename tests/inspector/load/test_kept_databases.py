@@ -1,0 +1,254 @@
+"""A build keeps an old database that has a user's objects, or commits that the store has lost."""
+
+import errno
+import os
+import re
+import shlex
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing, contextmanager
+
+import apsw
+import pytest
+from support.topic_epochs import World
+
+import inspect_db
+from cursus.formats.record import Record
+from inspect_db.cli.program import run
+from inspect_db.load import BuildError, BuildOptions
+from inspect_db.load.publish import database_files
+from inspect_db.load.watch import watch
+
+NOTES = "create table notes as select 'refund ride 7' as note"
+NOTE = [("refund ride 7",)]
+
+
+def sql(path, statement):
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        return connection.execute(statement).fetchall()
+
+
+def read_commits(path):
+    return {it for (it,) in sql(path, "select committed_offset from snapshot_offsets")}
+
+
+class Store(World):
+    """The group commits each offset, so a set of offsets says which commits a database has."""
+
+    def __init__(self, folder):
+        super().__init__(folder / "data")
+        self.database = folder / "my cases" / "a.db"
+        self.database.parent.mkdir(exist_ok=True)
+        self.history = self.database.with_name("a.db.history")
+        self.create("rides")
+        self.register("billing", "rides")
+        self.commit(12)
+
+    def commit(self, count):
+        self.send("rides", 0, count)
+        for _ in range(count):
+            self.read("billing", 0, 1)
+
+    def build(self, **options):
+        return inspect_db.build(self.directory, self.database, **options)
+
+    def list_files(self):
+        return sorted(os.listdir(self.database.parent))
+
+
+@pytest.fixture
+def store(tmp_path):
+    with closing(Store(tmp_path)) as store:
+        store.build()
+        yield store
+
+
+@pytest.mark.sample(every=3)
+@pytest.mark.parametrize(
+    ("statement", "named"),
+    [
+        ("alter table topics add owner text", "column topics.owner"),
+        ("create view late as select 1", "view late"),
+        ("create index mine on files (size)", "index mine"),
+        ("create table sqlitex (a)", "table sqlitex"),
+        ("create trigger files after delete on files begin select 1; end", "trigger files"),
+        ("create virtual table found using fts5(a)", "table found, "),
+        ("drop view appends; create view appends as select 1", "version of the view appends"),
+    ],
+)
+def test_any_addition_keeps_the_file_as_it_is(store, statement, named):
+    with closing(apsw.Connection(str(store.database))) as connection:
+        connection.execute(statement)
+    store.database.chmod(0o440)
+    before = store.database.read_bytes()
+    (note,) = store.build(update=True).notes
+    kept = store.database.with_name("a.db.kept-1")
+    assert named in note
+    assert (kept.read_bytes(), kept.stat().st_mode & 0o777) == (before, 0o440)
+
+
+def test_the_printed_option_reads_the_kept_table(store, capsys):
+    sql(store.database, NOTES)
+    assert run(["build", str(store.directory), "-o", str(store.database)]) == 0
+    option = shlex.split(re.search("`(--attach .*)`", capsys.readouterr().err)[1])
+    assert run(["query", str(store.database), *option, "--sql", "select * from old.notes"]) == 0
+    assert "refund ride 7" in capsys.readouterr().out
+
+
+def test_nothing_is_kept_without_a_loss_or_with_force(store):
+    sql(store.database, "analyze")
+    sql(store.database, "pragma journal_mode = wal")
+    store.commit(5)
+    assert store.build(update=True).notes == ()
+    sql(store.database, NOTES)
+    store.compact_offsets()
+    assert store.build(force=True).notes == ()
+    assert store.list_files() == ["a.db"]
+
+
+@pytest.mark.slow
+def test_no_file_with_additions_is_replaced(store):
+    for number in (1, 2, 3):
+        sql(store.database, f"create table notes as select {number}")
+        assert ("--force" in store.build().notes[-1]) == (number == 3)
+    for number in (4, 5, 6):
+        store.compact_offsets()
+        store.commit(12)
+        store.build()
+        sql(store.history, f"create table if not exists notes as select {number}")
+    names = ["a.db.kept-1", "a.db.kept-2", "a.db.kept-3", "a.db.history"]
+    notes = [sql(store.database.with_name(name), "select * from notes") for name in names]
+    assert notes == [[(1,)], [(2,)], [(3,)], [(4,)]]
+    assert store.list_files() == sorted(["a.db", *names, "a.db.history-next-1"])
+
+
+@pytest.mark.slow
+def test_watch_keeps_one_history_and_says_when_it_replaces_it(store):
+    lines = []
+
+    def act():
+        for last in (12, 24, 36):
+            lines.clear()
+            store.compact_offsets()
+            yield
+            kept, now = read_commits(store.history), read_commits(store.database)
+            assert kept >= set(range(last - 11, last + 1))
+            assert f" has {len(kept - now)} commits that " in lines[0]
+            assert ("It replaces the database of 20" in lines[0]) == (last > 12)
+            store.commit(12)
+            yield
+
+    paths = str(store.directory), str(store.database)
+    with pytest.raises(StopIteration):
+        watch(*paths, BuildOptions(0), lines.append, act().__next__)
+    assert store.list_files() == ["a.db", "a.db.history"]
+
+
+def test_a_loss_in_stages_leaves_the_most_complete_history(store):
+    store.compact_offsets()
+    store.build()
+    store.close()
+    shutil.rmtree(store.directory / "__consumer_offsets")
+    (note,) = store.build().notes
+    assert "and 1 lifecycle record" in note
+    assert read_commits(store.history) == set(range(1, 13))
+
+
+def test_equal_revisions_after_a_clean_bootstrap_are_other_commits(store, monkeypatch):
+    shutil.rmtree(store.close())
+    monkeypatch.setattr("support.topic_epochs.BEGIN", store.now)
+    Store(store.directory.parent).close()
+    assert "has 12 commits and 1 lifecycle record" in store.build().notes[0]
+
+
+@pytest.mark.parametrize("options", [{"payload_bytes": 99}, {"records": "none"}])
+def test_a_history_has_no_bytes_that_the_new_build_omits(store, options):
+    store.create("people")
+    store.storage.publish("people", 0, [Record(key=b"PRIVATE-KEY", payload=b"PRIVATE-TEXT")])
+    store.build(payload_bytes=99)
+    sql(store.database, "pragma journal_mode = wal")
+    store.database.chmod(0o640)
+    store.delete("people")
+    store.compact_offsets()
+    store.build(**options)
+    assert store.list_files() == ["a.db", "a.db.history"]
+    found = set(re.findall(b"PRIVATE-(KEY|TEXT)", store.history.read_bytes()))
+    assert found == (set() if "records" in options else {b"KEY"})
+    assert store.history.stat().st_mode & 0o777 == 0o640
+    with inspect_db.open(store.history) as history:
+        assert len(history.query("offset_history", group="billing").rows) == 12
+
+
+@contextmanager
+def other_program(path):
+    """Yield a function that runs SQL in another process, which never closes its connection."""
+    code = (
+        "import os, sqlite3, sys\nc = sqlite3.connect(sys.argv[1], isolation_level=None)\n"
+        "for line in sys.stdin: print(c.execute(line).fetchall(), flush=True)\nos._exit(0)"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", code, path], **pipes) as process:
+
+        def execute(*statements):
+            for statement in statements:
+                print(statement, file=process.stdin, flush=True)
+                assert process.stdout.readline()
+
+        yield execute
+
+
+def test_a_table_that_is_only_in_the_write_ahead_log_survives(store):
+    with other_program(store.database) as execute:
+        execute("pragma journal_mode = wal", NOTES)
+    kept = store.build().kept
+    assert store.list_files() == ["a.db", "a.db.kept-1"]
+    assert sql(kept, "select * from notes") == NOTE
+
+
+def test_a_transaction_that_commits_after_the_build_survives(store, monkeypatch):
+    monkeypatch.setattr(database_files, "LOCK_WAIT_MS", 1)
+    with other_program(store.database) as execute:
+        execute("pragma journal_mode = wal", "begin", NOTES)
+        result = store.build()
+        execute("commit")
+    assert "another program is writing" in result.notes[0]
+    assert sql(result.kept, "select * from notes") == NOTE
+
+
+def test_the_transaction_of_a_crashed_program_is_rolled_back(store):
+    with other_program(store.database) as execute:
+        execute(NOTES, "pragma cache_size = 1", "begin", "update notes set note = zeroblob(999999)")
+    assert sql(store.build().kept, "select * from notes") == NOTE
+
+
+def test_without_hard_links_it_is_copied_or_stays(store, monkeypatch):
+    def fail(path, _):
+        os.stat(path)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    sql(store.database, NOTES)
+    monkeypatch.setattr(os, "link", fail)
+    with monkeypatch.context() as full_disk:
+        full_disk.setattr(shutil, "copyfile", fail)
+        with pytest.raises(BuildError, match=r"is unchanged.*No space left"):
+            store.build()
+    assert store.list_files() == ["a.db"]
+    assert sql(store.build().kept, "select * from notes") == NOTE
+
+
+@pytest.mark.parametrize("name", ["a.db.history", "a.db"])
+def test_an_interrupted_build_can_be_repeated(store, monkeypatch, name):
+    def interrupt(path, target, rename=os.rename):
+        if os.path.basename(target) == name:
+            raise KeyboardInterrupt
+        rename(path, target)
+
+    store.compact_offsets()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rename", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            store.build()
+    assert read_commits(store.build().kept) == set(range(1, 13))
+    assert store.list_files() == ["a.db", "a.db.history"]

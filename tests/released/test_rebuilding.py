@@ -1,0 +1,41 @@
+"""A build over the database of a release keeps what a user added, and takes nothing else for it."""
+
+import shutil
+from contextlib import closing
+
+import apsw
+import pytest
+from support.released_databases import KINDS, RELEASES, unpack_release
+
+import inspect_db
+from inspect_db.load.publish.additions import list_additions
+
+pytestmark = pytest.mark.slow
+
+
+def test_no_released_database_seems_to_have_additions():
+    for release, kind in KINDS:
+        path = str(unpack_release(release) / f"{kind}.db")
+        with closing(apsw.Connection(path, flags=apsw.SQLITE_OPEN_READONLY)) as connection:
+            assert list_additions(connection) == [], (release, kind)
+
+
+@pytest.mark.sample(every=4)
+@pytest.mark.parametrize("release", RELEASES[::-1])
+def test_only_additions_and_lost_commits_keep_it(release, tmp_path):
+    original = unpack_release(release) / "payload-bytes.db"
+    logs = shutil.copytree(original.with_name("logs"), tmp_path / "logs")
+
+    def rebuild(addition=""):
+        path = shutil.copyfile(original, tmp_path / "a.db")
+        with closing(apsw.Connection(str(path))) as connection:
+            connection.execute(f"update build set log_dir = ?; {addition}", (str(logs),))
+        return inspect_db.build(logs, path)
+
+    assert rebuild().notes == ()
+    assert "has your table appends." in rebuild("create table appends (a)").notes[0]
+    shutil.rmtree(logs / "__consumer_offsets")
+    with inspect_db.open(original) as old, inspect_db.open(rebuild().kept) as history:
+        commits, payloads = "select * from offset_history", "select count(payload) from records"
+        assert history.sql(commits).rows == old.sql(commits).rows != []
+        assert history.sql(payloads).rows == [(0,)] != old.sql(payloads).rows

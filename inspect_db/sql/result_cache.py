@@ -36,11 +36,13 @@ def run_cached(
     connection: SqlConnection,
     *arguments: *_Arguments,
     keep: int | None = None,
+    is_permitted: bool = False,
 ) -> _Result:
     """Return ``read(connection, *arguments)``, which runs once for each version of the file.
 
     The arguments must be hashable, and nobody may change the result. If results are large, ``keep``
-    limits how many of them are remembered.
+    limits how many of them are remembered. With ``is_permitted``, the caller has checked that the
+    user may view all tables that are read, which saves compiling large statements again.
     """
     signature = getattr(connection, "file_signature", None)
     if signature is None:
@@ -50,7 +52,7 @@ def run_cached(
     if cached := _results.get(key):
         result, statements = cached
         # Permissions are checked for the tables that SQLite reports while it compiles a statement.
-        for statement, values in statements.items():
+        for statement, values in () if is_permitted else statements.items():
             connection.execute(f"explain {statement}", values).close()
         return result
     recording = _RecordingConnection(connection)

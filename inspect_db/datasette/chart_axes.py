@@ -77,9 +77,10 @@ class TimeAxis:
         return to_chart_percent((time - self.begin) / (self.end - self.begin))
 
     def list_ticks(self) -> list[Tick]:
-        """Return up to seven round times."""
+        """Return up to seven round times, or up to nine days, whose labels are short."""
         span = (self.end - self.begin).total_seconds()
-        seconds = next((it for it in ROUND_SECONDS if 6 * it >= span), ROUND_SECONDS[-1])
+        fitting = (it for it in ROUND_SECONDS if (8 if it == _DAY else 6) * it >= span)
+        seconds = next(fitting, ROUND_SECONDS[-1])
         if seconds >= 30 * _DAY:  # months differ in length
             months = round(seconds / (365 * _DAY) * 12)
             numbers = range(12 * self.begin.year, 12 * self.end.year + 12)
@@ -142,5 +143,6 @@ def assemble_chart(
         label=label,
         behind=Markup("").join((*behind, *offsets.draw_grid())),
         lines=Markup("").join(lines),
-        in_front=Markup("").join((*offsets.draw_labels(), *in_front)),
+        # The labels come last, so that no line strikes them out.
+        in_front=Markup("").join((*in_front, *offsets.draw_labels())),
     )

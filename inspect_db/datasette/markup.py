@@ -6,7 +6,7 @@ The content security policy forbids inline styles, so a bar is a small SVG.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import cycle
 from typing import Any, Final
 
@@ -26,18 +26,30 @@ def render_table(
     kind: str = "",
     sort: str = "",
     changed: Callable[..., str] | None = None,
+    defaults: Mapping[str, str] | None = None,
 ) -> Markup:
     """A table with the rows of a ``call`` block. Each row must have a cell for every column.
 
     Each cell gets the heading of its column, which a narrow screen shows instead of the first row.
     ``kind`` is the CSS class of the table, and ``sort`` its current order. If the table can be
     sorted, ``changed`` is a function that returns the URL of this page with other parameters.
+    A column is left out if all its cells have the text that ``defaults`` gives for its heading.
     """
     titles = [column if isinstance(column, str) else column[0] for column in columns]
-    labels = cycle((escape(title.lstrip("#")), title.startswith("#")) for title in titles)
+    rows = str(caller())
+    cells = [text.strip() for _, text in _CELL.findall(rows)] if defaults else []
+    omitted = {
+        title
+        for title, default in (defaults or {}).items()
+        if set(cells[titles.index(title) :: len(titles)]) == {default}
+    }
+    shown = [column for column, title in zip(columns, titles, strict=True) if title not in omitted]
+    labels = cycle((escape(it.lstrip("#")), it.startswith("#"), it in omitted) for it in titles)
 
     def add_label(cell: re.Match[str]) -> str:
-        label, is_number = next(labels)
+        label, is_number, is_omitted = next(labels)
+        if is_omitted:
+            return ""
         kinds = " ".join(filter(None, (cell[1], "figure" if is_number else None)))
         return f'<td class="{kinds}" data-label="{label}"><div>{cell[2].strip()}</div></td>'
 
@@ -46,9 +58,9 @@ def render_table(
         "</div>"
     ).format(
         f"{kind} sortable" if changed else kind,
-        Markup("").join(_render_heading(column, sort, changed) for column in columns),
+        Markup("").join(_render_heading(column, sort, changed) for column in shown),
         # The block has escaped all text, so each <td> in it comes from the template.
-        Markup(_CELL.sub(add_label, str(caller()))),
+        Markup(_CELL.sub(add_label, rows)),
     )
 
 

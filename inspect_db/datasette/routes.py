@@ -28,6 +28,7 @@ from inspect_db.pages.storage import topic_history, topic_progress
 _BASE: Final = r"^/-/cursus/(?P<database>[^/]+)"
 _TOPIC: Final = r"topic/(?P<topic>[^/.]+)"
 _PARTITION: Final = rf"{_TOPIC}/(?P<partition>[0-9]+)"
+_GROUP_MARKS: Final = (*stalls.TABLES, *missed_records.TABLES)
 
 
 def _make_route(path: str, view: View, **needs: Any) -> tuple[str, Callable[..., Any]]:
@@ -37,14 +38,14 @@ def _make_route(path: str, view: View, **needs: Any) -> tuple[str, Callable[...,
 
 ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     (r"^/-/cursus/?$", navigation.list_databases),
-    (rf"{_BASE}/?$", create_handler(diagnosis.show_overview, optional=stalls.TABLES)),
+    (rf"{_BASE}/?$", create_handler(diagnosis.show_overview, optional=_GROUP_MARKS)),
     (
         rf"{_BASE}/verdict\.json$",
         create_handler(diagnosis.show_verdict, optional=["incomplete_transactions"]),
     ),
     (
         rf"{_BASE}/overview(?P<json>\.json)$",
-        create_handler(diagnosis.show_overview, optional=stalls.TABLES),
+        create_handler(diagnosis.show_overview, optional=_GROUP_MARKS),
     ),
     (rf"{_BASE}/inventory\.json$", create_handler(inventory.show_manifest_report)),
     (rf"{_BASE}/consumer-records\.json$", create_handler(inventory.show_consumer_report)),
@@ -62,7 +63,7 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     _make_route(
         r"finding/(?P<finding>[0-9]+)", diagnosis.show_finding, optional=diagnosis.RECOVERY_TABLES
     ),
-    _make_route("groups", groups.show_groups, optional=("topics", *stalls.TABLES)),
+    _make_route("groups", groups.show_groups, optional=_GROUP_MARKS),
     _make_route(
         r"group/(?P<group>[^/.]+)",
         groups.show_group,

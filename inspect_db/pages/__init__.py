@@ -17,6 +17,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
+from cursus import layout
+from cursus.replay.partial import INCREMENTAL, ONE_TOPIC
 from inspect_db.compat import advice
 from inspect_db.db.record_reader import SqlConnection
 from inspect_db.schema.columns import NUMBERS, column_kind
@@ -116,9 +118,13 @@ def read_partial_note(connection: SqlConnection) -> JsonObject:
 
 
 def is_manifest_missing(connection: SqlConnection) -> bool:
-    """Is the manifest missing? Then no topic is declared, and none can be called an orphan."""
-    sql = "select count(*) from findings where code = 'manifest_missing_with_persisted_topics'"
-    return bool(fetch_int(connection, sql))
+    """Does the input lack the manifest? Then no topic can be called an orphan."""
+    sql = (
+        "select count(*) from findings "
+        "where code in ('manifest_missing_with_persisted_topics', ?1, ?2) "
+        "and (code <> ?2 or instr(detail, json_quote(?3)))"
+    )
+    return bool(fetch_int(connection, sql, (ONE_TOPIC, INCREMENTAL, layout.MANIFEST)))
 
 
 def is_built_from_reports(connection: SqlConnection) -> bool:

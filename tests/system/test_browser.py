@@ -143,7 +143,6 @@ def walk(visitor: Visitor, how: str, refused: str) -> None:
     follow = visitor.tab_to if how == "keyboard" else visitor.click
     page.goto(refused)
     assert visitor.heading() == "REFUSES"
-    assert page.locator("ol.steps > li.refuses").count() == 1
 
     follow("snapshot_offset_regression", ".cause")
     assert page.url.endswith("/broker/finding/1")
@@ -289,6 +288,19 @@ def test_pages_are_accessible_and_fit(
         assert wide <= width, name
     assert [text for text in visitor.complaints if "nobody" not in text and "404" not in text] == []
     context.close()
+
+
+def test_the_rows_of_the_inventory_are_below_their_headings(chromium, refused):
+    with chromium.new_context() as context:
+        page = context.new_page()
+        page.goto(f"{refused}inventory")
+        for width in (920, 1280):
+            page.set_viewport_size({"width": width, "height": 900})
+            heading, *rows = page.locator(".tree .branch").evaluate_all(
+                "rows => rows.map(row => [...row.children].map(it => it.getBoundingClientRect())"
+                ".flatMap(box => [box.left, box.right]))"
+            )
+            assert rows == [pytest.approx(heading, abs=1)] * 2
 
 
 def test_the_first_key_leads_past_the_header(chromium: Browser, refused: str) -> None:

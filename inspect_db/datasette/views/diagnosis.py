@@ -16,8 +16,9 @@ from inspect_db.datasette.responses import (
     json_response,
 )
 from inspect_db.datasette.urls import page_urls
-from inspect_db.datasette.views.groups import list_viewable_stalls
+from inspect_db.datasette.views.groups import list_viewable_stalls, survey_viewable_groups
 from inspect_db.incident import verdict
+from inspect_db.pages.consumers.missed_marks import mark_groups
 from inspect_db.pages.diagnosis import findings, overview
 from inspect_db.pages.storage import topics
 from inspect_db.values import SIGNED_MAX
@@ -27,12 +28,16 @@ RECOVERY_TABLES: Final = ("build", "incidents", "impact", "way_out")
 
 
 def show_overview(page: Page) -> Any:
-    document = overview.build_overview(page.connection) | list_viewable_stalls(page)
+    survey = survey_viewable_groups(page)
+    document = overview.build_overview(page.connection, survey.missed) | list_viewable_stalls(page)
+    lists = filter(None, (document["most_lag"], document["troubled_groups"]))
+    document |= mark_groups(page.connection, survey, [it for one in lists for it in one["items"]])
     evidence = databases.evidence_of(page.datasette, page.database.name)
     return page.respond(
         "overview.html",
         document,
         evidence=evidence,
+        partial=overview.describe_partial_input(page.connection, document),
         has_backup=databases.backup_of(page.datasette, page.database.name) is not None,
         log_bytes=overview.log_bytes(page.connection),
         unreachable=topics.count_unreachable(page.connection),

@@ -9,9 +9,10 @@ from inspect_db.datasette.responses import (
     Page,
 )
 from inspect_db.pages import are_groups_recovered
-from inspect_db.pages.consumers import groups, missed_records, offset_history, stalls
+from inspect_db.pages.consumers import groups, missed_marks, missed_records, offset_history, stalls
 from inspect_db.pages.pagination import require_choice
 from inspect_db.pages.storage import topic_history
+from inspect_db.sql.result_cache import run_cached
 from inspect_db.sql.scope import Scope
 from inspect_db.sql.table_limits import MISSING_COMMITS
 from inspect_db.values import SqlName
@@ -24,11 +25,19 @@ def list_viewable_stalls(page: Page, group: SqlName | None = None) -> dict[str, 
     )
 
 
+def survey_viewable_groups(page: Page) -> missed_marks.Survey:
+    if set(missed_records.TABLES).issubset(page.viewable_tables):
+        return run_cached(missed_marks.survey_groups, page.connection, is_permitted=True)
+    return missed_marks.Survey({}, None)
+
+
 def show_groups(page: Page) -> Any:
     stalled = list_viewable_stalls(page)
     marked = stalls.select_marked(stalled.get("stuck"))
-    stuck = [item["group_name"] for item in marked]
-    document = groups.list_groups(page.connection, page.list_options, stuck) | stalled
+    survey = survey_viewable_groups(page)
+    troubled = [*(item["group_name"] for item in marked), *survey.missed]
+    document = groups.list_groups(page.connection, page.list_options, troubled) | stalled
+    document |= missed_marks.mark_groups(page.connection, survey, document["items"])
     document |= {
         "recovered": are_groups_recovered(page.connection),
         "later_records": groups.count_later_records(page.connection),

@@ -33,4 +33,4 @@ def show_timeline(page: Page) -> Any:
     except QueryError as error:  # the form stays, so that the user can correct it
         failure = {"ok": False, "error": str(error), "files": options.files}
         return page.respond("timeline.html", failure, status=400)
-    return page.respond("timeline.html", document)
+    return page.respond("timeline.html", document, knows_losses=options.lost)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from cursus.formats.metadata.manifest import DEFAULT_REPLICATION_FACTOR
 from inspect_db.datasette import partition_chart, topic_chart
 from inspect_db.datasette.responses import (
     Page,
@@ -66,6 +67,7 @@ def show_topic(page: Page) -> Any:
         recent_spans=topic_chart.list_recent_spans(document.get("progress")),
         removed=removed,
         older_settings=notes.OLDER_SETTINGS,
+        default_replication_factor=DEFAULT_REPLICATION_FACTOR,
     )
 
 

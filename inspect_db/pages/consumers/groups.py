@@ -18,6 +18,7 @@ A database that was built from only a part of a log directory lacks some tables.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
@@ -106,13 +107,17 @@ GROUPS: Final = Listing(
 )
 
 
-def list_groups(connection: SqlConnection, options: ListOptions, stuck: list[str]) -> JsonObject:
-    """One page of the list of groups. The ``stuck`` ones need attention too."""
-    if options.only != "troubled":
-        return GROUPS.read(connection, options)
-    condition = f"{GROUPS.filters['troubled']} or g.group_name in ({', '.join('?' * len(stuck))})"
-    listing = replace(GROUPS, filters={**GROUPS.filters, "troubled": condition})
-    return listing.read(connection, options, [to_sql_name(name) for name in stuck])
+def list_groups(
+    connection: SqlConnection,
+    options: ListOptions,
+    marked: Collection[str],
+    size: int = GROUPS.size,
+) -> JsonObject:
+    """One page of the list of groups. The ``marked`` ones need attention too."""
+    names = [to_sql_name(name) for name in marked] if options.only == "troubled" else []
+    condition = f"{GROUPS.filters['troubled']} or g.group_name in ({', '.join('?' * len(names))})"
+    listing = replace(GROUPS, filters={**GROUPS.filters, "troubled": condition}, size=size)
+    return listing.read(connection, options, names)
 
 
 def describe_group(connection: SqlConnection, name: SqlName) -> JsonObject | None:

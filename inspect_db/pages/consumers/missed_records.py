@@ -28,6 +28,8 @@ from inspect_db.values import SIGNED_MAX, SqlName, to_sql_name, to_sql_number
 #: A user who may not view these tables gets the page without this section.
 TABLES: Final = (
     *("damage", "files", "group_lives", "initial_offsets", "offset_history", "segments", "topics"),
+    *("committed_offsets", "partitions", "snapshots", "snapshot_offsets", "consumer_groups"),
+    *("findings", "_base_offsets", "_consumer_records", "_group_totals", "_histories"),
 )
 #: Number of steps on the page.
 MAX_STEPS: Final = 5

@@ -10,10 +10,12 @@ usable. ``read_if_available`` turns a section that needs another table into null
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Final
 
+from cursus.console.terminal import format_quantity
+from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from cursus.replay.verdict_text import DOUBTFUL, HEADLINES
 from inspect_db.check.assessment import Assessment
 from inspect_db.check.judgement import read_assessment, read_headline, read_release
@@ -27,10 +29,11 @@ from inspect_db.pages import (
     fetch_all,
     fetch_int,
     fetch_one,
+    list_findings_where,
     read_if_available,
     read_partial_note,
 )
-from inspect_db.pages.consumers.groups import GROUPS, list_historical_groups
+from inspect_db.pages.consumers.groups import GROUPS, list_groups, list_historical_groups
 from inspect_db.pages.diagnosis import findings, incidents
 from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.storage.inventory import HAS_MANIFEST_REPORT, list_strays
@@ -45,7 +48,7 @@ _TOP_ROWS: Final = 5
 _STARTS_DESPITE_LOSS: Final = (HEADLINES["starts_with_damage"][0], DOUBTFUL[0])
 
 
-def build_overview(connection: SqlConnection) -> JsonObject:
+def build_overview(connection: SqlConnection, marked: Collection[str] = ()) -> JsonObject:
     """Return the JSON document for the overview. Its main keys are::
 
         word, sentence    the verdict's headline, and one sentence that explains it
@@ -58,6 +61,7 @@ def build_overview(connection: SqlConnection) -> JsonObject:
         topics, groups    the first rows of each list, with the full count in ``*_total``
 
     The build has stored the incidents, the impact and the recovery steps as one *assessment*.
+    The ``marked`` groups need attention, whatever their totals say.
 
     Raises ``LookupError`` if the database contains a value that a build never writes.
     """
@@ -109,13 +113,48 @@ def build_overview(connection: SqlConnection) -> JsonObject:
         # Groups that are stored only in the format of an older broker.
         **list_historical_groups(connection),
         "troubled_groups": read_if_available(
-            lambda: _read_top_rows(connection, replace(GROUPS, where=GROUPS.filters["troubled"]))
+            lambda: _keep_items(
+                list_groups(connection, ListOptions(only="troubled"), marked, _TOP_ROWS)
+            )
         ),
         # Topics whose files do not match the manifest.
         **_read_list_or_nulls("strays", lambda: list_strays(connection, _TOP_ROWS)),
         # Transactions at which read-committed consumers wait.
         **_read_list_or_nulls("blocking", lambda: list_blocking(connection)),
         "queries": list_queries(connection),
+    }
+
+
+def describe_partial_input(connection: SqlConnection, overview: JsonObject) -> JsonObject | None:
+    """Describe an input that allows no verdict. Its headline counts problems, or else contents.
+
+    ``limits`` has the findings that say what the input cannot show.
+    """
+    if (coverage := coverage_of(connection)) is None:
+        return None
+    codes = (ONE_TOPIC, REPORTS, INCREMENTAL)
+    problems = connection.execute(
+        "select severity, count(*) from findings "
+        "where severity <> 'info' and code not in (?, ?, ?) group by 1 order by 1",
+        codes,
+    ).fetchall()
+    # Of the reports, only the inventory lists the declared topics.
+    sql = "select json_extract(detail, '$.inventory') is 0 from findings where finding_id = 1"
+    has_only_orphans = bool(fetch_int(connection, sql))
+    limits = list_findings_where(connection, "f.code in (?, ?, ?)", codes)["findings"]
+    logs = ("orphan" if has_only_orphans else "topic", overview["topics_total"])
+    if limits[0]["code"] == ONE_TOPIC:
+        logs = ("record", _count_totals(connection)["data_records"])
+    groups = overview["groups_total"]
+    counts = problems or [logs, ("group", groups)]
+    unknown = {"declared topics": has_only_orphans, "groups": groups is None}
+    return {
+        "headline": " and ".join(format_quantity(n, noun) for noun, n in counts if n is not None),
+        "evidence": coverage.evidence,
+        "has_problems": bool(problems),
+        "has_only_orphans": has_only_orphans,
+        "unknown": " and ".join(filter(unknown.get, unknown)),
+        "limits": limits,
     }
 
 
@@ -173,7 +212,10 @@ def _read_list_or_nulls(key: str, read: Callable[[], JsonObject]) -> JsonObject:
 
 
 def _read_top_rows(connection: SqlConnection, listing: Listing) -> JsonObject:
-    page = replace(listing, size=_TOP_ROWS).read(connection, ListOptions())
+    return _keep_items(replace(listing, size=_TOP_ROWS).read(connection, ListOptions()))
+
+
+def _keep_items(page: JsonObject) -> JsonObject:
     return {key: page[key] for key in ("items", "items_total")}
 
 

@@ -114,7 +114,7 @@ def test_partial_evidence(kind, tmp_path, size):
         str(unpack_release("0.3.0") / words[0]), str(tmp_path / "a.db"), load.BuildOptions(0)
     )
     texts = crawl(tmp_path / "a.db", tables=size(10, 100))
-    assert "This database was built from" in texts[HOME]
+    assert "whether a broker starts" in texts[HOME].lower()
     assert not advice_of(texts)
 
 

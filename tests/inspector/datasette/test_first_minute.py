@@ -154,9 +154,10 @@ def test_the_page_of_a_topic_has_every_setting(shop):
     shown = words(shop.page(f"{HOME}/topic/private")).partition("Settings ")[2]
     assert shown.startswith(
         "Access policy acl only the listed principals have access Read ACL audit , <b> "
-        "Write ACL shop Declared partitions 1 Cleanup delete Retention 37 hours, 4.0 KiB per "
-        "partition Idempotence required Event sourcing off Partitioner round_robin Replication "
-        "factor 2 Min. in-sync replicas not set Lifecycle epoch Epoch 1, never truncated Revision 1"
+        "Write ACL shop Retention 37 hours, 4.0 KiB per partition Idempotence required "
+        "Partitioner round_robin Replication factor 2 "
+        "Other settings Declared partitions 1 Cleanup delete Event sourcing off "
+        "Min. in-sync replicas not set Lifecycle epoch Epoch 1, never truncated Revision 1"
     )
     # A new column of `topics` must be on the page too.
     definition = shop.json(f"{HOME}/topic/private.json")["definition"]

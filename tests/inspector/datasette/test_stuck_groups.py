@@ -320,6 +320,7 @@ def test_one_record_is_enough_if_another_group_proves_its_wait(tmp_path):
 )
 def test_only_a_store_that_needs_a_recovery_shows_its_steps(name, shown):
     page = site(name).page(f"/-/cursus/{name}")
-    sections = ("Data loss after recovery", "Recovery steps", 'class="steps"')
-    assert [section in page for section in sections] == [shown] * 3
+    sections = ("Data loss after recovery", "Recovery steps")
+    assert [section in page for section in sections] == [shown] * 2
+    assert 'class="steps"' not in page
     assert len(site(name).json(f"/-/cursus/{name}/overview.json")["steps"]) == 5

@@ -139,8 +139,8 @@ def test_a_silent_line_goes_on_flat_to_the_last_event(site):
         "final": "M89.74 80h0",
     }
     assert re.findall("last commit [^<]* earlier", page) == ["last commit 86 s earlier"]
-    assert "1 warehouse registered 1 86 s earlier 80 20" in words(page)
-    assert "unused silent registered 1 none on disk – 100" in words(page)
+    assert "1 warehouse 86 s earlier 80 20" in words(page)
+    assert "unused silent none on disk – 100" in words(page)
     assert "no longer on disk" not in page.partition("<h2>Partitions")[0]
 
 
@@ -270,7 +270,7 @@ def test_a_user_without_a_table_gets_the_page_without_the_chart(database, table)
     own = Site({"a": database}, metadata=rules)
     page = own.page("/-/cursus/a/topic/orders")
     assert 'class="chart"' not in page
-    assert "warehouse registered 1 20" in words(page)
+    assert "warehouse 20" in words(page)
     assert "progress" not in own.json("/-/cursus/a/topic/orders.json")
 
 

@@ -71,7 +71,7 @@ def test_a_report_has_no_epoch_files_and_no_times_of_commits(site, tmp_path):
         assert '"0001-' not in own.page(f"{HOME}/{path}.json")
     assert own.json(f"{HOME}/topic/second.json")["directory_epoch"] is None
     page = own.page(f"{HOME}/topic/carts")
-    assert "sync registered 1 1" in words(page)
+    assert "Group Lag sync 1" in words(page)
     assert "/topic/carts/records" not in page
 
 
@@ -79,4 +79,4 @@ def test_the_page_of_a_topic_leads_to_its_records_and_keys(site):
     links = re.findall(r'href="([^"]*)"', site.page(f"{HOME}/topic/second"))
     assert f"{HOME}/topic/second/records" in links
     assert "/a/query-keys_with_most_versions?topic=second" in links
-    assert "/a/query-largest_records" in links
+    assert "/a/query-largest_records" not in links

@@ -476,7 +476,8 @@ def test_the_database_and_the_overview_have_the_same_answers(logs, tmp_path):
     direct, stored = verdict_document(logs), verdict_document(tmp_path / "a.db")
     for member in ("incidents", "impact", "way_out"):
         assert stored[member] == direct[member] != []
-    page = Site({"a": tmp_path / "a.db"}).page("/-/cursus/a")
+    site = Site({"a": tmp_path / "a.db"})
+    page = site.page("/-/cursus/a") + site.page("/-/cursus/a/findings")
     order = [
         "part of a file is missing",
         "records known to be lost",

@@ -432,7 +432,7 @@ def test_the_page_of_a_long_history_says_which_steps_it_has_searched(world, monk
     built(world.close()).close()
     site = Site({"a": world.directory.with_name("a.db")})
     page = text_of(site.page("/-/cursus/a/group/billing"))
-    assert "Remarks orders / 0 3 to 4,999 4,997 Revision 4" in page
+    assert "When orders / 0 3 to 4,999 4,997 Revision 4" in page
     assert "commits of less than 10 offsets were not searched" in page
 
 

@@ -328,7 +328,7 @@ def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):
             )
             if address.startswith("/-/cursus/"):
                 waiting += re.findall(r'href="(/(?:-/cursus/)?part[^"#&]*)', answer.text)
-        assert "UNDETERMINED" in seen["/-/cursus/part"]
+        assert "whether a broker starts" in seen["/-/cursus/part"].lower()
         assert re.search(MISSING_DATA_MESSAGE, site.get("/part/transactions").text)
         assert re.search(MISSING_DATA_MESSAGE, site.refusal("part", "select * from journal_frames"))
         if part == "inventory":

@@ -58,7 +58,7 @@ HEADERS: Final = {
     "referrer-policy": "no-referrer",
     "cache-control": "no-cache",
 }
-_STYLES: Final = ("theme.css", "cursus.css")
+_STYLES: Final = ("theme.css", "cursus.css", "records.css")
 _LOG: Final = logging.getLogger("inspect_db.datasette.answers")
 
 

@@ -61,6 +61,7 @@ def show_topic_records(page: Page) -> Any:
         document,
         is_first_page=start is None,
         has_whole_payloads=log.has_whole_payloads,
+        has_payloads=bool(log.reader or log.stored_bytes),
         count_keys=page.urls.sql(write_count_statement(log, "partition, key")),
         count_producers=page.urls.sql(write_count_statement(log, "producer")),
     )

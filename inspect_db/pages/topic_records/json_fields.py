@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator
 from functools import cache
 from itertools import count
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from cursus.console.display import mark_payload
 from inspect_db.pages.pagination import ParameterError
@@ -32,8 +33,36 @@ _SEPARATORS: Final = re.compile(r"[\s:,]*")
 MAX_DEPTH: Final = 8
 #: The fields below a longer name are not listed, because each pointer would repeat that name.
 _MAX_PARENT_LENGTH: Final = 60
+_TYPES: Final[dict[type, str]] = {
+    str: "string",
+    int: "number",
+    bool: "boolean",
+    type(None): "null",
+    dict: "object",
+    list: "array",
+}
+#: A string that looks like another value or like a cell without one, or whose ends are invisible.
+_AMBIGUOUS: Final = re.compile(
+    r'|true|false|null|–|unknown|[-+]?\d+(\.\d*)?([eE][-+]?\d+)?|[\s"\[{].*|.*\s', re.DOTALL
+)
 
 FieldPath = tuple[str, ...]
+
+
+class Field(NamedTuple):
+    """The value of a field. A string is decoded, and any other value keeps its spelling."""
+
+    text: str
+    is_string: bool
+
+    @property
+    def label(self) -> str:
+        """The text, in quotes if it would not be recognised as a string."""
+        return f'"{self.text}"' if self.is_string and _AMBIGUOUS.fullmatch(self.text) else self.text
+
+    def is_spelt(self, typed: str) -> bool:
+        """Is this exactly what the user has typed?"""
+        return typed == self.text or (self.is_string and typed == f'"{self.text}"')
 
 
 def parse_pointer(pointer: str) -> FieldPath:
@@ -50,27 +79,46 @@ def format_pointer(path: FieldPath) -> str:
     return "".join("/" + name.replace("~", "~0").replace("/", "~1") for name in path)
 
 
-def list_field_paths(payload: bytes) -> list[FieldPath] | None:
-    """The paths of the fields outside of arrays, or ``None`` if the payload is not JSON."""
+def count_types(payloads: Iterable[bytes]) -> dict[FieldPath, Counter[str]]:
+    """Count the types of each field outside of arrays. The empty path counts the JSON payloads."""
+    # Most objects are alike, so it is faster to count whole layouts first.
+    layouts: Counter[tuple[FieldPath, tuple[str, ...], tuple[type, ...]]] = Counter()
+    counts: dict[FieldPath, Counter[str]] = defaultdict(Counter)
+    for payload in payloads:
+        try:
+            value = _DECODER.decode(from_name(payload))
+        except (ValueError, RecursionError):
+            continue
+        counts[()][_TYPES[type(value)]] += 1
+        objects: list[tuple[FieldPath, dict[str, object]]] = (
+            [((), value)] if type(value) is dict else []
+        )
+        for parent, members in objects:
+            types = tuple(map(type, members.values()))
+            layouts[parent, tuple(members), types] += 1
+            for name, member in members.items() if dict in types else ():
+                if (
+                    type(member) is dict
+                    and len(parent) + 1 < MAX_DEPTH
+                    and len(name) <= _MAX_PARENT_LENGTH
+                ):
+                    objects.append(((*parent, name), member))
+    for (parent, names, types), number in layouts.items():
+        for name, kind in zip(names, types, strict=True):
+            counts[*parent, name][_TYPES[kind]] += number
+    return dict(counts)
+
+
+def is_counted(path: FieldPath) -> bool:
+    """Does :func:`count_types` find this field in every payload that has it?"""
+    return not any(name.isdigit() or len(name) > _MAX_PARENT_LENGTH for name in path)
+
+
+def read_fields(payload: bytes, paths: Collection[FieldPath]) -> dict[FieldPath, Field]:
+    """Those of these fields that the payload has."""
     try:
-        value = _DECODER.decode(from_name(payload))
+        _DECODER.decode(from_name(payload))
     except (ValueError, RecursionError):
-        return None
-    paths = []
-    objects: list[tuple[FieldPath, dict[str, object]]] = (
-        [((), value)] if type(value) is dict else []
-    )
-    for parent, members in objects:
-        for name, member in members.items():
-            paths.append(path := (*parent, name))
-            if type(member) is dict and len(path) < MAX_DEPTH and len(name) <= _MAX_PARENT_LENGTH:
-                objects.append((path, member))
-    return paths
-
-
-def read_fields(payload: bytes, paths: Collection[FieldPath]) -> dict[FieldPath, str]:
-    """The text of these fields. A string is decoded, and any other value keeps its spelling."""
-    if list_field_paths(payload) is None:
         return {}
 
     @cache
@@ -79,7 +127,7 @@ def read_fields(payload: bytes, paths: Collection[FieldPath]) -> dict[FieldPath,
         return dict(reversed(list(_iter_members(text))))
 
     return {
-        path: _DECODER.decode(text) if text[0] == '"' else mark_payload(text)
+        path: Field(_DECODER.decode(text) if text[0] == '"' else mark_payload(text), text[0] == '"')
         for path in paths
         if (text := read_members(path[:-1]).get(path[-1]))
     }

@@ -21,12 +21,8 @@ from cursus.replay.finding_limits import format_names
 from inspect_db.pages import JsonObject, decode_stored, fetch_one, is_manifest_missing
 from inspect_db.pages.records import payloads
 from inspect_db.pages.records.record_list import RecordLocation
-from inspect_db.pages.topic_records.json_fields import (
-    FieldPath,
-    format_pointer,
-    parse_pointer,
-    read_fields,
-)
+from inspect_db.pages.topic_records.field_notes import note_similar_value, note_unknown_field
+from inspect_db.pages.topic_records.json_fields import FieldPath, parse_pointer, read_fields
 from inspect_db.pages.topic_records.reading_order import choose_page_size, iter_batches
 from inspect_db.pages.topic_records.record_statement import RecordFilter, write_statement
 from inspect_db.pages.topic_records.topic_log import (
@@ -36,7 +32,7 @@ from inspect_db.pages.topic_records.topic_log import (
     Row,
     TopicLog,
 )
-from inspect_db.pages.topic_records.topic_summary import summarize_topic
+from inspect_db.pages.topic_records.topic_summary import PayloadSample, summarize_topic
 from inspect_db.sql.name_lookup import choose_reading
 from inspect_db.sql.payload_scan import TextFilter
 from inspect_db.values import blob_to_text, name_bytes
@@ -47,6 +43,8 @@ _MAX_TESTED_BYTES: Final = 8 << 20
 _MAX_PARSED_BYTES: Final = 1 << 20
 _TOO_LARGE: Final = f"a filter reads only the first {_MAX_TESTED_BYTES >> 20} MiB of a payload"
 _MAX_REASONS: Final = 3
+#: In a time span, the notes on fields come from this many records.
+_SPAN_SAMPLE: Final = 100
 
 
 def list_topic_records(
@@ -69,7 +67,7 @@ def list_topic_records(
     if topic is None:
         return None
     # These come first, so that the search gets only the time that they leave.
-    summary = None if log.times.conditions else summarize_topic(log)
+    counted = None if log.times.conditions else summarize_topic(log)
     notes = [*limit_notes, *_list_transaction_notes(log)]
     notes += log.times.list_notes(log.topic, log.partition)
     times = log.times.describe(log.topic)
@@ -78,8 +76,10 @@ def list_topic_records(
     # Rows of alternating partitions would suggest an order across them.
     rows = sorted(search.rows, key=lambda row: int(row.partition))
     # A sample of all times says little about a span, and takes far longer to read than its page.
-    summary = summary or summarize_topic(log, sorted(rows))
-    notes += _list_field_notes(wanted, summary)
+    summary, sample = counted or summarize_topic(log, sorted(rows))
+    items = _describe_rows(log, rows, wanted)
+    if start is None:
+        notes += _list_field_notes(search, items, sample)
     return {
         "topic": topic["topic"],
         "orphan": topic["declared"] == 0 and not is_manifest_missing(connection),
@@ -95,7 +95,7 @@ def list_topic_records(
         "where": wanted.where or None,
         "value": blob_to_text(wanted.value),
         "newest": wanted.newest,
-        "items": _describe_rows(log, rows, wanted),
+        "items": items,
         "next": search.next and {"file_id": search.next[0], "position": search.next[1]},
         "searched_all": not search.is_out_of_time,
         "unsearched": search.unsearched.total(),
@@ -238,30 +238,50 @@ def _describe_rows(log: TopicLog, rows: list[Row], wanted: RecordFilter) -> list
         item = {column: decode_stored(column, value) for column, value in row._asdict().items()}
         item |= fetch_one(log.connection, sql, (row.file_id, row.position)) or {}
         data = whole_payloads.get_whole(row) if row in parsed else None
-        values = {
-            path: keep_mark(text, text[: payloads.MAX_SHOWN_BYTES])
-            for path, text in read_fields(data or b"", paths).items()
-        }
+        values = read_fields(data or b"", paths)
+        item["labels"] = {}
         for key, chosen in columns.items():
-            known = {name: values[path] for name, path in chosen.items() if path in values}
+            found = {name: values[path] for name, path in chosen.items() if path in values}
+            item["labels"][key] = {name: _shorten(value.label) for name, value in found.items()}
+            known = {name: _shorten(value.text) for name, value in found.items()}
             item[key] = None if chosen and data is None else known
         if data and data.lstrip().startswith(b"["):  # only a path can be an index
-            item["fields"] = {}
+            item["fields"] = item["labels"]["fields"] = {}
         items.append(item)
     return payloads.with_payloads(log.connection, log.reader, items)
+
+
+def _shorten(text: str) -> str:
+    return keep_mark(text, text[: payloads.MAX_SHOWN_BYTES])
 
 
 # -- notes ---------------------------------------------------------------------------------
 
 
-def _list_field_notes(wanted: RecordFilter, summary: JsonObject) -> Iterator[str]:
-    """The notes on fields that probably do not do what the user meant."""
-    if wanted.where and wanted.value is None:
-        yield 'the field has no value, so it does not filter. For an empty string, type "".'
-    fields, paths = ({item["name"] for item in summary[key]} for key in ("fields", "paths"))
-    for name in sorted({*wanted.fields, wanted.where} - fields):
-        if (pointer := format_pointer(tuple(name.split(".")))) in paths:
-            yield f"a dot is a part of a field's name. For the nested field, choose {pointer}."
+def _list_field_notes(
+    search: _Search, items: list[JsonObject], sample: PayloadSample
+) -> Iterator[str]:
+    """The notes on fields and values that no listed record has, and that may be misspelt."""
+    log, wanted = search.log, search.wanted
+    shown = {
+        key: {name for item in items for name in item[key] or ()} for key in ("fields", "paths")
+    }
+    unseen: list[FieldPath] = [(name,) for name in wanted.fields if name not in shown["fields"]]
+    unseen += [parse_pointer(path) for path in wanted.paths if path not in shown["paths"]]
+    if wanted.value is not None and not items:
+        unseen.append(wanted.compared_path)
+    if wanted.shape_path and (not items or wanted.shape.startswith("lacks")):
+        unseen.append(wanted.shape_path)
+    place = "topic" if log.partition is None else "partition"
+    if unseen and log.times.conditions:  # the summary has only the records that match
+        unfiltered = _Search(log, RecordFilter(), search.deadline)
+        unfiltered.run(None, _SPAN_SAMPLE)
+        sample = PayloadSample(log, sorted(unfiltered.rows), has_all_rows=not unfiltered.next)
+        place += " in this time span"
+    for path in dict.fromkeys(unseen):
+        yield from note_unknown_field(sample, path, place)
+    if isinstance(wanted.value, str) and not items:
+        yield from note_similar_value(sample, wanted.compared_path, wanted.value)
 
 
 def _list_transaction_notes(log: TopicLog) -> Iterator[str]:

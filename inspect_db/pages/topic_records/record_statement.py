@@ -32,7 +32,14 @@ _COLUMNS: Final = ("partition", "record_offset", "key", "producer", "payload_byt
 #: escapes. No usual JSON encoder escapes these characters.
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
-_SHAPES: Final = ("has:", "lacks:", "has_path:", "lacks_path:")
+#: The types of JSON, and SQLite's names for them.
+_TYPES: Final = {
+    "string": "'text'",
+    "number": "'integer', 'real'",
+    "boolean": "'true', 'false'",
+    **{name: f"'{name}'" for name in ("null", "object", "array")},
+}
+_SHAPES: Final = tuple(f"{test}:" for test in ("has", "lacks", "has_path", "lacks_path", *_TYPES))
 _MAX_ALIAS_LENGTH: Final = 60
 _IS_WHOLE: Final = "length(cast(content as blob)) = payload_bytes"
 #: SQLite's JSON functions stop at NUL, so they would accept whatever follows it.
@@ -74,14 +81,21 @@ class RecordFilter:
         if self.shape not in {"", NOT_JSON} and not self.shape.startswith(_SHAPES):
             raise ParameterError(
                 f"shape must be one of these: {NOT_JSON}, has:FIELD, lacks:FIELD, has_path:PATH, "
-                "lacks_path:PATH"
+                f"lacks_path:PATH, {':PATH, '.join(_TYPES)}:PATH"
             )
         if self.value is not None and not self.where:
             raise ParameterError("value needs the field to compare, as in where=/to/city")
 
     @property
-    def _compared_path(self) -> FieldPath:
+    def compared_path(self) -> FieldPath:
+        """The field that ``where`` names."""
         return parse_pointer(self.where) if self.where.startswith("/") else (self.where,)
+
+    @property
+    def shape_path(self) -> FieldPath:
+        """The field that ``shape`` names. The path is empty if there is none."""
+        test, colon, name = self.shape.partition(":")
+        return (name,) if test in {"has", "lacks"} else parse_pointer(name) if colon else ()
 
     def list_row_conditions(self) -> list[str]:
         """The conditions that need no payload."""
@@ -94,14 +108,16 @@ class RecordFilter:
         test, _, name = self.shape.partition(":")
         if test == NOT_JSON:
             conditions += ["json is null", _IS_WHOLE]
+        elif test in _TYPES:
+            conditions.append(f"{_select_field(self.shape_path, 'type')} in ({_TYPES[test]})")
         elif test:
-            kind = _select_field(parse_pointer(name) if test.endswith("_path") else name, "type")
+            kind = _select_field(self.shape_path if test.endswith("_path") else name, "type")
             has = test.startswith("has")
             conditions += [f"{kind} is not null"] if has else [f"{kind} is null", _IS_WHOLE]
         if self.text is not None:
             conditions.append(_match_text(self.text))
         if self.value is not None:
-            conditions.append(_match_value(self._compared_path, self.value))
+            conditions.append(_match_value(self.compared_path, self.value))
         return conditions
 
     @property
@@ -111,7 +127,7 @@ class RecordFilter:
             return self.text
         # A number has other spellings.
         if isinstance(self.value, str) and not _NUMBER.fullmatch(self.value):
-            return self.value
+            return _unquote(self.value) or self.value
         test, _, name = self.shape.partition(":")
         return name if test == "has" and _PLAIN_NAME.fullmatch(name) else None
 
@@ -211,8 +227,8 @@ def _match_value(path: FieldPath, value: SqlName) -> str:
     """The condition that a field is this string, or the number or constant that it spells."""
     kind, actual = _select_field(path, "type"), _select_field(path, "value")
     tests = [f"{kind} = 'text' and {actual} = {_quote_as_text(value)}"]
-    if value == '""':  # an empty field of a form is no filter
-        tests.append(f"{actual} = ''")
+    if (string := _unquote(value)) is not None:  # as a column shows it
+        tests.append(f"{kind} = 'text' and {actual} = {_quote(string)}")
     elif value in {"true", "false", "null"}:
         tests.append(f"{kind} = {_quote(value)}")
     elif isinstance(value, str) and _NUMBER.fullmatch(value):
@@ -220,6 +236,10 @@ def _match_value(path: FieldPath, value: SqlName) -> str:
         if len(value) > 18 and value.lstrip("-").isdigit():  # SQLite may round such an ID
             tests[-1] += f" and instr(json, '{value}')"
     return "({})".format("\n    or ".join(tests))
+
+
+def _unquote(value: SqlName) -> str | None:
+    return value[1:-1] if isinstance(value, str) and re.fullmatch('(?s)".*"', value) else None
 
 
 def _avoid_escapes(sql: str) -> str:

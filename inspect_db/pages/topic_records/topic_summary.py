@@ -14,7 +14,13 @@ from operator import attrgetter
 from typing import Final
 
 from inspect_db.pages import JsonObject, decode_stored
-from inspect_db.pages.topic_records.json_fields import format_pointer, list_field_paths
+from inspect_db.pages.topic_records.json_fields import (
+    FieldPath,
+    count_types,
+    format_pointer,
+    is_counted,
+    read_fields,
+)
 from inspect_db.pages.topic_records.topic_log import Range, Row, Segment, TopicLog
 
 #: A topic with more records is sampled, in this many runs.
@@ -29,7 +35,28 @@ _MAX_FIELDS: Final = 40
 _MAX_NAME_LENGTH: Final = 200
 
 
-def summarize_topic(log: TopicLog, sample: list[Row] | None = None) -> JsonObject:
+class PayloadSample:
+    """The whole payloads of some ``rows``, and the ``types`` of their fields, the usual first."""
+
+    def __init__(self, log: TopicLog, rows: list[Row], *, has_all_rows: bool = False) -> None:
+        chosen = _choose_payloads(rows)
+        found = log.read_payloads(log.cover_rows(chosen))
+        self.payloads = [data for data in map(found.get_whole, chosen) if data is not None]
+        self.is_complete = has_all_rows and len(self.payloads) == len(rows)
+        types = count_types(self.payloads)
+        self.not_json = len(self.payloads) - types.pop((), Counter()).total()
+        self.types = dict(sorted(types.items(), key=lambda item: -item[1].total()))
+
+    def has_field(self, path: FieldPath) -> bool:
+        """Does any of the payloads have this field?"""
+        if is_counted(path):
+            return path in self.types
+        return any(read_fields(data, [path]) for data in self.payloads)
+
+
+def summarize_topic(
+    log: TopicLog, sample: list[Row] | None = None
+) -> tuple[JsonObject, PayloadSample]:
     """The most frequent keys, producers and fields among ``records`` records.
 
     ``complete`` says whether these are all records. Fields are counted in ``payloads`` of them.
@@ -40,13 +67,26 @@ def summarize_topic(log: TopicLog, sample: list[Row] | None = None) -> JsonObjec
     rows = sample
     if rows is None:
         rows = log.read_rows(whole if complete else _spread_runs(log.segments))
-    return {
+    payloads = PayloadSample(log, rows, has_all_rows=complete)
+    fields = payloads.types.items()
+    summary = {
         "complete": complete,
         "records": len(rows),
         **_count_top("keys", rows, ("partition", "key")),
         **_count_top("producers", rows, ("producer",)),
-        **_count_fields(log, rows),
+        "payloads": len(payloads.payloads),
+        "not_json": payloads.not_json,
+        **_offer("fields", [(path[0], types) for path, types in fields if not path[1:]]),
+        **_offer("paths", [(format_pointer(path), types) for path, types in fields if path[1:]]),
+        "rare_types": [
+            {"path": format_pointer(path), "type": kind, "records": count}
+            for path, types in fields
+            if len(types) > 1 and len(path[-1]) <= _MAX_NAME_LENGTH
+            for kind, count in types.most_common()[1:]
+        ][:_MAX_FIELDS],
+        "has_hot_key": _has_hot_key(rows),
     }
+    return summary, payloads
 
 
 def _spread_runs(segments: list[Segment]) -> list[Range]:
@@ -84,24 +124,18 @@ def _count_top(name: str, rows: list[Row], columns: tuple[str, ...]) -> JsonObje
     return {name: top, f"{name}_total": len(records)}
 
 
-def _count_fields(log: TopicLog, rows: list[Row]) -> JsonObject:
-    rows = _choose_payloads(rows)
-    payloads = log.read_payloads(log.cover_rows(rows))
-    known = [data for data in map(payloads.get_whole, rows) if data is not None]
-    shapes = list(map(list_field_paths, known))
-    counts = Counter(path for paths in shapes for path in paths or ()).most_common()
-    return {
-        "payloads": len(known),
-        "not_json": shapes.count(None),
-        **_offer("fields", [(path[0], count) for path, count in counts if not path[1:]]),
-        **_offer("paths", [(format_pointer(path), count) for path, count in counts if path[1:]]),
-    }
+def _has_hot_key(rows: list[Row]) -> bool:
+    """Does a key have 1 % of the records, and over twice as many as the mean of the other keys?"""
+    counts = Counter(map(attrgetter("key"), rows))
+    del counts[None]
+    top = max(counts.values(), default=0)
+    return 100 * top >= len(rows) and top * (len(counts) - 1) > 2 * (counts.total() - top)
 
 
-def _offer(key: str, counts: list[tuple[str, int]]) -> JsonObject:
+def _offer(key: str, counts: list[tuple[str, Counter[str]]]) -> JsonObject:
     usable = [item for item in counts if 0 < len(item[0]) <= _MAX_NAME_LENGTH]
     return {
-        key: [{"name": name, "records": count} for name, count in usable[:_MAX_FIELDS]],
+        key: [{"name": name, "records": types.total()} for name, types in usable[:_MAX_FIELDS]],
         f"{key}_total": len(counts),
     }
 

@@ -220,7 +220,8 @@ def test_fields_become_columns(site, database):
 def test_an_orphan_says_who_wrote_it_and_its_sum_is_one_edit_away(site):
     page = site.page(address("files", "refunds", "", field="amount"))
     assert "no consumer receives these records" in page
-    assert "3 records that a read-committed consumer would receive" in words(page)
+    assert "<span>3 records</span>" in page
+    assert "records that a read-committed consumer would receive" in words(page)
     assert "Top producers shop 2 records desk 1 record" in words(page)
     assert "r3" in site.page(link(page, "Open in SQL"))
     assert "r1" not in words(site.page(link(page, "desk"))).partition("Open in SQL")[2]

@@ -265,11 +265,6 @@ def truncate(value: Any, limit: int = MAX_TEXT_LENGTH) -> Any:
     return keep_mark(value, value[:limit] + "…")
 
 
-def format_field_title(name: str) -> str:
-    """The heading of a column for a JSON field. The quotes set it apart from our own headings."""
-    return f'"{safe_text(name, 40)}"'
-
-
 def as_words(value: Any) -> Any:
     """Replace the underscores of an identifier with spaces."""
     return value.replace("_", " ") if isinstance(value, str) else value
@@ -355,7 +350,6 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "folded": fold_open_transactions,
     "short": truncate,
     "pointer": lambda name: format_pointer((name,)),
-    "field_title": format_field_title,
     "words": as_words,
     "change": format_change,
     "lines": split_payload_lines,

@@ -33,6 +33,7 @@ from cursus.console.display import safe_text, strict_json
 from inspect_db.datasette import databases, markup, permissions
 from inspect_db.datasette.connections import EvidenceDatabase
 from inspect_db.datasette.filters import FILTERS, finalize, truncate
+from inspect_db.datasette.page_parameters import check_parameters
 from inspect_db.datasette.urls import PageUrls, decode, page_urls, unescape_form_name
 from inspect_db.db.record_reader import EvidenceReader, SqlConnection
 from inspect_db.pages import (
@@ -112,6 +113,8 @@ class Page:
         #: All values of each parameter. ``query`` has only the last one.
         self.query_lists = parse_qs(request.query_string, errors="surrogateescape")
         self.query = {name: values[-1] for name, values in self.query_lists.items()}
+        # Reports and redirects have no parameters. ``respond`` checks them again for its page.
+        self._link_parameters, self.parameter_notes = check_parameters("", self.query_lists)
         self.urls = page_urls(datasette, database)
         self.datasette = datasette
         self.database = database
@@ -169,7 +172,7 @@ class Page:
 
     def url_with(self, **values: object) -> str:
         """The URL of this page with other parameters. ``None`` removes a parameter."""
-        merged = self.query_lists | values
+        merged = self._link_parameters | values
         query = {key: value for key, value in merged.items() if value is not None}
         path = str(self.datasette.urls.path(self.request_path))
         return f"{path}?{urlencode(query, doseq=True, errors='surrogateescape')}" if query else path
@@ -186,8 +189,12 @@ class Page:
         if document is None:
             raise PageNotFound("nothing in the database has this URL")
         document |= read_partial_note(self.connection)
+        name = template.removesuffix(".html")
+        self._link_parameters, self.parameter_notes = check_parameters(name, self.query_lists)
         if self.json:
-            add_old_keys(self.connection, template.removesuffix(".html"), document)
+            add_old_keys(self.connection, name, document)
+            if self.parameter_notes:
+                document = document | {"notes": [*self.parameter_notes, *document.get("notes", ())]}
             return json_response(document, status)
         return html_response(
             self.datasette,
@@ -198,6 +205,7 @@ class Page:
             twin=self._json_url(),
             changed=self.url_with,
             asked=self.query,
+            parameter_notes=self.parameter_notes,
             lacks_manifest=cache(lambda: is_manifest_missing(self.connection)),
             record_changes=cache(lambda: RecordChanges(self.connection)),
             unused_group=cache(lambda: find_unused_group(self.connection)),
@@ -290,7 +298,12 @@ def create_handler(
                 page = Page(datasette, database, request, connection, reader)
                 page.may_view_optional_tables = bool(viewable) and viewable == set(optional)
                 page.viewable_tables = viewable
-                return view(page)
+                response = view(page)
+            if notes := safe_text(" ".join(page.parameter_notes)):
+                # A proxy refuses a response with long headers.
+                header = notes.encode("ascii", "backslashreplace").decode()[:1000].strip()
+                response.headers["cursus-note"] = header
+            return response
 
         try:
             database = _find_database(datasette, tilde_decode(request.url_vars["database"]))

@@ -3,8 +3,8 @@
 -- occasion: space
 -- answer: live_bytes read_bytes
 -- how to read: `read_bytes` is the total size of the records that every group with a committed
---   offset has already read. `deleted_bytes` is the total size of the segments that the broker will
---   remove at startup.
+--   offset has passed. That includes records from before a group's start, which it never received.
+--   `deleted_bytes` is the total size of the segments that the broker will remove at startup.
 -- needs: records
 with positions as (
     select topic, partition, min(committed_offset) as lowest

@@ -17,6 +17,7 @@ from inspect_db.pages.pagination import require_choice
 from inspect_db.pages.records import aggregates, record_list, search, single_record
 from inspect_db.pages.time_span import parse_time_span
 from inspect_db.sql import name_lookup
+from inspect_db.sql.table_limits import REMOVED_RECORDS
 from inspect_db.values import SIGNED_MAX
 
 
@@ -43,9 +44,14 @@ def show_search(page: Page) -> Any:
     seconds = 0.7 * page.datasette.setting("sql_time_limit_ms") / 1000
     text = page.query.get("q", "")
     document = search.search_records(
-        page.connection, page.reader, text, seconds, note_losses=page.may_view_optional_tables
+        page.connection, page.reader, text, seconds, viewable=page.viewable_tables
     )
-    return page.respond("search.html", document, wanted=unescape_form_name(text), searched=text)
+    removed: str | None = "the search cannot find records that are lost or were removed."
+    if page.may_view_optional_tables and not document["logs"]:
+        removed = REMOVED_RECORDS.describe(page.connection)
+    return page.respond(
+        "search.html", document, removed=removed, wanted=unescape_form_name(text), searched=text
+    )
 
 
 def show_records(page: Page) -> Any:

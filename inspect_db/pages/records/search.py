@@ -16,7 +16,7 @@ A database that was built from only a part of a log directory lacks some tables.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Final
@@ -32,7 +32,7 @@ from inspect_db.pages import (
     is_manifest_missing,
     read_if_available,
 )
-from inspect_db.pages.records import payloads, staged_records
+from inspect_db.pages.records import group_starts, payloads, staged_records
 from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.sql import limit_notes
 from inspect_db.sql import search as searching
@@ -54,7 +54,9 @@ _QUERIES: Final = (
     ("payload_search", "text", 1.0),
 )
 #: A user who may not view these tables gets the page without the notes on lost records.
-LOSS_TABLES: Final = ("damage", "offset_losses", "journal_frames")
+_NOTE_TABLES: Final = ("damage", "offset_losses", "journal_frames")
+#: The tables that show what is lost, or what a group has missed. The page can do without them.
+LOSS_TABLES: Final = (*_NOTE_TABLES, *group_starts.TABLES)
 _SECTIONS: Final = ("logs", "orphans", "journal", "internal")
 #: Data that no search covers. The page lists it.
 _NOT_SEARCHED: Final = ("aggregate_snapshots", "metadata", "event_type")
@@ -113,13 +115,14 @@ def search_records(
     text: str,
     seconds: float,
     *,
-    note_losses: bool = True,
+    viewable: Collection[str] = LOSS_TABLES,
 ) -> JsonObject:
     """Return the first hits of each section. The queries end after about ``seconds`` in total.
 
     ``complete`` is false if some keys or payloads were not searched, and ``notes`` says which.
-    With ``note_losses``, a note also counts the lost offsets, which needs :data:`LOSS_TABLES`.
+    ``viewable`` has those of :data:`LOSS_TABLES` that may be read.
     """
+    note_losses = set(_NOTE_TABLES).issubset(viewable)
     deadline = time.monotonic() + seconds
     results = _Results({section: {} for section in _SECTIONS}, _find_orphans(connection))
     if text:
@@ -142,6 +145,9 @@ def search_records(
             if section == "journal"
             else _describe_log_hits(connection, reader, shown, list_groups)
         )
+    if set(group_starts.TABLES).issubset(viewable):
+        hits = document["logs"] + document["orphans"]
+        read_if_available(lambda: group_starts.add_starts(connection, hits))
     return document | {"has_evidence": reader is not None, "not_searched": _NOT_SEARCHED}
 
 
@@ -271,7 +277,7 @@ def _split_by_progress(groups: list[JsonObject] | None, offset: int | None) -> J
     passed = [group for group in groups if (group["committed_offset"] or 0) > offset]
     waiting = [group for group in groups if (group["committed_offset"] or 0) <= offset]
     return {
-        "passed": passed[:_MAX_GROUPS],
+        "passed": [dict(group) for group in passed[:_MAX_GROUPS]],
         "passed_total": len(passed),
         "not_passed": waiting[:_MAX_GROUPS],
         "not_passed_total": len(waiting),

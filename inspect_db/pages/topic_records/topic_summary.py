@@ -42,7 +42,9 @@ class PayloadSample:
         chosen = _choose_payloads(rows)
         found = log.read_payloads(log.cover_rows(chosen))
         self.payloads = [data for data in map(found.get_whole, chosen) if data is not None]
-        self.is_complete = has_all_rows and len(self.payloads) == len(rows)
+        self.is_complete = (
+            has_all_rows and len(self.payloads) == len(rows) and not log.blocked_offsets
+        )
         types = count_types(self.payloads)
         self.not_json = len(self.payloads) - types.pop((), Counter()).total()
         self.types = dict(sorted(types.items(), key=lambda item: -item[1].total()))

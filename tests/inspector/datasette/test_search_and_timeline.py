@@ -13,6 +13,7 @@ from support import database_help as help_
 from support.browse_help import Site, site
 from support.released_databases import unpack_release
 from support.served import environment_of, free_port, running
+from support.timed_stores import TimedStore
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -74,6 +75,34 @@ def test_a_hit_says_which_groups_have_passed_it(small):
     text = small.page("/-/cursus/a/search?q=b")
     assert f'href="/-/cursus/a/record/{hit["file_id"]}/{hit["position"]}"' in text
     assert "ahead not by behind , idle" in words(text)
+
+
+@pytest.mark.slow
+def test_only_a_group_that_may_have_started_later_gets_a_remark(tmp_path):
+    store = TimedStore(tmp_path / "logs")
+    with store.running() as storage:
+        store.write(0, 5, key=b"k")
+        # The second of each registration, and the second and offset of the first commit.
+        starts = {"latest": (10, 10, 5), "quick": (20, 20, 3), "slow": (30, 50, 5)}
+        for group, (store.second, second, offset) in starts.items():
+            storage.register_group(group, "orders", 2)
+            store.second = second
+            storage.commit_offsets(group, "orders", {0: offset})
+        storage.register_group("waiting", "orders", 2)
+        store.write(52, 1, key=b"k")
+        for group in (*starts, "waiting"):
+            storage.commit_offsets(group, "orders", {0: 6})
+    load.build(str(store.log_dir), str(tmp_path / "a.db"), load.BuildOptions(0, payload_bytes=9))
+    denied = {"b": {"tables": {"group_lives": {"allow": False}}}}
+    own = Site(dict.fromkeys("ab", tmp_path / "a.db"), metadata={"databases": denied})
+    remarks = [
+        [it["group_name"] for it in hit["groups"]["passed"] if it["start"]]
+        for hit in found(own, "a", "k")["logs"]
+    ]
+    assert remarks == [["latest"]] * 5 + [[]]
+    assert words(own.page("/-/cursus/a/search?q=k")).count("latest : read at once, or") == 5
+    assert "started after it" not in own.page("/-/cursus/b/search?q=k")
+    assert "compaction" not in own.page("/-/cursus/a/search?q=absent")
 
 
 def test_a_text_is_found_although_json_has_escaped_it(small):

@@ -30,6 +30,7 @@ NAMES = [
     *("a.b", "c[0]", 'd"e', "f'g", "h\0i", "größe", "#", "key", "order", "pragma", "x\ny"),
     *(SCRIPT, "'); drop table files; --", ":p /*", "back\\slash", "L" * 3000),
 ]
+PRICES = [*["50"] * 6, '"50"', '"true"', '"null"', '""', '"–"', "true", "null"]
 HOSTILE_KEY = b"'\"\xff\0" + SCRIPT.encode()
 
 
@@ -99,6 +100,12 @@ LOGS = {
             plain(rb'{"to": "{\"city\": 1}", "kg": 2, "fast": 1, "a/b": [{"' b"it's" b'": ""}]}'),
             plain(rb"saved to C:\new\list.csv"),
             plain(rb'{"to": {"city": "K\u00f6ln"}, "kg": NaN}'),
+        ]
+    ],
+    "prices": [
+        [
+            plain(b'{"p": %s}' % it.encode(), b"k%d" % (n % 2), b"till")
+            for n, it in enumerate(PRICES)
         ]
     ],
     "uneven": [
@@ -328,6 +335,9 @@ def test_newest_first_begins_at_the_end_of_every_partition(site, monkeypatch, fi
         ({"where": "/to/city", "value": "Köln"}, [0]),
         ({"where": "to.city", "value": "flat"}, [0]),
         ({"where": "kg", "value": "1.5"}, [0, 1]),
+        ({"where": "kg", "value": '"1.5"'}, [1]),
+        ({"where": "/to/city", "value": '"Köln"'}, [0]),
+        ({"shape": "number:/kg"}, [0, 2]),
         ({"where": "fast", "value": "true"}, [1]),
         ({"where": "fast", "value": "1"}, [2]),
         ({"where": "/a~1b/0/it's", "value": '""'}, [2]),
@@ -344,6 +354,49 @@ def test_filters_on_values_and_with_backslashes(site, filters, offsets):
     document = site.json(address("files", "parcels", **filters))
     assert [offset for _, offset in places(document)] == offsets
     assert [row[1] for row in site.rows("files", document["sql"])] == offsets
+
+
+def test_a_column_and_the_summary_tell_types_apart(site):
+    page = site.page(address("stored", "prices", "", field="p"))
+    assert list(map(html.unescape, re.findall('data-label="/p"><div>(.*?)</div>', page))) == PRICES
+    assert "/p as string 5 records /p as boolean 1 record /p as null 1 record" in words(page)
+    assert not re.search('Top keys|Top producers|data-label="Producer"', page)
+    assert "are from the producer till" in words(page)
+    strings = site.page(link(page, "/p as string"))
+    assert "5 records match" in strings
+    assert 'value="string:/p" selected' in strings
+    assert "Summary" not in strings
+
+
+@pytest.mark.parametrize(
+    ("where", "value", "wrong", "meant"),
+    [
+        *((name, "Köln", "where", "/to/city") for name in ("city", "to/city", "$.to.city")),
+        *((name, "true", "where", "fast") for name in ("Fast", "fsat")),
+        ("fast", "True", "value", "true"),
+        ("/to/city", "köln ", "value", "Köln"),
+        ("kg", "1,50", "value", "1.50"),
+    ],
+)
+def test_a_near_miss_names_what_finds_records(site, where, value, wrong, meant):
+    filters = {"where": where, "value": value}
+    (note,) = site.json(address("stored", "parcels", **filters))["notes"]
+    assert note.endswith(f"Did you mean {meant}?")
+    corrected = site.json(address("stored", "parcels", **filters | {wrong: meant}))
+    assert (bool(corrected["items"]), corrected["notes"]) == (True, [])
+
+
+def test_only_all_payloads_prove_that_no_record_has_a_field(site, monkeypatch):
+    def notes(database, topic, **filters):
+        return " ".join(site.json(address(database, topic, **filters))["notes"])
+
+    for filters in ({"field": "zz"}, {"shape": "lacks:zz"}, {"where": "zz", "value": 1}):
+        assert notes("stored", "long", **filters) == 'no record of this topic has the field "zz".'
+    for path in ("/to/city", "/a~1b/0/it's"):
+        assert notes("stored", "parcels", where=path, value="absent") == ""
+    assert "no record" not in notes("prefix", "clicks", field="page")
+    monkeypatch.setattr(topic_summary, "MAX_COUNTED", 25)
+    assert notes("stored", "long", field="zz").startswith("in a sample of 2")
 
 
 def test_a_nested_field_has_its_own_spelling(site, databases):

@@ -1,0 +1,89 @@
+"""Find the records that a group has passed, but that may be from before its start.
+
+A group that begins with ``start="latest"`` commits the log end at once. A group that reads the
+whole log at once leaves the same commit, so the files can rule such a start out, but not prove it.
+"""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from typing import Final
+
+from inspect_db.db.record_reader import SqlConnection
+from inspect_db.pages import JsonObject, fetch_one
+from inspect_db.pages.records.record_list import next_record
+from inspect_db.schema import expand
+from inspect_db.sql.commit_history import parse_seconds
+from inspect_db.values import to_sql_name, to_sql_number
+
+TABLES: Final = (
+    "group_lives",
+    "offset_losses",
+    "initial_offsets",
+    "_consumer_records",
+    "_histories",
+    "_base_offsets",
+)
+_COMMITS: Final = """from snapshots as s
+    where (s.group_name, s.topic, s.epoch) = (?1, ?2, l.epoch) and s.state <> 'deleted'"""
+#: Each member of a new group commits its own start, so the start can be in a later revision.
+#: ``earlier`` is how far the group had come in its earlier epochs. A group that was registered
+#: with offsets did not choose a start.
+_START: Final = expand(f"""
+select began, (select revision > 1 {_COMMITS} order by revision limit 1) as is_compacted, (
+    select min((
+        select committed_offset from snapshot_offsets as o
+        where (o.file_id, o.position, o.partition) = (s.file_id, s.position, ?3)
+    )) {_COMMITS} and s.revision <= 16 and @is_start(began, s.committed_at)
+) as committed_offset, (
+    select coalesce(max(repeated_at_most), 0) from offset_losses
+    where (group_name, topic, partition, epoch_after) = (?1, ?2, ?3, l.epoch) and began_again
+) as earlier
+from group_lives as l where group_name = ?1 and state = 'current' and began is not null and not exists (
+    select 1 from lifecycle_records as r join initial_offsets using (file_id, position)
+    where (r.group_name, r.epoch) = (?1, l.epoch)
+)
+""")
+_TIME: Final = "select record_offset, appended_at from records where file_id = ? and position = ?"
+
+
+def add_starts(connection: SqlConnection, hits: list[JsonObject]) -> None:
+    """Set ``start`` in each group that has passed a hit (see docs/browser-reference.md)."""
+    read_start = cache(partial(_read_start, connection))
+    for hit in hits:
+        for group in hit["groups"]["passed"] if hit["groups"] else ():
+            start = read_start(group["group_name"], hit["topic"], hit["partition"])
+            group["start"] = _judge(start, hit) if start and not group["historical"] else None
+
+
+def _read_start(
+    connection: SqlConnection, group: str, topic: str, partition: int
+) -> JsonObject | None:
+    place = to_sql_name(topic), to_sql_number(partition)
+    start = fetch_one(connection, _START, (to_sql_name(group), *place))
+    if start and start["committed_offset"] and not start["is_compacted"]:
+        last, following = (
+            fetch_one(connection, _TIME, next_record(connection, *place, offset) or (-1, -1)) or {}
+            for offset in (start["committed_offset"] - 1, start["committed_offset"])
+        )
+        is_beyond = (
+            last.get("record_offset") == start["committed_offset"] - 1
+            and _seconds_after(last, start) > 1
+        )
+        if is_beyond or _seconds_after(following, start) <= -1:
+            return None  # the commit was not the log end at the time of the registration
+    return start
+
+
+def _seconds_after(record: JsonObject, start: JsonObject) -> float:
+    """The time from the registration to the start of the record's second, or 0 if it is unknown."""
+    written, began = parse_seconds(record.get("appended_at")), parse_seconds(start["began"])
+    return written - began if written and began else 0
+
+
+def _judge(start: JsonObject, hit: JsonObject) -> str | None:
+    if _seconds_after(hit, start) > 0 or hit["record_offset"] < int(start["earlier"]):
+        return None
+    if start["is_compacted"] and not start["committed_offset"]:
+        return "unknown" if _seconds_after(hit, start) <= -1 else None
+    return "possibly_later" if hit["record_offset"] < (start["committed_offset"] or 0) else None

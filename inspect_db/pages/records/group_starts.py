@@ -6,7 +6,6 @@ whole log at once leaves the same commit, so the files can rule such a start out
 
 from __future__ import annotations
 
-from functools import cache, partial
 from typing import Final
 
 from inspect_db.db.record_reader import SqlConnection
@@ -14,15 +13,12 @@ from inspect_db.pages import JsonObject, fetch_one
 from inspect_db.pages.records.record_list import next_record
 from inspect_db.schema import expand
 from inspect_db.sql.commit_history import parse_seconds
+from inspect_db.sql.result_cache import run_cached
 from inspect_db.values import to_sql_name, to_sql_number
 
 TABLES: Final = (
-    "group_lives",
-    "offset_losses",
-    "initial_offsets",
-    "_consumer_records",
-    "_histories",
-    "_base_offsets",
+    *("group_lives", "offset_losses", "lifecycle_records", "initial_offsets"),
+    *("_consumer_records", "_histories", "_base_offsets"),
 )
 _COMMITS: Final = """from snapshots as s
     where (s.group_name, s.topic, s.epoch) = (?1, ?2, l.epoch) and s.state <> 'deleted'"""
@@ -45,15 +41,26 @@ from group_lives as l where group_name = ?1 and state = 'current' and began is n
 )
 """)
 _TIME: Final = "select record_offset, appended_at from records where file_id = ? and position = ?"
+#: A group, a topic and a partition.
+_Key = tuple[str, str, int]
 
 
 def add_starts(connection: SqlConnection, hits: list[JsonObject]) -> None:
     """Set ``start`` in each group that has passed a hit (see docs/browser-reference.md)."""
-    read_start = cache(partial(_read_start, connection))
-    for hit in hits:
-        for group in hit["groups"]["passed"] if hit["groups"] else ():
-            start = read_start(group["group_name"], hit["topic"], hit["partition"])
-            group["start"] = _judge(start, hit) if start and not group["historical"] else None
+    passed = [
+        (hit, group, (group["group_name"], hit["topic"], hit["partition"]))
+        for hit in hits
+        for group in (hit["groups"]["passed"] if hit["groups"] else ())
+    ]
+    starts = run_cached(_read_starts, connection, frozenset(key for *_, key in passed), keep=16)
+    for hit, group, key in passed:
+        group["start"] = (
+            _judge(starts[key], hit) if starts[key] and not group["historical"] else None
+        )
+
+
+def _read_starts(connection: SqlConnection, keys: frozenset[_Key]) -> dict[_Key, JsonObject]:
+    return {key: _read_start(connection, *key) or {} for key in keys}
 
 
 def _read_start(

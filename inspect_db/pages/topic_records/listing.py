@@ -44,7 +44,7 @@ _MAX_PARSED_BYTES: Final = 1 << 20
 _TOO_LARGE: Final = f"a filter reads only the first {_MAX_TESTED_BYTES >> 20} MiB of a payload"
 _MAX_REASONS: Final = 3
 #: In a time span, the notes on fields come from this many records.
-_SPAN_SAMPLE: Final = 100
+_SPAN_SAMPLE: Final = 25
 
 
 def list_topic_records(

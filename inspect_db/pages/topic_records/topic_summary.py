@@ -22,6 +22,7 @@ from inspect_db.pages.topic_records.json_fields import (
     read_fields,
 )
 from inspect_db.pages.topic_records.topic_log import Range, Row, Segment, TopicLog
+from inspect_db.values import name_bytes
 
 #: A topic with more records is sampled, in this many runs.
 MAX_COUNTED: Final = 5000
@@ -53,7 +54,9 @@ class PayloadSample:
         """Does any of the payloads have this field?"""
         if is_counted(path):
             return path in self.types
-        return any(read_fields(data, [path]) for data in self.payloads)
+        quoted = b"" if path[-1].isdigit() else name_bytes(f'"{path[-1]}"')
+        likely = (data for data in self.payloads if quoted in data or b"\\" in data)
+        return any(read_fields(data, [path]) for data in likely)
 
 
 def summarize_topic(

@@ -93,7 +93,7 @@ def test_only_a_group_that_may_have_started_later_gets_a_remark(tmp_path):
         for group in (*starts, "waiting"):
             storage.commit_offsets(group, "orders", {0: 6})
     load.build(str(store.log_dir), str(tmp_path / "a.db"), load.BuildOptions(0, payload_bytes=9))
-    denied = {"b": {"tables": {"group_lives": {"allow": False}}}}
+    denied = {"b": {"tables": {"lifecycle_records": {"allow": False}}}}
     own = Site(dict.fromkeys("ab", tmp_path / "a.db"), metadata={"databases": denied})
     remarks = [
         [it["group_name"] for it in hit["groups"]["passed"] if it["start"]]

@@ -52,6 +52,7 @@ from inspect_db.sql import parameters
 from inspect_db.sql.lexer import end_comments, tokens_of
 from inspect_db.sql.python_values import convert_for_statement, to_builtin
 from inspect_db.sql.qualified_names import redirect_to_view
+from inspect_db.sql.quoted_names import notes_on_quoted_names
 
 _NO_ZONE: Final = (
     "a time without a zone was compared as text with a space after the date, but stored times have "
@@ -211,6 +212,8 @@ def _prepare_statement(
     with the converted values.
     """
     sql = redirect_to_view(cursor.connection, end_comments(sql))
+    for note in notes_on_quoted_names(cursor.connection, sql):
+        logging.getLogger("inspect_db.models").warning(note)
     if is_executemany or not bound:
         return sql, bound
     if isinstance(bound, Mapping):

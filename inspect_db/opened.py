@@ -85,7 +85,7 @@ class Database:
     """A database that is open for reading.
 
     ``evidence`` is the log directory or archive that ``payload()`` and similar functions read.
-    ``attached`` maps SQL names to the paths of other databases. Every method can raise
+    ``attached`` maps SQL names to the paths of any SQLite files. Every method can raise
     :class:`inspect_db.failure.Failure`.
     """
 

@@ -30,7 +30,7 @@ from inspect_db.datasette.csv_files import Send
 from inspect_db.datasette.urls import QUERY_PREFIX
 from inspect_db.db.database import read_connection
 from inspect_db.schema import SqlConnection
-from inspect_db.schema.coverage import coverage_of, explain_unavailable_column
+from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql import checks, functions, limit_notes, notes, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
 from inspect_db.sql.parameters import AdaptedStatement, resolve_and_adapt
@@ -235,7 +235,7 @@ def require_available_columns(connection: SqlConnection, path: str, sql: str) ->
     # Only a database that was built from a part of a log directory has a coverage.
     if _is_ours(connection) and coverage_of(connection) is not None:
         with read_connection(path) as unrestricted:
-            if refusal := explain_unavailable_column(unrestricted, sql):
+            if refusal := checks.explain_unavailable_column(unrestricted, sql):
                 raise QueryError(refusal)
 
 

@@ -25,6 +25,7 @@ from inspect_db.datasette.request_state import (
 from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.parameters import AdaptedStatement
 from inspect_db.sql.qualified_names import redirect_to_view
+from inspect_db.sql.quoted_names import notes_on_quoted_names
 from inspect_db.sql.search import SearchResult
 
 #: What a number, and each row, counts towards the memory limits in a long download.
@@ -184,6 +185,8 @@ class ClientQuery:
         if isinstance(values, dict):
             self.pending.values = values
         results = run_statement(connection, statement, values, options)
+        if options.is_main_query:  # Datasette puts the column of a filter in double quotes too
+            self.pending.notes[:0] = notes_on_quoted_names(connection, self.sql)
         # Reject SQL that uses a column for which the build had no data.
         if options.is_main_query and is_client_sql:
             queries.require_available_columns(connection, self.database_path, self.sql)

@@ -1,4 +1,4 @@
-"""Validate a named query and its parameters before it runs.
+"""Validate a query and its parameters before it runs, and suggest names if it fails.
 
 Every front end calls this module. A misspelt name, or data that the build omitted, would otherwise
 give an empty result that looks like "there are none".
@@ -11,8 +11,11 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
+
+import apsw
 
 from cursus.console.suggestions import suggest_name
 from inspect_db.schema import SqlConnection, schema_objects
@@ -24,10 +27,14 @@ from inspect_db.sql.catalogue import (
     deprecated_queries,
     named_queries,
 )
-from inspect_db.sql.lexer import tables_of, words_of
+from inspect_db.sql.lexer import sources_of, words_of
+from inspect_db.sql.user_tables import is_foreign, read_columns
 from inspect_db.values import SqlName, SqlValue
 
 _NO_COLUMN: Final = re.compile(r'no such column: "?([\w.]{1,100})')
+_LIST_TABLES: Final = (
+    "in `inspect-db shell`, .tables lists the tables and .schema NAME describes one"
+)
 
 
 class _NameKind(NamedTuple):
@@ -157,6 +164,45 @@ def why_unanswerable(
     return query.explain_missing_data(str(records), int(payload_bytes), int(version))
 
 
+def explain_unavailable_column(connection: apsw.Connection, sql: str) -> str | None:
+    """Return an error message if a statement reads an unavailable column. It is not run.
+
+    A comparison with such a column would silently match nothing. ``select *`` shows null instead.
+    """
+    schemas = (
+        it for it in connection.db_names() if it != "temp" and not is_foreign(connection, it)
+    )
+    coverage_by_schema = {
+        name: coverage for name in schemas if (coverage := coverage_of(connection, name))
+    }
+    if not coverage_by_schema:
+        return None
+    if "main" in coverage_by_schema:  # temporary views add columns to an older database
+        coverage_by_schema["temp"] = coverage_by_schema["main"]
+    # SQLite's authorizer reports every column that is read, even through ``*`` or a view. Refuse
+    # only those that the statement names.
+    words = set(re.findall(r"\w+", sql.lower()))
+    refusals = []
+    previous_authorizer = connection.authorizer
+
+    def authorize(operation: int, *arguments: str | None) -> int:
+        table, column, schema, _ = map(str, arguments)
+        coverage = coverage_by_schema.get(schema) if operation == apsw.SQLITE_READ else None
+        if coverage and column in words and column in coverage.unknown.get(table, ()):
+            refusals.append(coverage.explain_missing(f"values for the column {column}"))
+        return previous_authorizer(operation, *arguments) if previous_authorizer else apsw.SQLITE_OK
+
+    cursor = connection.cursor()
+    cursor.exec_trace = lambda *_: False  # compile the statement, but do not run it
+    connection.authorizer = authorize
+    try:
+        with suppress(apsw.Error, ValueError):  # the real run reports a wrong statement
+            cursor.execute(sql, can_cache=False)
+    finally:
+        connection.authorizer = previous_authorizer
+    return next(iter(refusals), None)
+
+
 def _check_names(connection: SqlConnection, names: Mapping[str, SqlValue]) -> None:
     """Raise :class:`QueryError` if a name does not exist in the database."""
     for parameter, value in names.items():
@@ -170,30 +216,61 @@ def _check_names(connection: SqlConnection, names: Mapping[str, SqlValue]) -> No
             raise QueryError(f"the database has no {noun} {str(value)!r}{hint}")
 
 
-def add_column_suggestions(message: str, sql: str) -> str:
-    """Add to SQLite's "no such column" the most similar columns of the statement's tables.
+def add_column_suggestions(message: str, sql: str, connection: SqlConnection | None = None) -> str:
+    """Add the most similar names to SQLite's "no such column" or "no such table".
 
-    If a missing table is a named query, say that instead.
+    With a ``connection``, the user's own tables count too.
     """
-    if message.removeprefix("no such table: ") in named_queries():
-        return f"{message}; that is a named query, which SQL cannot select from. Run it by its name"
+    words = words_of(sql)
+    if words[:1] in (["."], ["show"], ["describe"], ["\\"]):  # commands of other SQL clients
+        return f"{message}; {_LIST_TABLES}"
+    if (table := message.removeprefix("no such table: ")) != message:
+        return message + _suggest_tables(table[:100].lower(), connection)
     if not (missing := _NO_COLUMN.match(message)):
         return message
-    missing_column = missing[1].lower().rpartition(".")[2]
-    tables = dict.fromkeys(table for _, table in tables_of(words_of(sql)))
-    columns = list(
-        dict.fromkeys(column for table in tables for column in schema_objects()[table].columns)
-    )
-    if missing_column == "value" and "payload" in columns:  # the client's name for it
-        return f"{message}; did you mean payload?"
-    containing = [
-        column
-        for column in columns
-        if missing_column in column.split("_") or column in missing_column.split("_")
-    ]
-    similar = dict.fromkeys([*containing, *difflib.get_close_matches(missing_column, columns)])
-    if suggestions := [column for column in similar if column != missing_column][:3]:
-        return f"{message}; did you mean {' or '.join(suggestions)}?"
-    if len(tables) == 1:
-        return f"{message}; {next(iter(tables))} has {', '.join(columns)}"
-    return message
+    columns = list_columns(words, connection)
+    if suggestion := suggest_columns(missing[1], columns):
+        return message + suggestion
+    tables = {source[1] for source in sources_of(words) if _columns_of(*source, connection)}
+    return f"{message}; {tables.pop()} has {', '.join(columns)}" if len(tables) == 1 else message
+
+
+def list_columns(words: Sequence[str], connection: SqlConnection | None) -> list[str]:
+    """The columns of all tables that a statement reads."""
+    tables = (_columns_of(*source, connection) for source in sources_of(words))
+    return list(dict.fromkeys(column for columns in tables for column in columns))
+
+
+def _columns_of(schema: str, table: str, connection: SqlConnection | None) -> Mapping[str, str]:
+    if schema == "main" and table in schema_objects():
+        return schema_objects()[table].columns
+    return read_columns(connection, schema, table) if connection else {}
+
+
+def suggest_columns(name: str, columns: Sequence[str]) -> str:
+    """Return the end of a message, such as ``; did you mean record_offset?``, or ``""``."""
+    missing = name.lower().rpartition(".")[2]
+    if missing == "value" and "payload" in columns:  # the client's name for it
+        return "; did you mean payload?"
+    containing = [it for it in columns if missing in it.split("_") or it in missing.split("_")]
+    similar = [*containing, *difflib.get_close_matches(missing, columns)]
+    return _offer([column for column in similar if column != missing])
+
+
+def _suggest_tables(name: str, connection: SqlConnection | None) -> str:
+    if name in named_queries():
+        return "; that is a named query, which SQL cannot select from. Run it by its name"
+    tables = [*schema_objects()]
+    if connection:
+        attached = connection.execute(
+            "select schema || '.' || name from pragma_table_list where schema not in "
+            "('main', 'temp') and name not glob '_*' and name not glob 'sqlite_*' order by 1"
+        )
+        tables += [it for (it,) in attached if "." in name or it.partition(".")[2] not in tables]
+    containing = [table for table in tables if name.removesuffix("s") in table]
+    misspelt = difflib.get_close_matches(name, tables, cutoff=0.85)
+    return _offer([*misspelt, *containing] or difflib.get_close_matches(name, tables))
+
+
+def _offer(names: Sequence[str]) -> str:
+    return f"; did you mean {' or '.join([*dict.fromkeys(names)][:3])}?" if names else ""

@@ -73,6 +73,11 @@ def words_of(sql: str) -> list[str]:
     return [match[0].lower().strip('"`[]') for match in tokens_of(sql)]
 
 
+def quote_name(name: str) -> str:
+    """Quote the name of a table or column for SQL."""
+    return '"{}"'.format(name.replace('"', '""'))
+
+
 def literals_of(sql: str) -> list[str]:
     """The different texts between apostrophes."""
     texts = (match[0] for match in tokens_of(sql) if match[0].startswith("'"))
@@ -100,7 +105,7 @@ def sources_of(words: Sequence[str]) -> list[tuple[str, str]]:
     expects_table = False
     for index, word in enumerate(words):
         if expects_table and words[index + 1 : index + 2] == ["."]:
-            tables += [(word, name) for name in words[index + 2 : index + 3] if word.isidentifier()]
+            tables += [(word, name) for name in words[index + 2 : index + 3] if word[:1] != "'"]
         elif expects_table and word not in {"(", "select"}:
             tables.append(("main", word))
         if word == "(":

@@ -30,7 +30,7 @@ from inspect_db.schema import SqlConnection, schema_objects
 from inspect_db.schema.columns import column_kind
 from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
-from inspect_db.sql.lexer import tables_of
+from inspect_db.sql.lexer import quote_name, tables_of
 from inspect_db.sql.python_values import CollectionText, NumberText
 from inspect_db.values import SqlName, name_bytes, to_sql_name
 
@@ -87,7 +87,7 @@ def build_lookups(words: Sequence[str]) -> list[str]:
     for schema, table in tables_of(words):
         for column in schema_objects()[table].columns:
             if column in words and column_kind(column) in {"name", "bytes"}:
-                start = f'select 1 from "{schema}".{table} where'
+                start = f"select 1 from {quote_name(schema)}.{table} where"
                 lookups.append(f"{start} {column} = ?")
                 if column == "payload":
                     lookups.append(f"{start} {_PAYLOAD_CONTAINS}")
@@ -245,7 +245,8 @@ def notes_on_comparisons(
         if column_lookups and operator in _PATTERN_OPERATORS and word in {"key", "payload"}:
             # A statement with a limit can be much cheaper than a full scan, so check only a sample.
             tables = (
-                sql.removeprefix("select 1 from ").partition(" ")[0] for sql in column_lookups
+                sql.removeprefix("select 1 from ").rpartition(" where ")[0]
+                for sql in column_lookups
             )
             samples = (f"select {word} from {table} limit {_SAMPLE_ROWS}" for table in tables)
             blobs = (f"select 1 from ({sample}) where typeof({word}) = ?" for sample in samples)

@@ -36,6 +36,7 @@ from inspect_db.sql.functions import FUNCTIONS
 from inspect_db.sql.lexer import has_star, sources_of, tables_of, tokens_of, words_of
 from inspect_db.sql.scope import EVERYTHING, Scope
 from inspect_db.sql.table_limits import LIMITS, IncompleteNote, Limit, fold_unrelated_notes
+from inspect_db.sql.user_tables import is_foreign
 from inspect_db.values import SqlValue, from_name
 
 StatementCheck = Callable[[SqlConnection, str, Scope], tuple[str, ...]]
@@ -260,6 +261,12 @@ def notes_on_table(connection: SqlConnection, table: str, scope: Scope) -> tuple
     )
 
 
+def notes_on_payload_column(connection: SqlConnection, table: str, scope: Scope) -> tuple[str, ...]:
+    """The note that ``select payload`` would get, for a table that is read by its name."""
+    words = ["payload", "from", table] if table in _WITH_PAYLOADS else []
+    return tuple(_notes_on_records(connection, words, set(), scope))
+
+
 def _find_tables_read(connection: SqlConnection, sql: str) -> dict[str, frozenset[str]]:
     """The documented tables and views that a statement reads, by schema.
 
@@ -409,7 +416,7 @@ def _attached_schemas(connection: SqlConnection) -> set[str]:
         names = {name for _, name, _ in connection.execute("pragma database_list")}
     except UnicodeDecodeError:  # a path is not UTF-8; only Datasette forbids this other form
         names = {name for (name,) in connection.execute("select name from pragma_database_list")}
-    return names - {"main", "temp"}
+    return {name for name in names - {"main", "temp"} if not is_foreign(connection, name)}
 
 
 def _notes_on_partial_evidence(

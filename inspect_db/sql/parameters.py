@@ -43,11 +43,18 @@ from inspect_db.sql import name_lookup
 from inspect_db.sql.catalogue import QueryError, parse_time_parameter
 from inspect_db.sql.lexer import literals_of, tokens_of, words_of
 from inspect_db.sql.python_values import NumberText, as_number
+from inspect_db.sql.user_tables import UserColumn
 from inspect_db.values import DIGITS, SIGNED_MAX, to_sql_number
 
 #: What a value is compared with. ``datetime`` is a time as SQLite writes it, with a space.
 OperandKind = Kind | Literal["datetime"] | None
 
+#: The columns of a user's own tables, by their index. Their names say nothing about their kinds.
+UserColumns = Mapping[int, UserColumn] | None
+
+#: The words that stand for such a column. No token is in upper case.
+_USER_TEXT: Final = "TEXT"
+_USER_VALUE: Final = "VALUE"
 _PARAMETER: Final = re.compile(r"[:@$]\w[\w$]*")
 _NUMBER: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?", re.ASCII | re.IGNORECASE)
 #: Numbers that SQLite prints as they were typed, so that text functions still get the same text.
@@ -138,7 +145,12 @@ def require_values(sql: str, arguments: Mapping[str, object]) -> None:
 
 
 def resolve_and_adapt(
-    connection: SqlConnection, sql: str, arguments: Mapping[str, Any], *, entered_as_text: bool
+    connection: SqlConnection,
+    sql: str,
+    arguments: Mapping[str, Any],
+    *,
+    entered_as_text: bool,
+    user_columns: UserColumns = None,
 ) -> tuple[AdaptedStatement, dict[str, Any]]:
     """Resolve pasted values and rewrite the statement for them. Return both.
 
@@ -149,12 +161,19 @@ def resolve_and_adapt(
     with the value that the database contains.
     """
     values = dict(arguments)
-    lookups = name_lookup.build_lookups(words_of(sql))
+    words, aliases = _padded_words(sql, user_columns)
+    lookups = name_lookup.build_lookups(words)
     notes = list(name_lookup.notes_on_literals(connection, lookups, literals_of(sql)))
-    notes += dict.fromkeys(name_lookup.notes_on_comparisons(connection, lookups, words_of(sql)))
-    if compares_time_forms(sql):
+    notes += dict.fromkeys(name_lookup.notes_on_comparisons(connection, lookups, words))
+    if compares_time_forms(sql, user_columns):
         notes.append(TIME_FORMS_NOTE)
-    uses = _find_uses(sql)
+    for index, column in (user_columns or {}).items():
+        first = index
+        while words[first - 1] == ".":
+            first -= 2
+        if _kind_of_other_side(words, first, index, aliases) == "time":
+            notes += column.notes_on_times(connection)
+    uses = _find_uses(sql, words, aliases)
     for key in uses:
         label, value = f"parameter {key}", values.get(key)
         if isinstance(value, str):
@@ -173,17 +192,19 @@ def resolve_and_adapt(
             notes += lookup_notes
             # A whole number finds its text anyway, and may also be compared with numbers.
             values[key] = text if text and not text.lstrip("-").isdigit() else as_number(value)
-    statement = adapt_statement(sql, values, entered_as_text=entered_as_text)
+    statement = adapt_statement(
+        sql, values, entered_as_text=entered_as_text, user_columns=user_columns
+    )
     return replace(statement, notes=(*notes, *statement.notes)), values
 
 
-def compares_time_forms(sql: str) -> bool:
+def compares_time_forms(sql: str, user_columns: UserColumns = None) -> bool:
     """Is a stored time compared with one in another form, such as that of ``datetime()``?
 
     A space sorts before ``T``, and a number before any text, so SQLite compares only the dates, or
     nothing. The statement is not rewritten, because it must give the same rows in every client.
     """
-    words, _ = _padded_words(sql)
+    words, _ = _padded_words(sql, user_columns)
     if "appended_at" in words and _misses_whole_second(words):
         return True
     return _is_compared_with(words, _TIME_WITH_T, "datetime") or _is_compared_with(
@@ -239,9 +260,10 @@ def _collapse_time_calls(words: Sequence[str]) -> list[str]:
     return collapsed
 
 
-def _find_uses(sql: str) -> dict[str, set[Literal["compared", "searched"]]]:
+def _find_uses(
+    sql: str, words: Sequence[str], aliases: Mapping[str, int]
+) -> dict[str, set[Literal["compared", "searched"]]]:
     """For each parameter: is it compared with a column of names or bytes, or searched in one?"""
-    words, aliases = _padded_words(sql)
     uses_by_name: dict[str, set[Literal["compared", "searched"]]] = {}
     for index, token in enumerate(tokens_of(sql)):
         if _PARAMETER.fullmatch(token[0]):
@@ -276,10 +298,13 @@ def find_compared_kinds(sql: str, arguments: Mapping[str, Any]) -> dict[str, set
     return kinds
 
 
-def _padded_words(sql: str) -> tuple[list[str], dict[str, int]]:
+def _padded_words(sql: str, user_columns: UserColumns = None) -> tuple[list[str], dict[str, int]]:
     """The words of a statement, and for each alias the index of what it names."""
     # The empty words are the neighbours of the last tokens and, by negative index, of the first.
     words = words_of(sql) + [""] * 8
+    for index, column in (user_columns or {}).items():
+        if words[index - 1] != "as":
+            words[index] = _USER_TEXT if column.is_text else _USER_VALUE
     return words, _find_aliases(words)
 
 
@@ -288,7 +313,11 @@ def _find_aliases(words: Sequence[str]) -> dict[str, int]:
 
 
 def adapt_statement(
-    sql: str, arguments: Mapping[str, Any], *, entered_as_text: bool = True
+    sql: str,
+    arguments: Mapping[str, Any],
+    *,
+    entered_as_text: bool = True,
+    user_columns: UserColumns = None,
 ) -> AdaptedStatement:
     """Rewrite a statement so that each use of a parameter has the right type.
 
@@ -296,7 +325,7 @@ def adapt_statement(
     passed them.
     """
     tokens = list(tokens_of(sql))
-    words, aliases = _padded_words(sql)
+    words, aliases = _padded_words(sql, user_columns)
     reads_json = not {"json_each", "json_tree"}.isdisjoint(words)
     parts: list[str] = []
     originals: dict[str, str] = {}
@@ -588,7 +617,7 @@ def _kind_starting_at(words: Sequence[str], first: int, aliases: Mapping[str, in
             return None
         if is_call and word in _TIME_FORMATTERS and _writes_space(words[index : last + 1]):
             return "datetime"
-        if words[last + 1] == "||" or (is_call and word in _TEXT_FUNCTIONS):
+        if word == _USER_TEXT or words[last + 1] == "||" or (is_call and word in _TEXT_FUNCTIONS):
             return "word"
         if words[index + 1] == "." or (is_call and word in _SELECTING_FUNCTIONS):
             continue

@@ -24,6 +24,7 @@ from inspect_db import sources
 from inspect_db.compat.in_place import add_missing_columns, can_read_in_place, drop_temporary_views
 from inspect_db.db.database import (
     NO_TEMPORARY_SPACE,
+    READABLE_VERSIONS,
     DatabaseFileError,
     database_version,
     read_connection,
@@ -32,8 +33,9 @@ from inspect_db.db.database import (
 )
 from inspect_db.db.record_reader import EvidenceReader, open_directory
 from inspect_db.schema import schema_objects
-from inspect_db.schema.coverage import explain_unavailable_column, missing_evidence_message
+from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql import checks, functions, limit_notes, notes, parameters, search
+from inspect_db.sql.attached_files import BUSY_MILLISECONDS, prepare_file
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
 from inspect_db.sql.lexer import (
     end_comments,
@@ -43,7 +45,9 @@ from inspect_db.sql.lexer import (
     words_of,
 )
 from inspect_db.sql.qualified_names import redirect_to_view
+from inspect_db.sql.quoted_names import notes_on_quoted_names
 from inspect_db.sql.scope import read_statement_scope
+from inspect_db.sql.user_tables import find_user_columns
 from inspect_db.values import SqlName, SqlValue, from_name
 
 #: A named query, a table, or SQL.
@@ -55,12 +59,12 @@ _Rows = Iterator[tuple[SqlValue, ...]]
 def open_for_queries(
     path: str, log_dir: str | sources.Source | None, attached: Mapping[str, str] | None = None
 ) -> Iterator[apsw.Connection]:
-    """Open a read-only connection to a database and the ``attached`` databases.
+    """Open a read-only connection to a database and the ``attached`` SQLite files.
 
     SQL statements cannot attach other files. ``payload()`` and similar functions read records below
     ``log_dir``. Without ``log_dir``, they raise an error. Raises :class:`Failure`.
     """
-    with ExitStack() as stack:
+    with ExitStack() as copies, ExitStack() as stack:
         try:
             connection = stack.enter_context(read_connection(path, in_place=not attached))
         except DatabaseFileError:
@@ -70,7 +74,7 @@ def open_for_queries(
         reader = stack.enter_context(_open_reader(log_dir))
         functions.register(connection, reader, connection.create_scalar_function)
         for schema, other in (attached or {}).items():
-            attach(connection, schema, other)
+            _attach_any_file(connection, schema, other, copies)
         connection.authorizer = _deny_attach
         # The handler lets Python react to Ctrl-C during a long statement.
         connection.set_progress_handler(lambda: False, 100_000)
@@ -215,13 +219,18 @@ def _run_named_query(
 def _run_statement(
     connection: apsw.Connection, sql: str, arguments: Mapping[str, Any], entered_as_text: bool
 ) -> QueryResult:
-    if refusal := explain_unavailable_column(connection, sql):
+    if refusal := checks.explain_unavailable_column(connection, sql):
         raise QueryError(refusal)
     adapted, values = parameters.resolve_and_adapt(
-        connection, sql, arguments, entered_as_text=entered_as_text
+        connection,
+        sql,
+        arguments,
+        entered_as_text=entered_as_text,
+        user_columns=find_user_columns(connection, sql),
     )
     columns, rows = execute(connection, adapted.sql, values)
     messages = (
+        *notes_on_quoted_names(connection, sql),
         *adapted.notes,
         *notes.notes_on_escapes(sql, values),
         *notes.notes_on_statement(connection, sql, read_statement_scope(sql, values)),
@@ -237,7 +246,12 @@ def _run_statement(
 def _read_table(
     connection: apsw.Connection, table: Table, arguments: Mapping[str, Any]
 ) -> QueryResult:
-    result = _run_statement(connection, table.sql(arguments), arguments, entered_as_text=True)
+    sql = table.sql(arguments)
+    result = _run_statement(connection, sql, arguments, entered_as_text=True)
+    more = notes.notes_on_payload_column(
+        connection, table.name, read_statement_scope(sql, arguments)
+    )
+    result = replace(result, notes=tuple(dict.fromkeys((*result.notes, *more))))
     if table.deprecated_columns:
         return result
     # Deprecated columns are removed afterwards. Listing the others in the statement could fail,
@@ -269,8 +283,28 @@ def _prepare_query(
     return query, values, messages
 
 
+def _attach_any_file(
+    connection: apsw.Connection, schema: str, path: str, copies: ExitStack
+) -> None:
+    if schema.lower() in {"main", "temp"} or '"' in schema:
+        raise QueryError(f"{path} cannot be attached as {schema}; choose another name")
+    readable = prepare_file(path, copies)
+    connection.set_busy_timeout(BUSY_MILLISECONDS)
+    try:
+        if database_version(readable) in READABLE_VERSIONS:
+            attach(connection, schema, readable)
+        else:
+            # The views of a foreign file must not call payload(), which reads the log directory.
+            connection.pragma("trusted_schema", False)
+            connection.execute("attach ? as ?", (read_only_uri(readable), schema))
+    except QueryError as error:
+        raise QueryError(str(error).replace(str(readable), str(path))) from None
+    except (apsw.Error, ValueError) as error:
+        raise QueryError(f"{path} cannot be attached: {error}") from None
+
+
 def attach(connection: apsw.Connection, schema: str, path: str) -> None:
-    """Attach another database with the name ``schema``.
+    """Attach another of our databases with the name ``schema``.
 
     Raises :class:`QueryError` unless this release can read it.
     """
@@ -315,7 +349,8 @@ def execute(
     except apsw.BindingsError:
         raise QueryError("? has no value; write a named parameter such as :topic instead") from None
     except (apsw.Error, ValueError, TypeError, OverflowError) as error:
-        raise QueryError(checks.add_column_suggestions(str(_to_query_error(error)), sql)) from None
+        message = str(_to_query_error(error))
+        raise QueryError(checks.add_column_suggestions(message, sql, connection)) from None
     reread = partial(_read_text_as_bytes, connection, sql, values or {}, len(columns))
     return tuple(columns), _translate_errors(_survive_invalid_text(rows, reread))
 
@@ -368,4 +403,10 @@ def _translate_errors(rows: Iterator[tuple[SqlValue, ...]]) -> Iterator[tuple[Sq
 def _to_query_error(error: Exception) -> QueryError:
     if isinstance(error, apsw.FullError):  # temporary files have filled the disk
         return QueryError(NO_TEMPORARY_SPACE)
+    if getattr(error, "extendedresult", None) in {apsw.SQLITE_READONLY, apsw.SQLITE_AUTH}:
+        return QueryError(
+            f"{error}; keep your own tables in another SQLite file, and open it with "
+            "`--attach NAME=FILE` (in Python, `attached=`). Instead of a view, write "
+            "`with NAME as (select …) select …`"
+        )
     return QueryError(missing_evidence_message(error) or str(error))

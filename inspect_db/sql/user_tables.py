@@ -1,0 +1,120 @@
+"""Tell a user's own tables and columns in attached files from ours.
+
+Everywhere else, a name says what a column holds. But the ``at`` or ``version`` of a list of deploys
+can have any form, and a foreign table ``build`` says nothing about a log directory.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import apsw
+
+from inspect_db.db.database import APPLICATION_ID, READABLE_VERSIONS
+from inspect_db.schema import SqlConnection, schema_objects
+from inspect_db.sql.lexer import quote_name, sources_of, tokens_of, words_of
+
+_SYNTAX: Final = frozenset(("from", "when", "then", "in", "on", "is", "and", "case"))
+
+
+class UserColumn(NamedTuple):
+    """A column of a user's table. Both names are quoted for SQL."""
+
+    table: str
+    name: str
+    is_text: bool
+
+    def notes_on_times(self, connection: SqlConnection) -> Iterator[str]:
+        """Yield a note if one of the first values does not sort like our times. A date does."""
+        sample = f"select {self.name} as it from {self.table} limit 1000"
+        other = "it not glob '????-??-??' and it not glob '????-??-??T??:??:??.?????????Z'"
+        sql = f"select typeof(it) = 'text' from ({sample}) where it <> '' and {other} limit 1"
+        for (is_text,) in connection.execute(sql).fetchall():
+            arguments = "COLUMN" if is_text else "COLUMN, 'auto'"
+            yield (
+                f"your column {self.name} has times in another form than ours, so the comparison "
+                f"can be wrong. Compare `strftime('%Y-%m-%dT%H:%M:%f000000Z', {arguments})`."
+            )
+
+
+def is_foreign(connection: SqlConnection, schema: str) -> bool:
+    """Is this an attached file that has none of the schemas which this release knows?"""
+    return schema not in {"main", "temp"} and (
+        connection.execute(f'pragma "{schema}".application_id').fetchall()[0][0] != APPLICATION_ID
+        or connection.execute(f'pragma "{schema}".user_version').fetchall()[0][0]
+        not in READABLE_VERSIONS
+    )
+
+
+def read_columns(connection: SqlConnection, schema: str, table: str) -> dict[str, str]:
+    """The declared type of each column. Like SQL, this looks in attached files after ``main``."""
+    prefix = "" if schema == "main" else f"{quote_name(schema)}."
+    with suppress(Exception):  # of apsw or sqlite3; the statement itself reports it
+        rows = connection.execute(f"pragma {prefix}table_xinfo({quote_name(table)})").fetchall()
+        return {row[1].lower(): row[2] for row in rows}
+    return {}
+
+
+def find_user_columns(connection: apsw.Connection, sql: str) -> dict[int, UserColumn]:
+    """The columns of users' attached tables in a statement, by the index of their token."""
+    if {*connection.db_names()} <= {"main", "temp"}:
+        return {}
+    words, tokens = words_of(sql), list(tokens_of(sql))
+    tables = {source: _describe_table(connection, *source) for source in sources_of(words)}
+    names = {name for columns in tables.values() for name, column in columns.items() if column}
+    found = {}
+    for index, word in enumerate(words):
+        # A column called "when" or "from" must be quoted or qualified.
+        is_syntax = tokens[index][0].lower() in _SYNTAX and words[index - 1] != "."
+        if word in names and not is_syntax and words[index + 1 : index + 2] not in (["("], ["."]):
+            owners = (tables.get(source, {}) for source in _list_likely_sources(words, index))
+            if column := next((columns[word] for columns in owners if word in columns), None):
+                found[index] = column
+    return found
+
+
+def _describe_table(
+    connection: apsw.Connection, schema: str, table: str
+) -> dict[str, UserColumn | None]:
+    """The columns of a table or view, with ``None`` for each of ours."""
+    if schema == "main" and table in schema_objects():
+        return dict.fromkeys(schema_objects()[table].columns)
+    for owner, _, kind, *_ in connection.execute(
+        "select * from pragma_table_list(?)", (table,)
+    ).fetchall():
+        if schema in {"main", str(owner).lower()}:
+            is_added = kind == "table" and table not in schema_objects() and table[0] != "_"
+            is_users = (is_added and owner != "main") or is_foreign(connection, str(owner))
+            source = f'"{owner!s}".{quote_name(table)}'
+            return {
+                name: UserColumn(
+                    source, quote_name(name), bool(re.search("(?i)char|clob|text", declared))
+                )
+                if is_users
+                else None
+                for name, declared in read_columns(connection, schema, table).items()
+            }
+    return {}
+
+
+def _list_likely_sources(words: Sequence[str], index: int) -> Iterator[tuple[str, str]]:
+    """Yield the table that qualifies a column, then those after its ``select``, and then all."""
+    depth = start = 0
+    for start in range(index, -1, -1):
+        depth = max(depth + (words[start] == ")") - (words[start] == "("), 0)
+        if words[start] == "select" and not depth:
+            break
+    sources = [*sources_of(words[start:]), *sources_of(words)]
+    if words[index - 1] == ".":
+        qualifier, text = words[index - 2], f"{' '.join(words)} ".replace(" as ", " ")
+        for schema, table in sources:
+            prefix = r"(?:main \.|[^.])" if schema == "main" else re.escape(f" {schema} .")
+            is_named = table == qualifier and (
+                words[index - 3] != "." or words[index - 4] == schema
+            )
+            if is_named or re.search(prefix + re.escape(f" {table} {qualifier} "), text):
+                yield schema, table
+    yield from sources

@@ -37,6 +37,7 @@ _NAMED: WeakKeyDictionary[pytest.Config, list[Path]] = WeakKeyDictionary()
 _BROKERS: WeakKeyDictionary[pytest.Item, Broker] = WeakKeyDictionary()
 _UPDATED = "cursus_updated"
 _NOT_CHECKED = "cursus_not_checked"
+_NOTES = "cursus_notes"
 _SHOWN_LOG_LINES = 200
 _PYTEST = getattr(pytest, "version_tuple", (6,))
 
@@ -234,7 +235,7 @@ def _explain_skipped_cases(terminalreporter: Any) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: Any, exitstatus: int) -> None:
-    """Show what was updated, and name the members that passed without being compared."""
+    """Show what was updated, the notes, and the members that passed without being compared."""
     if not _has_cases(terminalreporter.config):
         if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
             _explain_skipped_cases(terminalreporter)
@@ -250,6 +251,8 @@ def pytest_terminal_summary(terminalreporter: Any, exitstatus: int) -> None:
         if lines := properties.get(_UPDATED):  # also if `-W error` then failed the case
             updated += 1
             terminalreporter.write_line(f"{report.nodeid}: updated\n{lines}")
+        for line in properties.get(_NOTES, "").splitlines():
+            terminalreporter.write_line(f"{report.nodeid}: {line}")
         if report.passed and (members := properties.get(_NOT_CHECKED)):
             terminalreporter.write_line(f"{report.nodeid}: not checked: {members}")
     if terminalreporter.config.getoption("cursus_update"):
@@ -275,16 +278,21 @@ class CaseItem(pytest.Item):
         _require_system("a Cursus case")
         from cursus.console.display import safe_text
         from inspect_db.fixtures.runner import check
-        from inspect_db.fixtures.update import update_case
+        from inspect_db.fixtures.update import can_update, update_case
 
         updates = self.config.getoption("cursus_update") and not _is_known_to_fail(self)
         outcome = (update_case if updates else check)(self.path)
         if not outcome.passed:
-            pytest.fail("\n".join(outcome.lines()), pytrace=False)
+            lines = list(outcome.lines())
+            if not (updates or _is_known_to_fail(self)) and can_update(self.path):
+                lines.append("If the new results are right, run pytest again with --cursus-update.")
+            pytest.fail("\n".join(lines), pytrace=False)
         if outcome.changes:
             self.user_properties.append(
                 (_UPDATED, "\n".join(f"  {line}" for line in outcome.lines()))
             )
+        elif outcome.notes:
+            self.user_properties.append((_NOTES, "\n".join(outcome.lines())))
         if outcome.unchecked_expectations:  # a warning would fail a true case under `-W error`
             self.user_properties.append(
                 (_NOT_CHECKED, safe_text(", ".join(outcome.unchecked_expectations)))

@@ -176,6 +176,9 @@ def check(directory: str, as_json: bool, update: bool) -> int:
         outcomes.append(outcome)
         if not as_json:
             _print_outcome(outcome)
+            if not (outcome.passed or update) and updating.can_update(folder):
+                advice = f"inspect-db fixture check {quote(str(folder))} --update"
+                click.echo(f"  If the new results are right, run: {advice}")
     failed = sum(not outcome.passed for outcome in outcomes)
     updated = sum(bool(outcome.changes) for outcome in outcomes)
     if as_json:
@@ -214,6 +217,8 @@ def _outcome_to_json(outcome: Outcome, *, with_changes: bool) -> dict[str, objec
         "differences": outcome.differences,
         "not_checked": outcome.not_checked,
     }
+    if outcome.notes:
+        document["notes"] = outcome.notes
     if with_changes:
         document |= {"changes": outcome.changes, "refusal": outcome.refusal}
     return document

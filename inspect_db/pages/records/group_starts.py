@@ -35,7 +35,8 @@ select began, (select revision > 1 {_COMMITS} order by revision limit 1) as is_c
     select coalesce(max(repeated_at_most), 0) from offset_losses
     where (group_name, topic, partition, epoch_after) = (?1, ?2, ?3, l.epoch) and began_again
 ) as earlier
-from group_lives as l where group_name = ?1 and state = 'current' and began is not null and not exists (
+from group_lives as l
+where group_name = ?1 and state = 'current' and began is not null and not exists (
     select 1 from lifecycle_records as r join initial_offsets using (file_id, position)
     where (r.group_name, r.epoch) = (?1, l.epoch)
 )
@@ -91,6 +92,6 @@ def _seconds_after(record: JsonObject, start: JsonObject) -> float:
 def _judge(start: JsonObject, hit: JsonObject) -> str | None:
     if _seconds_after(hit, start) > 0 or hit["record_offset"] < int(start["earlier"]):
         return None
-    if start["is_compacted"] and not start["committed_offset"]:
+    if start["is_compacted"]:
         return "unknown" if _seconds_after(hit, start) <= -1 else None
     return "possibly_later" if hit["record_offset"] < (start["committed_offset"] or 0) else None

@@ -105,6 +105,26 @@ def test_only_a_group_that_may_have_started_later_gets_a_remark(tmp_path):
     assert "compaction" not in own.page("/-/cursus/a/search?q=absent")
 
 
+@pytest.mark.slow
+def test_compaction_leaves_the_start_of_a_later_group_unknown(tmp_path):
+    store = TimedStore(tmp_path / "logs")
+    with store.running() as storage:
+        store.write(0, key=b"k")
+        store.second = 10
+        storage.register_group("late", "orders", 2)
+        for offset in range(1, 5):
+            storage.commit_offsets("late", "orders", {0: offset})
+            store.write(store.second + 1, key=b"k")
+        for partition in range(4):
+            storage.partition(layout.INTERNAL_TOPIC, partition).roll()
+            storage.compact(layout.INTERNAL_TOPIC, partition)
+    load.build(str(store.log_dir), str(tmp_path / "a.db"), load.BuildOptions(0, payload_bytes=999))
+    own = Site({"a": tmp_path / "a.db"})
+    starts = [it["start"] for hit in found(own, "a", "k")["logs"] for it in hit["groups"]["passed"]]
+    assert starts == ["unknown", None, None, None]
+    assert own.page("/-/cursus/a/search?q=absent").count("compaction") == 1
+
+
 def test_a_text_is_found_although_json_has_escaped_it(small):
     answer = found(small, "a", "Köln")
     assert [it["topic"] for it in answer["logs"] + answer["orphans"]] == ["orders", "left"]

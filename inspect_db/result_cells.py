@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
-from cursus.console.display import mark_payload, safe_bytes, safe_text
-from inspect_db.values import from_name
+from cursus.console.display import CutText, mark_payload, safe_bytes, safe_text
+from inspect_db.values import from_name, name_bytes
 
 
 def format_cell(value: object, limit: int | None, column: str = "") -> str:
@@ -17,6 +17,13 @@ def format_cell(value: object, limit: int | None, column: str = "") -> str:
         # A character has at most four bytes.
         return safe_bytes(value if limit is None else value[: 4 * limit + 4], limit)
     return safe_text(str(value), limit)
+
+
+def mark_cut_payload(payload: object, size: object) -> object:
+    """Mark a payload of which the database has fewer bytes than its ``size``."""
+    if isinstance(payload, str | bytes) and isinstance(size, int):
+        return CutText(from_name(payload)) if len(name_bytes(payload)) < size else payload
+    return payload
 
 
 @lru_cache(maxsize=1024)

@@ -79,10 +79,11 @@ def print_client_warnings() -> Iterator[None]:
 
 def shorten(value: bytes, *, is_payload: bool = False) -> str:
     """Return as much of a value as a terminal should get. The result is not escaped yet."""
-    from cursus.console.display import keep_mark, mark_payload
+    from cursus.console.display import drop_split_character, keep_mark, mark_payload
 
     text = value[:_SHOWN_BYTES].decode("utf-8", "surrogateescape")
     if len(value) > _SHOWN_BYTES:
+        text = drop_split_character(text)
         text += f"… ({len(value):,} bytes; a pipe or a file gets all of them)"
     return keep_mark(mark_payload(value), text) if is_payload else text
 

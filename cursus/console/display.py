@@ -26,6 +26,9 @@ _INVISIBLE: Final = re.compile(
     "[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
 )
 _UNSAFE: Final = re.compile(rf"(?P<shell_word>{_SHELL_WORD})|^ | \Z|\\|{_INVISIBLE.pattern}")
+_SPLIT_CHARACTER: Final = re.compile(
+    r"([\udcc2-\udcdf]|[\udce0-\udcef][\udc80-\udcbf]?|[\udcf0-\udcf4][\udc80-\udcbf]{0,2})\Z"
+)
 
 #: The start of a spreadsheet formula. It also matches after apostrophes, so that such a value gets
 #: another one. Otherwise, two different values could become equal.
@@ -34,6 +37,12 @@ _FORMULA: Final = re.compile("'*[=+\\-@\uff1d\uff0b\uff0d\uff20]")
 
 class VisibleJson(str):
     """A payload that has passed :func:`is_visible_json`, or a part of it. It needs no escapes."""
+
+    __slots__ = ()
+
+
+class CutText(str):
+    """The beginning of a longer text. A space or half a character at its end gets no escape."""
 
     __slots__ = ()
 
@@ -65,7 +74,22 @@ def mark_payload(payload: str | bytes) -> str:
 
 def keep_mark(payload: str, part: str) -> str:
     """Let ``part``, which was cut from a marked ``payload``, be shown as the whole would be."""
-    return VisibleJson(part) if isinstance(payload, VisibleJson) else part
+    if isinstance(payload, VisibleJson):
+        return VisibleJson(part)
+    ends_inside_line = payload.startswith(part) and payload[len(part) : len(part) + 1].strip("\n")
+    ends_at_cut = isinstance(payload, CutText) and payload.endswith(part)
+    return CutText(part) if ends_inside_line or ends_at_cut else part
+
+
+def decode_start(data: bytes, limit: int, size: int | None = None) -> str:
+    """Decode at most ``limit`` bytes. If ``data`` is cut already, ``size`` is that of the whole."""
+    text = data[:limit].decode("utf-8", "surrogateescape")
+    return CutText(text) if (size or len(data)) > min(limit, len(data)) else text
+
+
+def drop_split_character(text: str) -> str:
+    """Remove the first bytes of a character from the end of a text that was cut."""
+    return text[:-3] + _SPLIT_CHARACTER.sub("", text[-3:])
 
 
 def safe_text(text: str, limit: int | None = None) -> str:
@@ -74,11 +98,13 @@ def safe_text(text: str, limit: int | None = None) -> str:
     A byte that is not valid UTF-8 (from ``surrogateescape``) becomes an escape such as ``\\xff``.
     Other characters become escapes such as ``\\n``, ``\\x1b``, ``\\u202e`` or ``\\U000e0041``. If
     ``text`` is longer than ``limit`` characters, it is shortened with an ellipsis. Without a limit,
-    different texts always have different results, unless one is :class:`VisibleJson`.
+    different texts always have different results, unless one is marked by a class above.
     """
     is_visible = isinstance(text, VisibleJson)
     if limit is not None and len(text) > limit:
         text = text[:limit] + "…"
+    elif isinstance(text, CutText):
+        return safe_text(f"{drop_split_character(text)}.")[:-1]
     if is_visible:  # a cut at a number of bytes can have split a character
         text = text.encode("utf-8", "ignore").decode()
     else:

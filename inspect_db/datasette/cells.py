@@ -15,7 +15,7 @@ from markupsafe import Markup, escape
 
 from cursus.console.terminal import format_quantity
 from inspect_db.datasette.urls import PageUrls
-from inspect_db.result_cells import format_cell
+from inspect_db.result_cells import format_cell, mark_cut_payload
 
 #: Maximum length of a name in a table, in characters. The linked page shows the whole name.
 MAX_NAME_LENGTH: Final = 120
@@ -57,6 +57,8 @@ def render(
         return escape(format_cell(value, limit, column))
     if isinstance(value, int):
         return _render_number(column, value)
+    if column == "payload":
+        value = mark_cut_payload(value, _Row(row)["payload_bytes"])
     return escape(format_cell(value, limit, column)) if isinstance(value, str) else None
 
 

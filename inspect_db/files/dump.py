@@ -31,7 +31,7 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
-from cursus.console.display import keep_mark, mark_payload, safe_text
+from cursus.console.display import decode_start, keep_mark, mark_payload, safe_text
 from cursus.console.terminal import format_quantity
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.files import EvidenceFile, names_in, open_file
@@ -144,7 +144,7 @@ def to_json_value(value: Any) -> Any:
 def _format_value(name: str, value: Any) -> str:
     if isinstance(value, bytes):
         tail = f"… ({len(value)} bytes)" if len(value) > _MAX_SHOWN_BYTES else ""
-        start = value[:_MAX_SHOWN_BYTES].decode("utf-8", "surrogateescape")
+        start = decode_start(value, _MAX_SHOWN_BYTES)
         if name == "payload" and "\\" in start:
             start = keep_mark(mark_payload(value), start)
         return f'"{safe_text(start)}"{tail}'

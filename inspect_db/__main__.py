@@ -15,6 +15,9 @@ def main() -> None:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     try:
         require_own_files()
+        from cursus.console.stderr import ignore_stderr_failures
+
+        ignore_stderr_failures()
         from cursus.console.progress_line import show_on_terminal
 
         show_on_terminal()

@@ -14,6 +14,9 @@ def main() -> int:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     try:
         require_own_files()
+        from cursus.console.stderr import ignore_stderr_failures
+
+        ignore_stderr_failures()
         from cursus.system import require_unix
 
         require_unix("error: `cursus-storage`", SystemExit)

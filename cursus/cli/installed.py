@@ -60,6 +60,9 @@ def main() -> int:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     try:
         require_own_files()
+        from cursus.console.stderr import ignore_stderr_failures
+
+        ignore_stderr_failures()
         problem = check_shared_install()
         if problem is not None:
             sys.stderr.write(f"{problem}\n")

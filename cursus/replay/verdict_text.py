@@ -239,10 +239,11 @@ def format_headline(result: CheckResult, *, may_lack_data: bool = False) -> str:
     return f"{title}: {sentence}"
 
 
-def summarize_findings(result: CheckResult) -> Iterator[str]:
+def summarize_findings(result: CheckResult, all_findings: Sequence[Finding] = ()) -> Iterator[str]:
     """Return one line for each kind of error and warning. The first cause is first.
 
-    Every kind that prevents startup is listed, because the reader must solve all of them.
+    Every kind that prevents startup is listed, because the reader must solve all of them. If the
+    caller has removed findings from ``result``, ``all_findings`` still has them.
     """
     release, cause = Release.of(result.findings), result.first_cause
     yield from _format_never_stored(release)
@@ -264,17 +265,23 @@ def summarize_findings(result: CheckResult) -> Iterator[str]:
         ),
     )
     shown = max(_MAX_SUMMARY_LINES, sum(may_stop_startup(group[0]) for group in groups))
-    if groups:
-        yield ""
-        yield "Findings (--all explains them)"
+    if not groups:
+        return
+    all_findings = all_findings or result.findings
+    listed = sum(map(len, groups[:shown]))
+    count = f"{listed:,} of {len(all_findings):,}; " if listed < len(all_findings) else ""
+    yield ""
+    yield f"Findings ({count}--all explains them)"
     for group in groups[:shown]:
         times = f", {len(group):,} times, first" if len(group) > 1 else ""
         yield (
             f"  {group[0].severity:<8}{group[0].code}{times} in "
             f"{format_location(group[0], length=False)}"
         )
-    if len(groups) > shown:
-        yield f"  … and {format_quantity(sum(map(len, groups[shown:])), 'more finding')}"
+    notable = [*items, *find_signs_of_loss(all_findings)]
+    notable += [item for item in all_findings if item.severity != "info"]
+    if omitted := {item.code for item in notable} - {group[0].code for group in groups[:shown]}:
+        yield f"  … and {join_first(sorted(omitted))}"
 
 
 def _is_damage_in_older_storage(item: Finding) -> bool:

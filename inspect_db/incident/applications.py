@@ -27,7 +27,7 @@ from inspect_db.salvage import DirectorySalvage
 from inspect_db.salvage.commits.suspects import LACKS_A_COMMIT
 
 REBUILD_PROJECTIONS: Final = (
-    "First rebuild projections that store their own offsets, or they may skip records."
+    "If an application stores its own offsets, first rebuild its state, or it may skip records."
 )
 REUSED_VERSIONS: Final = (
     "New events reuse those versions, so rebuild projections that store versions."

@@ -472,7 +472,7 @@ def _format_assessed(
     if explains_all:
         yield from _explain_findings(judgement, assessment, everything=everything)
     else:
-        yield from _summarize_findings(replace(judgement, findings=findings), assessment)
+        yield from _summarize_findings(judgement, findings, assessment)
 
 
 def _explain_findings(
@@ -482,9 +482,12 @@ def _explain_findings(
         yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.recovery_steps else line
 
 
-def _summarize_findings(judgement: Judgement, result: Assessment) -> Iterator[str]:
+def _summarize_findings(
+    judgement: Judgement, selected: tuple[Finding, ...], result: Assessment
+) -> Iterator[str]:
     incident_texts = " ".join(item.text for item in result.incidents)
-    for line in verdict_text.summarize_findings(judgement):
+    shortened = replace(judgement, findings=selected)
+    for line in verdict_text.summarize_findings(shortened, judgement.findings):
         # A line reads "CODE in PATH". Omit the path if an incident above has already named it.
         code, _, where = line.partition(" in ")
         is_single_code = where and ", " not in code

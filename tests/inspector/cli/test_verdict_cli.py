@@ -195,7 +195,7 @@ def test_a_crash_fits_one_screen_without_notes_and_actions() -> None:
     assert len(lines) <= 24
     assert [line for line in lines[2:] if line[:1].isalpha()] == [
         "What happened", "Expected result of the steps below", "Recovery steps",
-        "Findings (--all explains them)",
+        "Findings (2 of 41; --all explains them)",
     ]  # fmt: skip
 
 

@@ -81,7 +81,7 @@ def test_only_all_prints_what_does_not_apply(logs, history, show, damage, needle
 
 @pytest.mark.parametrize(
     ("damage", "needless"),
-    [(zero_payments, "Check with the team"), (restore_journal, "rebuild projections")],
+    [(zero_payments, "Check with the team"), (restore_journal, "first rebuild its state")],
 )
 def test_no_step_has_advice_that_does_not_apply(logs, history, show, damage, needless):
     damage(logs, history)
@@ -111,7 +111,7 @@ def test_a_recovery_prints_each_preparation_before_its_action(logs, history, sho
             "cursus replace",
             "Check with the team",
             "restore the consumer offsets",
-            "rebuild projections",
+            "first rebuild its state",
             f"{logs.parent}/it_s_here-recovered-salvage/{FILE}",
             "start the applications",
         )

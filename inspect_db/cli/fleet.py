@@ -132,9 +132,11 @@ def query(folder: str, sql: str, form: Format) -> None:
     """
     require_module("duckdb")
     from inspect_db.fleet.query import run_query
+    from inspect_db.schema.leading_columns import find_leading_columns
 
     with _default_signal_handlers(), run_query(folder, sql) as result:
-        count = write_rows(result.columns, result.rows, form)
+        essential = find_leading_columns(result.columns)
+        count = write_rows(result.columns, result.rows, form, essential=essential)
     sys.stdout.flush()
     for note in result.notes:
         print_message(f"note: {note}")

@@ -16,7 +16,9 @@ def command(log_dir: tuple[str, ...], form: Format) -> None:
     """List the files and directories in LOG_DIR and their kinds.
 
     LOG_DIR can also be an archive, a topic directory, a JSON inventory, or a database.
-    `cursus-storage manifest inspect` prints the inventory in the format of upstream Cursus.
+
+    The output of `--json` is not an inventory.json, and other commands cannot read it.
+    `cursus-storage manifest inspect` prints that report.
 
     \b
     Example:

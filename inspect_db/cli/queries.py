@@ -15,7 +15,7 @@ from click.shell_completion import CompletionItem
 from inspect_db.cli.output import print_lines, print_message, terminal_width, write_json
 
 if TYPE_CHECKING:
-    from inspect_db.sql.catalogue import NamedQuery, Parameter
+    from inspect_db.sql.catalogue import NamedQuery, Parameter, Table
 
 
 def complete_query_name(_: click.Context, __: click.Parameter, prefix: str) -> list[CompletionItem]:
@@ -52,6 +52,21 @@ def command(name: str | None, as_json: bool) -> None:
         print_message("`inspect-db queries NAME` describes a query and its parameters.")
     else:
         describe_query(queries[0])
+
+
+def find_query(name: str, *, machine_readable: bool = False) -> NamedQuery | Table:
+    """Return the query or table with this name. Raises :class:`QueryError`.
+
+    Some deprecated queries have the name and the rows of a table, but older columns. They remain
+    for scripts, and a person at a terminal gets the table.
+    """
+    from inspect_db.schema import schema_objects
+    from inspect_db.sql.catalogue import Table, get_query_or_table, named_queries
+
+    is_for_person = not machine_readable and terminal_width(sys.stdout) is not None
+    if is_for_person and name in schema_objects().keys() - named_queries().keys():
+        return Table(name)
+    return get_query_or_table(name, deprecated_columns=machine_readable)
 
 
 def list_queries() -> None:

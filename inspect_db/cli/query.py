@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final
 
 import click
 from click.shell_completion import CompletionItem
 
+from cursus.console.shell import quote
 from cursus.console.terminal import format_quantity
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parse_parameters
 from inspect_db.cli.output import Format, format_options, print_message, write_query_result
-from inspect_db.cli.queries import complete_query_name
+from inspect_db.cli.queries import complete_query_name, find_query
+from inspect_db.failure import Failure
+
+_OPTIONS_WITH_VALUES: Final = {"-p", "--parameter", "--attach", "--evidence", "--sql"}
 
 
 def _complete_parameter(_: click.Context, __: click.Parameter, prefix: str) -> list[CompletionItem]:
@@ -25,6 +33,37 @@ def _complete_parameter(_: click.Context, __: click.Parameter, prefix: str) -> l
         for item in query.parameters
         if name in words and item.name.startswith(prefix)
     ]
+
+
+def explain_stray_parameter(error: click.UsageError, words: Sequence[str]) -> str | None:
+    """Return a hint if the user has written a parameter without ``-p``."""
+    from inspect_db.schema import schema_objects
+    from inspect_db.sql.catalogue import named_queries
+
+    if isinstance(error, click.NoSuchOption):
+        known = {item.name for query in named_queries().values() for item in query.parameters}
+        known.update(*(schema_objects()[it].columns for it in words if it in schema_objects()))
+        names = list(known & {error.option_name.lstrip("-").replace("-", "_")})
+    else:
+        names = [
+            match[1]
+            for before, word in pairwise(words)
+            if before not in _OPTIONS_WITH_VALUES and (match := re.match(r"(\w+)=", word))
+        ]
+    return f"Pass each parameter with its own -p: `-p {names[0]}=VALUE`" if names else None
+
+
+def _require_database_first(database: str, name: str | None) -> None:
+    if os.path.exists(database):
+        return
+    from inspect_db.schema import schema_objects
+    from inspect_db.sql.catalogue import named_queries
+
+    names = {*named_queries(), *schema_objects()}
+    if database in names and name not in names:
+        path = quote(name) if name else "DATABASE"
+        failure = Failure if name else click.UsageError
+        raise failure(f"the database comes first: `inspect-db query {path} {database}`")
 
 
 @click.command("query")
@@ -65,24 +104,25 @@ def command(
       inspect-db query broker.db backup_offsets -p backup=monday.db
       inspect-db query broker.db --sql "select path, size from files"
 
-    This command never changes the database. On a terminal, some columns of a wide table are
-    omitted. Use `--wide` or a pipe to get all columns.
+    This command never changes the database. A terminal shows the main columns of a table first, and
+    omits those that do not fit. Use `--wide` or a pipe to get all columns in their stored order.
 
     With `--sql`, a parameter such as 42 or 007 is compared with numbers as a number, and with names
     and keys as text. Write a time as 2026-09-15 or 2026-09-15T12:00:00Z. Several statements print
     one table each. With `--json` and `--csv`, their results must have the same columns.
     """
+    if sql is None:
+        _require_database_first(database, name)
     if (name is None) == (sql is None):
         raise click.UsageError("pass either the name of a query or --sql")
     values = parse_parameters(parameter_words)
     from inspect_db.cli.query_source import QuerySource
-    from inspect_db.sql.catalogue import get_query_or_table
     from inspect_db.sql.session import AnyQuery, run_each_statement, run_query
 
     machine_readable = form in {"json", "jsonl", "csv"}
     query: AnyQuery = sql or ""
     if name is not None:
-        query = get_query_or_table(name, deprecated_columns=machine_readable)
+        query = find_query(name, machine_readable=machine_readable)
     with QuerySource(database, evidence, parse_parameters(attached)) as source:
         connection = source.connect(query)
         if form in {"json", "csv"}:
@@ -91,6 +131,6 @@ def command(
         for number, result in enumerate(run_each_statement(connection, query, values)):
             if number and not machine_readable:
                 click.echo()
-            count = write_query_result(result, form)
+            count = write_query_result(result, form, name=name or "")
             if form == "table":
                 print_message(format_quantity(count, "row"))

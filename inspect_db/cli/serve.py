@@ -111,7 +111,8 @@ def command(
         server.check(path, evidence)
         if local_payloads_only:
             print_message(
-                "the pages show payloads too; to hide them, serve a database of `inspect-db build`"
+                "The pages show the payloads of records. To hide them, create a database with "
+                "`inspect-db build`, and serve that instead."
             )
         evidence = os.path.abspath(evidence) if evidence is not None else None
         _serve(

@@ -19,7 +19,7 @@ from cursus.console.display import safe_text
 from cursus.formats.user_text import read_user_lines
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parse_parameters
 from inspect_db.cli.output import Format, print_lines, print_message, show_list, write_query_result
-from inspect_db.cli.queries import describe_query, list_queries
+from inspect_db.cli.queries import describe_query, find_query, list_queries
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
@@ -35,6 +35,8 @@ _COMMANDS: Final = {
     ".help": "Show this list.",
     "exit": "Leave the shell. Ctrl-D does the same.",
 }
+_EXIT: Final = {"exit", "quit", ".exit", ".quit"}
+_HELP: Final = {"help", ".help", "?"}
 _GREETING: Final = (
     "{} is open. It cannot be changed from here.",
     "  .tables lists the tables and views, and .queries lists the named queries.",
@@ -97,15 +99,20 @@ class Shell:
     def run(self, lines: Iterator[str]) -> None:
         """Run all statements and commands in ``lines``. Stop at the line ``exit``."""
         for line in lines:
-            words = line.split()
-            if not self.pending_sql and words and words[0].rstrip(";") in {"exit", "quit"}:
+            word = next(iter(line.split()), "").rstrip(";").lower()
+            if self.pending_sql:
+                # The word can be the name of a column, so it stays a part of the statement.
+                self._add_line(line)
+                if self.pending_sql and word in _EXIT | _HELP and sys.stdin.isatty():
+                    print_message("note: a statement is open. End it with ; or press Ctrl-C.")
+            elif word in _EXIT:
                 return
-            if not self.pending_sql and line.lstrip().startswith("."):
-                if words[0] in {".exit", ".quit"}:
-                    return
+            elif word in _HELP:
+                self._execute(".help")
+            elif word.startswith("."):
                 self._execute(line.strip())
-                continue
-            self._add_line(line)
+            else:
+                self._add_line(line)
         if self.pending_sql:
             self._execute(self.pending_sql)
 
@@ -113,8 +120,10 @@ class Shell:
         """Add a line of SQL, and run each statement that ends in it."""
         import apsw
 
-        for part in _AFTER_SEMICOLON.split(f"{line}\n"):
-            self.pending_sql += part
+        from inspect_db.sql.lexer import end_comments
+
+        for part in _AFTER_SEMICOLON.split(line if line.endswith("\r") else f"{line}\n"):
+            self.pending_sql = end_comments(self.pending_sql + part)
             try:
                 complete = apsw.complete(self.pending_sql)
             except UnicodeEncodeError:
@@ -147,13 +156,14 @@ class Shell:
         from inspect_db.sql.session import run_query
 
         result = run_query(self._source.connect(query), query, values, entered_as_text=False)
-        write_query_result(result, self._form, full_table_option=".wide")
+        name = "" if isinstance(query, str) else query.name
+        write_query_result(result, self._form, full_table_option=".wide", name=name)
 
     def _run_named_query(self, name: str, parameter_text: str) -> None:
         from inspect_db.schema import schema_objects
         from inspect_db.sql import catalogue
 
-        query = catalogue.get_query_or_table(name)
+        query = find_query(name)
         if isinstance(query, catalogue.Table):
             parameter_names = [*schema_objects()[name].columns, "group", "transaction"]
         else:
@@ -242,7 +252,7 @@ def _read_piped_lines() -> Iterator[str]:
         yield from (line.rstrip("\n") for line in sys.stdin)
         return
     try:
-        yield from read_user_lines(sys.stdin.buffer)
+        yield from read_user_lines(sys.stdin.buffer, keep_bare_cr=True)
     except ValueError as error:
         raise Failure(f"standard input: {error}") from None
 

@@ -6,6 +6,7 @@ optional dependency, so the functions import it only when they need it.
 
 from __future__ import annotations
 
+import errno
 import importlib
 import importlib.util
 import os
@@ -178,5 +179,7 @@ def listen(host: str, port: int) -> socket.socket:
         listener.listen(128)
     except OSError as error:
         reason = error.strerror or str(error)
+        if error.errno in {errno.EADDRINUSE, errno.EACCES}:
+            reason += ". Pass `--port 0` to use a free port"
         raise Failure(f"cannot listen on {host} port {port}: {reason}") from None
     return listener

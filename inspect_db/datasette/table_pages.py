@@ -21,16 +21,8 @@ from inspect_db.datasette.filters import render_prose
 from inspect_db.pages import JsonObject
 from inspect_db.result_cells import format_cell
 from inspect_db.schema import SchemaObject, schema_objects
+from inspect_db.schema.leading_columns import order_columns
 
-#: Columns that a page shows first, because they would be beyond the right edge of the window.
-_LEADING: Final = {
-    "findings": ("finding_id", "severity", "code", "message", "path"),
-    "committed_offsets": ("group_name", "topic", "partition", "committed_offset", "unread"),
-    "offset_revisions": (
-        *("group_name", "topic", "partition", "epoch", "revision", "committed_offset"),
-        *("change", "committed_at"),
-    ),
-}
 _EDITOR: Final = re.compile(r'(<textarea id="sql-editor"[^>]*>)[^<]*')
 
 
@@ -62,8 +54,8 @@ def arrange_columns(
         name for name in names if name in described.columns or name in described.deprecated
     ]
     links = [name for name in names if name in {"Link", "rowid"}]
-    order = dict.fromkeys((*links, *_LEADING.get(table, ()), *names))
-    indexes = [names.index(name) for name in order if name in names and name not in hidden]
+    order = dict.fromkeys((*links, *order_columns(table, names)))
+    indexes = [names.index(name) for name in order if name not in hidden]
     arranged = [copy.copy(row) for row in rows]
     for row in arranged:
         row.cells = [row.cells[index] for index in indexes]

@@ -19,11 +19,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
-
-import apsw
 
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
@@ -244,43 +241,6 @@ def why_no_staged_records(connection: SqlConnection, schema: str = "main") -> st
         "where schema_version < 7 and kind <> 'watermark' limit 1"
     )
     return _OLDER_SCHEMA_MESSAGE if older.fetchall() else None
-
-
-def explain_unavailable_column(connection: apsw.Connection, sql: str) -> str | None:
-    """Return an error message if a statement reads an unavailable column. It is not run.
-
-    A comparison with such a column would silently match nothing. ``select *`` shows null instead.
-    """
-    schemas = (name for name in connection.db_names() if name != "temp")
-    coverage_by_schema = {
-        name: coverage for name in schemas if (coverage := coverage_of(connection, name))
-    }
-    if not coverage_by_schema:
-        return None
-    if "main" in coverage_by_schema:  # temporary views add columns to an older database
-        coverage_by_schema["temp"] = coverage_by_schema["main"]
-    # SQLite's authorizer reports every column that is read, even through ``*`` or a view. Refuse
-    # only those that the statement names.
-    words = set(re.findall(r"\w+", sql.lower()))
-    refusals = []
-    previous_authorizer = connection.authorizer
-
-    def authorize(operation: int, *arguments: str | None) -> int:
-        table, column, schema, _ = map(str, arguments)
-        coverage = coverage_by_schema.get(schema) if operation == apsw.SQLITE_READ else None
-        if coverage and column in words and column in coverage.unknown.get(table, ()):
-            refusals.append(coverage.explain_missing(f"values for the column {column}"))
-        return previous_authorizer(operation, *arguments) if previous_authorizer else apsw.SQLITE_OK
-
-    cursor = connection.cursor()
-    cursor.exec_trace = lambda *_: False  # compile the statement, but do not run it
-    connection.authorizer = authorize
-    try:
-        with suppress(apsw.Error, ValueError):  # the real run reports a wrong statement
-            cursor.execute(sql, can_cache=False)
-    finally:
-        connection.authorizer = previous_authorizer
-    return next(iter(refusals), None)
 
 
 def missing_evidence_message(error: Exception) -> str | None:

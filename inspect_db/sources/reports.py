@@ -42,6 +42,8 @@ MAX_BYTES: Final = 512 << 20
 _MAX_BYTES_WITH_LINE_NUMBERS: Final = 8 << 20
 #: The names that the runbook gives to the reports.
 NAMES: Final = ("inventory.json", "consumer-records.json", "orphans.json")
+#: Byte order marks and whitespace in any Unicode encoding.
+_BLANK: Final = b"\xef\xbb\xbf\xff\xfe\0 \r\n"
 _DESCRIPTION: Final = "a report of `cursus-storage`"
 _REPORT_START: Final = re.compile(
     r'\ufeff*\s*\{\s*"(manifest_present|consumer_metadata_records|records|topics|problems)"'
@@ -317,8 +319,7 @@ def _read_document(file: Location) -> _Document:
             if source.size > MAX_BYTES:
                 raise ValueError(f"a report can have at most {MAX_BYTES >> 20} MiB")
             data = source.pread(source.size, 0)
-        # Ignore byte order marks and whitespace in any Unicode encoding.
-        if not data.strip(b"\xef\xbb\xbf\xff\xfe\0 \r\n"):
+        if not data.strip(_BLANK):
             raise ValueError(
                 "the file is empty. `cursus-storage` prints no report if it fails; ask for its "
                 "error message, or for the log directory"
@@ -326,6 +327,12 @@ def _read_document(file: Location) -> _Document:
         if _ends_inside_character(data):
             raise ValueError(
                 "the file ends too early, in the middle of a character. Ask for the report again"
+            )
+        if data[:200].translate(None, _BLANK).removeprefix(b"[").startswith(b'{"path":'):
+            raise ValueError(
+                "this is a list of files from `inspect-db inventory`, not an inventory.json. Pass "
+                "the log directory, or the output of "
+                "`cursus-storage manifest inspect --log-dir LOG_DIR`"
             )
         document = _decode_document(data)
     except (OSError, ValueError) as error:

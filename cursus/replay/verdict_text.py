@@ -270,18 +270,18 @@ def summarize_findings(result: CheckResult, all_findings: Sequence[Finding] = ()
     all_findings = all_findings or result.findings
     listed = sum(map(len, groups[:shown]))
     count = f"{listed:,} of {len(all_findings):,}; " if listed < len(all_findings) else ""
+    notable = [*items, *find_signs_of_loss(all_findings)]
+    notable += [item for item in all_findings if item.severity != "info"]
+    omitted = {item.code for item in notable} - {group[0].code for group in groups[:shown]}
+    more = f", and adds {join_first(sorted(omitted))}" if omitted else ""
     yield ""
-    yield f"Findings ({count}--all explains them)"
+    yield f"Findings ({count}--all explains them{more})"
     for group in groups[:shown]:
         times = f", {len(group):,} times, first" if len(group) > 1 else ""
         yield (
             f"  {group[0].severity:<8}{group[0].code}{times} in "
             f"{format_location(group[0], length=False)}"
         )
-    notable = [*items, *find_signs_of_loss(all_findings)]
-    notable += [item for item in all_findings if item.severity != "info"]
-    if omitted := {item.code for item in notable} - {group[0].code for group in groups[:shown]}:
-        yield f"  … and {join_first(sorted(omitted))}"
 
 
 def _is_damage_in_older_storage(item: Finding) -> bool:

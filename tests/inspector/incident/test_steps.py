@@ -97,7 +97,7 @@ def test_the_rows_of_an_older_database_are_shown_as_they_are(tmp_path, capsys):
     with closing(sqlite3.connect(database)) as connection:
         rows = connection.execute("select text, without_it, command from way_out order by step")
         stored = [normalize(" ".join(filter(None, row))) for row in rows]
-    assert stored[-2].startswith("Start the applications. If an application stores")
+    assert stored[-2].startswith("Start the applications. First rebuild")
     assert read_terminal(capsys, database) == read_browser(database) == stored
 
 

@@ -49,7 +49,7 @@ _SQL_WORDS: Final = (
 )
 #: Only white space and comments. With a possessive quantifier instead of the atomic group, Python
 #: before 3.11.5 would match an unclosed comment too.
-_NO_STATEMENT: Final = re.compile(r"(?>\s|--[^\n]*|/\*.*?\*/)*", re.DOTALL)
+_NO_STATEMENT: Final = re.compile(r"(?>\s|--[^\r\n]*|/\*.*?\*/)*", re.DOTALL)
 #: The start of a parameter of ``.query``.
 _PARAMETER: Final = re.compile(r"(?<!\s)\s+(?P<flag>-p\s+)?(?P<name>\w+)=")
 _AFTER_SEMICOLON: Final = re.compile(r"(?<=;)")
@@ -123,9 +123,9 @@ class Shell:
         from inspect_db.sql.lexer import end_comments
 
         for part in _AFTER_SEMICOLON.split(line if line.endswith("\r") else f"{line}\n"):
-            self.pending_sql = end_comments(self.pending_sql + part)
+            self.pending_sql += part
             try:
-                complete = apsw.complete(self.pending_sql)
+                complete = apsw.complete(end_comments(self.pending_sql))
             except UnicodeEncodeError:
                 complete = True  # the error is reported when the statement runs
             if complete:

@@ -84,7 +84,7 @@ def test_a_bare_cr_ends_a_comment_and_stays_in_a_literal(path, database):
     assert site.get("/a.json", params={"sql": WITH_CR}).json()["rows"] == [["2D2D0D62", 42]]
     assert site.get("/a/files.json", params={"_where": "1 -- a\rand 0"}).json()["rows"] == []
     done = CliRunner().invoke(cli, ["shell", path], input=f"-- a\r.wide\r{WITH_CR};\r.wide\r")
-    assert (done.exit_code, done.stdout.split()[-1]) == (0, "42")
+    assert (done.exit_code, done.stdout.split()[-2:]) == (0, ["2D2D0D62", "42"])
 
 
 @pytest.mark.parametrize(

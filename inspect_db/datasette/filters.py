@@ -279,9 +279,8 @@ def split_payload_lines(text: str) -> Iterator[Markup]:
     """Split a payload into lines. JSON is indented, and a long payload is truncated."""
     pretty = _indent_json(text)
     shown = pretty if pretty is not None else text
-    yield from (
-        escape(safe_line(keep_mark(text, line))) for line in shown[:_MAX_PAYLOAD_LENGTH].split("\n")
-    )
+    start = keep_mark(keep_mark(text, shown), shown[:_MAX_PAYLOAD_LENGTH])
+    yield from (escape(safe_line(keep_mark(start, line))) for line in start.split("\n"))
     if len(shown) > _MAX_PAYLOAD_LENGTH:
         yield escape(f"… {len(shown) - _MAX_PAYLOAD_LENGTH:,} more characters")
 

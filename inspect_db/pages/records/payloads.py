@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from cursus.console.display import keep_mark, mark_payload
+from cursus.console.display import decode_start, keep_mark, mark_payload
 from cursus.formats import record as codec
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused, SqlConnection, read, read_frame
 from inspect_db.pages import JsonObject
 from inspect_db.pages.records.record_fields import fields_of
-from inspect_db.values import from_name, name_bytes
+from inspect_db.values import name_bytes
 
 #: A list shows at most this many bytes of a payload.
 MAX_SHOWN_BYTES: Final = 1024
@@ -33,7 +33,7 @@ def excerpt(data: bytes, size: int | None = None, limit: int = MAX_SHOWN_BYTES) 
 
     If ``data`` can be less than the whole payload, ``size`` is the size of that.
     """
-    text = from_name(data[:limit])
+    text = decode_start(data, limit, size)
     is_whole = size in {None, len(data)}
     return keep_mark(mark_payload(data), text) if is_whole and "\\" in text else text
 

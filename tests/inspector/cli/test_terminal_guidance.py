@@ -133,4 +133,18 @@ def test_a_busy_port_names_the_option():
 def test_the_verdict_counts_and_names_the_findings_that_it_omits():
     findings = run_on_screen("verdict", log_dir("damaged-older-offsets")).split("\nFindings ")[1]
     assert findings.startswith("(1 of 4;")
-    assert "committed_offset_behind_journal, committed_offset_out_of_range" in findings
+    assert "committed_offset_behind_journal, committed_offset_out_of_range" in " ".join(
+        findings.split()
+    )
+
+
+@pytest.mark.slow
+def test_pages_cut_keys_and_payloads_without_an_escape(database):
+    for evidence in {}, {"a": database.with_name("data")}:
+        site = Site({"a": database}, evidence)
+        listing = site.get("/-/cursus/a/topic/orders/records").text
+        links = {*re.findall(r'href="([^"]*/record/[^"]*)"', listing)}
+        assert len(links) == len(LONG)
+        assert "\\x" not in listing
+        for link in links:
+            assert "\\x" not in site.get(link).text, link

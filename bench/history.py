@@ -8,6 +8,7 @@ change less when other programs share the machine. Memory is the peak of the lar
 from __future__ import annotations
 
 import json
+import os
 import sqlite3
 import statistics
 import subprocess
@@ -20,8 +21,9 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
-from bench.harness import Benchmark, Figures, Goal, Scale
+from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, ratio
 from bench.history_data import History, Shape
+from bench.times import run_inspector
 from cursus import layout
 from inspect_db.db.database import open_database
 from inspect_db.pages.consumers import groups
@@ -161,6 +163,35 @@ def _verdict_and_build(scale: Scale, shape: Shape) -> tuple[Cost, Cost]:
         return _inspect("verdict", log_dir), _inspect("build", log_dir, "-o", folder / "history.db")
 
 
+def rebuilds(scale: Scale, revisions: int) -> Figures:
+    """Time what looks for lost commits, and a query, against ``BASELINE_PYTHON`` if that is set."""
+    pythons = {"new": sys.executable, "old": os.environ.get("BASELINE_PYTHON")}
+    found: Figures = {}
+    with scale.place() as folder:
+        history = History(folder / "log", Shape(revisions=2 if scale.quick else revisions))
+
+        def measure(name: str, runs: int, *arguments: str | Path) -> None:
+            works = {
+                side: partial(run_inspector, python, *arguments, folder / f"{side}.db")
+                for side, python in pythons.items()
+                if python
+            }
+            spent = in_turns(runs, **works)
+            found[f"{name}_s"] = statistics.median(spent["new"])
+            if "old" in spent:
+                found[f"{name}_ratio"] = ratio(spent, "new", "old")
+
+        update = ("build", str(history.log_dir), "--update", "-o")
+        measure("build", 1, *update)
+        measure("update", scale.runs, *update)
+        sql = f'select max("revision") from snapshots where group_name = "{_GROUP}"'
+        measure("query", scale.runs, "query", "--sql", sql)
+        for log in (history.log_dir / layout.INTERNAL_TOPIC).glob("*.log"):
+            os.truncate(log, 0)
+        measure("all_lost", 1, *update)
+    return found
+
+
 def benchmarks() -> list[Benchmark]:
     """The benchmarks of this group."""
     ratios = [
@@ -183,7 +214,11 @@ def benchmarks() -> list[Benchmark]:
         for name in _SHAPES
         for command in ("verdict", "build")
     ]
+    compared = ("update", "query") if os.environ.get("BASELINE_PYTHON") else ()
+    unchanged = [Goal(f"{name}_ratio", at_most=1.1) for name in compared]
     return [
+        Benchmark("history rebuilds", partial(rebuilds, revisions=1000), unchanged),
+        Benchmark("tenfold history rebuilds", partial(rebuilds, revisions=10_000), unchanged),
         Benchmark("history tenth", partial(commands, revisions=1000)),
         Benchmark("history full", partial(commands, revisions=10_000), full),
         Benchmark("history ten times", partial(commands, revisions=100_000), tenfold),

@@ -50,7 +50,8 @@ def _write_store(log_dir: Path, records: int, per_second: int) -> None:
                 offset += len(frames)
 
 
-def _run_inspector(python: str, *arguments: str | Path) -> None:
+def run_inspector(python: str, *arguments: str | Path) -> None:
+    """Run the ``inspect-db`` of an interpreter's environment."""
     subprocess.run([python, "-P", "-m", "inspect_db", *arguments], check=True, capture_output=True)
 
 
@@ -76,7 +77,7 @@ def _measure(records: int, per_second: int, scale: Scale) -> Figures:
         _write_store(place / "logs", records, per_second)
         for name, *arguments in (("build", f"{place}/logs", "-o"), ("query", "--sql", _QUERIES)):
             works = {
-                side: partial(_run_inspector, python, name, *arguments, place / f"{side}.db")
+                side: partial(run_inspector, python, name, *arguments, place / f"{side}.db")
                 for side, python in pythons.items()
                 if python
             }

@@ -143,7 +143,7 @@ def test_python_reads_its_verdict_and_attaches_it(schema):
 @every_schema
 @pytest.mark.parametrize("name", [OLDER, WITHOUT_RECORDS])
 def test_datasette_serves_it(schema, name):
-    site = Site({"old": released_database(schema, name)}, settings={"sql_time_limit_ms": 60_000})
+    site = Site({"old": released_database(schema, name)})
     for page in ("", "/group/billing", "/topic/payments", "/topic/payments/0"):
         assert "payments" in site.page(f"/-/cursus/old{page}")
     assert (

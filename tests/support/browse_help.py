@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 import weakref
 from collections.abc import Iterable, Mapping
 from functools import cache
@@ -18,6 +19,16 @@ from inspect_db.datasette.databases import PLUGIN
 from support import database_help
 
 _unused: list[tuple[Datasette, asyncio.AbstractEventLoop]] = []
+
+#: No page reaches this time limit, however busy the machine is. A test of the limit sets its own.
+AMPLE_TIME_MS = 120_000
+#: ``inspect-db serve`` with that limit, for which it has no option.
+SERVE = [
+    *(sys.executable, "-c"),
+    f"import runpy, inspect_db.datasette.server as it; it.TIME_LIMIT_MS = {AMPLE_TIME_MS}; "
+    "runpy.run_module('inspect_db', run_name='__main__')",
+    "serve",
+]
 
 
 class _CompiledTemplates(BytecodeCache):
@@ -69,6 +80,8 @@ class Site:
         self.datasette = Datasette(
             files=[str(path) for path in files],
             metadata={"databases": databases, **options.pop("metadata", {})},
+            settings=dict.fromkeys(("sql_time_limit_ms", "facet_time_limit_ms"), AMPLE_TIME_MS)
+            | options.pop("settings", {}),
             **options,
         )
         self.datasette.jinja_env.bytecode_cache = _compiled_templates
@@ -117,5 +130,4 @@ def site(*names: str) -> Site:
     return Site(
         {name: database_help.database_of(name) for name in names},
         {name: database_help.log_dir(name) for name in names},
-        settings={"sql_time_limit_ms": 5000},
     )

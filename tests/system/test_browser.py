@@ -19,6 +19,7 @@ import httpx
 import pytest
 from playwright.sync_api import Browser, BrowserContext, Page, sync_playwright
 from support import database_help as help_
+from support.browse_help import SERVE
 
 CHROMIUM = shutil.which("chromium")
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is not installed")
@@ -38,7 +39,7 @@ NEXT = Path(sys.prefix) / "next"
 
 def serve(name: str, packages: Path | None = None) -> Iterator[str]:
     """Address of the page of a fixture, served by the command as people start it."""
-    command = [sys.executable, "-m", "inspect_db", "serve", str(help_.database_of(name))]
+    command = [*SERVE, str(help_.database_of(name))]
     command += ["--evidence", str(help_.log_dir(name)), "--port", "0"]
     environment = {**os.environ, **({"PYTHONPATH": str(packages)} if packages else {})}
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment) as process:
@@ -316,7 +317,7 @@ def test_the_first_key_leads_past_the_header(chromium: Browser, refused: str) ->
 
 
 def test_a_server_that_cannot_listen_says_so(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "inspect_db", "serve", str(help_.database_of(REFUSED))]
+    command = [*SERVE, str(help_.database_of(REFUSED))]
     result = subprocess.run(
         [*command, "--host", "192.0.2.1"], capture_output=True, text=True, check=False, timeout=60
     )

@@ -2,13 +2,13 @@
 
 import re
 import shutil
-import sys
 from pathlib import Path
 from urllib.parse import parse_qsl, urldefrag, urljoin, urlsplit
 
 import httpx
 import pytest
 from support import database_help as help_
+from support.browse_help import SERVE
 from support.served import NGINX, environment_of, free_port, links_in, running
 
 CASE = "damaged-length-bit-flip"
@@ -44,7 +44,7 @@ def test_every_link_works_behind_nginx(release, name, whole, tmp_path):
     (tmp_path / "cursus.htpasswd").write_text("reader:{PLAIN}word\n")
     (tmp_path / "nginx.conf").write_text(NGINX.format(port=outer, location=location))
     database = shutil.copy(help_.database_of(CASE), tmp_path / f"{name}.db")
-    serve = [sys.executable, "-m", "inspect_db", "serve", database, "--base-url", "/cursus/"]
+    serve = [*SERVE, database, "--base-url", "/cursus/"]
     serve += ["--evidence", help_.log_dir(CASE), "--host", "127.0.0.1", "--port", port]
     nginx = ["nginx", "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"]
     with (

@@ -36,7 +36,7 @@ def write_rides(log_dir, count=600):
 def test_the_first_record_is_on_the_first_screen(tmp_path):
     write_rides(tmp_path / "data")
     inspect_db.build(tmp_path / "data", tmp_path / "a.db", payload_bytes=999, jobs=1)
-    site = Site({"a": tmp_path / "a.db"}, settings={"sql_time_limit_ms": 60_000})
+    site = Site({"a": tmp_path / "a.db"})
     plain, in_use = (
         site.page(f"/-/cursus/a/topic/rides/records{query}") for query in ("", "?key=rider-1")
     )

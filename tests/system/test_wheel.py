@@ -31,7 +31,9 @@ from datasette.app import Datasette
 
 async def main(index, evidence):
     datasette = Datasette(
-        files=[index], metadata={"plugins": {"cursus-storage": {"evidence": evidence}}}
+        files=[index],
+        metadata={"plugins": {"cursus-storage": {"evidence": evidence}}},
+        settings={"sql_time_limit_ms": 60_000},
     )
     await datasette.invoke_startup()
     get = datasette.client.get

@@ -2,11 +2,11 @@
 
 import asyncio
 import shutil
-import sys
 
 import httpx
 import pytest
 from support import database_help as help_
+from support.browse_help import SERVE
 from support.served import NGINX, free_port, running
 
 from inspect_db.datasette.allowed_hosts import HostRules, allowed_name
@@ -77,7 +77,7 @@ def test_a_served_log_directory_keeps_its_payloads_from_others(tmp_path):
     location = f"location /-/ {{ proxy_pass http://127.0.0.1:{port}; }}"
     (tmp_path / "nginx.conf").write_text(NGINX.format(port=outer, location=location))
     log_dir = shutil.copytree(help_.log_dir("small-healthy"), tmp_path / "data")
-    serve = [sys.executable, "-m", "inspect_db", "serve", log_dir, "--host", "127.0.0.1"]
+    serve = [*SERVE, log_dir, "--host", "127.0.0.1"]
     serve += ["--port", port, "--allow-host", "store.example"]
     nginx = ["nginx", "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"]
     records = "/-/cursus/data/topic/orders/0/records.json"

@@ -33,7 +33,6 @@ def serve(folder, backup, evidence):
     return Site(
         {"a": folder / "a.db", "b": folder / f"{backup}.db"},
         metadata={"plugins": {PLUGIN: config}},
-        settings={"sql_time_limit_ms": 60_000},
     )
 
 

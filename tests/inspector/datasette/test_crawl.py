@@ -42,7 +42,7 @@ def crawl(database, evidence=None, *, each=1, tables=100):
 
     ``tables`` is the percentage of Datasette's pages that are visited, besides those of records.
     """
-    settings = {"sql_time_limit_ms": 60_000, "suggest_facets": False}
+    settings = {"suggest_facets": False}
     site = Site({"db": database}, evidence and {"db": evidence}, settings=settings)
     chance, taken, texts = random.Random(1), Counter(), {}
     waiting = [HOME, "/db", "/db/records", "/db/committed_records", f"{HOME}/search?q=e"]

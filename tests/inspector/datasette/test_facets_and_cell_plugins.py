@@ -17,7 +17,7 @@ def test_a_requested_facet_of_records_is_counted_and_escaped(tmp_path):
     path = shutil.copyfile(database_of(CASE), tmp_path / "a.db")
     with closing(sqlite3.connect(path)) as connection, connection:
         count = connection.execute("update _record_rows set key = '<b>\u202e'").rowcount
-    pages = Site({"a": path}, settings={"facet_time_limit_ms": 1000})
+    pages = Site({"a": path})
     assert f">&lt;b&gt;\\u202e</a> {count:,}</li>" in pages.page("/a/records?_facet=key&_size=1")
 
 

@@ -8,7 +8,7 @@ import httpx
 import pytest
 from support import database_help as help_
 from support.blockers import with_many_blockers
-from support.browse_help import Site, site
+from support.browse_help import AMPLE_TIME_MS, Site, site
 
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
@@ -67,7 +67,8 @@ def shop(tmp_path_factory):
 
 
 @pytest.mark.parametrize("base", ["/", "/cursus/"])
-def test_the_root_of_the_server_leads_to_the_overview(base):
+def test_the_root_of_the_server_leads_to_the_overview(base, monkeypatch):
+    monkeypatch.setattr(server, "TIME_LIMIT_MS", AMPLE_TIME_MS)
     own = site(CASE)
     application = server.make_application(server.instance(str(help_.database_of(CASE)), None, base))
     client = httpx.AsyncClient(transport=httpx.ASGITransport(application), base_url="http://a")

@@ -160,7 +160,8 @@ def test_the_authorizer_refuses_on_the_connection_itself(own: Site, folder: Path
 
 
 @pytest.mark.slow
-def test_an_endless_query_is_interrupted(own: Site) -> None:
+def test_an_endless_query_is_interrupted(folder: Path) -> None:
+    own = Site({"broker": folder / "broker.db"}, settings={"sql_time_limit_ms": 1000})
     endless = (
         "with recursive n (n) as (select 1 union all select n + 1 from n) select count(*) from n"
     )

@@ -16,7 +16,6 @@ def site():
     return Site(
         {"a": help_.database_of("shop-killed")},
         {"a": help_.log_dir("shop-killed")},
-        settings={"sql_time_limit_ms": 60_000},
     )
 
 

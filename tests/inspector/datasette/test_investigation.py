@@ -347,7 +347,7 @@ def test_a_hostile_name_stays_text_in_the_chart(tmp_path):
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_an_older_database_has_the_same_lists(schema):
     name = "damaged-older-offsets"
-    own = Site({"old": released(schema, name)}, settings={"sql_time_limit_ms": 60_000})
+    own = Site({"old": released(schema, name)})
     for path in ("groups", "transactions"):
         assert own.json(f"/-/cursus/old/{path}.json")["items"] == document(path, name)["items"]
     for path in ("inventory", "topics", "directory/orders", "topic/orders/0/records"):

@@ -4,12 +4,11 @@ import csv
 import html
 import io
 import re
-import sys
 
 import httpx
 import pytest
 from support import database_help as help_
-from support.browse_help import Site, site
+from support.browse_help import SERVE, Site, site
 from support.served import environment_of, free_port, running
 
 from inspect_db.datasette import middleware
@@ -88,7 +87,7 @@ def test_the_records_and_the_lost_rows_cover_every_offset_once(order):
 @pytest.mark.parametrize("release", ["0.65", pytest.param("1.0", marks=pytest.mark.full_size)])
 def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
     path, port = help_.database_of(SMALL), free_port()
-    command = [sys.executable, "-m", "inspect_db", "serve", path, "--base-url", "/cursus/"]
+    command = [*SERVE, path, "--base-url", "/cursus/"]
     command += ["--host", "127.0.0.1", "--port", port]
     with (
         running(command, port, tmp_path / "log", environment_of(release)) as root,
@@ -106,7 +105,6 @@ def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
 def test_a_csv_file_that_lacks_rows_says_so(settings, monkeypatch):
     if not settings:
         monkeypatch.setattr(middleware, "MAX_RESPONSE_BYTES", 20_000)
-    settings = {**settings, "sql_time_limit_ms": 60_000}  # or a busy machine ends the file earlier
     answer = Site({"b": help_.database_of(SMALL)}, settings=settings).get(
         "/b/records.csv?_size=max"
     )

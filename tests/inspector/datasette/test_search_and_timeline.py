@@ -3,14 +3,13 @@
 import html
 import json
 import re
-import sys
 from collections import Counter
 from urllib.parse import urlencode
 
 import httpx
 import pytest
 from support import database_help as help_
-from support.browse_help import Site, site
+from support.browse_help import SERVE, Site, site
 from support.released_databases import unpack_release
 from support.served import environment_of, free_port, running
 from support.timed_stores import TimedStore
@@ -290,7 +289,7 @@ def test_a_database_of_an_earlier_release_says_what_it_lacks():
 @pytest.mark.parametrize("release", ["0.65", "1.0"])
 def test_the_search_box_of_any_page_works_behind_a_prefix(release, tmp_path):
     port = free_port()
-    command = [sys.executable, "-m", "inspect_db", "serve", help_.database_of(SHOP), "--port", port]
+    command = [*SERVE, help_.database_of(SHOP), "--port", port]
     command += ["--host", "127.0.0.1", "--base-url", "/x/", "--evidence", help_.log_dir(SHOP)]
     with (
         running(command, port, tmp_path / "log", environment_of(release)) as root,

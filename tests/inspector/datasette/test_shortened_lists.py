@@ -30,7 +30,7 @@ def site(tmp_path_factory):
     path = shutil.copyfile(database_of("small-healthy"), tmp_path_factory.mktemp("lists") / "b.db")
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(LONG_LISTS)
-    return Site({"b": path}, settings={"sql_time_limit_ms": 5000})
+    return Site({"b": path})
 
 
 @pytest.mark.slow

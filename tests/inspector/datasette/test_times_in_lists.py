@@ -48,7 +48,7 @@ def store(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def site(store):
-    return Site({"a": store.database}, settings={"sql_time_limit_ms": 60_000})
+    return Site({"a": store.database})
 
 
 def find_link(page, text):

@@ -164,7 +164,7 @@ def databases(log_dir):
 @pytest.fixture(scope="module")
 def site(log_dir, databases):
     evidence = {name: log_dir for name, (_, has_files) in SERVED.items() if has_files}
-    return Site(databases, evidence, settings={"sql_time_limit_ms": 60_000})
+    return Site(databases, evidence)
 
 
 def address(database, topic, ending=".json", **parameters):
@@ -278,7 +278,7 @@ def changed(log_dir, databases):
     copy = shutil.copytree(log_dir, log_dir.parent / "changed")
     segment = copy / "clicks" / layout.segment_log(0, 0)
     segment.write_bytes(segment.read_bytes().replace(b"home", b"evil"))
-    return Site(databases, dict.fromkeys(databases, copy), settings={"sql_time_limit_ms": 60_000})
+    return Site(databases, dict.fromkeys(databases, copy))
 
 
 def test_a_changed_file_is_not_searched(changed):

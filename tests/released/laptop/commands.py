@@ -32,8 +32,9 @@ def run(capfd, monkeypatch, tmp_path):
 
 
 @pytest.fixture
-def browse(run):
+def browse(run, monkeypatch):
     """Run ``inspect-db serve``, and return the status and text of some pages. Ctrl-C ends it."""
+    monkeypatch.setattr("inspect_db.datasette.server.TIME_LIMIT_MS", 60_000)
 
     def call(words, paths):
         with socket.create_server(("127.0.0.1", 0)) as probe:

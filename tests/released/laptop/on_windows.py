@@ -134,6 +134,7 @@ def test_datasette_with_evidence_says_why_it_shows_no_payload(tmp_path, monkeypa
     from inspect_db.datasette import server
 
     monkeypatch.setenv(server.EVIDENCE, "")
+    monkeypatch.setattr(server, "TIME_LIMIT_MS", 60_000)
     datasette = server.instance(str(tmp_path / "a.db"), str(HERE / "logs"))
     asked = {"sql": "select payload(file_id, position) from records"}
     page = asyncio.run(datasette.client.get("/a.json", params=asked, follow_redirects=True))

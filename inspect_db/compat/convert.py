@@ -10,6 +10,7 @@ To add a schema, raise ``SCHEMA_VERSION``, add its predecessor to ``READABLE_VER
 ``_STEPS``, and store a database of the last release in ``tests/released/databases``. A table that
 has become a view can stay as it is, because a table or view that a step leaves in place of the
 other kind is kept. Schemas 10 and 11 are read in place, so extend ``in_place.py`` too.
+List added and withdrawn names in :mod:`inspect_db.load.publish.additions`.
 
 A database may have been built from *partial evidence*, such as one topic directory or the JSON
 reports of ``cursus-storage``. An empty ``transactions`` table would then wrongly say that there are

@@ -21,6 +21,7 @@ import apsw
 
 from cursus.catalogue import Trait, codes_with
 from cursus.console.display import safe_text
+from cursus.console.terminal import format_quantity
 from cursus.evidence.detect import require_log_directory
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.formats import timestamps
@@ -125,7 +126,7 @@ def watch(
                 after = read_state(database)
                 if state is None:
                     count = sum(after.records.values())
-                    print_line(f"verdict: {after.verdict}; {count:,} records")
+                    print_line(f"verdict: {after.verdict}; {format_quantity(count, 'record')}")
                 else:
                     for line in describe_changes(state, after):
                         print_line(line)

@@ -111,7 +111,7 @@ def command(
         server.check(path, evidence)
         if local_payloads_only:
             print_message(
-                "The pages show the payloads of records. To hide them, create a database with "
+                "The pages show payloads. To hide them, create a database with "
                 "`inspect-db build`, and serve that instead."
             )
         evidence = os.path.abspath(evidence) if evidence is not None else None

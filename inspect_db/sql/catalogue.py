@@ -73,6 +73,8 @@ _PARAMETER: Final = re.compile(
 )
 _TIME_OF_DAY: Final = re.compile(r"\d:\d\d(?P<seconds>:\d\d)?(?P<fraction>[.,]\d)?")
 _CONTINUATION: Final = re.compile(r"--   (.+)")
+#: The parameters of a table that are not named like their column.
+FILTERED_COLUMNS: Final = {"group": "group_name", "transaction": "transactional_id"}
 
 
 class QueryError(Failure):
@@ -183,7 +185,7 @@ class Table:
         item = schema_objects()[self.name]
         conditions = []
         for key in parameter_names:
-            column = {"group": "group_name", "transaction": "transactional_id"}.get(key, key)
+            column = FILTERED_COLUMNS.get(key, key)
             if column not in item.columns | item.deprecated:
                 names = ", ".join(item.columns)
                 raise QueryError(f"{item.type} {self.name} has no column {key!r} (it has: {names})")

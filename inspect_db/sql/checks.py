@@ -22,6 +22,7 @@ from inspect_db.schema import SqlConnection, schema_objects
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql import name_lookup
 from inspect_db.sql.catalogue import (
+    FILTERED_COLUMNS,
     NamedQuery,
     QueryError,
     deprecated_queries,
@@ -201,6 +202,23 @@ def explain_unavailable_column(connection: apsw.Connection, sql: str) -> str | N
     finally:
         connection.authorizer = previous_authorizer
     return next(iter(refusals), None)
+
+
+def notes_on_unknown_names(
+    connection: SqlConnection, filters: Mapping[str, object]
+) -> tuple[str, ...]:
+    """What a named query refuses is only a note for a table, which has always given no rows."""
+    names = {}
+    for parameter in ("group", "topic", "transaction"):
+        text = filters.get(parameter) or filters.get(FILTERED_COLUMNS.get(parameter, ""))
+        if isinstance(text, str) and coverage_of(connection) is None:
+            lookup = f"{_valid_values_sql(connection, parameter)} where name = ?"
+            names[parameter], _ = name_lookup.resolve_pasted_name(connection, [lookup], "", text)
+    try:
+        _check_names(connection, names)
+    except QueryError as error:
+        return (str(error),)
+    return ()
 
 
 def _check_names(connection: SqlConnection, names: Mapping[str, SqlValue]) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, compress
+from itertools import chain, compress, islice
 from typing import Any
 
 import apsw
@@ -251,7 +251,12 @@ def _read_table(
     more = notes.notes_on_payload_column(
         connection, table.name, read_statement_scope(sql, arguments)
     )
-    result = replace(result, notes=tuple(dict.fromkeys((*result.notes, *more))))
+    first = list(islice(result.rows, 1))
+    if not first:
+        more += checks.notes_on_unknown_names(connection, arguments)
+    result = replace(
+        result, rows=chain(first, result.rows), notes=tuple(dict.fromkeys((*result.notes, *more)))
+    )
     if table.deprecated_columns:
         return result
     # Deprecated columns are removed afterwards. Listing the others in the statement could fail,

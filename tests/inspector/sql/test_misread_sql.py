@@ -106,3 +106,14 @@ def test_an_error_says_what_to_write(sql, hint, database):
 def test_a_table_by_name_says_why_its_payloads_are_empty(database):
     assert "payloads are null" in " ".join(database.query("records").notes)
     assert not database.query("topics").notes
+
+
+@pytest.mark.parametrize("parameter", ["group=biling", "group_name=biling", "topic=ordrs"])
+def test_a_table_that_is_filtered_by_an_unknown_name_says_so(path, parameter):
+    def ask(*more):
+        return CliRunner().invoke(cli, ["query", str(path), "offset_revisions", "-p", *more])
+
+    done = ask(parameter)
+    assert done.exit_code == 0
+    assert re.search("note: the database has no (group 'biling'|topic 'ordrs')", done.stderr)
+    assert "has no" not in ask("topic=__consumer_offsets").stderr

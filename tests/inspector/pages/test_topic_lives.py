@@ -356,7 +356,7 @@ def test_the_pages_answer_both_questions(world):
     assert "mail 0: 5 not on disk" in topic
     assert "billing reads 1 of 2 partitions" in topic
     listed = text_of(site.page("/-/cursus/a/groups"))  # both epochs begin with a commit of 5
-    assert "billing may have skipped records reads 1 of 2 partitions" in listed
+    assert "billing may have skipped records probably missed records reads 1 of 2 part" in listed
     page = site.page("/-/cursus/a/group/billing")
     group = text_of(page)
     assert "does not read 1 partition of its topic. Its lag leaves out 7 records" in group

@@ -80,6 +80,8 @@ class _OldDatabase:
 
     def keep_if_needed(self) -> None:
         """Examine the database, keep it if it has additions or history, and write the notes."""
+        # In any other mode, SQLite refuses to write to a file that has been replaced.
+        is_open_in_wal_mode = not files.merge_wal(self.path) and os.access(self.path, os.W_OK)
         try:
             connection = self.locks.enter_context(files.lock_database(self.path))
             connection.execute("attach ? as new", (read_only_uri(self.new_path),))
@@ -97,6 +99,11 @@ class _OldDatabase:
             self._keep_additions(additions, lost, has_payloads=payload_bytes > 0)
         elif any(lost):
             self._keep_history(connection, lost)
+        if is_open_in_wal_mode and not additions:
+            self.notes.append(
+                "warning: another program has the old database open in WAL mode. Reopen the "
+                "database there, or what you write with that program can be lost without an error."
+            )
         if self.options.update and payload_bytes > self.options.payload_bytes and records != "none":
             self.notes.append(
                 f"note: the old database had up to {format_quantity(payload_bytes, 'byte')} of "

@@ -84,8 +84,12 @@ def move_database(path: str, target: str) -> None:
     sync_folder(os.path.dirname(target))
 
 
-def merge_wal(path: str) -> None:
-    """Move a write-ahead log into its database, so that users can copy or rename that one file."""
+def merge_wal(path: str) -> bool:
+    """Move a write-ahead log into its database, so that users can copy or rename that one file.
+
+    Return whether no log remains. It does while another program has the database open.
+    """
     if os.path.exists(f"{path}-wal"):
         with suppress(apsw.Error), closing(apsw.Connection(path, flags=_READ_WRITE)) as connection:
             connection.pragma("wal_checkpoint")
+    return not os.path.exists(f"{path}-wal")

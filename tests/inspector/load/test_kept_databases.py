@@ -217,6 +217,13 @@ def test_a_transaction_that_commits_after_the_build_survives(store, monkeypatch)
     assert sql(result.kept, "select * from notes") == NOTE
 
 
+def test_a_program_that_would_write_into_the_void_gets_a_warning(store):
+    with other_program(store.database) as execute:
+        execute("pragma journal_mode = wal", "select 1 from build")
+        (note,) = store.build().notes
+    assert "has the old database open" in note
+
+
 def test_the_transaction_of_a_crashed_program_is_rolled_back(store):
     with other_program(store.database) as execute:
         execute(NOTES, "pragma cache_size = 1", "begin", "update notes set note = zeroblob(999999)")

@@ -174,14 +174,20 @@ class Shell:
     def _run_command(self, line: str) -> None:
         from inspect_db.schema import schema_objects
         from inspect_db.sql import catalogue
+        from inspect_db.sql.user_tables import list_user_tables, read_columns
 
         name, *words = line.split()
         match name, *words:
             case (".tables",):
-                show_list((item.name, item.comment) for item in schema_objects().values())
+                ours = [(item.name, item.comment) for item in schema_objects().values()]
+                own = list_user_tables(self._source.connect())
+                show_list([*ours, *((safe_text(table), "") for table in own)])
             case ".schema", table if table in schema_objects():
                 print_lines([schema_objects()[table].comment, ""])
                 show_list(schema_objects()[table].columns.items())
+            case ".schema", table if found := list_user_tables(self._source.connect()).get(table):
+                columns = read_columns(self._source.connect(), *found)
+                show_list((safe_text(it), safe_text(kind)) for it, kind in columns.items())
             case (".queries",):
                 list_queries()
             case ".queries", query:
@@ -197,6 +203,8 @@ class Shell:
                 show_list(_COMMANDS.items())
             case ".schema", *_:
                 raise click.UsageError(".schema needs the name of a table or view; see .tables")
+            case _ if name in _COMMANDS:
+                raise click.UsageError(f"{name} takes no argument")
             case _:
                 raise click.UsageError(f"no command {name}; .help lists the commands")
 

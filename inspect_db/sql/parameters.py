@@ -31,7 +31,7 @@ indexes into the words. A *lookup* is a statement that tests whether the databas
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from typing import Any, Final, Literal
@@ -167,12 +167,8 @@ def resolve_and_adapt(
     notes += dict.fromkeys(name_lookup.notes_on_comparisons(connection, lookups, words))
     if compares_time_forms(sql, user_columns):
         notes.append(TIME_FORMS_NOTE)
-    for index, column in (user_columns or {}).items():
-        first = index
-        while words[first - 1] == ".":
-            first -= 2
-        if _kind_of_other_side(words, first, index, aliases) == "time":
-            notes += column.notes_on_times(connection)
+    if user_columns:
+        notes += _notes_on_user_times(connection, words, aliases, user_columns)
     uses = _find_uses(sql, words, aliases)
     for key in uses:
         label, value = f"parameter {key}", values.get(key)
@@ -196,6 +192,32 @@ def resolve_and_adapt(
         sql, values, entered_as_text=entered_as_text, user_columns=user_columns
     )
     return replace(statement, notes=(*notes, *statement.notes)), values
+
+
+def _notes_on_user_times(
+    connection: SqlConnection,
+    words: Sequence[str],
+    aliases: Mapping[str, int],
+    user_columns: Mapping[int, UserColumn],
+) -> Iterator[str]:
+    """Check the form of a user's columns that are compared with our times, or that may be."""
+    # A value is not followed through subqueries, so there any column with times is a suspect.
+    is_indirect = (
+        words.count("select") > 1
+        and _TIME_FUNCTIONS.isdisjoint(words)
+        and any(
+            "time" in {_kind_ending_at(words, at - 1, {}), _kind_starting_at(words, at + 1, {})}
+            for at, word in enumerate(words)
+            if word in _ORDER_OPERATORS and not words[at + 1].startswith(tuple("':@$"))
+        )
+    )
+    for index, column in user_columns.items():
+        first = index
+        while words[first - 1] == ".":
+            first -= 2
+        is_compared = _kind_of_other_side(words, first, index, aliases) == "time"
+        if is_compared or (is_indirect and column.has_times(connection)):
+            yield from column.notes_on_times(connection)
 
 
 def compares_time_forms(sql: str, user_columns: UserColumns = None) -> bool:

@@ -124,7 +124,10 @@ def _find_left_operand(words: Sequence[str], index: int) -> str | None:
         index -= 2
     while words[index - 1] in {"not", "distinct", "from"}:
         index -= 1
-    return words[index - 2] if words[index - 1] in _COMPARISONS else None
+    if words[index - 1] not in _COMPARISONS:
+        return None
+    # A literal after such an operator is only a part of the operand.
+    return ")" if words[index - 3] in {"->", "->>", "||"} else words[index - 2]
 
 
 def _needs_column(operand: str) -> bool:

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import apsw
 
 from inspect_db.db.database import APPLICATION_ID, READABLE_VERSIONS
-from inspect_db.schema import SqlConnection, schema_objects
+from inspect_db.schema import SqlConnection, hidden_tables, schema_objects
 from inspect_db.sql.lexer import quote_name, sources_of, tokens_of, words_of
 
 _SYNTAX: Final = frozenset(("from", "when", "then", "in", "on", "is", "and", "case"))
@@ -26,6 +26,12 @@ class UserColumn(NamedTuple):
     table: str
     name: str
     is_text: bool
+
+    def has_times(self, connection: SqlConnection) -> bool:
+        """Does one of the first values begin with a date, or look like seconds since 1970?"""
+        sample = f"select {self.name} as it from {self.table} limit 1000"
+        sql = f"select 1 from ({sample}) where it glob '????-??-??*' or +it between 1e9 and 4e9"
+        return bool(connection.execute(sql).fetchall())
 
     def notes_on_times(self, connection: SqlConnection) -> Iterator[str]:
         """Yield a note if one of the first values does not sort like our times. A date does."""
@@ -56,6 +62,20 @@ def read_columns(connection: SqlConnection, schema: str, table: str) -> dict[str
         rows = connection.execute(f"pragma {prefix}table_xinfo({quote_name(table)})").fetchall()
         return {row[1].lower(): row[2] for row in rows}
     return {}
+
+
+def list_user_tables(connection: SqlConnection) -> dict[str, tuple[str, str]]:
+    """The schema and name of each table or view of the user, by the name under which to list it."""
+    ours = {*schema_objects(), *hidden_tables()}
+    listed = connection.execute(
+        "select schema, name from pragma_table_list "
+        "where schema <> 'temp' and type <> 'shadow' and name not glob 'sqlite_*' order by 1, 2"
+    )
+    return {
+        f"{schema}.{name}".removeprefix("main."): (schema, name)
+        for schema, name in listed.fetchall()
+        if name not in ours or is_foreign(connection, schema)
+    }
 
 
 def find_user_columns(connection: apsw.Connection, sql: str) -> dict[int, UserColumn]:

@@ -8,10 +8,12 @@ import sys
 from contextlib import closing
 
 import pytest
+from click.testing import CliRunner
 from support import database_help as help_
 from support.released_databases import DAMAGED, SCHEMAS, released_database
 
 import inspect_db
+from inspect_db.cli.program import cli
 from inspect_db.failure import Failure
 from inspect_db.fixtures.tree import enforce_file_modes
 
@@ -117,3 +119,29 @@ def test_a_foreign_view_cannot_read_the_log_directory(tmp_path):
     path = write(tmp_path / "a", "create view v as select payload(1, 0)")
     with open_with(path) as database, pytest.raises(Failure, match="unsafe use"):
         database.sql("select * from d.v")
+
+
+@pytest.mark.parametrize(
+    ("sql", "is_noted"),
+    [
+        ("select 1 from events e where e.at >= (select max(at) from d.deploys where id = 5)", True),
+        (
+            "with x as (select at as t from d.deploys) select 1 from x, events e where t < e.at",
+            True,
+        ),
+        ("select x.at from events e, d.deploys x where e.at >= '2026-09-08' and id < 6", False),
+        ("select id from events e, d.deploys where e.at < (select built_at from build)", False),
+    ],
+)
+def test_times_that_are_compared_through_a_subquery_get_the_advice(sql, is_noted, tmp_path):
+    with open_with(write(tmp_path / "a", DEPLOYS)) as database:
+        notes = [note for note in database.sql(sql).notes if "your column" in note]
+    assert [note.split()[2] for note in notes] == ['"at"'] * is_noted
+
+
+def test_the_shell_lists_and_describes_a_users_tables(tmp_path):
+    attached = f"--attach=d={write(tmp_path / 'a', DEPLOYS)}"
+    words = ["shell", str(help_.database_of("small-healthy")), attached]
+    lines = CliRunner().invoke(cli, words, ".tables\n.schema d.deploys").stdout.splitlines()
+    names = [line.split()[0] for line in lines[-6:]]
+    assert names == ["d.deploys", "d.newest", "id", "version", "at", "key"]

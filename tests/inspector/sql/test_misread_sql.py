@@ -36,6 +36,7 @@ select 1 from records where topic = lower("Orders") or lower(topic) = "orders" o
 select count(*) as "n", '"a"', "rowid" from "files" order by "n" -- "b"
 select printf("id %d", 1), iif(1, "yes", "no"), topic = "a""b" from topics
 select "hello"
+select 1 from records where payload->>'status' = "paid" or payload->>0 = "a" or key || '-' = "b"
 """
 WRONG = 'select count(*) from records where "offset" >= 8'
 WITH_CR = "-- it's a title\rselect hex('--\rb') as a -- one\r, 41 + 1 as b"

@@ -31,6 +31,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any, Final, cast
 
 import apsw
@@ -167,8 +168,7 @@ def check_updatable(target: str, log_dir: str, options: BuildOptions) -> None:
             "select schema_version, tool_version, log_dir, records, payload_bytes, hashed, "
             "config from build"
         ).fetchone()
-        with empty_database() as empty:
-            same_schema = read_objects(connection) == read_objects(empty)
+        same_schema = read_objects(connection) == _read_current_objects()
     except apsw.Error:
         raise NotUpdatable("the database cannot be read") from None
     finally:
@@ -193,6 +193,12 @@ def check_updatable(target: str, log_dir: str, options: BuildOptions) -> None:
         raise NotUpdatable("the database was made with other options")
     if config != config_text(options):
         raise NotUpdatable("the database was made with another configuration")
+
+
+@cache
+def _read_current_objects() -> dict[tuple[str, str], str]:
+    with empty_database() as empty:
+        return read_objects(empty)
 
 
 def plan_update(connection: apsw.Connection, evidence: LogDirectory, survey: Survey) -> ScanPlan:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import sqlite3
 import statistics
 import subprocess
@@ -176,7 +177,11 @@ def rebuilds(scale: Scale, revisions: int) -> Figures:
                 for side, python in pythons.items()
                 if python
             }
-            spent = in_turns(runs, **works)
+            spent: dict[str, list[float]] = {side: [] for side in works}
+            for run in range(runs):
+                # In a fixed order, the ratio of two updates varied by a tenth between runs.
+                for side in random.Random(run).sample([*works], len(works)):
+                    spent[side] += in_turns(1, work=works[side])["work"]
             found[f"{name}_s"] = statistics.median(spent["new"])
             if "old" in spent:
                 found[f"{name}_ratio"] = ratio(spent, "new", "old")

@@ -177,7 +177,7 @@ def test_a_served_log_directory_is_its_own_evidence_only_on_this_machine(
     monkeypatch.setattr(serve, "_serve", lambda *arguments: served.append(arguments[2]))
     done = CliRunner().invoke(cli, ["serve", str(large[1]), *options])
     assert served == [str(large[1]) if reads else None]
-    assert ("show the payloads" in done.stderr) == reads
+    assert ("show payloads" in done.stderr) == reads
     assert not server.has_records([str(large[0])])
 
 

@@ -47,6 +47,21 @@ def _ports() -> Iterator[int]:
 _PORTS = _ports()
 
 
+def accepts_clients(port: int) -> bool:
+    """Has the broker on this port finished its startup?
+
+    A connection does not prove that, because the client port listens before the metrics port does.
+    But the broker accepts connections last, and only then closes one that the client has ended.
+    """
+    try:
+        with socket.create_connection(("127.0.0.1", port), 1) as probe:
+            probe.shutdown(socket.SHUT_WR)
+            probe.recv(1)
+    except OSError:
+        return False
+    return True
+
+
 def free_port() -> int:
     """Return a port that is not in use and that no recent call has returned."""
     while True:

@@ -22,8 +22,16 @@ from cursus.broker.machine import this_machine
 from cursus.storage.disk.durable import Durable
 from cursus.wire.batch import decode_batch
 from cursus.wire.frame import Command
-from server.process_help import fetch, is_open
-from server.running import Client, Controls, RefusedError, RunningBroker, free_port, wait_for
+from server.process_help import fetch
+from server.running import (
+    Client,
+    Controls,
+    RefusedError,
+    RunningBroker,
+    accepts_clients,
+    free_port,
+    wait_for,
+)
 
 ORDERS = {"topic": "orders", "producerId": "p"}
 
@@ -66,7 +74,7 @@ def served(folder: Path, config: str = "log_segment_bytes: 1024", descriptors: i
         subprocess.Popen(command, cwd=folder, env=environment, stderr=log) as process,
     ):
         try:
-            wait_for(lambda: is_open(ports[0]) or process.poll() is not None)
+            wait_for(lambda: accepts_clients(ports[0]) or process.poll() is not None)
             yield Served(folder, process, ports)
             process.terminate()
             assert process.wait(60) == 0

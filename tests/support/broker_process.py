@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, Any, Self
 
 import pytest
-from server.running import Client, free_port
+from server.running import Client, accepts_clients, free_port
 
 from cursus.client import sync
 from cursus.layout import INTERNAL_TOPIC
@@ -75,10 +74,7 @@ class BrokerProcess:
             else:
                 self.process = WarmProcess(["cursus", "serve"], env, [null, null, log])
         until = time.monotonic() + 120
-        while wait:
-            with suppress(OSError):
-                socket.create_connection(("127.0.0.1", self.port), 1).close()
-                return
+        while wait and not accepts_clients(self.port):
             assert self.process.poll() is None, "the broker has ended"
             assert time.monotonic() < until
             time.sleep(0.02)

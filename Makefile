@@ -119,17 +119,17 @@ mutants:
 	@cd build/mutants && PYTHONPATH="$$PWD:$$PWD/tools" $(MUTATING)/bin/python -u -m mutants $(MUTANTS)
 
 # System packages for Debian, as root. strace proves that nothing is written below a log directory,
-# Chromium walks through the pages, nginx is their proxy, promtool checks the alert rules, and
-# bubblewrap and bindfs imitate containers and shares. Without them, `make test-slow` skips these tests
-# and says so. Only the programs of nginx and promtool are taken from their packages, which would start
-# servers.
+# Chromium walks through the pages, nginx is their proxy, promtool checks the alert rules, restic
+# copies backups, and bubblewrap and bindfs imitate containers and shares. Without them, `make test-slow`
+# skips these tests and says so. Only the programs of nginx and promtool are taken from their packages,
+# which would start servers.
 test-deps:
 	@{ command -v strace && command -v chromium; } >/dev/null || { apt-get -qq update && \
 		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
 		strace chromium; }
-	@{ command -v bsdtar && command -v zstd && command -v xz; } >/dev/null || { \
+	@{ command -v bsdtar && command -v zstd && command -v xz && command -v restic; } >/dev/null || { \
 		apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y \
-		--no-install-recommends tar libarchive-tools zstd xz-utils; }
+		--no-install-recommends tar libarchive-tools zstd xz-utils restic; }
 	@{ command -v bwrap && command -v bindfs && test -x /sbin/debugfs; } >/dev/null || { apt-get -qq update && \
 		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
 		bubblewrap bindfs e2fsprogs; }

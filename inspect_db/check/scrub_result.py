@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from cursus.console.terminal import format_quantity
+from cursus.findings import Finding
 from cursus.formats.recovery.salvage_report import Difference, LostKeys, Salvaged
 from cursus.replay.changes.storage_state import PartitionKey
 
@@ -71,6 +72,10 @@ class Scrub:
     snapshot_differences: list[SnapshotDifference] = field(default_factory=list)
     #: The aggregates with a withdrawn snapshot on any side, whose versions were used twice.
     withdrawn_keys: dict[PartitionKey, set[bytes]] = field(default_factory=dict)
+    #: For each backup that no longer matches its checksum list, the finding that says where.
+    backup_changes: dict[str, Finding] = field(default_factory=dict)
+    #: The topics that were deleted or truncated since a backup. Only an assessment lists them.
+    removed_topics: tuple[str, ...] = ()
 
     @property
     def has_findings(self) -> bool:

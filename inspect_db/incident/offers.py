@@ -25,10 +25,12 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from cursus import layout
 from cursus.console.shell import quote, quote_operands
 from cursus.console.terminal import format_quantity
 from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats.recovery import positions
+from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.replay.finding_limits import format_names
 from cursus.replay.plan import Plan
 from inspect_db.bootstrap import cutover
@@ -124,9 +126,47 @@ def list_offers(
             yield from (
                 _offer_leftover(item, final_plan, context, backup_number) for item in leftovers
             )
+    for name, change in directory.scrub.backup_changes.items():
+        text = (
+            f"Check the disk of the backups, and make a new one. {name} no longer matches its "
+            "checksum list, so the comparison with it is incomplete. "
+            f"{change.path}: {change.message}."
+        )
+        yield Offer("damaged_backup", text, command=None)
     if unused := directory.superseded_backups:
         # Without a ``backup_path``, because the verdict's last line would ask to look at it.
         yield Offer("unused_backup", f"{describe_superseded(unused)}.", command=None)
+
+
+def ask_about_mount(directory: DirectorySalvage, removals: Sequence[Leftover]) -> Iterator[Offer]:
+    """Ask whether a broker has started on an empty volume, if the directory looks like that."""
+    partitions = directory.plan.partitions.values()
+    if not removals or any(RESTORE_PRODUCER in it.producers.from_log for it in partitions):
+        return  # a recovery explains why no record is the same
+    for comparison in sort_newest_first(directory.backup_comparisons):
+        backup = comparison.backup
+        # Only the broker of the backup can have truncated one of its topics.
+        gone = [it for it in removals if it.backup is backup and it.kind != "truncated"]
+        records = sum(item.records or 0 for item in gone)
+        if records and _has_begun_anew(comparison, {item.topic for item in gone}):
+            text = (
+                "Is the right volume mounted? The directory does not continue "
+                f"{backup.label}, and lacks at least {records:,} of its records. "
+                "If the broker has started on an empty volume, stop it and its applications. "
+                "Save the new records with `inspect-db salvage` before a mount hides them. Then "
+                "mount the right volume, and start the broker."
+            )
+            yield Offer("other_volume", text, command=None)
+            return
+
+
+def _has_begun_anew(comparison: Comparison, removed_topics: set[str]) -> bool:
+    """The history of the groups decides. Without any, all topics with records must be gone."""
+    used = {key[0] for key, it in comparison.backup.plan.partitions.items() if it.log.record_count}
+    if layout.INTERNAL_TOPIC not in used:
+        return used <= removed_topics
+    is_unrelated = comparison.find_relation(layout.INTERNAL_TOPIC) in {"other", "unproven"}
+    return is_unrelated and not comparison.is_backup_an_ancestor
 
 
 def _offer_unproven_positions(

@@ -13,12 +13,14 @@ from typing import Any
 
 import msgspec
 
+from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats import timestamps
 from cursus.host.processes import connect_to_parent
 from cursus.replay.offset_gaps import OffsetGap, separate_gaps
 from cursus.replay.startup_config import StartupConfig
 from cursus.settings.table import Config
 from inspect_db.check.judgement import Judgement, open_and_check
+from inspect_db.check.scrub_result import Scrub
 from inspect_db.failure import Failure
 from inspect_db.incident import verdict
 
@@ -34,8 +36,9 @@ def compute_verdict(
 ) -> dict[str, Any]:
     """Return the JSON of ``inspect-db verdict`` for the ``log_dir`` of the settings, or ``error``.
 
-    The key ``behind_backup`` is added. With ``apart_from_gaps``, gaps in offsets do not count in
-    the verdict, but are listed as ``offset_gaps``.
+    The keys ``behind_backup`` and ``removed_topics`` are added. With ``apart_from_gaps``, gaps in
+    offsets do not count in the verdict, but are listed as ``offset_gaps``. Pass intact backups
+    before damaged ones, because a record that differs from both is reported for the first.
     """
     config = StartupConfig.from_config(Config(**settings))
     now = timestamps.from_unix_ns(time.time_ns())
@@ -47,10 +50,30 @@ def compute_verdict(
             )
     except (Failure, OSError) as error:
         return {"error": str(error)}
+    result = replace(result, scrub=_drop_faults_of_backups(result.scrub))
     return verdict.verdict_json(_drop_impact_of_gaps(result, gaps)) | {
         "behind_backup": result.behind_copy,
+        "removed_topics": result.scrub.removed_topics,
         "offset_gaps": msgspec.to_builtins(gaps),
     }
+
+
+def _drop_faults_of_backups(scrub: Scrub) -> Scrub:
+    """A file that has changed in a backup casts no doubt on the log directory."""
+
+    def has_changed(backup: str, path: str) -> bool:
+        change = scrub.backup_changes.get(backup)
+        return change is not None and may_fail_checksum([change], path)
+
+    differences = [
+        it
+        for it in scrub.differences
+        if it.replaced or not (it.backup_is_wrong or has_changed(it.backup_path, it.path))
+    ]
+    lost = [
+        it for it in scrub.lost_keys if it.restored or not has_changed(it.backup_path, it.topic)
+    ]
+    return replace(scrub, differences=differences, lost_keys=lost)
 
 
 def _drop_impact_of_gaps(result: Judgement, gaps: Sequence[OffsetGap]) -> Judgement:

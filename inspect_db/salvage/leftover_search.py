@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+from cursus import layout
+from cursus.evidence.checksums import may_fail_checksum
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import select_faults
 from inspect_db.salvage import definitions
@@ -79,6 +81,23 @@ def list_leftovers(
             for item in directory.consumers.find_only_in_backups(own_groups)
         ]
     return items
+
+
+def list_removals(directory: DirectorySalvage) -> list[Leftover]:
+    """List the topics that were deleted or truncated since a backup, even if they exist again."""
+    return [
+        item
+        for item in list_leftovers(directory, after_filling=False, read_logs=False)
+        if item.kind == "absent"
+        # Retention can explain a log that begins after the end of the backup's.
+        or (item.kind == "other_history" and not item.precedes_log)
+        or (item.kind == "truncated" and not _has_lost_epoch(item.backup, item.topic))
+    ]
+
+
+def _has_lost_epoch(backup: Backup, topic: str) -> bool:
+    """Without its marker, a topic of a backup looks as if it had never been truncated."""
+    return may_fail_checksum(backup.plan.findings, layout.topic_file(topic, layout.LIFECYCLE_EPOCH))
 
 
 def count_shared_head(directory: DirectorySalvage, backup: Backup, topic: str) -> int:

@@ -20,6 +20,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from cursus import layout
+from cursus.evidence.checksums import may_fail_checksum
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import never_loses_log_start
@@ -73,7 +74,11 @@ def find_expiry(
     backup_log = backup.plan.partitions[key].log
     stop = layout.MAX_OFFSET if start is None else start
     expired_below = min(backup_log.log_start, stop)
-    limits = _find_limits(backup.plan.manifest.by_name.get(key[0]), definition, settings)
+    earlier = backup.plan.manifest.by_name.get(key[0])
+    if may_fail_checksum(backup.plan.findings, layout.MANIFEST):
+        # A topic at its first revision has never had other settings.
+        earlier = definition if definition and definition.revision == 1 else None
+    limits = _find_limits(earlier, definition, settings)
     if limits is None:
         return Expiry(expired_below, stop)
     # Retention never removes the active segment, so only a later one shows that it may have run.

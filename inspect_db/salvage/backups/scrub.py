@@ -45,7 +45,7 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from cursus import layout
-from cursus.evidence.checksums import is_verified, may_fail_checksum
+from cursus.evidence.checksums import find_backup_change, is_verified, may_fail_checksum
 from cursus.formats.record import Record
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER, Difference, LostKeys
 from cursus.formats.segment.record_checksums import Slot
@@ -115,6 +115,8 @@ def scrub(
             )
     for comparison in comparisons:
         compare_snapshots(comparison, only, result)
+        if change := find_backup_change(comparison.backup.plan.findings):
+            result.backup_changes[comparison.backup.name] = change
     return result
 
 

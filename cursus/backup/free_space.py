@@ -6,6 +6,7 @@ to the same disk, ``staging`` checks the reserve before it copies, and before ea
 
 from __future__ import annotations
 
+import errno
 from typing import Final
 
 from cursus.backup.copy_files import BackupError
@@ -13,6 +14,17 @@ from cursus.host.room import DiskSpace, format_mib, shares_free_space
 
 #: Space for the writes of the broker and of the copying threads between two checks.
 _MARGIN: Final = 8 << 20
+
+
+class _ReserveError(BackupError):
+    """The backup would take space that the broker needs."""
+
+
+def is_lack_of_space(error: BaseException | None) -> bool:
+    """Has a full disk, a quota or the reserve caused this error?"""
+    if isinstance(error, OSError):
+        return error.errno in {errno.ENOSPC, errno.EDQUOT}
+    return isinstance(error, _ReserveError) or bool(error and is_lack_of_space(error.__cause__))
 
 
 class Reserve:
@@ -50,7 +62,7 @@ class Reserve:
         ):
             needs = f"the backup needs {format_mib(needed)}, " if needed else ""
             assumption = " with the default settings" if self._assumed else ""
-            raise BackupError(
+            raise _ReserveError(
                 f"{self._parent} is on the broker's disk: "
                 f"{needs}{format_mib(space.free)} is free, and "
                 f"{format_mib(self._limit)} must stay free, or the broker rejects writes"

@@ -110,7 +110,8 @@ def _check_paths(log_dir: str, target: str) -> tuple[str, str]:
     recognised = recognise(log_dir)
     if recognised.wrong_path_message is not None or recognised.kind == "empty":
         raise BackupError(
-            recognised.wrong_path_message or f"{log_dir} is empty, so there is nothing to back up"
+            recognised.wrong_path_message
+            or f"{log_dir} is empty, so there is nothing to back up. Is its volume mounted?"
         )
     guard_files = (
         os.path.join(log_dir, layout.GUARD, name)

@@ -22,6 +22,7 @@ from cursus.console.terminal import format_quantity
 
 _EXIT_FAILED: Final = 1
 _EXIT_FILES_LEFT_OUT: Final = 3
+_ARCHIVE_SUFFIXES: Final = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zst", ".zip", ".7z")
 
 
 @click.command()
@@ -79,7 +80,8 @@ def backup(
     To restore the backup, use `cursus replace`.
 
     The exit code is 1 if no backup was made, and 3 if a link or a special file was left out. With
-    --series, it is 0 for a good backup, and 1 for any failure.
+    --series, it is 0 for a good backup, and 1 for any failure, also if the last good backup has
+    been damaged since.
     """
     if series is not None and output is None:
         _add_to_series(log_dir, series, keep, config, new_series=new_series)
@@ -111,6 +113,8 @@ def _add_to_series(
         new_series,
         os.environ,
     )
+    for warning in request.list_warnings():
+        print_message(f"warning: {warning}")
     try:
         with _exit_on_signals():
             result = run_series(request, _print_line, now=int(time.time()), make_backup=_copy)
@@ -156,6 +160,11 @@ def _make_single_backup(log_dir: str, output: str) -> None:
             f"Copied {format_quantity(result.files, 'file')} of {broker} broker to {result.path}"
         )
     )
+    if result.path.lower().endswith(_ARCHIVE_SUFFIXES):
+        print_message(
+            "warning: despite its name, the backup is a directory. "
+            "To pack it into an archive, use `tar --sparse`"
+        )
     click.echo(safe_text(_validation_hint(result.path)))
     if result.left_out:
         sys.exit(_EXIT_FILES_LEFT_OUT)

@@ -9,6 +9,7 @@ Both checks list gaps in offsets separately, because only ``decisions`` knows wh
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -16,10 +17,12 @@ from typing import Any
 
 import msgspec
 
+from cursus import layout
 from cursus.backup.series.decisions import Check, Outcome, Restorable
 from cursus.evidence import confirm
 from cursus.evidence.backup_validation import validate_backup
-from cursus.evidence.directory import LogDirectoryError
+from cursus.evidence.checksums import find_first_mismatch
+from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.inventory import InventoryError
 from cursus.findings import FormatError
 from cursus.host.processes import start_child
@@ -32,6 +35,18 @@ Document = Mapping[str, Any]
 _COMPARISON_KEYS = ("differences", "snapshot_differences", "lost_keys", "behind_backup")
 
 
+def find_change(backup: Path) -> str | None:
+    """Say how a backup differs from its checksum list, if it does.
+
+    Raises ``OSError`` or ``LogDirectoryError`` if its directory cannot be opened.
+    """
+    if layout.CHECKSUM_LIST not in os.listdir(backup):
+        return f"{layout.CHECKSUM_LIST}: the checksum list is missing"
+    with LogDirectory.at(str(backup)) as directory:
+        mismatch = find_first_mismatch(directory)
+    return f"{mismatch.path}: {mismatch.message}" if mismatch else None
+
+
 def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) -> Check:
     """Check the log directory as ``verdict --strict`` does, and compare it with ``backups``."""
     document = request_verdict(settings, list(map(str, backups)), apart_from_gaps=True)
@@ -41,12 +56,8 @@ def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) ->
     outcome = Outcome.PASSED
     if document["verdict"] == "undetermined":
         outcome = Outcome.NO_RESULT
-    elif (
-        document["verdict"] == "refuses"
-        or document["data_may_be_missing"]
-        or document["differences"]
-    ):
-        outcome = Outcome.DAMAGE  # even if only a backup is wrong, because its disk may be failing
+    elif document["verdict"] == "refuses" or document["data_may_be_missing"]:
+        outcome = Outcome.DAMAGE
     offers = document["offers"]
     return Check(
         outcome,
@@ -59,9 +70,8 @@ def check_log_directory(settings: Mapping[str, Any], backups: Sequence[Path]) ->
         and all(it["kind"] in {"damaged_bytes", "crash"} for it in document["incidents"])
         and not any(it["measure"] == "recoverable" and it["records"] for it in document["impact"])
         and not any(document[key] for key in _COMPARISON_KEYS),
-        removed_topics=tuple(
-            sorted({it["topic"] for it in offers if it["kind"] in {"absent", "truncated"}})
-        ),
+        removed_topics=tuple(document["removed_topics"]),
+        notes=tuple(it["text"] for it in offers if it["kind"] == "other_volume"),
     )
 
 
@@ -100,7 +110,8 @@ def count_restorable(settings: Mapping[str, Any], backups: Sequence[Path]) -> Re
         changed=_count_changes(document),
         has_more=document["behind_backup"]
         or any(not it["restored"] for it in document["lost_keys"]),
-        has_removed=any(item["copy"] or item["kind"] == "unused_backup" for item in offers),
+        has_removed=any(item["copy"] for item in offers),
+        has_superseded=any(item["kind"] == "unused_backup" for item in offers),
     )
 
 
@@ -133,7 +144,7 @@ def _count_changes(document: Document) -> int:
         if it["code"] == RECORD_CHANGED and it["length"]:
             changed[it["path"]].append(range(it["position"], it["position"] + it["length"]))
     differences = (*document["differences"], *document["snapshot_differences"])
-    places = {(it["path"], it["position"]) for it in differences if not it.get("backup_is_wrong")}
+    places = {(it["path"], it["position"]) for it in differences}
     return sum(not any(position in it for it in changed[path]) for path, position in places)
 
 
@@ -158,13 +169,7 @@ def _list_reasons(document: Document) -> Iterator[str]:
             f"{item['path']}: {message}" if message and item["kind"] == "unknown" else item["text"]
         )
     for item in document["differences"]:
-        if item.get("backup_is_wrong"):
-            yield (
-                f"The record at offset {item['offset']} of {item['topic']}/{item['partition']} "
-                f"has changed in {item['copy']}. The log directory's is right, so check the disk "
-                "of the backups"
-            )
-        elif not item["replaced"]:
+        if not item["replaced"]:
             yield (
                 f"The record at offset {item['offset']} of {item['topic']}/{item['partition']} "
                 f"differs from {item['copy']}. Either can be wrong, because {item['reason']}"
@@ -172,6 +177,9 @@ def _list_reasons(document: Document) -> Iterator[str]:
     for item in document["lost_keys"]:
         if not item["restored"]:
             yield f"{item['topic']}/{item['partition']} lacks values that {item['copy']} has"
+    if questions := [it["text"] for it in document["offers"] if it["kind"] == "other_volume"]:
+        yield from questions
+        return
     for item in document["offers"] if document["behind_backup"] else ():
         if item["kind"] == "other_history":
             yield (

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from cursus.backup.series.names import Grade, Member
+from cursus.backup.series.names import Grade, Member, format_time
 from cursus.replay.offset_gaps import OffsetGap
 
 
@@ -32,10 +32,12 @@ class Check(NamedTuple):
     lacks_records: bool = False
     #: The number of records that were compared with the last good backup.
     compared: int = 0
-    #: The topics that were deleted or truncated since then.
+    #: The topics that were deleted or truncated since then, even if they were created again.
     removed_topics: tuple[str, ...] = ()
     #: The only damage is records that fail their checksums, and the backup has no original.
     is_keepable: bool = False
+    #: What people should know even if the check has passed.
+    notes: tuple[str, ...] = ()
 
 
 class Restorable(NamedTuple):
@@ -47,8 +49,10 @@ class Restorable(NamedTuple):
     changed: int = 0
     #: Whether they have more, which a recovery does not use and nothing explains.
     has_more: bool = False
-    #: Whether they have data that may be gone on purpose, or are from before a recovery.
+    #: Whether they have data that may be gone on purpose.
     has_removed: bool = False
+    #: Whether some are proven to be from before a recovery. Those were not compared.
+    has_superseded: bool = False
 
 
 def choose_time(earlier: Sequence[Member], now: int) -> int:
@@ -62,13 +66,25 @@ def choose_time(earlier: Sequence[Member], now: int) -> int:
 def choose_references(
     earlier: Sequence[Member], last_good: Sequence[str], now: int
 ) -> list[Member]:
-    """Return the good backups with which to compare: the last one, and rarely a second.
+    """Return the backups with which to compare: the last good one, and rarely a second.
 
     The first existing name in ``last_good`` is the backup that this command made last. If the dates
     point to another one, the clock has jumped, or the unit of an earlier release has run since.
+
+    One that was damaged since stays a reference, because only it has the newest records. The last
+    one that is still good then follows it.
     """
-    good = _select(earlier, Grade.GOOD)
-    by_record = [item for name in last_good for item in good if item.name == name][:1] or good[-1:]
+    good = select(earlier, Grade.GOOD)
+    once_good = sorted([*good, *select(earlier, Grade.DAMAGED)])
+    references = _choose_last(once_good, last_good, now)
+    if any(item.grade is Grade.DAMAGED for item in references):
+        return list(dict.fromkeys([*references, *_choose_last(good, last_good, now)]))
+    return references
+
+
+def _choose_last(good: Sequence[Member], last_good: Sequence[str], now: int) -> list[Member]:
+    recorded = [item for name in last_good for item in good if format_time(item.time) == name]
+    by_record = recorded[:1] or good[-1:]
     by_date = [item for item in good if item.time <= now][-1:]
     return list(dict.fromkeys([*by_record, *by_date]))
 
@@ -111,11 +127,11 @@ def choose_deletions(
 ) -> list[Member]:
     """Return the backups to delete, so that ``keep`` of the new one's grade remain, including it.
 
-    So only a good backup displaces a good one. It also displaces the unchecked and ``keepable``
-    backups that are older than all good ones that stay. The oldest suspect backup stays if there is
-    room, because it is the closest to the time before the damage.
+    So only a good backup displaces a good one. It also displaces the unchecked, damaged and
+    ``keepable`` backups that are older than all good ones that stay. The oldest suspect backup
+    stays if there is room, because it is the closest to the time before the damage.
     """
-    peers = _select(earlier, new.grade)
+    peers = select(earlier, new.grade)
     preferred = peers[:1] if new.grade is Grade.SUSPECT else references[:1]
 
     def rank(item: Member) -> tuple[bool, bool, int]:
@@ -126,7 +142,7 @@ def choose_deletions(
     kept, surplus = [new, *ranked[: keep - 1]], ranked[keep - 1 :]
     if new.grade is Grade.GOOD and len(kept) == keep:
         oldest_time = min(item.time for item in kept)
-        others = (*_select(earlier, Grade.UNCHECKED), *keepable)
+        others = (*select(earlier, Grade.UNCHECKED), *select(earlier, Grade.DAMAGED), *keepable)
         surplus += (item for item in others if item.time < oldest_time and not item.is_foreign)
     return sorted(surplus)
 
@@ -141,9 +157,10 @@ def restores_more(old: Restorable | None, new: Restorable | None) -> bool:
 def choose_sources(earlier: Sequence[Member], references: Sequence[Member]) -> list[Member]:
     """Return the backups that can have missing records: the last good one, and all others since."""
     since = min((item.time for item in references), default=0)
-    unchecked = [item for item in _select(earlier, Grade.UNCHECKED) if item.time > since]
-    return [*references, *sorted([*unchecked, *_select(earlier, Grade.SUSPECT)])]
+    unchecked = [item for item in select(earlier, Grade.UNCHECKED) if item.time > since]
+    return [*references, *sorted([*unchecked, *select(earlier, Grade.SUSPECT)])]
 
 
-def _select(members: Sequence[Member], grade: Grade) -> list[Member]:
+def select(members: Sequence[Member], grade: Grade) -> list[Member]:
+    """Return the series' own backups of one grade."""
     return [item for item in members if item.grade is grade and not item.is_foreign]

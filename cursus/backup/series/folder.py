@@ -26,6 +26,7 @@ from cursus import layout
 from cursus.backup import trees
 from cursus.backup.copy_files import BackupError
 from cursus.backup.series.names import Grade, Member, format_time, parse_name
+from cursus.backup.series.retention import Limits
 from cursus.backup.series.status import RECORD_NAME, RunRecord
 from cursus.host.access import Account
 from cursus.host.attributes import Attributes
@@ -65,6 +66,8 @@ class SeriesState(msgspec.Struct, frozen=True):
     unfinished: _Change | None = None
     #: The suspect backups that do not make later ones suspect (``decisions.is_keepable``).
     keepable: tuple[str, ...] = ()
+    #: The broker's retention by the Unix time of each backup that was good.
+    retention: dict[int, Limits] = msgspec.field(default_factory=dict)
 
 
 class SeriesFolder:
@@ -78,11 +81,11 @@ class SeriesFolder:
         """Return the paths of backups."""
         return [self.path / item.name for item in members]
 
-    def name_backup(self, unchecked: Member, grade: Grade) -> Member:
+    def name_backup(self, member: Member, grade: Grade) -> Member:
         """Durably give a backup the name for its grade."""
-        graded = unchecked._replace(grade=grade)
-        if graded != unchecked:
-            self._disk.rename(str(self.path / unchecked.name), str(self.path / graded.name))
+        graded = member._replace(grade=grade)
+        if graded != member:
+            self._disk.rename(str(self.path / member.name), str(self.path / graded.name))
             self._sync()
         return graded
 
@@ -145,14 +148,14 @@ class SeriesFolder:
             and (first := parse_name(name.removeprefix(_OLD_SERIES_PREFIX)))
         }
 
-    def begin_series(self, first: Member, old: Sequence[Member], gaps: Sequence[OffsetGap]) -> None:
-        """Accept ``gaps``, set the ``old`` backups aside, and name the unchecked ``first`` good.
+    def begin_series(self, first: Member, old: Sequence[Member], state: SeriesState) -> None:
+        """Store ``state``, set the ``old`` backups aside, and name the unchecked ``first`` good.
 
         One atomic write decides all this, and any later run finishes it. So no run sees a mixture
         of two series, in which it would delete old backups or compare with none.
         """
         change = _Change(first.name, tuple(item.name for item in old))
-        self.write_state(SeriesState(accepted_gaps=tuple(gaps), unfinished=change))
+        self.write_state(msgspec.structs.replace(state, unfinished=change))
         self.finish_change()
 
     def finish_change(self) -> Path | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Collection
 from datetime import UTC, datetime
 from enum import StrEnum
 from pathlib import Path
@@ -14,7 +15,7 @@ from typing import Final, NamedTuple
 
 from cursus import layout
 
-_NAME: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d{6}Z)(?:\.(suspect|unchecked))?", re.ASCII)
+_NAME: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d{6}Z)(?:\.(suspect|unchecked|damaged))?", re.ASCII)
 
 
 class Grade(StrEnum):
@@ -25,6 +26,8 @@ class Grade(StrEnum):
     SUSPECT = "suspect"
     #: The checks were interrupted, or had no result.
     UNCHECKED = "unchecked"
+    #: It was good, but no longer matches its checksum list.
+    DAMAGED = "damaged"
 
 
 class Member(NamedTuple):
@@ -62,17 +65,21 @@ def parse_name(name: str) -> Member | None:
         return None
 
 
-def list_members(folder: Path) -> list[Member]:
-    """List the backups in a folder, from the oldest. Raises ``OSError``."""
+def list_members(folder: Path, own_names: Collection[str] = ()) -> list[Member]:
+    """List the backups in a folder, from the oldest. Raises ``OSError``.
+
+    A run is known to have made ``own_names``, so they are backups even if they have lost all files.
+    """
     members = []
     with os.scandir(folder) as entries:
         for entry in entries:
             if member := parse_name(entry.name):
-                members.append(member._replace(is_foreign=_is_foreign(entry)))
+                is_own = entry.name in own_names or member.grade is Grade.DAMAGED
+                members.append(member._replace(is_foreign=_is_foreign(entry, is_own=is_own)))
     return sorted(members)
 
 
-def _is_foreign(entry: os.DirEntry[str]) -> bool:
+def _is_foreign(entry: os.DirEntry[str], *, is_own: bool) -> bool:
     if not entry.is_dir(follow_symlinks=False):
         return True
     try:
@@ -80,4 +87,5 @@ def _is_foreign(entry: os.DirEntry[str]) -> bool:
     except OSError:
         return False  # so a comparison with it fails, and is not skipped
     # Any directory would pass a comparison with an empty one.
-    return layout.LOG_DIR_LOCK in names or names.isdisjoint({layout.MANIFEST, layout.CHECKSUM_LIST})
+    is_empty = names.isdisjoint({layout.MANIFEST, layout.CHECKSUM_LIST})
+    return layout.LOG_DIR_LOCK in names or (is_empty and not is_own)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -52,8 +52,11 @@ def format_success(
     new: Member, checks: Sequence[Check], references: Sequence[Member], gaps: Sequence[OffsetGap]
 ) -> Iterator[str]:
     """Yield the lines for a good backup."""
-    yield f"OK: the backup {new.name} is good."
-    if references:
+    is_damaged = any(item.grade is Grade.DAMAGED for item in references)
+    yield f"{'The new' if is_damaged else 'OK: the'} backup {new.name} is good."
+    if is_damaged:
+        yield from _format_partial_comparison(references)
+    elif references:
         records = format_quantity(sum(check.compared for check in checks), "record")
         names = " and ".join(item.name for item in references)
         yield f"Compared {records} with {names}, and none differs."
@@ -62,8 +65,66 @@ def format_success(
     if gaps:
         topics = format_names(sorted({gap.topic for gap in gaps}))
         yield f"The backup has {format_quantity(len(gaps), 'accepted gap')}, in {topics}."
-    if removed := [topic for check in checks for topic in check.removed_topics]:
-        yield f"Deleted or truncated since the last good backup: {format_names(removed)}."
+    yield from (note for check in checks for note in check.notes)
+
+
+def _format_partial_comparison(references: Sequence[Member]) -> Iterator[str]:
+    names = " and ".join(
+        item.name if item.grade is Grade.GOOD else f"what is left of {item.name}"
+        for item in references
+    )
+    yield f"The comparison with {names} shows no loss in the log directory."
+    if all(item.grade is Grade.DAMAGED for item in references):
+        yield "No earlier backup is intact, so that comparison was incomplete."
+    yield (
+        "This run fails, and deletes nothing. Check the disk of the backups, and any job that "
+        "deletes old files: a backup keeps the times of its files, so `find -mtime` destroys even "
+        "the newest. Use --keep instead. If the new backup stays intact, the next run passes."
+    )
+
+
+def format_damage(before: Member, after: Member, change: str) -> Iterator[str]:
+    """Yield the lines for a backup that no longer matches its checksum list."""
+    yield (
+        f"FAILED: the backup {before.name} has changed since it was made, and is now named "
+        f"{after.name}."
+    )
+    yield f"- {change}."
+
+
+def format_removal(topics: Sequence[str]) -> str:
+    """Name the topics whose records only older backups have."""
+    return f"Deleted or truncated since the last good backup: {format_names(topics)}."
+
+
+def format_way_back(keep: int | None, command: str | None) -> Iterator[str]:
+    """Say how long removed topics can be restored. There is no ``command`` if that is over."""
+    if command is None:
+        yield "With a limit of 1, this run deletes the last good backup with their records."
+        return
+    if keep:
+        when = "at the next good run" if keep <= 2 else f"within {keep - 1} more good runs"
+        yield f"The last good backup with their records is deleted {when}."
+    yield f"If that was a mistake, this command shows how to restore them: {command}"
+
+
+def format_raised_limits(earlier: Mapping[str, int]) -> str:
+    """Say that a comparison has assumed a retention which is no longer set."""
+    limits = " and ".join(f"{key}: {value}" for key, value in earlier.items())
+    return f"The retention was raised, so this comparison has still assumed {limits}."
+
+
+def format_space_advice(good: Sequence[Member]) -> str:
+    """Say how to make room. The last of the ``good`` backups is known to be intact."""
+    text = (
+        "A lower --keep frees nothing, because a run deletes only after it has made a backup. "
+        "Add space, or move whole backups to another disk."
+    )
+    if good:
+        text += f" Leave {good[-1].name}, which matches its checksums, and all later ones."
+    if spare := [item.name for item in good[:-1]]:
+        text += f" If you need no older state, you can delete {format_names(spare)}."
+    return text
 
 
 def format_failure(
@@ -108,6 +169,13 @@ def format_restorable(found: Restorable | None, commands: Commands) -> Iterator[
     if found is None:
         yield "The old backups could not be compared, so they may have records that are missing."
         found = Restorable()
+    if found.has_superseded:
+        yield (
+            "Old backups that predate a recovery were not compared, because it has renumbered the "
+            "records. Keep them if that recovery has reported a loss, or has not used them."
+        )
+        if found == Restorable(has_superseded=True):
+            return
     if found.records:
         records = format_quantity(found.records, "record")
         yield f"A recovery with the old backups could still restore {records}."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -38,9 +39,15 @@ class Request:
 
     def load_settings(self) -> dict[str, Any]:
         """Return the settings that the file and the variables set. Raises ``ConfigError``."""
-        names = self.environment.keys() - _IGNORED_VARIABLES
-        variables = {name: self.environment[name] for name in names}
-        return self._load(variables) | {"log_dir": self.log_dir}
+        return self._load(self._variables) | {"log_dir": self.log_dir}
+
+    def list_warnings(self) -> tuple[str, ...]:
+        """Return what a broker would log about these settings, or nothing if they are invalid."""
+        with suppress(ConfigError):
+            return load(
+                environment=self._variables, file=self.config_file, needs_users=False
+            ).warnings
+        return ()
 
     def has_complete_config_file(self) -> bool:
         """Does the configuration file alone give the same settings?"""
@@ -54,6 +61,10 @@ class Request:
         config = f" --config {quote(self.config_file)}" if self.config_file else ""
         paths = f"--log-dir {quote(self.log_dir)} --series {quote(self.folder)}"
         return f"cursus backup {paths}{config} --new-series"
+
+    @property
+    def _variables(self) -> dict[str, str]:
+        return {name: it for name, it in self.environment.items() if name not in _IGNORED_VARIABLES}
 
     def _load(self, variables: Mapping[str, str]) -> dict[str, Any]:
         loaded = load(environment=variables, file=self.config_file, needs_users=False)

@@ -3,9 +3,9 @@
 1. Lock the folder, record that a run has begun, and finish what a killed run has left.
 2. Make the backup, as ``.unchecked``. This comes before the comparison, so that no damage can slip
    in between them.
-3. Compare the log directory with the last good backup, and validate the new one.
+3. Verify the last good backup, compare the log directory with it, and validate the new one.
 4. Durably give the new backup the name for its grade.
-5. Only then delete older backups, and record the result.
+5. Only then delete older backups, unless the last good one was damaged, and record the result.
 
 A new series compares with no backup in step 3, and sets the old ones aside instead of step 5.
 """
@@ -23,14 +23,16 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.backup.copy_files import BackupError
-from cursus.backup.series import checks, decisions, report, status
+from cursus.backup.free_space import is_lack_of_space
+from cursus.backup.series import checks, decisions, report, retention, status
 from cursus.backup.series.decisions import Check, Outcome
 from cursus.backup.series.folder import BEING_DELETED, SeriesFolder, SeriesState
-from cursus.backup.series.names import Grade, Member, list_members
+from cursus.backup.series.names import Grade, Member, format_time, list_members
 from cursus.backup.series.request import Request
 from cursus.backup.series.status import RunResult
 from cursus.backup.sources import BrokerNotReadyError
 from cursus.backup.staging import Backup, back_up, describe_os_error
+from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
 from cursus.host.access import find_log_owner
 from cursus.settings.table import ConfigError
@@ -63,7 +65,7 @@ def run_series(
             folder = SeriesFolder(path, disk or Durable(), find_log_owner(request.log_dir))
             return _Run(request, folder, print_line, make_backup, now).execute()
     except (BackupError, OSError) as error:
-        print_line(report.format_error(_describe_error(error, path), backup=None))
+        _report_error(error, path, None, print_line)
         return RunResult.FAILED
 
 
@@ -90,8 +92,18 @@ def _lock(folder: Path, stack: ExitStack) -> None:
     raise BackupError(f"another run is using {folder}; wait until it has ended")
 
 
-def _describe_error(error: Exception, folder: Path) -> str:
-    return describe_os_error(error, str(folder)) if isinstance(error, OSError) else str(error)
+def _report_error(
+    error: Exception, folder: Path, backup: Member | None, print_line: Callable[[str], None]
+) -> None:
+    cause = describe_os_error(error, str(folder)) if isinstance(error, OSError) else str(error)
+    print_line(report.format_error(cause, backup))
+    if is_lack_of_space(error):
+        with suppress(OSError, LogDirectoryError):
+            good = decisions.select(list_members(folder), Grade.GOOD)
+            # Nobody may be told to delete the only backup that can still be restored.
+            while good and checks.find_change(folder / good[-1].name):
+                good.pop()
+            print_line(report.format_space_advice(good))
 
 
 class _Run:
@@ -116,6 +128,7 @@ class _Run:
         self._references: list[Member] = []
         self._checks: list[Check] = []
         self._has_spared_backup = False
+        self._has_found_damaged_backup = False
         #: The broker's settings, unless they are invalid.
         self._settings: dict[str, Any] | None = None
 
@@ -126,26 +139,26 @@ class _Run:
         before = RunResult.KILLED if self._record.running else self._record.result
         self._write_record(started=self._now, running=True, result=before)
         try:
-            result = RunResult(self._add_backup())
+            result = self._add_backup()
             self._write_record(running=False, result=result)
         except (BackupError, ConfigError, OSError) as error:
             result = RunResult.FAILED
             with suppress(OSError):
                 self._write_record(running=False, result=result)
-            cause = _describe_error(error, self._folder.path)
-            self._print_line(report.format_error(cause, self._new))
+            _report_error(error, self._folder.path, self._new, self._print_line)
         return result
 
-    def _add_backup(self) -> Grade:
+    def _add_backup(self) -> RunResult:
         state = self._open_series()
-        self._earlier = list_members(self._folder.path)
+        last_good = state.last_good if state else ()
+        self._earlier = list_members(self._folder.path, last_good)
         taken = [*self._earlier, *self._folder.list_old_series().values()]
         new = Member(decisions.choose_time(taken, self._now), Grade.UNCHECKED)
-        last_good = state.last_good if state else ()
-        self._references = decisions.choose_references(self._earlier, last_good, new.time)
-        self._copy_and_check(new)
+        self._copy(new)
+        self._choose_references(last_good, new)
+        self._check(new, state or SeriesState())
         if self._request.new_series:
-            return self._begin_series(new)
+            return RunResult(self._begin_series(new))
         # Without the state, nothing says which gaps are new. The run then fails anyway.
         state = state or SeriesState(accepted_gaps=tuple(decisions.collect_gaps(self._checks)))
         return self._continue_series(new, state)
@@ -163,21 +176,56 @@ class _Run:
                 self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
             return None
 
-    def _copy_and_check(self, new: Member) -> None:
-        path = self._folder.path / new.name
-        if self._copy_when_ready(path).left_out:
+    def _copy(self, new: Member) -> None:
+        if self._copy_when_ready(self._folder.path / new.name).left_out:
             reason = "The new backup lacks the links or special files that the warnings name"
             self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
         self._new = new
+
+    def _choose_references(self, last_good: Sequence[str], new: Member) -> None:
+        """Go back through the good backups until one still matches its checksum list."""
+        damaged: list[Member] = []
+        while True:
+            chosen = decisions.choose_references(self._earlier, last_good, new.time)
+            good = [] if self._request.new_series else decisions.select(chosen, Grade.GOOD)
+            if not (found := list(filter(None, map(self._rename_if_damaged, good)))):
+                break
+            damaged += found
+        self._references = list(dict.fromkeys([*chosen, *damaged]))
+        self._has_found_damaged_backup = bool(damaged)
+
+    def _rename_if_damaged(self, member: Member) -> Member | None:
+        """Take the good name from a damaged backup, so that no person or run relies on it."""
+        try:
+            change = checks.find_change(self._folder.path / member.name)
+        except (OSError, LogDirectoryError) as error:
+            reason = f"The backup {member.name} could not be verified: {error}"
+            self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
+            return None
+        if change is None:
+            return None
+        damaged = self._folder.name_backup(member, Grade.DAMAGED)
+        self._earlier[self._earlier.index(member)] = damaged
+        self._print(report.format_damage(member, damaged, change))
+        return damaged
+
+    def _check(self, new: Member, state: SeriesState) -> None:
         try:
             self._settings = self._request.load_settings()
         except ConfigError as error:
             reason = f"The broker's settings are invalid: {error}"
             self._checks.append(Check(Outcome.NO_RESULT, (reason,)))
         else:
-            references = [] if self._request.new_series else self._folder.locate(self._references)
-            self._checks.append(checks.check_log_directory(self._settings, references))
-        self._checks.append(checks.validate(path))
+            references = [] if self._request.new_series else self._references
+            earlier = (state.retention.get(item.time, {}) for item in references)
+            stricter = retention.find_stricter_limits(self._settings, earlier)
+            intact_first = sorted(references, key=lambda item: item.grade is Grade.DAMAGED)
+            paths = self._folder.locate(intact_first)
+            check = checks.check_log_directory(self._settings | stricter, paths)
+            if stricter:
+                check = check._replace(notes=(*check.notes, report.format_raised_limits(stricter)))
+            self._checks.append(check)
+        self._checks.append(checks.validate(self._folder.path / new.name))
 
     def _copy_when_ready(self, path: Path) -> Backup:
         for second in range(_BROKER_WAIT_SECONDS):
@@ -188,31 +236,25 @@ class _Run:
             time.sleep(1)
         return self._make_backup(self._request.log_dir, str(path))
 
-    def _continue_series(self, new: Member, state: SeriesState) -> Grade:
+    def _continue_series(self, new: Member, state: SeriesState) -> RunResult:
         accepted = state.accepted_gaps
         keepable = {it.name: it for it in self._earlier if it.name in state.keepable}
         others = [it for it in self._earlier if it.name not in keepable]
         grade = decisions.grade_backup(self._checks, accepted, others)
+        if grade is Grade.GOOD:
+            return self._accept_backup(new, state, [*keepable.values()])
         is_keepable = decisions.is_keepable(self._checks, accepted) and all(
             it.grade is not Grade.SUSPECT for it in others
         )
-        gaps = decisions.collect_gaps(self._checks)
         new_gaps = decisions.collect_gaps(self._checks, accepted)
-        if grade is Grade.GOOD:
-            names = tuple(it.name for it in (new._replace(grade=grade), *self._references[:1]))
-            # Only today's gaps stay accepted. Another could excuse a loss in a recreated topic.
-            state = SeriesState(accepted_gaps=tuple(gaps), last_good=names, keepable=(*keepable,))
-            self._folder.write_state(state)
-        elif is_keepable:
+        if is_keepable:
             names = (*keepable, new._replace(grade=grade).name)
             self._folder.write_state(structs.replace(state, keepable=names))
         self._new = new = self._folder.name_backup(new, grade)
-        if grade is Grade.GOOD:
-            self._print(report.format_success(new, self._checks, self._references, gaps))
-        else:
-            self._print(report.format_failure(new, self._checks, new_gaps, self._earlier))
+        self._print(report.format_failure(new, self._checks, new_gaps, self._earlier))
         try:
-            self._delete_surplus(new, [*keepable.values()])
+            if not self._has_found_damaged_backup:
+                self._delete_surplus(new)
         finally:
             # The advice comes last, because its commands name the backups that remain.
             if grade is Grade.SUSPECT:
@@ -221,9 +263,50 @@ class _Run:
                 self._print_line(
                     "If you keep the changed records instead, no new series is needed."
                 )
-        return grade
+        return RunResult(grade)
 
-    def _delete_surplus(self, new: Member, keepable: Sequence[Member]) -> None:
+    def _accept_backup(
+        self, new: Member, old: SeriesState, keepable: Sequence[Member]
+    ) -> RunResult:
+        """Make the new backup the last good one."""
+        damaged = decisions.select(self._references, Grade.DAMAGED)
+        removed = [topic for check in self._checks for topic in check.removed_topics]
+        # The next run compares with the new backup, so a kill must not lose this number.
+        self._record_removals(len(removed))
+        state = self._build_state(new, previous=self._references[:1])
+        times = {item.time for item in self._earlier}
+        limits = {time: it for time, it in old.retention.items() if time in times} | state.retention
+        names = tuple(item.name for item in keepable)
+        self._folder.write_state(structs.replace(state, keepable=names, retention=limits))
+        self._new = new = self._folder.name_backup(new, Grade.GOOD)
+        self._print(report.format_success(new, self._checks, self._references, state.accepted_gaps))
+        if removed:
+            self._print_line(report.format_removal(removed))
+            self._advise_on_removal(is_deleting=not damaged)
+        if damaged:
+            return RunResult.FAILED
+        self._delete_surplus(new, keepable)
+        return RunResult.GOOD
+
+    def _build_state(self, new: Member, previous: Sequence[Member] = ()) -> SeriesState:
+        return SeriesState(
+            # Only today's gaps stay accepted. Another could excuse a loss in a recreated topic.
+            accepted_gaps=tuple(decisions.collect_gaps(self._checks)),
+            last_good=tuple(format_time(item.time) for item in (new, *previous)),
+            retention={new.time: retention.select_limits(self._settings or {})},
+        )
+
+    def _record_removals(self, count: int) -> None:
+        if count != self._record.removed_topics:
+            self._write_record(removed_topics=count)
+
+    def _advise_on_removal(self, *, is_deleting: bool) -> None:
+        keep, command = self._request.find_limit(), None
+        if keep != 1 or not is_deleting:
+            command = self._format_commands(self._folder.locate(self._references)).for_missing
+        self._print(report.format_way_back(keep, command))
+
+    def _delete_surplus(self, new: Member, keepable: Sequence[Member] = ()) -> None:
         if not (keep := self._request.find_limit()):
             return
         surplus = decisions.choose_deletions(self._earlier, new, keep, self._references, keepable)
@@ -242,7 +325,7 @@ class _Run:
     def _advise_on_damage(self, *, lacks_records: bool) -> None:
         sources = decisions.choose_sources(self._earlier, self._references)
         has_changes = any(check.changed for check in self._checks)
-        commands = self._format_commands(self._folder.path, sources)
+        commands = self._format_commands(self._folder.locate(sources))
         lacks_records |= any(check.lacks_records for check in self._checks)
         self._print(commands.select(lacks_records=lacks_records, has_changes=has_changes))
         self._print(report.format_way_to_new_series(self._request))
@@ -258,34 +341,47 @@ class _Run:
             return grade
         old_series = self._folder.locate_old_series(new)
         if sources := [item for item in self._earlier if not item.is_foreign]:
-            commands = self._format_commands(old_series, sources)
-            self._print(report.format_restorable(self._count_restorable(sources), commands))
+            self._advise_on_old_series(new, sources, old_series)
         self._print(report.format_uncompared(list(self._folder.list_old_series())))
         # Even a foreign entry would make the new series suspect, if it is named so.
         old = [it for it in self._earlier if not it.is_foreign or it.grade is Grade.SUSPECT]
-        self._folder.begin_series(new, old, gaps)
+        self._folder.begin_series(new, old, self._build_state(new))
+        self._record_removals(0)
         self._new = new = new._replace(grade=grade)
         self._print(report.format_new_series(new, gaps, len(old), old_series))
         return grade
+
+    def _advise_on_old_series(self, new: Member, sources: Sequence[Member], parent: Path) -> None:
+        """Say what the ``sources`` could still restore, once they are in ``parent``."""
+        found = self._count_restorable(sources)
+        paths = [parent / item.name for item in sources]
+        if found and (found.has_more or found.has_removed):
+            # Only the new backup can prove that they predate a recovery. It is not always passed,
+            # because it would outvote them about a changed record.
+            with_new = self._count_restorable([*sources, new])
+            if with_new and with_new.has_superseded:
+                found = with_new
+                paths.append(self._folder.path / format_time(new.time))
+        self._print(report.format_restorable(found, self._format_commands(paths)))
 
     def _count_restorable(self, members: Sequence[Member]) -> decisions.Restorable | None:
         if self._settings is None:
             return None
         return checks.count_restorable(self._settings, self._folder.locate(members))
 
-    def _format_commands(self, parent: Path, sources: Sequence[Member]) -> report.Commands:
-        """Format the verdicts to run, for backups that are in ``parent`` by then."""
+    def _format_commands(self, sources: Sequence[Path]) -> report.Commands:
+        """Format the verdicts to run, for backups that have these paths by then."""
         request = self._request
         config = request.config_file
         # The inspector ignores variables, and a repair shell does not have the broker's.
         if self._settings and not request.has_complete_config_file():
             config = str(self._folder.write_settings(self._settings))
-
-        def format_with(members: Sequence[Member]) -> str:
-            backups = [parent / item.name for item in members]
-            return report.format_verdict_command(request.log_dir, config, backups)
-
-        return report.Commands(format_with(sources), format_with(self._references or sources[:1]))
+        names = {item.name for item in self._references}
+        references = [path for path in sources if path.name in names] or sources[:1]
+        return report.Commands(
+            report.format_verdict_command(request.log_dir, config, sources),
+            report.format_verdict_command(request.log_dir, config, references),
+        )
 
     def _write_record(self, **changes: Any) -> None:
         self._record = structs.replace(self._record, **changes)

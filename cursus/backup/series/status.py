@@ -27,7 +27,10 @@ _CLOCK_SKEW_SECONDS: Final = 3600
 
 
 class RunResult(StrEnum):
-    """How a run has ended: with a backup of one of the three grades, by an error, or by a kill."""
+    """How a run has ended: with the grade of its backup, by an error, or by a kill.
+
+    A good backup that follows a damaged one counts as ``FAILED``, so that somebody is alerted.
+    """
 
     GOOD = "good"
     SUSPECT = "suspect"
@@ -39,13 +42,15 @@ class RunResult(StrEnum):
 class RunRecord(msgspec.Struct, frozen=True):
     """The content of the record. While a run is ``running``, ``result`` is that of the one before.
 
-    ``started`` is in Unix seconds.
+    ``started`` is in Unix seconds. ``removed_topics`` counts the topics that were deleted or
+    truncated between the last good backup and the one before it.
     """
 
     version: int = 1
     started: int = 0
     running: bool = False
     result: RunResult | None = None
+    removed_topics: int = 0
 
 
 class SeriesStatus(NamedTuple):
@@ -53,6 +58,7 @@ class SeriesStatus(NamedTuple):
 
     result: RunResult | None
     last_good_time: int | None
+    removed_topics: int = 0
 
 
 def read_status(folder: Path, now: float) -> SeriesStatus:
@@ -68,7 +74,9 @@ def read_status(folder: Path, now: float) -> SeriesStatus:
         and item.time <= now + _CLOCK_SKEW_SECONDS
     ]
     return SeriesStatus(
-        RunResult.KILLED if was_killed else record.result, max(good_times, default=None)
+        RunResult.KILLED if was_killed else record.result,
+        max(good_times, default=None),
+        record.removed_topics,
     )
 
 

@@ -126,6 +126,8 @@ METRICS: Final[Mapping[str, str]] = {
     "suspect, unchecked, failed or killed. All are 0 before the first run.",
     "cursus_backup_last_good_timestamp_seconds": "Unix time of the last good backup, or 0 if there "
     "is none or the folder does not exist.",
+    "cursus_backup_removed_topics": "Topics that were deleted or truncated between the last good "
+    "backup and the one before it, even if they were created again.",
     "cursus_tls_certificate_expiry_timestamp_seconds": "Unix time at which the certificate in use "
     "expires, or another one of its chain if that is earlier. There is no series without TLS.",
     "cursus_distribution_enabled": "Always 0, because this broker is not part of a cluster.",
@@ -296,11 +298,13 @@ def _backup_metrics(watcher: BackupWatcher | None) -> Iterator[Metric]:
     yield _single_gauge("cursus_backup_folder_readable", watcher.is_readable if watcher else None)
     last_run = _gauge("cursus_backup_last_run", ["result"])
     last_good = _gauge("cursus_backup_last_good_timestamp_seconds")
+    removed_topics = _gauge("cursus_backup_removed_topics")
     if watcher is not None and (status := watcher.status) is not None:
         for result in RunResult:
             last_run.add_metric([result.value], result is status.result)
         last_good.add_metric([], status.last_good_time or 0)
-    yield from (last_run, last_good)
+        removed_topics.add_metric([], status.removed_topics)
+    yield from (last_run, last_good, removed_topics)
 
 
 def _transaction_metrics(storage: Storage) -> Iterator[Metric]:

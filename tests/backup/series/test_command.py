@@ -88,6 +88,18 @@ def test_the_printed_verdict_has_the_settings_of_the_container_but_no_token(shop
     assert (status, "inspect-db recover" in page) == (4, True), page
 
 
+def test_a_run_repeats_the_warnings_about_the_configuration(tmp_path):
+    (config := tmp_path / "cursus.yaml").write_text("colour: blue\n")
+    words = ["--log-dir", "absent", "--series", tmp_path, "--config", config]
+    assert re.search("warning: .*colour", CliRunner().invoke(backup, map(str, words)).stderr)
+
+
+def test_a_backup_with_the_name_of_an_archive_gets_a_warning(shop, tmp_path):
+    for name, warns in (("b.tar.gz", True), ("b.old", False)):
+        result = CliRunner().invoke(backup, [f"--log-dir={shop.log_dir}", f"-o{tmp_path / name}"])
+        assert (result.exit_code, "is a directory" in result.stderr) == (0, warns)
+
+
 def test_an_inspector_that_dies_gives_no_result(monkeypatch):
     start = checks.start_child
     monkeypatch.setattr(checks, "start_child", lambda *_: start("sys", "exit"))

@@ -37,6 +37,10 @@ class Killed(BaseException):
     pass
 
 
+def is_intact(backup):
+    return (backup / "log").read_bytes() == b"x"
+
+
 class StagedNights(Nights):
     """``references`` has the backups with which the last run has compared."""
 
@@ -44,6 +48,7 @@ class StagedNights(Nights):
         super().__init__(root, make_backup=self._copy)
         self.log_dir.mkdir()
         monkeypatch.setattr(checks, "check_log_directory", self._compare)
+        monkeypatch.setattr(checks, "find_change", lambda it: None if is_intact(it) else "changed")
         monkeypatch.setattr(checks, "validate", lambda _: self._validation)
         monkeypatch.setattr(checks, "count_restorable", lambda *_: Restorable())
         monkeypatch.setattr(os, "fsync", lambda _: None)  # the model decides what is durable
@@ -62,7 +67,7 @@ class StagedNights(Nights):
                 (self.folder / expand(name) / file).write_bytes(b"x")
 
     def status(self):
-        result, time = read_status(self.folder, DAY_ZERO + self.day * DAY)
+        result, time, _ = read_status(self.folder, DAY_ZERO + self.day * DAY)
         return result, time and (time - DAY_ZERO) // DAY
 
     def _copy(self, _log_dir, target):
@@ -141,6 +146,10 @@ def fill_from(number):
         ("2.unchecked 3.unchecked", {"verdict": NO_RESULT}, "unchecked", "3.unchecked 9.unchecked"),
         # The nights after that
         ("1 2.unchecked 3 4.unchecked", {}, "good", "3 4.unchecked 9"),
+        ("1 2.damaged 3", {"keep": 3}, "good", "1 2.damaged 3 9"),
+        ("1 2.damaged 3", {}, "good", "3 9"),
+        ("1 2 3.damaged", {}, "failed", "1 2 3.damaged 9"),  # the run that found it was killed
+        ("1.damaged 2.suspect 3.suspect", {}, "suspect", "1.damaged 2.suspect 9.suspect"),
         ("1 being-deleted", {"copy": refuse}, "failed", "1"),
         # The clock has jumped
         ("1 20 21", {}, "good", "9 21"),
@@ -250,6 +259,25 @@ def test_a_full_disk_is_recorded_as_a_failure(nights, number):
     nights.run()
     assert nights.run(disk=fill_from(number)) == nights.status()[0] == "failed"
     assert "No space left" in nights.output
+    assert "A lower --keep frees nothing" in nights.output
+
+
+def test_the_advice_for_a_full_disk_spares_the_last_intact_backup(nights):
+    nights.has("1 2 3 4.suspect")
+    (nights.folder / expand("3") / "log").write_bytes(b"y")
+    nights.run(9, disk=fill_from(0))
+    assert "Leave 2, which matches its checksums, and all later ones" in nights.output
+    assert nights.output.endswith('you can delete "1".')
+
+
+def test_a_run_goes_back_to_an_intact_backup_and_deletes_nothing(nights):
+    nights.has("1 2 3 4 5.suspect 6.suspect")
+    for name in "34":
+        (nights.folder / expand(name) / "log").write_bytes(b"y")
+    assert nights.run(9) == "suspect"
+    assert nights.names() == "1 2 3.damaged 4.damaged 5.suspect 6.suspect 9.suspect"
+    assert shorten(" ".join(nights.references)) == "2 4.damaged 3.damaged"
+    assert nights.status() == ("suspect", 2)
 
 
 @pytest.mark.parametrize(
@@ -387,7 +415,10 @@ def spend_random_nights(nights, chance):
     for _ in range(25):
         verdict = chance.choices([PASSED, NO_RESULT, DAMAGE], [10, 2, 1])[0]
         faulty = [fail_from(chance.randrange(45), Killed), fill_from(chance.randrange(8))]
-        nights.run(
+        if is_damaged := chance.random() < 0.15 and (folder / last_good[0]).exists():
+            (folder / last_good[0] / "log").write_bytes(b"y")
+            good.discard(last_good)
+        result = nights.run(
             nights.day + chance.choice([1, 1, 1, 0, -3, 400, -400]),
             verdict,
             disk=chance.choice([None, None, *faulty]),
@@ -398,9 +429,14 @@ def spend_random_nights(nights, chance):
         backups = {*folder.glob("[0-9]*"), *set_aside}
         assert all(set(os.listdir(it)) == FILES for it in backups)
         assert (folder / expand("5")).is_symlink()
-        now_good = {identify(it) for it in backups if not it.suffix and not it.is_symlink()}
+        named_good = (it for it in backups if not it.suffix and not it.is_symlink())
+        now_good = set(map(identify, filter(is_intact, named_good)))
+        if is_damaged and nights.references:
+            assert (result != "good", good <= now_good) == (True, True)
         added = now_good - good
         assert good <= now_good or (added and verdict is PASSED), "only a good one displaces one"
-        if last_good not in now_good:
+        if last_good in good - now_good:
             assert last_good[0] in nights.references, "it went without a comparison"
-        last_good, good = max(added, default=last_good), now_good
+        # A run that finishes a new series adds two, and compares with the earlier one.
+        in_order = sorted(added, key=lambda it: it[0] not in (nights.references or ()))
+        last_good, good = [last_good, *in_order][-1], now_good

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from support.broker_process import BrokerProcess
 from support.busy_days import Application
+from support.group_storage import SETTINGS
 from support.ride_accidents import assert_in_order
 from support.rides import bill, copy
 from support.unchecked_stores import remove_checksums
@@ -15,9 +16,11 @@ from support.unchecked_stores import remove_checksums
 from backup.series.nights import Nights, expand, run_printed
 from cursus.backup.replace import replacement
 from cursus.backup.series import checks
+from cursus.backup.series.status import read_status
+from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage
 from cursus.formats.record import Record
-from cursus.layout import INTERNAL_TOPIC
+from cursus.layout import CHECKSUM_LIST, INTERNAL_TOPIC, MANIFEST
 from inspect_db.cli.program import run
 from inspect_db.incident.series_check import compute_verdict
 
@@ -79,8 +82,10 @@ def test_thirty_nights_with_an_accepted_gap_and_then_a_second_loss(nights, shop,
     assert shop.read("carts") == shop.ledger["carts"]
     assert nights.run() == "suspect"
     assert "only --new-series is left to do" in nights.output
+    assert "mount" not in nights.output
     assert nights.run(new_series=True) == "good"
-    assert "Keep them until you have checked your data" in nights.output
+    assert "predate a recovery" in nights.output
+    assert nights.list_commands() == []
     assert nights.run() == "good"
 
 
@@ -241,29 +246,6 @@ def test_the_retention_of_a_variable_reaches_a_repair_without_that_variable(nigh
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("without_checksums")
-def test_a_damaged_last_backup_needs_a_new_series(nights, shop):
-    nights.run()
-    shop.change(b"ride 1-1", b"ride 9-1", nights.folder / expand("1"))
-    assert nights.run() == "suspect"
-    assert "differs from its checksum list" in nights.output
-    assert nights.run(new_series=True) == "good"
-    assert "another version of 1 record" in nights.output
-
-
-@pytest.mark.slow
-def test_a_deleted_topic_passes_and_is_named_but_an_emptied_directory_fails(nights, shop):
-    nights.run()
-    with shop.running() as broker:
-        broker.delete_topic("prices")
-    assert nights.run() == "good"
-    assert 'Deleted or truncated since the last good backup: "prices".' in nights.lines
-    shop.log_dir.rename("unmounted")
-    shop.work(0)
-    assert (nights.run(keep=1), nights.names()) == ("suspect", "1 2 3.suspect")
-
-
-@pytest.mark.slow
 def test_a_change_before_the_first_backup_fails_until_the_record_is_kept(nights, shop):
     shop.change(b"ride 1-1", b"ride 9-1")
     assert nights.run() == "suspect"
@@ -291,9 +273,149 @@ def test_the_original_comes_back_even_after_the_record_was_kept(nights, shop, is
     assert shop.read("rides") == shop.ledger["rides"]
 
 
+# -- a backup that is damaged later ------------------------------------------------------
+
+
+def damage_backup(shop, backup, pattern):
+    """Delete the files that match, or change a payload."""
+    if pattern == "payload":
+        return shop.change(b"ride 1-1", b"ride 9-1", backup)
+    assert [it.unlink() for it in list(backup.glob(pattern)) if it.is_file()]
+    return None
+
+
 @pytest.mark.slow
-def test_a_checksum_shows_that_the_last_backup_is_the_wrong_one(nights, shop):
+@pytest.mark.parametrize(
+    ("pattern", "has_checksums"),
+    [
+        ("payload", False),
+        ("**/*", True),
+        pytest.param("payload", True, marks=full_size),
+        pytest.param(MANIFEST, True, marks=full_size),
+        pytest.param(CHECKSUM_LIST, True, marks=full_size),
+        pytest.param("*/*0.log", True, marks=full_size),
+    ],
+)
+def test_a_damaged_last_backup_fails_one_night(nights, shop, pattern, has_checksums):
+    if not has_checksums:
+        remove_checksums(shop.log_dir)
+    assert [nights.run(), nights.run()] == ["good", "good"]
+    damage_backup(shop, nights.folder / expand("2"), pattern)
+    shop.work()
+    assert (nights.run(keep=1), nights.names()) == ("failed", "1 2.damaged 3"), nights.output
+    assert "FAILED: the backup 2 has changed since it was made" in nights.output
+    assert not re.search("OK|Deleted|new-series", nights.output)
+    assert (nights.run(keep=3), nights.names()) == ("good", "1 2.damaged 3 4")
+    with replacement(str(shop.log_dir), str(nights.folder / expand("3")), "archive") as checked:
+        checked.execute()
+    assert {topic: shop.read(topic) for topic in shop.ledger} == shop.ledger
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("earlier", "pattern", "accident", "arguments"),
+    [
+        (2, "rides/*", "remove", ("rides", 0)),  # only the older backup shows the loss
+        (1, MANIFEST, "remove", ("rides", 0)),  # only the damaged one does
+        pytest.param(1, "payload", "change", (b"ride 3-1", b"ride 8-1"), marks=full_size),
+        pytest.param(2, "payload", "change", (b"ride 1-1", b"ride 8-1"), marks=full_size),
+    ],
+)
+@pytest.mark.usefixtures("without_checksums")
+def test_a_damaged_last_backup_hides_no_loss(nights, shop, earlier, pattern, accident, arguments):
+    for _ in range(earlier):
+        nights.run()
+    damage_backup(shop, nights.folder / expand(str(earlier)), pattern)
+    getattr(shop, accident)(*arguments)
+    assert nights.run() == "suspect", nights.output
+    assert "no longer matches its checksum list" in read_verdict(nights)
+    nights.repair()
+    assert shop.read("rides") == shop.ledger["rides"]
+
+
+def read_verdict(nights):
+    return " ".join(run_printed(nights.list_commands()[0]).split())
+
+
+# -- what an operator has changed --------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_a_deleted_topic_is_named_and_comes_back_from_the_named_backup(nights, shop):
     nights.run()
-    shop.change(b"ride 1-1", b"ride 9-1", nights.folder / expand("1"))
-    assert nights.run() == "suspect"
-    assert "has changed in /backups/1. The log directory's is right" in nights.output
+    with shop.running() as broker:
+        broker.delete_topic("carts")
+    assert nights.run() == "good"
+    assert 'Deleted or truncated since the last good backup: "carts".' in nights.lines
+    assert "mount" not in nights.output
+    offered = re.search(r"inspect-db salvage .* -o (.*)", run_printed(nights.list_commands()[0]))
+    run_printed(offered[0])
+    with BrokerProcess(shop.log_dir) as broker:
+        run_printed(f"cursus restore {offered[1]} --execute --broker {broker.address}")
+    assert shop.read("carts") == shop.ledger["carts"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("topics", "records"), [("rides", 0), pytest.param("rides", 30, marks=full_size), ("a b", 2)]
+)
+def test_a_recreated_topic_is_named_and_counted(nights, topics, records):
+    def create(tag, count):
+        with BlockingRuntime.start(str(nights.log_dir), SETTINGS) as runtime:
+            for topic in topics.split():
+                if topic in runtime.storage.topics:
+                    runtime.storage.delete_topic(topic)
+                runtime.storage.create_topic(topic, {"partitions": 1})
+                for _ in range(count):
+                    runtime.storage.publish(topic, 0, [Record(payload=tag)])
+
+    create(b"the first life", 5)
+    nights.run()
+    create(b"again", records)
+    for named in (topics.split(), []):
+        assert nights.run() == "good"
+        assert re.findall(r'"(\w+)"', nights.output) == named
+        assert read_status(nights.folder, 0).removed_topics == len(named)
+
+
+@pytest.mark.slow
+def test_a_topic_whose_records_may_all_have_expired_is_not_named(nights, shop):
+    variables = {"LOG_RETENTION_BYTES": "1000000"}
+    nights.run(environment=variables)
+    shop.work(2)
+    for _ in range(6):
+        shop.remove("rides", 0)
+    assert (nights.run(environment=variables), len(nights.lines)) == ("good", 2), nights.output
+
+
+@pytest.mark.slow
+def test_a_broker_on_an_empty_volume_raises_the_question_of_the_mount(nights, shop):
+    nights.run()
+    shop.log_dir.rename("volume")
+    stray = Application(shop.log_dir)
+    stray.day = 50
+    stray.work()
+    for _ in range(2):
+        assert nights.run(keep=1) == "suspect"
+        assert "Is the right volume mounted?" in nights.output
+        assert "only --new-series" not in nights.output
+    assert "Is the right volume mounted?" in read_verdict(nights)
+    shop.log_dir.rename("hidden")
+    Path("volume").rename(shop.log_dir)
+    assert nights.run(new_series=True) == "good"
+    assert "may have records that the log directory lacks" in nights.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("age", "result"), [(3, "good"), (1, "suspect")])
+def test_raising_the_retention_excuses_only_what_the_old_limit_has_removed(
+    nights, shop, age, result
+):
+    nights.run(environment={"LOG_RETENTION_HOURS": "48"})
+    for _ in range(age):
+        nights.age_files()
+    shop.remove("rides", 0)
+    raised = {"LOG_RETENTION_HOURS": "-1"}
+    assert nights.run(environment=raised) == result
+    shop.remove("rides", 0)
+    assert nights.run(environment=raised) == "suspect", "the old limit counts only once"

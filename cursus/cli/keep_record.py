@@ -7,6 +7,7 @@ import re
 import click
 
 from cursus.backup.keep_records import KeepError, keep_records
+from cursus.cli.output import print_wrapped
 from cursus.console.display import safe_line
 from cursus.console.terminal import format_quantity
 from cursus.evidence.directory import LogDirectoryError
@@ -42,11 +43,11 @@ def keep_record(log_dir: str, topic: str, partition: int, offsets: tuple[str, ..
     except (KeepError, LogDirectoryError, OSError) as error:
         raise click.ClickException(safe_line(str(error))) from None
     if not count:
-        click.echo("Nothing to do: these offsets are already unchecked.")
+        print_wrapped("Nothing to do: these offsets are already unchecked.")
         return
-    click.echo(f"Kept {format_quantity(count, 'changed record')} of {topic}/{partition}.")
-    click.echo(describe_keeping(topic))
-    click.echo("Run `inspect-db verdict` again before you start the broker.")
+    print_wrapped(f"Kept {format_quantity(count, 'changed record')} of {topic}/{partition}.")
+    print_wrapped(describe_keeping(topic))
+    print_wrapped("Run `inspect-db verdict` again before you start the broker.")
 
 
 def _parse_range(text: str) -> range:

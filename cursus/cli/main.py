@@ -17,7 +17,7 @@ from cursus import __version__
 from cursus.cli.help_layout import RECOVERY_COMMANDS
 from cursus.cli.hints import hint_for_wrong_option
 from cursus.cli.lazy_group import Commands
-from cursus.cli.output import ReaderGoneError, discard_stdout
+from cursus.cli.output import ReaderGoneError, discard_stdout, print_wrapped
 from cursus.system import require_unix
 
 #: The commands and their help lines, by task. Each command has the same name as its module.
@@ -99,7 +99,7 @@ def run() -> int:
         error.show()
         return error.exit_code
     except click.ClickException as error:
-        click.echo(f"error: {_format_error(error)}", err=True)
+        print_wrapped(f"error: {_format_error(error)}", err=True)
         if isinstance(error, click.UsageError) and error.ctx is not None:
             click.echo(f"try: {error.ctx.command_path} --help", err=True)
         return error.exit_code
@@ -110,7 +110,7 @@ def run() -> int:
         return _PIPE_CLOSED
     except OSError as error:
         discard_stdout()
-        click.echo(f"error: cannot write: {error.strerror or error}", err=True)
+        print_wrapped(f"error: cannot write: {error.strerror or error}", err=True)
         return 1
 
 

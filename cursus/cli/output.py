@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -35,10 +35,25 @@ def json_option(command: Any) -> Any:
 
 
 def print_message(text: str) -> None:
-    """Print a one-line message for the user on stderr."""
+    """Print a message for the user on stderr."""
     from cursus.console.display import safe_text
 
-    click.echo(safe_text(text), err=True)
+    print_wrapped(safe_text(text), err=True)
+
+
+def print_sentences(lines: Iterable[str]) -> None:
+    """Print text for the user on stdout. Each line is escaped, and keeps its indentation."""
+    from cursus.console.display import safe_line
+
+    for line in lines:
+        print_wrapped(safe_line(line))
+
+
+def print_wrapped(text: str, *, err: bool = False) -> None:
+    """Print text that is already escaped. A terminal gets it wrapped, except for commands."""
+    from cursus.console.terminal import wrap_for_terminal
+
+    click.echo(wrap_for_terminal(text, sys.stderr if err else sys.stdout), err=err)
 
 
 def confirm_on_terminal(sentence: str) -> None:
@@ -52,7 +67,7 @@ def print_change(value: Any, as_json: bool, *sentences: str) -> None:
     if as_json or not sys.stdout.isatty():
         print_result(value, as_json)
     else:
-        write_lines([_encode_text(sentence) for sentence in sentences])
+        print_sentences(sentences)
 
 
 def warn_no_effect(option: str, why: str) -> None:

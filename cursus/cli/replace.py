@@ -13,8 +13,7 @@ import click
 from cursus.backup import replace_plan
 from cursus.backup.replace import Replacement, replacement
 from cursus.backup.trees import ReplaceError
-from cursus.cli.output import discard_stdout, print_message
-from cursus.console.display import safe_line
+from cursus.cli.output import discard_stdout, print_message, print_sentences
 from cursus.console.progress_line import show_on_terminal
 from cursus.settings.load import load_to_predict
 from cursus.settings.table import Config, ConfigError
@@ -100,10 +99,10 @@ def replace(
         _print_how_to_continue(started_job)
         raise
     if execute or done_by_earlier_run:
-        _print_lines(replace_plan.describe_result(job, repeated=done_by_earlier_run))
+        print_sentences(replace_plan.describe_result(job, repeated=done_by_earlier_run))
     else:
-        _print_lines([*plan, *replace_plan.describe_directory_fix(job)])
-        _print_lines(["Nothing was changed. To do this, add --execute."])
+        print_sentences([*plan, *replace_plan.describe_directory_fix(job)])
+        print_sentences(["Nothing was changed. To do this, add --execute."])
     # These warnings are about the owners and modes of the archived and the installed files.
     paths = job.paths
     for warning in (
@@ -137,15 +136,10 @@ def _print_plan(plan: Iterable[str]) -> None:
     An error of stdout is converted here, because it would otherwise be blamed on the log directory.
     """
     try:
-        _print_lines(plan)
+        print_sentences(plan)
     except OSError as error:
         discard_stdout()
         raise ReplaceError(f"cannot print the plan: {error.strerror}") from None
-
-
-def _print_lines(lines: Iterable[str]) -> None:
-    for line in lines:
-        click.echo(safe_line(line))
 
 
 def _print_how_to_continue(started_job: Replacement | None) -> None:

@@ -24,10 +24,11 @@ _IN_DOUBLE_QUOTES: Final = re.compile(r'(?:\\?[^\\"$`!])+')
 #: trailing newline.
 _LINE_FEED: Final = '"${IFS#??}"'
 _PROGRAM: Final = r"(?:cursus|cursus-storage|inspect-db) [a-z]"
-#: A command inside a message is in backticks, or ends the message after a colon. In the second case
-#: it has an option, or is a subshell that begins with ``set -C``.
+#: A command inside a message is in backticks, ends the message after a colon, or is the whole line.
+#: Without backticks it has an option, changes permissions, or is a subshell with ``set -C``.
 _COMMAND_IN_MESSAGE: Final = re.compile(
-    rf"`(?:{_PROGRAM}|pytest )[^`]*`|(?<=: )(?:{_PROGRAM}\S* .*-|\(set -C;).*"
+    rf"`(?:{_PROGRAM}|pytest )[^`]*`"
+    rf"|(?:^|(?<=: ))(?:{_PROGRAM}\S* .*-|chmod |chown |\(set -C;).*"
 )
 
 

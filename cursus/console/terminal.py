@@ -5,13 +5,15 @@ from __future__ import annotations
 import math
 import unicodedata
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import IO, Final
 
 from cursus.console.shell import split_keeping_commands
 
 #: The columns and rows of a small terminal.
 _COLUMNS: Final = 80
 _ROWS: Final = 24
+#: Maximum length of a line of text. Longer lines are hard to read.
+MAX_LINE_LENGTH: Final = 100
 
 
 class Command(str):
@@ -68,6 +70,24 @@ def wrap_line(line: str, width: int) -> Iterator[str]:
         else:
             piece += f" {word}"
     yield piece
+
+
+def terminal_width(stream: IO[str] | None) -> int | None:
+    """The width of a terminal in columns, or ``None`` for a pipe, a file or a closed stream."""
+    if stream is None or not stream.isatty():
+        return None
+    import shutil
+
+    return shutil.get_terminal_size().columns
+
+
+def wrap_for_terminal(text: str, stream: IO[str] | None) -> str:
+    """Wrap each line of ``text`` if ``stream`` is a terminal. A pipe gets whole lines."""
+    width = terminal_width(stream)
+    if width is None:
+        return text
+    width = min(width, MAX_LINE_LENGTH)
+    return "\n".join(piece for line in text.split("\n") for piece in wrap_line(line, width))
 
 
 def fits_one_screen(lines: Iterable[str]) -> bool:

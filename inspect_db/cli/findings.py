@@ -13,14 +13,13 @@ from typing import TYPE_CHECKING
 import click
 
 from cursus.console.display import safe_text
-from cursus.console.terminal import format_quantity
+from cursus.console.terminal import format_quantity, terminal_width
 from inspect_db.cli.options import as_of_option, config_option, evidence_argument, run_startup_check
 from inspect_db.cli.output import (
     Format,
     format_options,
     print_lines,
     print_message,
-    terminal_width,
     write_rows,
 )
 

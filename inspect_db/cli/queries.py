@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 import click
 from click.shell_completion import CompletionItem
 
-from inspect_db.cli.output import print_lines, print_message, terminal_width, write_json
+from cursus.console.terminal import terminal_width
+from inspect_db.cli.output import print_lines, print_message, write_json
 
 if TYPE_CHECKING:
     from inspect_db.sql.catalogue import NamedQuery, Parameter, Table
